@@ -1,7 +1,7 @@
 """Durable messages in the simulator: senders and receivers with journals, over links that break.
 
-A node does here what ``zmesh.messaging.durable`` does: it commits before it says that it has something, loads the runs
-that the machines name, and begins anew on every connection. A link is in order and loses nothing while it stands.
+A node does here what ``zmesh.messaging.durable`` does: it commits before it says that it has something, loads the spans
+that the machines name, and starts over on every connection. A link is in order and loses nothing while it stands.
 Some handlers return at once and others later, some raise, some messages kill the process that handles them, and agents
 go away and come back.
 """
@@ -39,7 +39,7 @@ from zmesh.testing.world import Checker, Host, Process, Stream, World
 AGENTS = 2  # of each receiver
 PRIORITIES = (0, 1, 1, 1, 2)
 SIZES = (0, 100, 1000, 30_000, 100_000)
-TOGETHER = (1, 1, 2, 5)  # messages of a run
+TOGETHER = (1, 1, 2, 5)  # messages of a span
 TTLS_MS = (0, 0, 0, 100, 2000, 20_000)
 PAUSES_S = (0.01, 0.05, 0.3, 2.0)  # between two actions of a user
 POISON = 0.002  # of the messages kill the process that handles them
@@ -61,16 +61,16 @@ class Hello(Struct, frozen=True):
     """A connection is new: what was under way on the one before may be lost."""
 
 
-class Posted(Struct, frozen=True):
-    """A Post on its way: for each run its numbers, ``after``, and its letters with what is left of their ttl."""
+class Batch(Struct, frozen=True):
+    """A batch on its way: for each span its numbers, ``after``, and its letters with what is left of their ttl."""
 
-    runs: tuple[tuple[SentSpan, int, tuple[Letter, ...]], ...]
+    spans: tuple[tuple[SentSpan, int, tuple[Letter, ...]], ...]
 
 
 class Answer(Struct, frozen=True):
-    """What a receiver says of streams: (agent, priority, last)."""
+    """What a receiver says of sequences: (agent, priority, last)."""
 
-    kept: tuple[tuple[int, int, int], ...]
+    acked: tuple[tuple[int, int, int], ...]
     gaps: tuple[tuple[int, int, int], ...]
 
 
@@ -110,29 +110,29 @@ class SenderProcess(Process):
         self.machine = self.machine_class()
         self.is_user_active = True
         self.log = self.log_class(host, "journal")
-        self._places = agents_of(receivers)
+        self._locations = agents_of(receivers)
         self._links: dict[str, Stream] = {}
         self._rows: dict[SentSpan, tuple[tuple[Letter, ...], float | None]] = {}
         self._newest: dict[tuple[int, int], int] = {}
         self._count = 0
-        self._chance = host.random("user")
-        self._pause_s = self._chance.choice(PAUSES_S)
+        self._rng = host.random("user")
+        self._pause_s = self._rng.choice(PAUSES_S)
 
     # -- inputs --------------------------------------------------------------------------------------------------------
 
     def start(self, now: float) -> None:
         """Read the journal, connect, and let the user begin."""
         self._apply(self.machine.restore(now, self._load(now), self._newest))
-        for name in dict.fromkeys(self._places.values()):
+        for name in dict.fromkeys(self._locations.values()):
             self._links[name] = Stream(self.host, name, partial(self._connected, name))
-        self.host.after(self._chance.random(), self._act)
+        self.host.after(self._rng.random(), self._act)
 
     def receive(self, now: float, sender: str, message: Answer | Hello) -> None:
         if isinstance(message, Hello):
             self._apply(self.machine.lost(now, sender))
             return
-        if message.kept:
-            self._apply(self.machine.kept(now, sender, message.kept))
+        if message.acked:
+            self._apply(self.machine.acked(now, sender, message.acked))
         for to_agent, priority, last in message.gaps:
             self._apply(self.machine.gap(now, sender, to_agent, priority, last))
 
@@ -146,96 +146,96 @@ class SenderProcess(Process):
         """The peer's agents are unreachable until the link is open again. This report may come after that."""
         link = self._links.get(peer)
         if link is not None and not link.is_open:
-            self._place(now, peer, None)
+            self._locate(now, peer, None)
 
     def _connected(self, name: str, now: float) -> None:
         self._apply(self.machine.lost(now, name))
-        self._place(now, name, name)
+        self._locate(now, name, name)
 
-    def _place(self, now: float, name: str, node_id: str | None) -> None:
-        for agent, place in self._places.items():
-            if place == name:
-                self._apply(self.machine.place(now, agent, node_id))
+    def _locate(self, now: float, name: str, node_id: str | None) -> None:
+        for agent, location in self._locations.items():
+            if location == name:
+                self._apply(self.machine.set_location(now, agent, node_id))
 
     # -- the user ------------------------------------------------------------------------------------------------------
 
     def _act(self) -> None:
-        chance = self._chance
-        if chance.random() < 0.1:
-            self._pause_s = chance.choice(PAUSES_S)
-        for _ in range(chance.choice((1, 1, 2, 8)) if self.is_user_active else 0):
-            self._send(chance.choice(list(self._places)), chance.choice(PRIORITIES), chance.choice(SIZES))
-        self.host.after(chance.expovariate(1.0 / self._pause_s), self._act)
+        rng = self._rng
+        if rng.random() < 0.1:
+            self._pause_s = rng.choice(PAUSES_S)
+        for _ in range(rng.choice((1, 1, 2, 8)) if self.is_user_active else 0):
+            self._send(rng.choice(list(self._locations)), rng.choice(PRIORITIES), rng.choice(SIZES))
+        self.host.after(rng.expovariate(1.0 / self._pause_s), self._act)
 
     def _send(self, agent: int, priority: int, size: int) -> None:
-        chance, last = self._chance, self._newest.get((agent, priority), 0)
-        run = SentSpan(agent, priority, last + 1, last + chance.choice(TOGETHER))
-        self._newest[agent, priority] = run.last
-        ttl_ms = chance.choice(TTLS_MS)
-        letters = tuple(self._new_letter(ttl_ms) for _ in range(run.first, run.last + 1))
+        rng, last = self._rng, self._newest.get((agent, priority), 0)
+        span = SentSpan(agent, priority, last + 1, last + rng.choice(TOGETHER))
+        self._newest[agent, priority] = span.last
+        ttl_ms = rng.choice(TTLS_MS)
+        letters = tuple(self._new_letter(ttl_ms) for _ in range(span.first, span.last + 1))
         for letter in letters:
             self.host.observe(Asked(letter))
         size *= len(letters)
         expires_at = self.host.now + ttl_ms / 1000 if ttl_ms else None
         names = [letter.name for letter in letters]
-        record = ["out", *run, size, names, ttl_ms, self.host.wall_ms + ttl_ms if ttl_ms else 0]
-        accept = partial(self._accept, run, size, letters, expires_at)
+        record = ["out", *span, size, names, ttl_ms, self.host.wall_ms + ttl_ms if ttl_ms else 0]
+        accept = partial(self._accept, span, size, letters, expires_at)
         self.log.submit([record], accept if self.waits_for_commit else _nothing)
         if not self.waits_for_commit:
             accept(True)
 
     def _new_letter(self, ttl_ms: int) -> Letter:
         self._count += 1
-        mark = "!" if self._chance.random() < POISON else ""
+        mark = "!" if self._rng.random() < POISON else ""
         return Letter(f"{self.host.name}/{self.host.run}/{self._count}{mark}", ttl_ms)
 
     def _accept(
-        self, run: SentSpan, size: int, letters: tuple[Letter, ...], expires_at: float | None, is_committed: bool
+        self, span: SentSpan, size: int, letters: tuple[Letter, ...], expires_at: float | None, is_committed: bool
     ) -> None:
         if not is_committed:
             return  # ``send`` raises; the numbers are never used again by this process, and were never seen
         for letter in letters:
             self.host.observe(Accepted(letter.name))
-        self._rows[run] = (letters, expires_at)
-        self._apply(self.machine.append(self.host.now, [(run, size, expires_at)]))
+        self._rows[span] = (letters, expires_at)
+        self._apply(self.machine.append(self.host.now, [(span, size, expires_at)]))
 
-    # -- what the post office does -------------------------------------------------------------------------------------
+    # -- what the send office does -------------------------------------------------------------------------------------
 
     def _load(self, now: float) -> Iterable[tuple[SentSpan, int, float | None]]:
         sizes: dict[SentSpan, int] = {}
         for kind, agent, priority, first, last, *rest in self.log.records:
-            run = SentSpan(agent, priority, first, last)
+            span = SentSpan(agent, priority, first, last)
             if kind == "gone":
-                sizes.pop(run, None)
+                sizes.pop(span, None)
                 continue
             size, names, ttl_ms, expires_ms = rest
-            sizes[run] = size
+            sizes[span] = size
             expires_at = now + (expires_ms - self.host.wall_ms) / 1000 if expires_ms else None
-            self._rows[run] = (tuple(Letter(name, ttl_ms) for name in names), expires_at)
+            self._rows[span] = (tuple(Letter(name, ttl_ms) for name in names), expires_at)
             self._newest[agent, priority] = last
-        self._rows = {run: self._rows[run] for run in sizes}
-        return [(run, size, self._rows[run][1]) for run, size in sizes.items()]
+        self._rows = {span: self._rows[span] for span in sizes}
+        return [(span, size, self._rows[span][1]) for span, size in sizes.items()]
 
     def _apply(self, effects: Iterable[SenderEffect]) -> None:
         for effect in effects:
             if isinstance(effect, SendDurableBatch):
-                self._links[effect.node_id].send(self._posted(effect))
+                self._links[effect.node_id].send(self._batch(effect))
             else:
                 self._forget(effect)
 
-    def _posted(self, post: SendDurableBatch) -> Posted:
-        runs, now = [], self.host.now
-        for run, after in zip(post.runs, post.afters, strict=True):
-            letters, expires_at = self._rows[run]
+    def _batch(self, batch: SendDurableBatch) -> Batch:
+        spans, now = [], self.host.now
+        for span, after in zip(batch.spans, batch.afters, strict=True):
+            letters, expires_at = self._rows[span]
             left_ms = max(round((expires_at - now) * 1000), 1) if expires_at is not None else 0
-            runs.append((run, after, tuple(Letter(letter.name, left_ms) for letter in letters)))
-        return Posted(tuple(runs))
+            spans.append((span, after, tuple(Letter(letter.name, left_ms) for letter in letters)))
+        return Batch(tuple(spans))
 
     def _forget(self, forget: ForgetMessages) -> None:
-        for run in forget.runs:
-            for letter in self._rows.pop(run)[0]:
+        for span in forget.spans:
+            for letter in self._rows.pop(span)[0]:
                 self.host.observe(Forgotten(letter.name, forget.cause))
-        self.log.persist([["gone", *run] for run in forget.runs], _gone)
+        self.log.persist([["gone", *span] for span in forget.spans], _gone)
 
 
 def _nothing(_is_committed: bool) -> None:
@@ -264,23 +264,23 @@ class HandedOut(Struct, frozen=True):
     """Observation: a handler begins."""
 
     name: str
-    stream: SequenceKey
+    sequence: SequenceKey
     number: int
-    run: int
+    process: int
 
 
 class Ended(Struct, frozen=True):
     """Observation: a handler has ended, well or not."""
 
-    stream: SequenceKey
-    run: int
+    sequence: SequenceKey
+    process: int
 
 
 class Handled(Struct, frozen=True):
     """Observation: a handler has done what it is there for. ``is_effect_new``: ``once`` has had its effect now."""
 
     name: str
-    run: int
+    process: int
     is_effect_new: bool
 
 
@@ -316,7 +316,7 @@ class ReceiverProcess(Process):
         self._links: dict[str, Stream] = {}
         self._letters: dict[tuple[SequenceKey, int], Letter] = {}  # those that have ended too
         self._kept: dict[tuple[SequenceKey, int], None] = {}
-        self._chance = host.random("handlers")
+        self._rng = host.random("handlers")
 
     # -- inputs --------------------------------------------------------------------------------------------------------
 
@@ -327,27 +327,27 @@ class ReceiverProcess(Process):
         lasts, rows = self._load(now)
         self.host.observe(Stored(tuple(letter.name for letter in self._letters.values())))
         self._apply(self.machine.restore(now, lasts, rows))
-        self.host.after(self._chance.random(), self.serve)
+        self.host.after(self._rng.random(), self.serve)
 
-    def receive(self, now: float, sender: str, message: Posted | Hello) -> None:
-        """A Post: judge all of it, commit what is new, then answer."""
+    def receive(self, now: float, sender: str, message: Batch | Hello) -> None:
+        """A batch: check all of it, commit what is new, then answer."""
         if isinstance(message, Hello):
             return
-        judged, runs, letters = [], [], []
-        for run, after, those in message.runs:
-            stream = SequenceKey(_journal_id(sender), run.to_agent, run.priority)
-            new = self.machine.first_new(stream, run.first, run.last, after)
-            judged.append((stream, new))
-            if new is not None and new <= run.last:
+        checked, spans, letters = [], [], []
+        for span, after, those in message.spans:
+            sequence = SequenceKey(_journal_id(sender), span.to_agent, span.priority)
+            new = self.machine.first_new(sequence, span.first, span.last, after)
+            checked.append((sequence, new))
+            if new is not None and new <= span.last:
                 expires_at = now + those[0].ttl_ms / 1000 if those[0].ttl_ms else None
-                runs.append(ReceivedSpan(stream, new, run.last, run.last, expires_at))
-                letters.append(those[new - run.first :])
-        if not runs:
-            self._answer(judged)
+                spans.append(ReceivedSpan(sequence, new, span.last, span.last, expires_at))
+                letters.append(those[new - span.first :])
+        if not spans:
+            self._answer(checked)
             return
         if not self.waits_for_commit:
-            self._tell(sender, [(*key, number) for key, number in _lasts(message)], [])
-        self.log.submit(self._records(runs, letters), partial(self._committed, judged, runs, letters))
+            self._report(sender, [(*key, number) for key, number in _lasts(message)], [])
+        self.log.submit(self._records(spans, letters), partial(self._committed, checked, spans, letters))
 
     def handle_timeout(self, now: float) -> None:
         self._apply(self.machine.handle_timeout(now))
@@ -358,104 +358,105 @@ class ReceiverProcess(Process):
     def serve(self) -> None:
         """Register the agents' handlers, or remove them."""
         for agent in self._agents:
-            slots = 0 if self.are_agents_away else self._chance.randint(1, 3)
+            slots = 0 if self.are_agents_away else self._rng.randint(1, 3)
             self._apply(self.machine.serve(self.host.now, agent, slots))
 
-    # -- Posts ---------------------------------------------------------------------------------------------------------
+    # -- batches -------------------------------------------------------------------------------------------------------
 
     def _committed(
         self,
-        judged: list[tuple[SequenceKey, int | None]],
-        runs: list[ReceivedSpan],
+        checked: list[tuple[SequenceKey, int | None]],
+        spans: list[ReceivedSpan],
         letters: list[tuple[Letter, ...]],
         is_committed: bool,
     ) -> None:
         if not is_committed:
-            self.machine.undo(self.host.now, runs)
+            self.machine.undo(self.host.now, spans)
             return
-        for run, those in zip(runs, letters, strict=True):
-            for number, letter in enumerate(those, run.first):
-                self._letters[run.stream, number] = letter
-                self._kept[run.stream, number] = None
+        for span, those in zip(spans, letters, strict=True):
+            for number, letter in enumerate(those, span.first):
+                self._letters[span.sequence, number] = letter
+                self._kept[span.sequence, number] = None
         self.host.observe(Stored(tuple(letter.name for those in letters for letter in those)))
-        self._apply(self.machine.stored(self.host.now, runs))
-        self._answer(judged)
+        self._apply(self.machine.stored(self.host.now, spans))
+        self._answer(checked)
 
-    def _answer(self, judged: list[tuple[SequenceKey, int | None]]) -> None:
-        self._apply(self.machine.answers(judged))
+    def _answer(self, checked: list[tuple[SequenceKey, int | None]]) -> None:
+        self._apply(self.machine.answers(checked))
 
-    def _tell(self, sender: str, kept: list[tuple[int, int, int]], gaps: list[tuple[int, int, int]]) -> None:
-        self._links[sender].send(Answer(tuple(kept), tuple(gaps)))
+    def _report(self, sender: str, acked: list[tuple[int, int, int]], gaps: list[tuple[int, int, int]]) -> None:
+        self._links[sender].send(Answer(tuple(acked), tuple(gaps)))
 
     def _connected(self, name: str, now: float) -> None:
         self._links[name].send(Hello())
 
     # -- the journal ---------------------------------------------------------------------------------------------------
 
-    def _records(self, runs: list[ReceivedSpan], letters: list[tuple[Letter, ...]]) -> list[list[object]]:
+    def _records(self, spans: list[ReceivedSpan], letters: list[tuple[Letter, ...]]) -> list[list[object]]:
         wall_ms = self.host.wall_ms
         return [
             [
                 "in",
-                *run.stream,
-                run.first,
-                run.last,
+                *span.sequence,
+                span.first,
+                span.last,
                 [letter.name for letter in those],
                 ttl_ms,
                 ttl_ms and wall_ms + ttl_ms,
             ]
-            for run, those in zip(runs, letters, strict=True)
+            for span, those in zip(spans, letters, strict=True)
             for ttl_ms in (those[0].ttl_ms,)
         ]
 
     def _load(self, now: float) -> tuple[dict[SequenceKey, int], list[ReceivedSpan]]:
         lasts: dict[SequenceKey, int] = {}
-        runs: list[ReceivedSpan] = []
+        spans: list[ReceivedSpan] = []
         attempts: dict[SequenceKey, dict[int, int]] = {}
         for kind, journal_id, agent, priority, number, *rest in self.log.records:
-            stream = SequenceKey(journal_id, agent, priority)
+            sequence = SequenceKey(journal_id, agent, priority)
             if kind == "in":
                 last, names, ttl_ms, expires_ms = rest
                 expires_at = now + (expires_ms - self.host.wall_ms) / 1000 if expires_ms else None
-                runs.append(ReceivedSpan(stream, number, last, last, expires_at))
+                spans.append(ReceivedSpan(sequence, number, last, last, expires_at))
                 for at, name in enumerate(names, number):
-                    self._letters[stream, at] = Letter(name, ttl_ms)
-                    self._kept[stream, at] = None
-                lasts[stream] = last
+                    self._letters[sequence, at] = Letter(name, ttl_ms)
+                    self._kept[sequence, at] = None
+                lasts[sequence] = last
             elif kind == "try":
-                attempts.setdefault(stream, {})[number] = rest[0]
+                attempts.setdefault(sequence, {})[number] = rest[0]
             else:
-                self._kept.pop((stream, number), None)
+                self._kept.pop((sequence, number), None)
         left = []
-        for run in runs:
-            there = [number for number in range(run.first, run.last + 1) if (run.stream, number) in self._kept]
+        for span in spans:
+            there = [number for number in range(span.first, span.last + 1) if (span.sequence, number) in self._kept]
             if there:  # those that have ended were its first ones, but for what has expired
-                left += parts_by_attempts(run._replace(first=there[0]), attempts.get(run.stream, {}))
+                left += parts_by_attempts(span._replace(first=there[0]), attempts.get(span.sequence, {}))
         return lasts, left
 
     def _apply(self, effects: Iterable[ReceiverEffect]) -> None:
         answers: dict[str, tuple[list[tuple[int, int, int]], list[tuple[int, int, int]]]] = {}
         for effect in effects:
             if isinstance(effect, AckStored | Gap):
-                journal_id, agent, priority = effect.stream
-                said = answers.setdefault(self._senders[journal_id], ([], []))
-                said[isinstance(effect, Gap)].append((agent, priority, effect.last))
+                journal_id, agent, priority = effect.sequence
+                acked, gaps = answers.setdefault(self._senders[journal_id], ([], []))
+                positions = gaps if isinstance(effect, Gap) else acked
+                positions.append((agent, priority, effect.last))
             elif isinstance(effect, DeliverSpan):
                 self._hand_out(effect)
             elif isinstance(effect, DeleteMessages):
-                for run in effect.runs:
-                    self._remove(run, effect.cause.value)
+                for span in effect.spans:
+                    self._remove(span, effect.cause.value)
             else:
-                self._remove(effect.run, "dead")
-        for sender, (kept, gaps) in answers.items():
-            self._tell(sender, kept, gaps)
+                self._remove(effect.span, "dead")
+        for sender, (acked, gaps) in answers.items():
+            self._report(sender, acked, gaps)
 
-    def _remove(self, run: ReceivedSpan, reason: str) -> None:
-        for number in range(run.first, run.last + 1):
-            name = self._letters[run.stream, number].name
-            self._kept.pop((run.stream, number), None)
+    def _remove(self, span: ReceivedSpan, reason: str) -> None:
+        for number in range(span.first, span.last + 1):
+            name = self._letters[span.sequence, number].name
+            self._kept.pop((span.sequence, number), None)
             self.host.observe(Removing(name, reason))
-            self.log.persist([["del", *run.stream, number]], partial(self.host.observe, Removed(name)))
+            self.log.persist([["del", *span.sequence, number]], partial(self.host.observe, Removed(name)))
 
     @property
     def kept(self) -> int:
@@ -465,70 +466,70 @@ class ReceiverProcess(Process):
     # -- handlers ------------------------------------------------------------------------------------------------------
 
     def _hand_out(self, effect: DeliverSpan) -> None:
-        run = effect.run
+        span = effect.span
         if not effect.must_count_first:
-            self._begin(run, effect.attempt)
+            self._begin(span, effect.attempt)
             return
-        counted = [["try", *run.stream, number, effect.attempt] for number in range(run.first, run.last + 1)]
-        self.log.persist(counted, partial(self._begin, run, effect.attempt))
+        counted = [["try", *span.sequence, number, effect.attempt] for number in range(span.first, span.last + 1)]
+        self.log.persist(counted, partial(self._begin, span, effect.attempt))
 
-    def _begin(self, run: ReceivedSpan, attempt: int) -> None:
-        """Give the messages of a run to handlers, until one waits."""
-        for number in range(run.first, run.last + 1):
-            letter = self._letters[run.stream, number]
-            self.host.observe(HandedOut(letter.name, run.stream, number, self.host.run))
-            if letter.is_poison or self._chance.random() >= QUICK:
-                if number > run.first:
-                    self._apply(self.machine.handled(self.host.now, run, number - 1, goes_on=True))
-                self._wait(run, number, letter, attempt if number == run.first else 1)
+    def _begin(self, span: ReceivedSpan, attempt: int) -> None:
+        """Give the messages of a span to handlers, until one waits."""
+        for number in range(span.first, span.last + 1):
+            letter = self._letters[span.sequence, number]
+            self.host.observe(HandedOut(letter.name, span.sequence, number, self.host.run))
+            if letter.is_poison or self._rng.random() >= QUICK:
+                if number > span.first:
+                    self._apply(self.machine.handled(self.host.now, span, number - 1, has_begun_next=True))
+                self._wait(span, number, letter, attempt if number == span.first else 1)
                 return
-            self.host.observe(Ended(run.stream, self.host.run))
+            self.host.observe(Ended(span.sequence, self.host.run))
             self.host.observe(Handled(letter.name, self.host.run, False))
-        self._apply(self.machine.handled(self.host.now, run, run.last))
+        self._apply(self.machine.handled(self.host.now, span, span.last))
 
-    def _wait(self, run: ReceivedSpan, number: int, letter: Letter, attempt: int) -> None:
+    def _wait(self, span: ReceivedSpan, number: int, letter: Letter, attempt: int) -> None:
         """The handler waits: its attempt is counted now."""
-        self.log.persist([["try", *run.stream, number, attempt]], _nothing_counted)
+        self.log.persist([["try", *span.sequence, number, attempt]], _nothing_counted)
         if letter.is_poison:
             self.host.after(0.0, self._die)
         else:
-            self.host.after(self._chance.uniform(*HANDLING_S), self._handle, run, number, letter)
+            self.host.after(self._rng.uniform(*HANDLING_S), self._handle, span, number, letter)
 
     def _die(self) -> None:
         self.host.world.after(0.2, self.host.start_again)
         self.host.kill()
 
-    def _handle(self, run: ReceivedSpan, number: int, letter: Letter) -> None:
-        if self._chance.random() < FAILURES:
-            self._fail(run)
+    def _handle(self, span: ReceivedSpan, number: int, letter: Letter) -> None:
+        if self._rng.random() < FAILURES:
+            self._fail(span)
         elif letter.name in self._effects:
-            self._succeed(run, number, letter, False)
+            self._succeed(span, number, letter, False)
         else:
-            self.effects.submit([[letter.name]], partial(self._have_effect, run, number, letter))
+            self.effects.submit([[letter.name]], partial(self._have_effect, span, number, letter))
 
-    def _have_effect(self, run: ReceivedSpan, number: int, letter: Letter, is_committed: bool) -> None:
+    def _have_effect(self, span: ReceivedSpan, number: int, letter: Letter, is_committed: bool) -> None:
         if is_committed:
             self._effects.add(letter.name)
-            self._succeed(run, number, letter, True)
+            self._succeed(span, number, letter, True)
         else:
-            self._fail(run)
+            self._fail(span)
 
-    def _succeed(self, run: ReceivedSpan, number: int, letter: Letter, is_effect_new: bool) -> None:
-        self.host.observe(Ended(run.stream, self.host.run))
+    def _succeed(self, span: ReceivedSpan, number: int, letter: Letter, is_effect_new: bool) -> None:
+        self.host.observe(Ended(span.sequence, self.host.run))
         self.host.observe(Handled(letter.name, self.host.run, is_effect_new))
-        self._apply(self.machine.handled(self.host.now, run, number))
+        self._apply(self.machine.handled(self.host.now, span, number))
 
-    def _fail(self, run: ReceivedSpan) -> None:
-        self.host.observe(Ended(run.stream, self.host.run))
-        self._apply(self.machine.failed(self.host.now, run, "it raised"))
+    def _fail(self, span: ReceivedSpan) -> None:
+        self.host.observe(Ended(span.sequence, self.host.run))
+        self._apply(self.machine.failed(self.host.now, span, "it raised"))
 
 
 def _journal_id(name: str) -> bytes:
     return name.encode().ljust(16, b"\0")
 
 
-def _lasts(posted: Posted) -> Iterable[tuple[tuple[int, int], int]]:
-    return {(run.to_agent, run.priority): run.last for run, _, _ in posted.runs}.items()
+def _lasts(batched: Batch) -> Iterable[tuple[tuple[int, int], int]]:
+    return {(span.to_agent, span.priority): span.last for span, _, _ in batched.spans}.items()
 
 
 def _nothing_counted() -> None:
@@ -553,7 +554,7 @@ class Life(Struct):
     is_accepted: bool = False
     is_stored: bool = False
     handed_out: int = 0
-    handled_in: int = 0  # the run of the process in which it was last handled
+    handled_in: int = 0  # the start of the process in which it was last handled
     has_effect: bool = False
     is_expired: bool = False  # at its sender; it may be kept all the same, if it was out once
     end: str = ""  # at its receiver
@@ -570,15 +571,15 @@ class Lives(Checker):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self.lives: dict[str, Life] = {}
-        self._first: dict[SequenceKey, int] = {}  # the last number that was handed out for the first time
-        self._in_hand: dict[SequenceKey, int] = {}  # in which run
+        self._first: dict[SequenceKey, int] = {}  # the last number that was delivered for the first time
+        self._in_flight: dict[SequenceKey, int] = {}  # in which start of the process
 
     def observed(self, host: Host, observation: Any) -> None:
         if isinstance(observation, Stored):
             for name in observation.names:
                 self.lives[name].is_stored = True
         elif isinstance(observation, Ended):
-            self._in_hand.pop(observation.stream, None)
+            self._in_flight.pop(observation.sequence, None)
         else:
             self._handlers[type(observation)](self, host, observation)
 
@@ -595,31 +596,31 @@ class Lives(Checker):
 
     def _forgotten(self, host: Host, forgotten: Forgotten) -> None:
         life = self.lives[forgotten.name]
-        if forgotten.cause is RemovalCause.KEPT:
+        if forgotten.cause is RemovalCause.ACKED:
             self._demand(life.is_stored or life.is_expired, "acknowledged, and not stored", host)
         else:
             life.is_expired = True
             self._expired(host, life)
 
     def _handed_out(self, host: Host, handed: HandedOut) -> None:
-        life, stream = self.lives[handed.name], handed.stream
+        life, sequence = self.lives[handed.name], handed.sequence
         life.handed_out += 1
         if life.handed_out == 1:
-            first = self._first.get(stream, 0)
+            first = self._first.get(sequence, 0)
             is_in_order = handed.number > first or life.end == "expired"
             self._demand(is_in_order, f"handed out after number {first}: out of order", host)
-            self._first[stream] = max(first, handed.number)
+            self._first[sequence] = max(first, handed.number)
         # The first attempt may go uncounted, if the process ends at once.
         self._demand(life.handed_out <= ATTEMPTS + 1, "handed out more often than it may be", host)
-        self._demand(self._in_hand.get(stream) != handed.run, "two of one stream are handed out at once", host)
-        self._in_hand[stream] = handed.run
+        self._demand(self._in_flight.get(sequence) != handed.process, "two of one stream are handed out at once", host)
+        self._in_flight[sequence] = handed.process
 
     def _handled(self, host: Host, handled: Handled) -> None:
         life = self.lives[handled.name]
-        self._demand(life.handled_in != handled.run, "handled twice by one process", host)
+        self._demand(life.handled_in != handled.process, "handled twice by one process", host)
         self._demand(not life.is_removed, "handled again after its row was deleted", host)
         self._demand(not (handled.is_effect_new and life.has_effect), "has its effect twice", host)
-        life.handled_in = handled.run
+        life.handled_in = handled.process
         life.has_effect |= handled.is_effect_new
 
     def _removing(self, host: Host, removing: Removing) -> None:
@@ -658,9 +659,9 @@ def _crash(world: World, fault: Fault) -> None:
     """The process or the host ends at a step of its next commit."""
     process = world.hosts[fault.hosts[0]].process
     if isinstance(process, SenderProcess | ReceiverProcess):
-        chance = world.random("crash", str(fault.at))
-        log = process.effects if isinstance(process, ReceiverProcess) and chance.random() < 0.3 else process.log
-        is_power_off = chance.random() < 0.5
+        rng = world.random("crash", str(fault.at))
+        log = process.effects if isinstance(process, ReceiverProcess) and rng.random() < 0.3 else process.log
+        is_power_off = rng.random() < 0.5
         log.crash = Crash(process.host, int(fault.amount), RESTART_S, is_power_off=is_power_off)
 
 

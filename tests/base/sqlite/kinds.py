@@ -21,11 +21,11 @@ class Messages:
         self.journal = journal
         self.outbox = OutboxTable(journal)
 
-    def put(self, numbers: Iterable[int], told: Told | None = None, size: int = 256) -> None:
+    def put(self, numbers: Iterable[int], results: Told | None = None, size: int = 256) -> None:
         """Three at a time share a row."""
         some = list(numbers)
         together = [some[at : at + 3] for at in range(0, len(some), 3)]
-        self.outbox.append([outgoing(each[0], each[-1], size=size) for each in together], told)
+        self.outbox.append([outgoing(each[0], each[-1], size=size) for each in together], results)
 
     def numbers(self) -> list[int]:
         return numbers_of(self.journal)
@@ -37,13 +37,13 @@ class WeakStore:
     def __init__(self, journal: Journal) -> None:
         self.shards = Shards(journal)
 
-    def put(self, numbers: Iterable[int], told: Told | None = None, size: int = 256) -> None:
+    def put(self, numbers: Iterable[int], results: Told | None = None, size: int = 256) -> None:
         """The context of a shard says how many items it has."""
         items: dict[int, dict[str, bytes | None]] = {}
         for number in numbers:
             items.setdefault(number % USED_SHARDS, {})[str(number)] = payload_of(number, size)
         self.shards.store(
-            [ShardChange(shard, str(max(map(int, new))).encode(), new) for shard, new in items.items()], told
+            [ShardChange(shard, str(max(map(int, new))).encode(), new) for shard, new in items.items()], results
         )
 
     def numbers(self) -> list[int]:
@@ -64,10 +64,10 @@ class StrongStore:
     def __init__(self, journal: Journal) -> None:
         self.log = RaftLog(journal)
 
-    def put(self, numbers: Iterable[int], told: Told | None = None, size: int = 256) -> None:
+    def put(self, numbers: Iterable[int], results: Told | None = None, size: int = 256) -> None:
         """The hard state has the last entry's number as the term, in the same transaction."""
         entries = [StoredEntries(number, number, 0, [payload_of(number, size)]) for number in numbers]
-        self.log.write(entries, hard_state=StoredHardState(entries[-1].term, "a", 0, b"group", "b"), done=told)
+        self.log.write(entries, hard_state=StoredHardState(entries[-1].term, "a", 0, b"group", "b"), done=results)
 
     def numbers(self) -> list[int]:
         stored = self.log.load_now()

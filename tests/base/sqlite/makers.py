@@ -61,8 +61,8 @@ def incoming(
     follows: int = UNCHECKED,
 ) -> StoredSpan:
     """One message that has come, or several that have come together."""
-    run = outgoing(first, last, to_agent=to_agent, priority=priority)
-    return replace(run, second_text="desk/2", journal_id=journal_id, follows=follows)
+    span = outgoing(first, last, to_agent=to_agent, priority=priority)
+    return replace(span, from_node="desk/2", journal_id=journal_id, follows=follows)
 
 
 @contextmanager
@@ -90,23 +90,23 @@ class Told:
 
 def settle(journal: Journal) -> None:
     """Return when all that was submitted before is committed, or failed, and told."""
-    told = threading.Event()
-    journal.submit(lambda connection: None, lambda value, error: told.set())
-    told.wait()
+    results = threading.Event()
+    journal.submit(lambda connection: None, lambda value, error: results.set())
+    results.wait()
 
 
 def numbers_of(journal: Journal) -> list[int]:
     """The numbers in the outbox, each with its own payload, which is checked."""
     outbox = OutboxTable(journal)
-    runs, told, numbers = outbox.load_now(), Told(), list[int]()
-    outbox.payloads([run.row for run in runs], told)
+    spans, results, numbers = outbox.load_now(), Told(), list[int]()
+    outbox.payloads([span.row for span in spans], results)
     settle(journal)
-    for run in runs:
-        if run.row in told.values[0]:
-            for number, payload in enumerate(told.values[0][run.row], run.first):
+    for span in spans:
+        if span.row in results.values[0]:
+            for number, payload in enumerate(results.values[0][span.row], span.first):
                 assert payload == payload_of(number, len(payload))
                 numbers.append(number)
-            assert numbers[-1] == run.last
+            assert numbers[-1] == span.last
     return numbers
 
 

@@ -58,20 +58,20 @@ def unchained(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def weak_store(path: Path) -> tuple[bytes, list[str], int]:
     """A write that fails, one behind it, and then one that is begun when they were told: all of the same shard."""
-    busy, told = Busy(path, SHARDS_FILE), Told()
+    busy, results = Busy(path, SHARDS_FILE), Told()
     try:
         shards = Shards(busy.journal)
         busy.leave(8)
-        shards.store([ShardChange(7, b"saw 1", {"1": LARGE})], told)
+        shards.store([ShardChange(7, b"saw 1", {"1": LARGE})], results)
         busy.commit()
-        shards.store([ShardChange(7, b"saw 1 and 2", {"2": b"two"})], told)
+        shards.store([ShardChange(7, b"saw 1 and 2", {"2": b"two"})], results)
         busy.commit()
         context, items = shards.load_now(7)
         busy.tell()
-        errors = len(told.errors)
-        assert all(isinstance(error, JournalError) for error in told.errors)
+        errors = len(results.errors)
+        assert all(isinstance(error, JournalError) for error in results.errors)
         busy.leave(1000)
-        shards.store([ShardChange(7, b"saw 1 and 2", {"1": LARGE, "2": b"two"})], told)
+        shards.store([ShardChange(7, b"saw 1 and 2", {"1": LARGE, "2": b"two"})], results)
         busy.tell()
         assert shards.load_now(7) == (b"saw 1 and 2", {"1": LARGE, "2": b"two"})
         return context, list(items), errors
@@ -113,22 +113,22 @@ def test_without_the_chain_it_would(tmp_path: Path) -> None:
     assert strong_store(tmp_path / "j") == [1, 1, 1, 1, 3]
 
 
-def test_what_is_submitted_before_all_have_been_told_fails_too(tmp_path: Path) -> None:
+def test_what_is_submitted_before_all_have_been_notified_fails_too(tmp_path: Path) -> None:
     """Who tries the first again while the second has not been told of would store it without the second."""
-    busy, told = Busy(tmp_path / "j", RAFT_FILE), Told()
+    busy, results = Busy(tmp_path / "j", RAFT_FILE), Told()
     try:
         chain = DependentWrites(busy.journal)
 
         def fail(connection: sqlite3.Connection) -> None:
             raise ValueError("planted")
 
-        chain.submit(fail, told)
+        chain.submit(fail, results)
         busy.commit()
-        chain.submit(lambda connection: None, told)
+        chain.submit(lambda connection: None, results)
         busy.tell()
-        assert [type(error) for error in told.errors] == [ValueError, JournalError]
-        chain.submit(lambda connection: None, told)
+        assert [type(error) for error in results.errors] == [ValueError, JournalError]
+        chain.submit(lambda connection: None, results)
         busy.tell()
-        assert (len(told.errors), told.values) == (2, [None])
+        assert (len(results.errors), results.values) == (2, [None])
     finally:
         busy.journal.close()

@@ -114,9 +114,9 @@ def test_a_lost_key_is_said_and_nothing_is_taken_for_damaged(keystore: Keystore,
     with pytest.raises(JournalError, match="are encrypted with another key than that of"):
         read(file)
     key.write_text("secret")
-    with pytest.raises(JournalError, match="holds no key: it must have 64 hexadecimal digits") as told:
+    with pytest.raises(JournalError, match="holds no key: it must have 64 hexadecimal digits") as results:
         read(file)
-    assert "'secret'" not in str(told.value)
+    assert "'secret'" not in str(results.value)
     assert sorted(path.name for path in file.parent.iterdir()) == [file.name, f"{file.name}-reserve"]
     key.write_bytes(kept)
     assert read(file) == {"key": SECRET}

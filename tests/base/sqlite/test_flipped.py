@@ -28,9 +28,9 @@ def _filled(path: Path) -> bytes:
         outbox.append([outgoing(number, size=9000 if number % 20 == 0 else 300) for number in OUT])
         stored = [incoming(number) for number in IN]
         inbox.store(stored)
-        inbox.note_attempts(dict.fromkeys((run.row for run in stored[::2]), 3))
+        inbox.record_attempts(dict.fromkeys((span.row for span in stored[::2]), 3))
         failure = FailedAttempts("boom", 1_000, 10)
-        inbox.delete([], new_dead_letters=[NewDeadLetter(run.row, run.first, failure) for run in stored[:5]])
+        inbox.delete([], new_dead_letters=[NewDeadLetter(span.row, span.first, failure) for span in stored[:5]])
     return path.read_bytes()
 
 
@@ -40,8 +40,8 @@ def _content(path: Path) -> tuple[dict[Any, Any], Counter[str]]:
     with opened(path) as journal:
         outbox, inbox = OutboxTable(journal), InboxTable(journal)
         served: dict[Any, Any] = {("journal",): journal.journal_id} if journal.set_aside is None else {}
-        served |= {("last", *stream): number for stream, number in outbox.last_numbers.items()}
-        served |= {("last", *stream): number for stream, number in inbox.last_numbers.items()}
+        served |= {("last", *sequence): number for sequence, number in outbox.last_numbers.items()}
+        served |= {("last", *sequence): number for sequence, number in inbox.last_numbers.items()}
         for name, side in (("out", outbox), ("in", inbox)):
             entries = side.load_now()
             side.payloads([entry.row for entry in entries], payloads)
@@ -117,12 +117,12 @@ def _payload_after_a_flip(path: Path) -> list[bytes]:
     whole = path.read_bytes()
     offset = whole.index(payload_of(1))
     path.write_bytes(_flipped(whole, offset + 100, 3))
-    told = Told()
+    results = Told()
     with opened(path) as journal:
         outbox = OutboxTable(journal)
-        outbox.payloads([entry.row for entry in outbox.load_now()], told)
+        outbox.payloads([entry.row for entry in outbox.load_now()], results)
         settle(journal)
-    return list(told.values[0].values())
+    return list(results.values[0].values())
 
 
 def test_with_checksums_a_flipped_payload_is_not_served(tmp_path: Path) -> None:
@@ -146,6 +146,6 @@ def test_a_row_in_another_s_place_is_not_served(tmp_path: Path) -> None:
                 "UPDATE outbox SET row = row + 5 WHERE row = (SELECT max(row) FROM outbox)"
             )
         )
-        assert [run.first for run in outbox.load_now()] == [1]
+        assert [span.first for span in outbox.load_now()] == [1]
         settle(journal)
         assert journal.losses == {"corrupt_message": 1}

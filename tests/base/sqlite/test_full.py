@@ -1,4 +1,4 @@
-"""A disk that is full: a clear error, nothing lost that was told to be stored, and on it goes when there is space."""
+"""A disk that is full: a clear error, nothing lost that was reported as stored, and writes resume with space."""
 
 from __future__ import annotations
 
@@ -80,37 +80,37 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 def test_a_full_disk(small_disk: Path) -> None:
     path, ballast = small_disk / "j", small_disk / "ballast"
     ballast.write_bytes(bytes(300_000))
-    told = Told()
+    results = Told()
     with opened(path) as journal:
         outbox = OutboxTable(journal)
         number = 0
-        while not told.errors:
+        while not results.errors:
             number += 1
-            outbox.append([outgoing(number, size=9000)], told)
+            outbox.append([outgoing(number, size=9000)], results)
             settle(journal)
-        error = told.errors[0]
+        error = results.errors[0]
         assert isinstance(error, JournalError)
         assert "the disk is full: free space there" in str(error)
         assert str(path) in str(error)
-        assert numbers_of(journal) == list(range(1, number))  # reading goes on
+        assert numbers_of(journal) == list(range(1, number))  # reading continues
         assert journal.commits_failed > 0
         ballast.unlink()
-        outbox.append([outgoing(number, size=9000)], told)
+        outbox.append([outgoing(number, size=9000)], results)
         settle(journal)
-        assert len(told.errors) == 1
+        assert len(results.errors) == 1
         assert numbers_of(journal) == list(range(1, number + 1))
     with opened(path) as journal:
         assert numbers_of(journal) == list(range(1, number + 1))
         assert journal.losses == {}
 
 
-def test_the_first_messages_of_an_epoch_do_not_use_up_the_reserve(small_disk: Path) -> None:
-    told, first = Told(), outgoing(1, size=600_000)  # it fits into the log, and then never into the file
-    first.epoch = 5
+def test_the_first_messages_of_a_producer_do_not_use_up_the_reserve(small_disk: Path) -> None:
+    results, first = Told(), outgoing(1, size=600_000)  # it fits into the log, and then never into the file
+    first.producer_id = 5
     with opened(small_disk / "j") as journal:
-        OutboxTable(journal).append([first], told)
+        OutboxTable(journal).append([first], results)
         settle(journal)
-        assert [type(error) for error in told.errors] == [JournalError]
+        assert [type(error) for error in results.errors] == [JournalError]
 
 
 def test_a_full_disk_at_the_start(small_disk: Path) -> None:
@@ -125,17 +125,17 @@ def test_a_full_disk_at_the_start(small_disk: Path) -> None:
 
 
 def test_a_group_fails_whole_and_the_next_is_tried(small_disk: Path) -> None:
-    told = Told()
+    results = Told()
     with opened(small_disk / "j") as journal:
         outbox = OutboxTable(journal)
-        outbox.append([outgoing(1)], told)
-        outbox.append([outgoing(2, size=4_000_000)], told)
+        outbox.append([outgoing(1)], results)
+        outbox.append([outgoing(2, size=4_000_000)], results)
         settle(journal)
-        outbox.append([outgoing(3)], told)
+        outbox.append([outgoing(3)], results)
         settle(journal)
         assert 2 not in numbers_of(journal)
         assert 3 in numbers_of(journal)
-        assert len(numbers_of(journal)) == len(told.values)
+        assert len(numbers_of(journal)) == len(results.values)
 
 
 @pytest.fixture
@@ -153,14 +153,14 @@ def hog(disk: Path) -> None:
 
 def fill(journal: Journal, size: int) -> int:
     """Store messages until the journal refuses them. Returns how many it has."""
-    outbox, told = OutboxTable(journal), Told()
-    while not told.errors:
-        first = len(told.values) + 1
+    outbox, results = OutboxTable(journal), Told()
+    while not results.errors:
+        first = len(results.values) + 1
         for number in range(first, first + 20):
-            outbox.append([outgoing(number, size=size)], told)
+            outbox.append([outgoing(number, size=size)], results)
         settle(journal)
-    assert "the disk is full" in str(told.errors[0])
-    return len(told.values)
+    assert "the disk is full" in str(results.errors[0])
+    return len(results.values)
 
 
 @pytest.mark.parametrize("size", [2000, 100_000])
@@ -179,8 +179,8 @@ def test_all_can_be_deleted_at_once_on_a_disk_without_a_free_block(disk, size):
     hog(disk)
     with opened(disk / "j") as journal:
         outbox = OutboxTable(journal)
-        runs = outbox.load_now()
-        assert wait_for(lambda done: outbox.delete(runs, done)) == stored
+        spans = outbox.load_now()
+        assert wait_for(lambda done: outbox.delete(spans, done)) == stored
         assert numbers_of(journal) == []
 
 
@@ -200,12 +200,12 @@ def test_refused_messages_do_not_take_the_deletions_of_their_group_with_them(dis
     with opened(disk / "j") as journal:
         stored = fill(journal, 100_000)
         outbox, refused, deleted, go_on = OutboxTable(journal), Told(), Told(), threading.Event()
-        runs = outbox.load_now()
+        spans = outbox.load_now()
         hog(disk)
         journal.submit(lambda connection: go_on.wait())
-        for number, run in enumerate(runs[:5], 1000):
+        for number, span in enumerate(spans[:5], 1000):
             outbox.append([outgoing(number, size=1_000_000)], refused)
-            outbox.delete([run], deleted)
+            outbox.delete([span], deleted)
         go_on.set()
         settle(journal)
         assert (len(refused.errors), deleted.values) == (5, [1] * 5)

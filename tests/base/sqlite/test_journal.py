@@ -35,7 +35,7 @@ except JournalError as error:
 
 
 def hold(journal: Journal) -> threading.Event:
-    """Keep the journal busy, so that what is submitted meanwhile shares the next commit; set the event to go on."""
+    """Keep the journal busy, so that what is submitted meanwhile shares the next commit; set the event to continue."""
     began, go_on = threading.Event(), threading.Event()
 
     def work(connection: sqlite3.Connection) -> None:
@@ -95,15 +95,15 @@ def test_works_that_wait_share_one_commit_and_one_call_and_keep_their_order(tmp_
         calls.append(len(works))
         function(works, losses)
 
-    told = Told()
+    results = Told()
     with opened(tmp_path / "j", call=call) as journal:
         go_on = hold(journal)
         for name in "abcdef":
-            journal.submit(note(name), told)
+            journal.submit(note(name), results)
         commits = journal.commits
         go_on.set()
         settle(journal)
-        assert told.values == list("abcdef")
+        assert results.values == list("abcdef")
         assert sum(calls) == 7
         assert len(calls) <= 2  # the six at once, and ``settle`` with them or after
         assert journal.commits - commits <= 3  # of that which was held, of the six, and perhaps of ``settle``
@@ -119,16 +119,16 @@ def test_callbacks_run_after_the_commit(tmp_path: Path) -> None:
 
 
 def undone_works(path: Path) -> tuple[list[str], list[str]]:
-    """A group of three works, of which the second fails: what is stored, and what errors were told."""
-    told = Told()
+    """A group of three works, of which the second fails: what is stored, and what errors were reported."""
+    results = Told()
     with opened(path) as journal:
         go_on = hold(journal)
-        journal.submit(note("before"), told)
-        journal.submit(fail_after("failed"), told)
-        journal.submit(note("after"), told)
+        journal.submit(note("before"), results)
+        journal.submit(fail_after("failed"), results)
+        journal.submit(note("after"), results)
         go_on.set()
         settle(journal)
-        return notes(journal), [str(error) for error in told.errors]
+        return notes(journal), [str(error) for error in results.errors]
 
 
 def test_a_work_that_fails_undoes_only_itself(tmp_path: Path) -> None:
@@ -148,32 +148,32 @@ def test_a_group_without_failures_needs_no_savepoints_and_an_atomic_task_no_tran
 
 
 def test_rows_that_fail_together_are_stored_one_by_one(tmp_path: Path) -> None:
-    told = Told()
+    results = Told()
     with opened(tmp_path / "j") as journal:
         outbox = OutboxTable(journal)
         go_on = hold(journal)
-        outbox.append([outgoing(1)], told)
-        outbox.append([outgoing(2)], told)
-        outbox.append([outgoing(2), outgoing(3)], told)  # the second 2: none of these is stored
-        outbox.append([outgoing(4)], told)
+        outbox.append([outgoing(1)], results)
+        outbox.append([outgoing(2)], results)
+        outbox.append([outgoing(2), outgoing(3)], results)  # the second 2: none of these is stored
+        outbox.append([outgoing(4)], results)
         go_on.set()
         settle(journal)
         assert numbers_of(journal) == [1, 2, 4]
-    assert len(told.values) == 3
-    (error,) = told.errors
+    assert len(results.values) == 3
+    (error,) = results.errors
     assert isinstance(error, JournalError)
     assert isinstance(error, NetworkError)
 
 
 def test_closing_commits_what_was_submitted(tmp_path: Path) -> None:
-    told = Told()
+    results = Told()
     journal = Journal(tmp_path / "j", MESSAGES_FILE)
     outbox = OutboxTable(journal)
     for number in range(1, 10_001):
-        outbox.append([outgoing(number, size=16)], told)
+        outbox.append([outgoing(number, size=16)], results)
     journal.close()
     journal.close()
-    assert len(told.values) == 10_000
+    assert len(results.values) == 10_000
     with pytest.raises(JournalError, match="is closed"):
         outbox.append([outgoing(10_001)])
     assert not (tmp_path / "j-wal").exists()
@@ -182,7 +182,7 @@ def test_closing_commits_what_was_submitted(tmp_path: Path) -> None:
 
 
 def test_a_listener_that_fails_takes_nothing_from_the_others(tmp_path: Path) -> None:
-    told = Told()
+    results = Told()
 
     def fail(value: object, error: Exception | None) -> None:
         raise ValueError("planted")
@@ -190,16 +190,16 @@ def test_a_listener_that_fails_takes_nothing_from_the_others(tmp_path: Path) -> 
     with opened(tmp_path / "j") as journal:
         go_on = hold(journal)
         journal.submit(note("a"), fail)
-        journal.submit(note("b"), told)
+        journal.submit(note("b"), results)
         go_on.set()
         settle(journal)
-        assert told.values == ["b"]
+        assert results.values == ["b"]
 
 
 def test_errors_on_the_journal_s_thread_are_raised_where_callbacks_run_and_stop_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told, raised = Told(), []
+    results, raised = Told(), []
 
     def call(function: Callable[..., object], *arguments: object) -> None:
         try:
@@ -215,10 +215,10 @@ def test_errors_on_the_journal_s_thread_are_raised_where_callbacks_run_and_stop_
         journal.claim(2**60)
 
     with opened(tmp_path / "j", call=call) as journal:
-        journal.submit(note("a"), told, settled=fail)
+        journal.submit(note("a"), results, settled=fail)
         journal.submit(note("b"))
         settle(journal)
-        assert (told.values, raised) == (["a"], ["planted"])
+        assert (results.values, raised) == (["a"], ["planted"])
         with pytest.raises(JournalError, match="full"):
             journal.run(fill_the_disk)
         monkeypatch.undo()
@@ -281,7 +281,7 @@ def test_a_file_of_a_newer_version_is_refused_and_left_alone(tmp_path: Path) -> 
 
 @pytest.mark.parametrize("version", [1, 2])
 def test_a_file_of_an_earlier_version_is_opened_and_has_this_one_s_then(tmp_path: Path, version: int) -> None:
-    """Version 1 has one message in each row. Version 2 has no groups, shared messages or traces."""
+    """Version 1 has one message in each row. Version 2 has no groups, work items or traces."""
     with opened(tmp_path / "j") as journal:
         OutboxTable(journal).append([outgoing(1), outgoing(2)])
     raw(tmp_path / "j", f"PRAGMA user_version = {version}")
@@ -315,7 +315,7 @@ def test_results_reach_an_event_loop_on_its_own_thread(tmp_path: Path) -> None:
         return journal.commits, threads
 
     commits, threads = asyncio.run(main())
-    assert commits <= 4  # reading the streams and their epochs, what held it up, and the thousand
+    assert commits <= 4  # reading the sequences and their producer ids, what held it up, and the thousand
     assert threads == {threading.current_thread().name}
     with opened(tmp_path / "j") as journal:
         assert numbers_of(journal) == list(range(1, 1001))
@@ -331,16 +331,16 @@ def test_a_directory_that_is_missing_is_named(tmp_path: Path) -> None:
 
 def commits_for(path: Path, count: int) -> int:
     """How many commits it takes to store messages one after the other, each of which is done when it is stored."""
-    told = Told()
+    results = Told()
     with opened(path) as journal:
         outbox = OutboxTable(journal)
         settle(journal)
         before = journal.commits
         for number in range(1, count + 1):
-            run = outgoing(number)
-            outbox.append([run], told)
-            until(lambda number=number: len(told.values) == number)
-            outbox.delete([run])
+            span = outgoing(number)
+            outbox.append([span], results)
+            until(lambda number=number: len(results.values) == number)
+            outbox.delete([span])
             until(lambda: journal.queue.empty())  # the journal has taken it up
         commits = journal.commits - before
         assert numbers_of(journal) == [], "all are deleted once something else is asked for"
@@ -363,10 +363,10 @@ def test_without_waiting_it_takes_a_commit_of_its_own(tmp_path: Path, monkeypatc
 
 
 def test_a_task_that_may_wait_is_done_when_no_other_comes(tmp_path: Path) -> None:
-    told = Told()
+    results = Told()
     with opened(tmp_path / "j") as journal:
-        journal.submit(note("alone"), told, may_wait=True)
-        until(lambda: told.values == ["alone"])
+        journal.submit(note("alone"), results, may_wait=True)
+        until(lambda: results.values == ["alone"])
 
 
 def test_a_task_that_may_wait_is_done_before_the_journal_closes(
@@ -391,7 +391,7 @@ def fill_and_empty(journal: Journal) -> int:
 
 
 def test_the_disk_is_given_back_when_nothing_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journals, "REST_S", 0.01)
+    monkeypatch.setattr(journals, "RELEASE_AFTER_S", 0.01)
     path = tmp_path / "j"
     with opened(path) as journal:
         assert fill_and_empty(journal) > 16 * 1024 * 1024

@@ -1,4 +1,4 @@
-"""What was told to be stored is there, whenever the process is killed, and told only after the fsync."""
+"""What was reported as stored is there, whenever the process is killed, and it is reported only after the fsync."""
 
 from __future__ import annotations
 
@@ -67,17 +67,17 @@ def _kill_at_some_time(child: subprocess.Popen[str], choice: random.Random) -> i
     return max(int(found[1]) for found in whole if found)
 
 
-def test_all_that_was_told_is_there_after_sigkill(tmp_path: Path) -> None:
+def test_all_that_was_confirmed_is_present_after_sigkill(tmp_path: Path) -> None:
     choice = random.Random(4)
     last = 0
     for seed in range(ROUNDS):
-        told = _kill_at_some_time(in_a_child(WRITER, tmp_path / "j", seed, ENDLESS), choice)
-        assert told >= last
+        results = _kill_at_some_time(in_a_child(WRITER, tmp_path / "j", seed, ENDLESS), choice)
+        assert results >= last
         with opened(tmp_path / "j") as journal:
             assert journal.losses == {}
             kept = OutboxTable(journal).last_numbers.get((AGENT, PRIORITY), 0)
             numbers = numbers_of(journal)
-            assert kept >= told
+            assert kept >= results
             assert numbers == list(range(kept - len(numbers) + 1, kept + 1))  # whole calls, in order, no gap
             last = kept
     assert last > ROUNDS  # they did get something done
@@ -110,7 +110,7 @@ def _told_without_a_sync(events: list[str]) -> int:
 
 
 @pytest.mark.skipif(not can_trace(), reason="strace is not installed, or may not trace")
-def test_nobody_is_told_before_the_fsync(tmp_path: Path) -> None:
+def test_nobody_is_notified_before_the_fsync(tmp_path: Path) -> None:
     assert _told_without_a_sync(_events_of(tmp_path, ONE_BY_ONE)) == 0
 
 
@@ -132,31 +132,31 @@ def _killed_at(path: Path, syscall: str, count: int) -> int | None:
     inject = ("-e", f"trace={syscall}", "-e", f"inject={syscall}:signal=KILL:when={count}")
     child = in_a_child(TWO_CALLS, path, 1, 2, prefix=("strace", "-f", "-o", os.devnull, *inject))
     out, err = child.communicate(timeout=120)
-    told = max((int(number) for number in re.findall(r"^told (\d+)$", out, re.MULTILINE)), default=0)
+    results = max((int(number) for number in re.findall(r"^told (\d+)$", out, re.MULTILINE)), default=0)
     if out.endswith("end\n") and child.returncode == 0:
         return None
     assert child.returncode == -signal.SIGKILL, err
-    return told
+    return results
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(not can_trace(), reason="strace is not installed, or may not trace")
 @pytest.mark.parametrize("syscall", SYSCALLS)
-def test_what_was_told_is_there_after_a_kill_at_every_write_and_every_sync(tmp_path: Path, syscall: str) -> None:
+def test_what_was_confirmed_is_present_after_a_kill_at_every_write_and_every_sync(tmp_path: Path, syscall: str) -> None:
     """Two calls of three messages each; the writes are those of opening a file that is there, and of two commits."""
     points = 0
     while True:
         path = tmp_path / f"j-{points}"
         with opened(path) as journal:
             OutboxTable(journal)
-        told = _killed_at(path, syscall, points + 1)
-        if told is None:
+        results = _killed_at(path, syscall, points + 1)
+        if results is None:
             break
         points += 1
         with opened(path) as journal:
             assert journal.losses == {}
             numbers = numbers_of(journal)
-            assert len(numbers) >= told
+            assert len(numbers) >= results
             assert numbers in ([], [1, 2, 3], [1, 2, 3, 4, 5, 6]), "whole calls"
     assert points >= 4
 
@@ -176,8 +176,8 @@ os._exit(0)
 
 
 @pytest.mark.skipif(not can_trace(), reason="strace is not installed, or may not trace")
-def test_what_a_killed_process_has_written_is_synced_before_anybody_is_told(tmp_path: Path) -> None:
-    """It may be in the kernel's memory alone; posted from there, then lost with the power, its numbers come again.
+def test_what_a_killed_process_has_written_is_synced_before_anybody_is_notified(tmp_path: Path) -> None:
+    """It may be in the kernel's memory alone; sent from there, then lost with the power, its numbers come again.
 
     (The trial write at opening syncs the log too, so the test does not fail without the checkpoint alone.)
     """
@@ -187,5 +187,5 @@ def test_what_a_killed_process_has_written_is_synced_before_anybody_is_told(tmp_
     child = in_a_child(READER, tmp_path / "j", 1, 0, prefix=prefix)
     child.communicate(timeout=120)
     lines = log.read_text(encoding="utf-8").splitlines()
-    told = next(at for at, line in enumerate(lines) if re.search(r'write\(1<.*>, "told', line))
-    assert any(re.search(r"(fdatasync|fsync)\(\d+<.*/j-wal>\) += 0", line) for line in lines[:told])
+    results = next(at for at, line in enumerate(lines) if re.search(r'write\(1<.*>, "told', line))
+    assert any(re.search(r"(fdatasync|fsync)\(\d+<.*/j-wal>\) += 0", line) for line in lines[:results])

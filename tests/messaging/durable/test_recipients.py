@@ -5,12 +5,12 @@ import asyncio
 import pytest
 
 import zmesh
-from tests.messaging.durable.test_outbox import Sender, Worker, numbers
+from tests.messaging.durable.test_sender import Sender, Worker, numbers
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
 from zmesh import MessageState
 from zmesh.messaging.durable.recipients import SEEN_MS
-from zmesh.messaging.durable.sender import LEAST_AHEAD
+from zmesh.messaging.protocol.work_queue import MIN_PREFETCH
 
 pytestmark = pytest.mark.computes
 
@@ -21,7 +21,7 @@ HOUR_S = SEEN_MS / 1000
 async def member(node, agent_id, worker=None, group=GROUP, queue=None):
     agent = await node.agent(agent_id, handler=worker or Worker())
     await node.call(agent.join_group, group, queue=queue)
-    await asyncio.sleep(0.6)  # heartbeats tell of the agent, and of its queue
+    await asyncio.sleep(0.6)  # heartbeats announce the agent and its queue
     return agent
 
 
@@ -84,7 +84,7 @@ async def test_messages_that_are_published_together_keep_their_groups(mesh):
     (sender, a, b), worker = await pair(mesh), Worker()
     await member(b, 9, worker, "jobs.*")
     groups = ["jobs.a", "jobs.b", "jobs.a"]
-    for _ in range(2):  # the second time nobody is asked for members, and all are stored in one turn
+    for _ in range(2):  # the second time nobody is asked for members, and all are stored in one tick
         receipts = await a.call(lambda: asyncio.gather(*(sender.agent.publish(g, b"", durable=True) for g in groups)))
         await sender.handled(*receipts)
     assert [message.group for message in worker.messages[3:]] == groups
@@ -196,7 +196,7 @@ async def test_a_member_is_forgotten_when_it_has_been_away_for_too_long(mesh):
     assert await copies(sender) == 1  # it is here, and its absence counts from now
     await go_away(mesh, b, nine, sender)
     a.host.clock.step_wall(5.5 * HOUR_S)
-    assert await copies(sender) == 1, "it may have been here an hour longer than was noted"
+    assert await copies(sender) == 1, "it may have been here an hour longer than was recorded"
     a.host.clock.step_wall(HOUR_S)
     assert await copies(sender) == 0
 
@@ -238,7 +238,7 @@ async def test_a_member_that_is_stuck_has_little_in_advance_and_others_do_the_re
     for payload in numbers(20):
         await sender.publish(GROUP, payload)
     await asyncio.sleep(1.0)
-    assert b.statistics.durable_kept == LEAST_AHEAD
+    assert b.statistics.durable_kept == MIN_PREFETCH
     await member(a, 8, quick, queue=QUEUE)
     await asyncio.sleep(3.0)
     assert sorted(quick.done, key=int) == numbers(19, 1)
@@ -252,7 +252,7 @@ async def test_a_quick_member_gets_more_in_advance(mesh):
     for payload in numbers(60):
         await sender.publish(GROUP, payload)
     await asyncio.sleep(1.5)
-    assert 4 * LEAST_AHEAD < b.statistics.durable_kept - len(worker.done) <= 22
+    assert 4 * MIN_PREFETCH < b.statistics.durable_kept - len(worker.done) <= 22
 
 
 @directed
@@ -272,14 +272,14 @@ async def test_messages_to_a_queue_go_to_who_has_the_least_to_do_and_not_into_ma
 async def test_what_has_not_left_for_a_silent_member_moves_long_before_what_it_has(mesh):
     (sender, a, b), other = await pair(mesh, durable_takeover_s=6.0), Worker()
     await member(b, 9, Worker(stuck_at=b"0"), queue=QUEUE)
-    receipts = [await sender.publish(GROUP, payload) for payload in numbers(LEAST_AHEAD + 1)]
+    receipts = [await sender.publish(GROUP, payload) for payload in numbers(MIN_PREFETCH + 1)]
     await asyncio.sleep(0.2)
     mesh.power_off("b")
     await asyncio.sleep(3.0)
     await member(a, 8, other, queue=QUEUE)
-    assert other.done == numbers(1, LEAST_AHEAD)
+    assert other.done == numbers(1, MIN_PREFETCH)
     await sender.handled(*receipts, within_s=6.0)
-    assert sorted(other.done) == numbers(LEAST_AHEAD + 1)
+    assert sorted(other.done) == numbers(MIN_PREFETCH + 1)
 
 
 @directed

@@ -1,4 +1,4 @@
-"""What groups and shared work keep in the journal's file. The rest of it is tested in ``tests/base/sqlite``."""
+"""What groups and work items keep in the journal's file. The rest of it is tested in ``test_tables_file.py``."""
 
 import sqlite3
 from contextlib import closing
@@ -12,8 +12,8 @@ from zmesh.messaging.durable.tables import (
     OutboxTable,
     StoredGroupMember,
     StoredSpan,
-    open_row,
-    seal,
+    pack_row,
+    unpack_row,
 )
 
 
@@ -27,15 +27,15 @@ def change(path, statement, *values):
 
 
 @pytest.mark.parametrize("group", ["", "jobs"])
-@pytest.mark.parametrize("is_shared", [False, True])
-def test_a_row_keeps_its_group_and_whether_its_sender_has_it_too(group, is_shared):
-    found = open_row(*seal(1, message(1, second_text="a", group=group, is_shared=is_shared)))
-    assert (found.second_text, found.group, found.is_shared) == ("a", group, is_shared)
+@pytest.mark.parametrize("is_reassignable", [False, True])
+def test_a_row_keeps_its_group_and_whether_its_sender_has_it_too(group, is_reassignable):
+    found = unpack_row(*pack_row(1, message(1, from_node="a", group=group, is_reassignable=is_reassignable)))
+    assert (found.from_node, found.group, found.is_reassignable) == ("a", group, is_reassignable)
 
 
 def test_damaged_members_of_a_group_are_reported_once_and_the_others_stay(tmp_path):
     path, losses = tmp_path / "messages.sqlite", []
-    members = [StoredGroupMember(9, 1000), StoredGroupMember(10, 2000, is_lasting=False)]
+    members = [StoredGroupMember(9, 1000), StoredGroupMember(10, 2000, has_fixed_id=False)]
     with closing(Journal(path, MESSAGES_FILE)) as journal:
         for queue in ("", "workers"):
             MemberTable(journal).store("jobs", queue, members)

@@ -1,4 +1,4 @@
-"""Jobs for any of several workers, when a worker dies of one, is stuck at one, or is gone together with the sender."""
+"""Work items when a worker dies of one, is stuck at one, or is gone together with the sender."""
 
 import asyncio
 from collections import Counter
@@ -6,12 +6,12 @@ from collections import Counter
 import pytest
 
 import zmesh
-from tests.messaging.durable.test_outbox import WORK, Sender, Worker, numbers
+from tests.messaging.durable.test_sender import WORK, Sender, Worker, numbers
 from tests.support.directed import directed
 from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of
 from zmesh.messaging.durable.takeover import STUCK_S, UNATTENDED_S, WAITING_S
-from zmesh.messaging.protocol.durable import ALONE_S
+from zmesh.messaging.protocol.durable import ISOLATION_S
 
 pytestmark = pytest.mark.computes
 
@@ -41,7 +41,7 @@ def waiting(node):
 
 
 async def jobs_of_a_script(mesh, to, payloads):
-    """Node b has stored jobs from node a, which has left. Its worker is stuck at b"0"."""
+    """Node b has stored work items from node a, which has left. Its worker is stuck at b"0"."""
     b, a = await mesh.node("b"), await mesh.node("a")
     agent = await hire(b, worker := Worker(stuck_at=b"0"))
     receipts = await give(await Sender.on(a), to, payloads)
@@ -52,7 +52,7 @@ async def jobs_of_a_script(mesh, to, payloads):
 
 @BOTH
 @directed
-async def test_a_worker_with_a_new_id_does_the_jobs_of_a_script_that_has_ended_and_only_once(mesh, to):
+async def test_a_worker_with_a_new_id_does_the_work_items_of_a_script_that_has_ended_and_only_once(mesh, to):
     a, b, _, ids = await jobs_of_a_script(mesh, to, numbers(3))
     await b.start()
     await hire(b, worker := Worker())
@@ -67,7 +67,7 @@ async def test_a_worker_with_a_new_id_does_the_jobs_of_a_script_that_has_ended_a
 
 @pytest.mark.slow
 @directed
-async def test_jobs_without_a_worker_are_a_problem_until_one_on_any_node_takes_them(mesh):
+async def test_work_items_without_a_worker_are_a_problem_until_one_on_any_node_takes_them(mesh):
     _, b, _, ids = await jobs_of_a_script(mesh, WORK, numbers(2))
     await b.start()
     await mesh.until(lambda: waiting(b), WAITING_S + 5.0)
@@ -79,7 +79,7 @@ async def test_jobs_without_a_worker_are_a_problem_until_one_on_any_node_takes_t
 
 @pytest.mark.slow
 @directed
-async def test_another_agent_of_the_node_does_the_jobs_of_one_that_was_closed(mesh):
+async def test_another_agent_of_the_node_does_the_work_items_of_one_that_was_closed(mesh):
     _, b, agent, _ = await jobs_of_a_script(mesh, WORK, numbers(3))
     await b.call(agent.close)
     await hire(b, worker := Worker())
@@ -112,7 +112,7 @@ async def test_received_copies_for_a_group_member_that_has_gone_are_no_problem(m
 
 
 @directed
-async def test_jobs_of_a_script_that_has_ended_leave_a_stuck_worker_for_good(mesh):
+async def test_work_items_of_a_script_that_has_ended_leave_a_stuck_worker_for_good(mesh):
     _, b, agent, _ = await jobs_of_a_script(mesh, WORK, numbers(4))
     await hire(await mesh.node("c"), other := Worker())
     await mesh.until(lambda: other.done == numbers(3, 1), UNATTENDED_S + 2.0)
@@ -130,7 +130,7 @@ ASKS = 'may.ask = ["work"]\nmay.publish-to = ["jobs"]\n'
 @BOTH
 @pytest.mark.parametrize("askers", ['"a", "b"', '"a"', '"b"'])
 @directed
-async def test_under_a_policy_a_job_is_passed_on_only_if_its_sender_and_its_node_may_both_ask(mesh, to, askers):
+async def test_under_a_policy_a_work_item_is_passed_on_only_if_its_sender_and_its_node_may_both_ask(mesh, to, askers):
     _, b, _, _ = await jobs_of_a_script(mesh, to, numbers(1))
     await b.start()
     c = await mesh.node("c")
@@ -143,7 +143,9 @@ async def test_under_a_policy_a_job_is_passed_on_only_if_its_sender_and_its_node
 
 @pytest.mark.slow
 @simulated
-async def test_messages_behind_a_hung_handler_or_without_a_reader_are_a_problem_and_a_long_job_alone_is_none(mesh):
+async def test_messages_behind_a_hung_handler_or_without_a_reader_are_a_problem_and_a_long_work_item_alone_is_none(
+    mesh,
+):
     network, done = await mesh.node("a"), asyncio.Event()
 
     async def reports(message):
@@ -180,12 +182,12 @@ async def test_ids_for_an_earlier_version_begin_with_the_journals_id_by_which_it
     assert [(await sender.why(each)).state for each in receipts] == ["handled"] * 2
 
 
-# -- long jobs ---------------------------------------------------------------------------------------------------------
+# -- long work items ---------------------------------------------------------------------------------------------------
 
 
 @BOTH
 @directed
-async def test_a_long_job_holds_up_no_other_while_a_worker_idles(mesh, to):
+async def test_a_long_work_item_holds_up_no_other_while_a_worker_idles(mesh, to):
     a, b, done = await mesh.node("a"), await mesh.node("b"), Counter()
 
     async def work(message):
@@ -204,7 +206,7 @@ async def test_a_long_job_holds_up_no_other_while_a_worker_idles(mesh, to):
 
 @pytest.mark.slow
 @directed
-async def test_a_job_leaves_a_reader_that_is_busy_with_something_else(mesh):
+async def test_a_work_item_leaves_a_reader_that_is_busy_with_something_else(mesh):
     a, b = await mesh.node("a"), await mesh.node("b")
     reader, sender = await hire(b, None), await Sender.on(a)
     (receipt,) = await give(sender, WORK, [b"job"])
@@ -216,7 +218,7 @@ async def test_a_job_leaves_a_reader_that_is_busy_with_something_else(mesh):
 
 @pytest.mark.slow
 @directed
-async def test_jobs_with_a_key_keep_their_order_behind_a_long_one(mesh):
+async def test_work_items_with_a_key_keep_their_order_behind_a_long_one(mesh):
     a = await mesh.node("a")
     worker, sender = Worker(pause_s=2.0), await Sender.on(a)
     for _ in range(2):
@@ -226,11 +228,11 @@ async def test_jobs_with_a_key_keep_their_order_behind_a_long_one(mesh):
     assert worker.begun == [b"0"]
 
 
-# -- jobs that kill ----------------------------------------------------------------------------------------------------
+# -- work items that kill ----------------------------------------------------------------------------------------------
 
 
 class Killer:
-    """Handlers that kill their process at the job b"bad", after ``pause_s``; at once if that is None."""
+    """Handlers that kill their process at the item b"bad", after ``pause_s``; at once if that is None."""
 
     def __init__(self, mesh, pause_s):
         self.mesh, self.pause_s = mesh, pause_s
@@ -261,7 +263,7 @@ async def dead_letters(nodes):
 
 @pytest.mark.parametrize(("to", "pause_s"), [(None, 0.05), (WORK, None)])
 @directed
-async def test_a_job_kills_no_more_workers_than_it_has_attempts(mesh, to, pause_s):
+async def test_a_work_item_kills_no_more_workers_than_it_has_attempts(mesh, to, pause_s):
     killer, a = Killer(mesh, pause_s), await mesh.node("a", durable_takeover_s=0.5)
     workers = [await mesh.node(f"w{number}", durable_attempts=2) for number in range(4)]
     for node in workers:
@@ -277,7 +279,7 @@ async def test_a_job_kills_no_more_workers_than_it_has_attempts(mesh, to, pause_
 
 @pytest.mark.parametrize("agent_id", [9, None])
 @directed
-async def test_a_job_that_runs_beside_one_that_kills_is_no_dead_letter(mesh, agent_id):
+async def test_a_work_item_that_runs_beside_one_that_kills_is_no_dead_letter(mesh, agent_id):
     killer, a = Killer(mesh, 0.05), await mesh.node("a")
     b, sender = await mesh.node("b", durable_attempts=3), await Sender.on(a)
     await hire(b, killer.on(b), agent_id)
@@ -308,7 +310,7 @@ async def test_a_last_attempt_that_takes_long_holds_up_other_agents_only_for_a_m
     await a.agent(9, handler=worker)
     await asyncio.sleep(1.0)
     await a.agent(11, handler=worker)
-    assert await mesh.until(lambda: worker.done == [b"second"], ALONE_S) > 1.0
+    assert await mesh.until(lambda: worker.done == [b"second"], ISOLATION_S) > 1.0
 
 
 @pytest.mark.slow

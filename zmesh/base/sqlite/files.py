@@ -21,7 +21,7 @@ from msgspec import Struct
 from zmesh.base.process.portability import SQLITE_FULL_SYNC, full_sync
 from zmesh.base.public import exported_from
 from zmesh.base.sqlite.encryption import check_mark, connect_encrypted, encrypt_file, find_key, is_plain
-from zmesh.base.sqlite.reserve import LEAST_BYTES, reserve_of
+from zmesh.base.sqlite.reserve import MIN_BYTES, reserve_of
 from zmesh.errors import JournalError
 
 # -- kinds of files ----------------------------------------------------------------------------------------------------
@@ -33,7 +33,7 @@ META_TABLE: Final = (
 
 
 class Unreadable(Exception):
-    """The file cannot be used in its present state; the text tells why."""
+    """The file cannot be used in its present state; the text says why."""
 
 
 class Schema(Struct, frozen=True):
@@ -150,7 +150,7 @@ def _open_with_reserve(path: Path, schema: Schema) -> OpenedFile:
         if not is_of_full_disk(error) or not path.exists():
             raise
     reserve = reserve_of(path)
-    with reserve.lent(max(reserve.held, LEAST_BYTES)):
+    with reserve.lent(max(reserve.held, MIN_BYTES)):
         return _open_or_replace(path, schema)
 
 
@@ -180,7 +180,7 @@ def is_of_another_process(error: sqlite3.Error) -> bool:
 def connect(path: Path, *, like: Path | None = None) -> sqlite3.Connection:
     """Connect with a journal's options. If the file should be encrypted and is not, it is encrypted now.
 
-    ``like`` is a file whose key to use, for a copy in another place. Raises ``JournalError``.
+    ``like`` is a file whose key to use, for a copy in another directory. Raises ``JournalError``.
     """
     key = find_key(like or path)
     if key is None:

@@ -52,7 +52,7 @@ MAX_GROUP_TASKS: Final = 4096  # so that the first of many tasks need not wait f
 COPIED_PAGES: Final = 64  # between two commits, while a copy is made: half a millisecond
 HOLD_S: Final = 1.0  # the longest that commits wait for the copies of other journals; usually it is milliseconds
 IDLE_S: Final = 0.03  # the longest delay of a task that may wait for others
-REST_S: Final = 1.0  # time without tasks before free pages are returned to the disk
+RELEASE_AFTER_S: Final = 1.0  # time without tasks before free pages are returned to the disk
 RETURNED_PAGES: Final = 256  # of 8 KiB, at once: a task that arrives meanwhile waits for some milliseconds
 FEW_PAGES: Final = 8  # the same on a full disk: the pages that move pass through the log
 # Then the log begins again, however short it is: to sync a file that grows takes twice as long as to overwrite it.
@@ -66,12 +66,16 @@ _opened: WeakValueDictionary[Path, Journal] = WeakValueDictionary()
 class Journal:
     """An SQLite file with one writing thread, which commits many tasks at once.
 
-    Opening reads the whole file, which blocks. It raises ``JournalError``, whose text tells what to do.
+    A task is a function of the connection, or rows to insert. Any thread may submit one, and gets its result through a
+    ``done`` callback after the fsync. Tasks that arrive during a commit share the next one (group commit), so the
+    number of fsyncs does not grow with the load.
+
+    Opening reads the whole file, which blocks. It raises ``JournalError``, whose text says what to do.
 
     ``call(function, *arguments)`` runs the callbacks; by default they run on the journal's thread. An unexpected error
-    of that thread or of a callback is raised in such a call, and the journal goes on. ``on_loss`` is called with each
+    of that thread or of a callback is raised in such a call, and the journal continues. ``on_loss`` is called with each
     ``JournalLoss``, and ``losses`` counts them by cause. If the file was unreadable, it was replaced: ``set_aside`` is
-    the old file's new name, and ``reason`` tells why.
+    the old file's new name, and ``reason`` says why.
     """
 
     def __init__(
@@ -100,8 +104,8 @@ class Journal:
         self._lock = threading.Lock()  # so that no task is queued after the None of ``close``
         self.is_closed = False
         self._is_ending = False  # used by the journal's thread only
-        # how long to wait for a task before ``_give_back``; None: there is nothing to return
-        self._rest_s: float | None = REST_S
+        # how long to wait for a task before ``_release_pages``; None: there is nothing to return
+        self._release_after_s: float | None = RELEASE_AFTER_S
         self._checkpoint_at = LOGGED_COMMITS
         self._copies: deque[JournalCopy] = deque()
         self._scrubs: deque[tuple[bool, Done[None]]] = deque()
@@ -236,9 +240,9 @@ class Journal:
     def _run(self) -> None:
         while not self._is_ending:
             try:
-                self._turn()
-            except Exception as error:  # noqa: BLE001  # without this thread, all later tasks would wait for ever
-                self._rest_s = None  # it may have been ``_give_back``
+                self._step()
+            except Exception as error:  # noqa: BLE001  # without this thread, all later tasks would wait forever
+                self._release_after_s = None  # it may have been ``_release_pages``
                 self._failed(error)
             while self._copies:
                 copy = self._copies.popleft()
@@ -248,7 +252,7 @@ class Journal:
                 rewrites, done = self._scrubs.popleft()
                 scrub = JournalTask(_nothing, done)
                 scrub.error = self._scrub(rewrites=rewrites)
-                self._hand_over([scrub], [])
+                self._schedule_callbacks([scrub], [])
         try:
             self.connection.close()
         except sqlite3.Error:
@@ -258,21 +262,21 @@ class Journal:
         try:
             self._call(_raise, error)
         except Exception:  # there is no event loop, or it is closed
-            logger.error("the journal %s goes on after an unexpected error", self.path, exc_info=error)
+            logger.error("the journal %s continues after an unexpected error", self.path, exc_info=error)
 
-    def _turn(self) -> None:
+    def _step(self) -> None:
         group, self._is_ending = self._collect()
         if group:
             self.commit(group)
-            self._rest_s = REST_S
+            self._release_after_s = RELEASE_AFTER_S
             if self.commits >= self._checkpoint_at:
                 self._checkpoint_at = self.commits + LOGGED_COMMITS
                 with suppress(sqlite3.Error):  # a full disk, for example: the log keeps its pages
                     self.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         elif not self._is_ending:
-            self._rest_s = 0 if self._give_back() else None
+            self._release_after_s = 0 if self._release_pages() else None
 
-    def _give_back(self) -> bool:
+    def _release_pages(self) -> bool:
         """Return some free pages to the disk. Returns whether there are more."""
         try:
             before = spare_pages(self.connection)
@@ -303,27 +307,27 @@ class Journal:
 
         The same connection does both, so SQLite puts those commits into the copy too.
         """
-        least_left = float("inf")
+        min_left = float("inf")
 
         def may_commit() -> bool:
             if self._is_ending or copy.is_released:
                 raise JournalError(f"the journal {self.path} was closed before its copy was whole: copy it again")
             return not copy.is_due
 
-        def go_on(status: int, left: int, total: int) -> None:
-            nonlocal least_left
+        def on_progress(status: int, left: int, total: int) -> None:
+            nonlocal min_left
             if status == sqlite3.SQLITE_DONE:
                 return
-            if left < least_left and may_commit() and not self.queue.empty():  # so the copy outruns any growth
-                least_left = left
-                self._turn()
+            if left < min_left and may_commit() and not self.queue.empty():  # so the copy outruns any growth
+                min_left = left
+                self._step()
             while may_commit() and self._pages() - (total - left) <= COPIED_PAGES:
                 copy.ready.set()
-                self._turn()
+                self._step()
 
         try:
-            go_on(sqlite3.SQLITE_OK, self._pages(), self._pages())
-            self.connection.backup(copy.target, pages=COPIED_PAGES, progress=go_on)
+            on_progress(sqlite3.SQLITE_OK, self._pages(), self._pages())
+            self.connection.backup(copy.target, pages=COPIED_PAGES, progress=on_progress)
         except Exception as error:  # noqa: BLE001  # handed to the caller; the thread continues
             if is_of_full_disk(error):
                 return JournalError(f"there is no room for a copy of {self.path}, the disk is full: free space there")
@@ -340,7 +344,7 @@ class Journal:
         until = 0.0
         while not group or group[-1].may_wait:
             try:
-                task = queue.get(timeout=max(0.0, until - time.monotonic()) if group else self._rest_s)
+                task = queue.get(timeout=max(0.0, until - time.monotonic()) if group else self._release_after_s)
             except Empty:
                 return group, False
             if task is None:
@@ -355,33 +359,33 @@ class Journal:
         return group, False
 
     def commit(self, group: list[JournalTask[Any]]) -> None:
+        """Commit a group in one transaction, or in parts if the disk is full, and report its results."""
         if self._transact(group):
             self.report_results(group)
             return
-        told: list[JournalTask[Any]] = []
+        finished: list[JournalTask[Any]] = []
         try:
             self._reserve.empty_log()
-            self._commit_in_parts(group, told)
+            self._commit_in_parts(group, finished)
         finally:
             self._refusal = None
-            self.report_results(
-                group[len(told) :]
-            )  # none, except after an error; each has the outcome of its last attempt
+            # No task is left, except after an error. Each then has the outcome of its last attempt.
+            self.report_results(group[len(finished) :])
 
-    def _commit_in_parts(self, group: list[JournalTask[Any]], told: list[JournalTask[Any]]) -> None:
-        """Commit what a full disk allows, in order, and add the finished tasks to ``told``."""
+    def _commit_in_parts(self, group: list[JournalTask[Any]], finished: list[JournalTask[Any]]) -> None:
+        """Commit what a full disk allows, in order, and add the finished tasks to ``finished``."""
         first = group[0]
         if self._transact_with_reserve(group):
             pass
         elif len(group) > 1:
-            self._commit_in_parts(group[: len(group) // 2], told)
-            self._commit_in_parts(group[len(group) // 2 :], told)
+            self._commit_in_parts(group[: len(group) // 2], finished)
+            self._commit_in_parts(group[len(group) // 2 :], finished)
             return
         elif isinstance(first, RemovalTask):
             self._remove_in_parts(first)
         elif self._has_claimed:
             self._refusal = first.error
-        told += group
+        finished += group
         self.report_results(group)
 
     def _remove_in_parts(self, removal: RemovalTask[Any]) -> None:
@@ -425,11 +429,11 @@ class Journal:
             self.commits += 1
         except Exception as error:  # noqa: BLE001  # handed to all submitters; the thread continues
             self.commits_failed += 1
-            self._give_up(group, error)
+            self._abort(group, error)
             return not is_of_full_disk(error)
         return True
 
-    def _give_up(self, group: list[JournalTask[Any]], error: Exception) -> None:
+    def _abort(self, group: list[JournalTask[Any]], error: Exception) -> None:
         """Fail all tasks of a group, of which nothing was stored. The next group is tried normally."""
         failed = explain(error, self.path) if isinstance(error, sqlite3.Error) else error
         for task in group:
@@ -443,7 +447,7 @@ class Journal:
             self.commits_failed += 1  # the next BEGIN fails too, and leads here again
 
     def _execute_all(self, group: list[JournalTask[Any]]) -> None:
-        """Execute tasks without savepoints, and those of one sink together. If one fails, begin again with care."""
+        """Execute tasks without savepoints, those of one sink together. If one fails, start over with savepoints."""
         tasks: list[JournalTask[Any]] = []
         try:
             for tasks in _by_sink(group):
@@ -491,6 +495,7 @@ class Journal:
         return explain(error, self.path) if isinstance(error, sqlite3.Error) else error
 
     def report_results(self, group: list[JournalTask[Any]]) -> None:
+        """Report the outcome of each task of a group, and the losses that these tasks have found."""
         losses = self._new_losses
         self._new_losses = []
         for loss in losses:
@@ -501,19 +506,19 @@ class Journal:
                     task.settled(task.error)
                 except Exception as error:  # noqa: BLE001  # the other tasks of the group must get their results
                     self._failed(error)
-        told = [task for task in group if task.done is not None]
+        finished = [task for task in group if task.done is not None]
         reports = losses if self._on_loss is not None else []
-        if told or reports:
-            self._hand_over(told, reports)
+        if finished or reports:
+            self._schedule_callbacks(finished, reports)
 
-    def _hand_over(self, told: list[JournalTask[Any]], reports: list[JournalLoss]) -> None:
+    def _schedule_callbacks(self, finished: list[JournalTask[Any]], reports: list[JournalLoss]) -> None:
         try:
-            self._call(self._tell_all, told, reports)
+            self._call(self._run_callbacks, finished, reports)
         except RuntimeError as error:  # the event loop is closed, and with it all waiting callers
-            logger.warning("%d results of the journal %s could not be delivered: %s", len(told), self.path, error)
+            logger.warning("%d results of the journal %s could not be delivered: %s", len(finished), self.path, error)
 
-    def _tell_all(self, told: list[JournalTask[Any]], reports: list[JournalLoss]) -> None:
-        for task in told:
+    def _run_callbacks(self, finished: list[JournalTask[Any]], reports: list[JournalLoss]) -> None:
+        for task in finished:
             try:
                 task.done(task.value, task.error)  # type: ignore[misc]  # tasks without ``done`` were left out
             except Exception as error:  # noqa: BLE001  # the other tasks of the group must get their results
@@ -705,13 +710,13 @@ class DependentWrites:
             self._waiting += 1
             number = self._number = self._number + 1
 
-        def told(value: T | None, error: Exception | None) -> None:
+        def on_done(value: T | None, error: Exception | None) -> None:
             with self._lock:
                 self._waiting -= 1
             if done is not None:
                 done(value, error)
 
-        self._journal.submit(partial(self._do, number, work), told, settled=self._settle, is_atomic=is_atomic)
+        self._journal.submit(partial(self._do, number, work), on_done, settled=self._settle, is_atomic=is_atomic)
 
     def _do(self, number: int, work: Callable[[sqlite3.Connection], T], connection: sqlite3.Connection) -> T:
         if number > self._failed:

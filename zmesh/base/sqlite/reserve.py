@@ -25,10 +25,10 @@ FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 BLOCK_BYTES: Final = 4 * KIB
 STEP_BYTES: Final = 64 * KIB  # a reserve grows by whole steps, and so not with each commit
 HEADROOM_BYTES: Final = 2 * MIB  # stays free for the other files of the node; a sixteenth of a smaller disk
-LEAST_BYTES: Final = 256 * KIB  # of a journal's reserve: deleting one row changes about ten pages
-MOST_DELETING_BYTES: Final = 4 * MIB
-MOST_AHEAD_BYTES: Final = 2 * MIB  # allowed at once, so that few commits have to look at the disk
-MOST_WASTE_BYTES: Final = 256 * KIB  # of one write: its pages may stay half empty
+MIN_BYTES: Final = 256 * KIB  # of a journal's reserve: deleting one row changes about ten pages
+MAX_DELETING_BYTES: Final = 4 * MIB
+MAX_AHEAD_BYTES: Final = 2 * MIB  # allowed at once, so that few commits have to check the disk
+MAX_WASTE_BYTES: Final = 256 * KIB  # of one write: its pages may stay half empty
 SHARED_NAME: Final = "reserve"  # in the directory of a mesh
 SHARED_BYTES: Final = 256 * KIB  # a start writes about ten blocks
 LEVELS: Final = 3  # directories above a file: HOME/MESH/nodes/NAME/incarnation
@@ -75,7 +75,8 @@ class Reserve:
         step = size
         held = 0
         while step >= BLOCK_BYTES and held < size:
-            held += step if self._hold(held + step) else 0
+            if self._hold(held + step):
+                held += step
             step //= 2
 
     def release(self) -> None:
@@ -103,7 +104,7 @@ def spare_bytes(directory: Path) -> int:
     """The free bytes of a directory's disk beyond the headroom. They are negative if the disk counts as full."""
     disk = os.statvfs(directory)
     if not disk.f_blocks:
-        return 1 << 62  # some file systems of networks tell no size
+        return 1 << 62  # some network file systems report no size
     free = disk.f_bavail if os.geteuid() else disk.f_bfree
     return free * disk.f_frsize - min(HEADROOM_BYTES, disk.f_blocks * disk.f_frsize // 16)
 
@@ -120,11 +121,11 @@ class JournalReserve:
         self._connection = connection
         self._page_bytes = int(connection.execute("PRAGMA page_size").fetchone()[0])
         self._reserve = reserve_of(path)
-        self._allowance = 0  # bytes that may be stored before the next look at the disk
+        self._allowance = 0  # bytes that may be stored before the next check of the disk
 
     def covers(self, size: int, *, may_use_headroom: bool) -> bool:
         """Whether so many bytes may be stored. If so, the reserve has grown by what they need."""
-        size += min(size, MOST_WASTE_BYTES)
+        size += min(size, MAX_WASTE_BYTES)
         if size <= self._allowance:
             self._allowance -= size
             return True
@@ -136,15 +137,15 @@ class JournalReserve:
 
     def _extend(self, size: int, may_use_headroom: bool) -> bool:
         pages, free, length = self._sizes()
-        ahead = min(max(pages // 4, STEP_BYTES), MOST_AHEAD_BYTES)
+        ahead = min(max(pages // 4, STEP_BYTES), MAX_AHEAD_BYTES)
         for allowance in (ahead, 0):
             logged = size + allowance
-            wanted = _for_deleting(pages) + max(0, pages - length + max(0, logged - free))
-            taken = logged + max(0, wanted - self._reserve.held)
+            needed = _for_deleting(pages) + max(0, pages - length + max(0, logged - free))
+            taken = logged + max(0, needed - self._reserve.held)
             needs_spare = allowance or not may_use_headroom  # any later write may use the allowance
             if logged > free and needs_spare and spare_bytes(self._path.parent) < taken:
                 continue
-            if self._reserve.hold(wanted):
+            if self._reserve.hold(needed):
                 self._allowance = allowance
                 return True
         return False
@@ -162,7 +163,7 @@ class JournalReserve:
         """Move the log's pages into the file, and keep only the reserve that is needed then."""
         self._reserve.release()
         self._allowance = 0
-        size = LEAST_BYTES
+        size = MIN_BYTES
         with suppress(sqlite3.Error, OSError):  # another program was quicker to take the space
             self._connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
             size = _for_deleting(self._sizes()[0])
@@ -181,7 +182,7 @@ def reserve_of(journal: Path) -> Reserve:
 
 def _for_deleting(file_bytes: int) -> int:
     """A deletion in a larger file may have more to rewrite, such as a message that becomes a dead letter."""
-    return LEAST_BYTES + min(file_bytes // 4, MOST_DELETING_BYTES)
+    return MIN_BYTES + min(file_bytes // 4, MAX_DELETING_BYTES)
 
 
 def keep_shared_reserve(mesh_directory: Path) -> None:

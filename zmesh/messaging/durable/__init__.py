@@ -1,4 +1,38 @@
-"""Durable messages: they survive the restart of either node."""
+"""Durable messages: they survive the restart of either node (docs/design/04-durable-messages.md).
+
+This is store-and-forward with at-least-once delivery. Each node has a *journal*, an SQLite file with an *outbox* and an
+*inbox*. ``send(..., durable=True)`` commits the message to the sender's outbox. The sender ships it to the node of the
+receiving agent, which commits it to its inbox and acknowledges it. The inbox delivers it to the handler until an
+attempt succeeds, the message expires, or it becomes a *dead letter*.
+
+The terms of this package:
+
+- A **sequence** is the ordered, numbered messages from one journal to one agent with one priority.
+- A **span** is consecutive messages of a sequence that share a row in the journal, and are processed as a unit.
+- A **batch** is the spans that travel in one record. An **ack** carries the answers and questions about them.
+- A **work item** is a message to a **target**, a capability or a queue group, that any of several agents may handle.
+  It is *reassignable*: the sender keeps it until it is handled, and moves it to another agent if the first is lost.
+- A **producer id** identifies the process that numbered a message. It exposes a sender whose disk was rolled back.
+
+The modules, in the order of a message's path:
+
+- ``service``: ``DurableMessages``, the entry point, which opens the journal; ``once``; the journal of a stopped node
+- ``recipients``: who gets the copies of a message to a group, and where agents are
+- ``sender``: ``DurableOutbox`` numbers and commits messages, and processes acks
+- ``shipping``: ``Shipper`` sends committed spans over the links
+- ``receiver``: ``DurableInbox`` deduplicates and commits batches, and decides what becomes of each message
+- ``dispatch``: hands messages to mailboxes, and collects their outcomes
+- ``acks``: what the inbox reports to senders
+- ``receipts``: the progress that a sender's ``Receipt`` shows
+- ``work_queue``: prefetch and reassignment of work items, at the sender and at the receiver
+- ``takeover``: work items whose sender is gone too, and incidents about messages that wait
+- ``locator``: targets, and the questions that this package asks about the mesh
+- ``spans``: the spans that the outbox and the inbox hold in memory, and their write-back to the journal
+- ``tables``: the journal's tables and row format
+- ``sender_epochs``: which process numbered which part of a sequence
+
+The I/O-free state machines of both sides are in ``zmesh.messaging.protocol.durable``.
+"""
 
 from zmesh.base.moved import former_names
 

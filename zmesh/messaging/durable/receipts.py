@@ -1,4 +1,8 @@
-"""How far the durable messages of this process have come, for their receipts."""
+"""The progress behind the ``Receipt`` of a durable message: sent, acknowledged, and then handled or failed.
+
+Receipts exist only in the process that called ``send``. Those of a span share one ``SpanProgress``, and
+``DurableReceipts`` finds it when an ack arrives, also after the messages have got other numbers.
+"""
 
 from __future__ import annotations
 
@@ -11,54 +15,55 @@ from weakref import ref
 
 from zmesh.errors import MessageFailed, NetworkError
 from zmesh.messaging.links.receipts import Receipt, message_failure
-from zmesh.messaging.protocol.durable import SentSpan
+from zmesh.messaging.protocol.durable import OutboxKey, SentSpan
 
-SPARE: Final = 512  # runs without receipts, or agents without messages, that may collect before they are removed
+SPARE: Final = 512  # spans without receipts, or agents without messages, that may collect before they are removed
 HANDLED: Final = "handled"
-SENT, KEPT, ENDED = range(3)  # the stages that a receipt can wait for
+SENT, ACKED, ENDED = range(3)  # the stages that a receipt can wait for
 
 
 class SpanProgress:
-    """How far the messages of one run have come, for their receipts.
+    """How far the messages of one span have come, for their receipts.
 
-    They are sent together and kept together, and end one after the other.
+    They are sent and acknowledged together, and end one after the other.
     """
 
-    __slots__ = ("__weakref__", "_outcomes", "_receipts", "_waiting", "is_kept", "numbers", "receipt_prefix", "run")
+    __slots__ = ("__weakref__", "_outcomes", "_receipts", "_waiting", "is_acked", "numbers", "receipt_prefix", "span")
 
-    def __init__(self, receipts: DurableReceipts, run: SentSpan, receipt_prefix: str) -> None:
+    def __init__(self, receipts: DurableReceipts, span: SentSpan, receipt_prefix: str) -> None:
         self.receipt_prefix = receipt_prefix
-        self.run = run  # where its messages were stored last
-        self.numbers = range(run.first, run.last + 1)  # that its receipts know
-        self.is_kept = False  # by the receiving node
+        self.span = span  # where its messages were stored last
+        self.numbers = range(span.first, span.last + 1)  # that its receipts know
+        self.is_acked = False  # by the receiving node
         self._receipts = receipts
         self._outcomes: dict[int, NetworkError | str] = {}  # "handled", or why a message was not
         self._waiting: list[dict[asyncio.Future[None], int]] = [{}, {}, {}]  # by stage: futures, and their numbers
 
     def give_receipts(self, futures: list[asyncio.Future[Receipt]]) -> None:
         """Wake the senders of the messages."""
-        for number, future in zip(self.numbers, futures, strict=False):  # jobs that are taken over have one for all
+        # Not strict: work items that are taken over have one future for all of them.
+        for number, future in zip(self.numbers, futures, strict=False):
             if not future.done():  # else the sender was cancelled, and nobody asks for the receipt
                 future.set_result(Receipt(self, number))
 
     def is_sent(self, _number: int) -> bool:
-        """Whether the message has left in a Post."""
-        return self.is_kept or self._receipts.is_out(self.run.to_agent, self.run.priority, self.run.first)
+        """Whether the message has left in a batch."""
+        return self.is_acked or self._receipts.is_out(self.span.to_agent, self.span.priority, self.span.first)
 
     def sent(self, number: int) -> asyncio.Future[None]:
-        """Wait until the message has left in a Post. Raises ``MessageFailed``."""
+        """Wait until the message has left in a batch. Raises ``MessageFailed``."""
         is_sent = self.is_sent(number)
         if not is_sent:
-            self._receipts.leaving[self.run] = self
+            self._receipts.leaving[self.span] = self
         return self._wait(SENT, number, is_sent)
 
     def is_acknowledged(self, _number: int) -> bool:
         """Whether the receiving node has the message on its disk."""
-        return self.is_kept
+        return self.is_acked
 
     def acknowledged(self, number: int) -> asyncio.Future[None]:
         """Wait until the receiving node has the message on its disk. Raises ``MessageFailed``."""
-        return self._wait(KEPT, number, self.is_kept)
+        return self._wait(ACKED, number, self.is_acked)
 
     def handled(self, number: int) -> asyncio.Future[None]:
         """Wait until a handler has returned. Raises ``MessageFailed``."""
@@ -81,7 +86,8 @@ class SpanProgress:
 
     def reached(self, stage: int) -> None:
         """Wake all that wait for this stage, or for an earlier one."""
-        self.is_kept |= stage == KEPT
+        if stage == ACKED:
+            self.is_acked = True
         for its_stage in range(stage + 1):
             waiting = self._waiting[its_stage]
             self._waiting[its_stage] = {}
@@ -93,19 +99,19 @@ class SpanProgress:
         """Record that messages were handled, or never will be."""
         if cause == HANDLED:
             self._outcomes |= dict.fromkeys(range(first, last + 1), HANDLED)
-            self.reached(KEPT)
+            self.reached(ACKED)
         else:
             for number in range(first, last + 1):
                 self._outcomes[number] = message_failure(f"{self.receipt_prefix}{number:x}", cause, error)
-        self._tell_outcomes()
+        self._settle_waiters()
 
     def stop(self, error: NetworkError) -> None:
         """End the receipts, because the node leaves and gets no more answers."""
         for number in self.numbers:
             self._outcomes.setdefault(number, error)
-        self._tell_outcomes()
+        self._settle_waiters()
 
-    def _tell_outcomes(self) -> None:
+    def _settle_waiters(self) -> None:
         for stage, waiting in enumerate(self._waiting):
             if waiting:
                 self._waiting[stage] = {future: at for future, at in waiting.items() if at not in self._outcomes}
@@ -123,14 +129,14 @@ def _settle(future: asyncio.Future[None], outcome: NetworkError | str) -> None:
         future.set_result(None)
 
 
-class Followed:
-    """Messages of a run under the numbers that they have now. A run has several if parts of it were moved."""
+class TrackedRange:
+    """Messages of a span under the numbers that they have now. A span has several if parts of it were moved."""
 
     __slots__ = ("first", "last", "moved_by", "progress")
 
-    def __init__(self, run: SentSpan, moved_by: int, progress: SpanProgress) -> None:
-        self.first = run.first
-        self.last = run.last
+    def __init__(self, span: SentSpan, moved_by: int, progress: SpanProgress) -> None:
+        self.first = span.first
+        self.last = span.last
         self.moved_by = moved_by  # the difference between these numbers and those that the receipts know
         self.progress = ref(progress)
 
@@ -139,80 +145,84 @@ _FIRST: Final = attrgetter("first")
 
 
 class DurableReceipts:
-    """The runs whose receipts are still in use.
+    """The spans whose receipts are still in use.
 
-    (A ``WeakValueDictionary`` would add a key and a callback for each.)
+    Progress is referenced weakly, so a sender that drops its receipts costs no memory. (A ``WeakValueDictionary``
+    would add a key and a callback for each.)
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, is_out: Callable[[int, int, int], bool]) -> None:
-        """``is_out`` says whether a message (agent, priority, number) that is not kept has left."""
+        """``is_out`` says whether a message (agent, priority, number) that is not acknowledged has left."""
         self.loop = loop
         self.is_out = is_out
-        self.leaving: dict[SentSpan, SpanProgress] = {}  # runs that have not left, and whose receipts wait for that
-        self._held: dict[tuple[int, int], list[Followed]] = {}  # by stream, in the order of their numbers
+        self.leaving: dict[SentSpan, SpanProgress] = {}  # spans that have not left, and whose receipts wait for that
+        self._tracked: dict[OutboxKey, list[TrackedRange]] = {}  # by sequence, in the order of their numbers
         self._count = 0
-        self._look_through_at = SPARE
+        self._prune_at = SPARE
 
-    def add(self, run: SentSpan, receipt_prefix: str) -> SpanProgress:
-        """Follow a run that was stored."""
-        progress = SpanProgress(self, run, receipt_prefix)
-        self._hold(run, 0, progress)
+    def add(self, span: SentSpan, receipt_prefix: str) -> SpanProgress:
+        """Track a span that was stored."""
+        progress = SpanProgress(self, span, receipt_prefix)
+        self._track(span, 0, progress)
         return progress
 
-    def _hold(self, run: SentSpan, moved_by: int, progress: SpanProgress) -> None:
-        self._held.setdefault(run[:2], []).append(Followed(run, moved_by, progress))
+    def _track(self, span: SentSpan, moved_by: int, progress: SpanProgress) -> None:
+        self._tracked.setdefault(span.sequence, []).append(TrackedRange(span, moved_by, progress))
         self._count += 1
-        if self._count > self._look_through_at:
-            there = {key: [each for each in held if each.progress() is not None] for key, held in self._held.items()}
-            self._held = {stream: held for stream, held in there.items() if held}
-            self._count = sum(map(len, self._held.values()))
-            self._look_through_at = 2 * self._count + SPARE
+        if self._count > self._prune_at:
+            in_use = {
+                key: [each for each in ranges if each.progress() is not None] for key, ranges in self._tracked.items()
+            }
+            self._tracked = {sequence: ranges for sequence, ranges in in_use.items() if ranges}
+            self._count = sum(map(len, self._tracked.values()))
+            self._prune_at = 2 * self._count + SPARE
 
-    def _find(self, run: SentSpan) -> Iterator[tuple[Followed, SpanProgress]]:
+    def _find(self, span: SentSpan) -> Iterator[tuple[TrackedRange, SpanProgress]]:
         """The progress of these messages, as far as their receipts are in use."""
-        held = self._held.get(run[:2], [])
-        for at in range(max(0, bisect_right(held, run.first, key=_FIRST) - 1), len(held)):
-            followed = held[at]
-            if followed.first > run.last:
+        ranges = self._tracked.get(span.sequence, [])
+        for at in range(max(0, bisect_right(ranges, span.first, key=_FIRST) - 1), len(ranges)):
+            tracked = ranges[at]
+            if tracked.first > span.last:
                 return
-            if followed.last >= run.first and (progress := followed.progress()) is not None:
-                yield followed, progress
+            progress = tracked.progress()
+            if tracked.last >= span.first and progress is not None:
+                yield tracked, progress
 
-    def move(self, before: SentSpan, run: SentSpan) -> None:
-        """Follow messages that have got other numbers. ``before`` may be a part of a run that was stored."""
-        for followed, progress in list(self._find(before)):
-            if self.leaving.pop(progress.run, None) is not None:
-                self.leaving[run] = progress
-            progress.run = run
-            self._hold(run, followed.moved_by + run.last - before.last, progress)
+    def move(self, before: SentSpan, span: SentSpan) -> None:
+        """Track messages that have got other numbers. ``before`` may be a part of a span that was stored."""
+        for tracked, progress in list(self._find(before)):
+            if self.leaving.pop(progress.span, None) is not None:
+                self.leaving[span] = progress
+            progress.span = span
+            self._track(span, tracked.moved_by + span.last - before.last, progress)
 
-    def forget(self, run: SentSpan) -> None:
-        """Stop following messages under these numbers, which are the last of their run: they were moved."""
-        for followed, _ in self._find(run):
-            followed.last = run.first - 1
+    def forget(self, span: SentSpan) -> None:
+        """Stop tracking messages under these numbers, which are the last of their span: they were moved."""
+        for tracked, _ in self._find(span):
+            tracked.last = span.first - 1
 
-    def left(self, run: SentSpan) -> None:
-        """Report that a run has left in a Post."""
-        if (progress := self.leaving.pop(run, None)) is not None:
+    def sent(self, span: SentSpan) -> None:
+        """Report that a span has left in a batch."""
+        if (progress := self.leaving.pop(span, None)) is not None:
             progress.reached(SENT)
 
-    def kept(self, run: SentSpan) -> None:
-        """Report that the receiving node keeps a run."""
-        for _, progress in self._find(run):
-            progress.reached(KEPT)
+    def acked(self, span: SentSpan) -> None:
+        """Report that the receiving node has acknowledged a span."""
+        for _, progress in self._find(span):
+            progress.reached(ACKED)
 
-    def ended(self, run: SentSpan, cause: str, error: str) -> None:
-        """Report that messages were handled, or never will be. They may be parts of several runs that were stored."""
-        for followed, progress in self._find(run):
-            first = max(run.first, followed.first)
-            last = min(run.last, followed.last)
-            progress.ended(first - followed.moved_by, last - followed.moved_by, cause, error)
+    def ended(self, span: SentSpan, cause: str, error: str) -> None:
+        """Report that messages were handled, or never will be. They may be parts of several spans that were stored."""
+        for tracked, progress in self._find(span):
+            first = max(span.first, tracked.first)
+            last = min(span.last, tracked.last)
+            progress.ended(first - tracked.moved_by, last - tracked.moved_by, cause, error)
 
     def close(self, error: NetworkError) -> None:
         """End all receipts, because the node leaves. The messages stay in the journal."""
-        for held in self._held.values():
-            for followed in held:
-                if (progress := followed.progress()) is not None:
+        for ranges in self._tracked.values():
+            for tracked in ranges:
+                if (progress := tracked.progress()) is not None:
                     progress.stop(error)
-        self._held.clear()
+        self._tracked.clear()
         self.leaving.clear()

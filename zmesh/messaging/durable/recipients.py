@@ -19,7 +19,7 @@ from zmesh.base.limits import ATTACHMENT_BYTES
 from zmesh.base.model import MessagePriority, MessageState
 from zmesh.base.wildcards import matches
 from zmesh.errors import NetworkError, Refused, UnknownAgent, UsageError
-from zmesh.messaging.durable.sender import AnyOf, GroupQueue, text_of
+from zmesh.messaging.durable.locator import GroupQueue, Target, encode_target
 from zmesh.messaging.durable.service import DurableMessages, MemberCopy
 from zmesh.messaging.durable.tables import StoredGroupMember, StoredSpan
 from zmesh.messaging.groups.publisher import GROUP_TIMEOUT_S, Groups, check_sealable
@@ -37,8 +37,8 @@ from zmesh.security.policy.enforcer import NOBODY
 from zmesh.security.policy.rules import Act
 
 MS: Final = 1000
-SEEN_MS: Final = 3_600_000  # how often the journal notes that a member is still present
-PASSING_S: Final = 3600.0  # how long a copy waits for an agent with a random id, which never returns
+SEEN_MS: Final = 3_600_000  # how often the journal records that a member is still present
+TRANSIENT_S: Final = 3600.0  # how long a copy waits for an agent with a random id, which never returns
 ANNOUNCING_S: Final = 30.0  # for the record of a node to list an agent that it has reported as a member
 MAX_MEMBERS: Final = 10_000  # of one group or queue; each gets a copy
 
@@ -52,7 +52,12 @@ class LocalMember(Protocol):
 
 
 class Recipients:
-    """The ``AgentLocator`` of durable messages. Used on the loop's thread."""
+    """Fans a durable message to a group out into one copy per member, and is the ``AgentLocator`` of the node.
+
+    Ordinary group messages reach only the members that are present. A durable publisher must also know the absent ones,
+    so it keeps a list of members of its own, in the journal. Each copy is then an ordinary durable message to one
+    agent. Used on the loop's thread.
+    """
 
     def __init__(
         self,
@@ -80,7 +85,7 @@ class Recipients:
         self._is_loaded = False
         self._asked: dict[str, tuple[Outbox, asyncio.Event]] = {}  # by node: the link it was asked over, and its answer
         self._askers: dict[Outbox, None] = {}  # nodes that are notified of the members here
-        self._outdated: dict[str, None] = {}  # those of ``_asked`` whose members were judged by an earlier policy
+        self._outdated: dict[str, None] = {}  # those of ``_asked`` whose members were checked by an earlier policy
         self._runtime.access.on_policy.append(lambda: self._outdated.update(dict.fromkeys(self._asked)))
         plane.dispatcher.register_control(AskMembers, self._receive_question)
         plane.dispatcher.register_control(MembersReport, self._receive_members)
@@ -96,53 +101,55 @@ class Recipients:
             return Reachability.ABSENT
         return Reachability.PRESENT if self._registry.is_alive(node_id) else Reachability.SILENT
 
-    def is_there(self, node_id: str) -> bool:
+    def is_up(self, node_id: str) -> bool:
         return bool(self._registry.incarnation_of(node_id)) and self._registry.is_alive(node_id)
 
-    def shares_work(self, node_id: str) -> bool:
+    def supports_reassignment(self, node_id: str) -> bool:
         return self._registry.table.supports_policies(node_id)
 
-    def knows_no_epochs(self, agent_id: int) -> bool:
+    def lacks_producer_ids(self, agent_id: int) -> bool:
         node_id = self.home_of(agent_id) or self._registry.table.last_home_of(agent_id)
         return node_id is not None and self._registry.table.lacks_voter_preference(node_id)
 
-    def may_pass_on(self, job: StoredSpan, to_agent: int) -> bool:
-        """Another node judges the job as one of this node's own. So this node checks its first sender too."""
+    def may_forward(self, work: StoredSpan, to_agent: int) -> bool:
+        """The next node sees this node as the sender, so check the original sender's rights here too."""
         own = self._runtime.node_id
         node_id = self.home_of(to_agent)
         if node_id is None or node_id == own:
             return node_id == own
-        senders = [(own, NOBODY), *((job.sender_node, sender) for sender in dict.fromkeys(job.senders))]
-        return all(self._runtime.access.would_admit(*sender, node_id, to_agent, job.group) for sender in senders)
+        senders = [(own, NOBODY), *((work.sender_node, sender) for sender in dict.fromkeys(work.senders))]
+        return all(self._runtime.access.would_admit(*sender, node_id, to_agent, work.group) for sender in senders)
 
-    def stand_in(self, wanted: AnyOf, from_agent: int) -> int | None:
-        if isinstance(wanted, GroupQueue):
-            for takers in (self._listed(wanted), self._members_to_serve((wanted.pattern, wanted.name))):
-                there = [one for one in takers if self.reachability(one) is Reachability.PRESENT and one != from_agent]
-                if allowed := [one for one in there if self.may_hear(one, wanted.pattern)]:
+    def choose_agent(self, target: Target, from_agent: int) -> int | None:
+        if isinstance(target, GroupQueue):
+            for candidates in (self._listed(target), self._members_to_serve((target.pattern, target.name))):
+                present = [
+                    one for one in candidates if self.reachability(one) is Reachability.PRESENT and one != from_agent
+                ]
+                if allowed := [one for one in present if self.may_hear(one, target.pattern)]:
                     return self._least_busy(allowed)
             return None
         with suppress(UnknownAgent, Refused):
-            return self._router.choose(wanted, from_agent).agent_id
+            return self._router.choose(target, from_agent).agent_id
         return None
 
-    def workers(self, wanted: AnyOf, from_agent: int) -> list[int]:
+    def workers(self, target: Target, from_agent: int) -> list[int]:
         found: list[int] = []
-        if isinstance(wanted, GroupQueue):
-            found = [one for one in self._listed(wanted) if one != from_agent]
+        if isinstance(target, GroupQueue):
+            found = [one for one in self._listed(target) if one != from_agent]
         else:
             with suppress(UnknownAgent):
-                capable = self._registry.capable(wanted.name)
+                capable = self._registry.capable(target.name)
                 may_offer = self._runtime.access.may_offer
-                found = [agent_id for agent_id, node_id, _ in capable if may_offer(node_id, wanted.name)]
+                found = [agent_id for agent_id, node_id, _ in capable if may_offer(node_id, target.name)]
         return [one for one in found if self.reachability(one) is Reachability.PRESENT]
 
-    def may_reach(self, node_id: str, from_agent: int, to_agent: int, group: str, is_sealed: bool) -> bool | None:
+    def may_send(self, node_id: str, from_agent: int, to_agent: int, group: str, is_sealed: bool) -> bool | None:
         access = self._runtime.access
         if not group:
             return access.may_send(node_id, from_agent, to_agent)
         if access.enforced is not None and not self._is_member(to_agent, group):
-            return None  # else a publisher could send to any agent. This one may join soon
+            return None  # otherwise a publisher could send to any agent. This agent may join soon
         if node_id != self._runtime.node_id and not access.may_here(Act.SUBSCRIBE, group, to_agent):
             return False
         if not is_sealed and not access.may_publish_unsealed(node_id, group):
@@ -174,15 +181,15 @@ class Recipients:
             self._runtime.access.check_publish_unsealed(group)
         nodes = await self._groups.readers(from_agent, group)
         await self._load()
-        await self._wait_for_members(dict.fromkeys((*nodes, *self._note_queues(group))))
+        await self._wait_for_members(dict.fromkeys((*nodes, *self._nodes_of_queues(group))))
         copies = dict.fromkeys(self._copies(from_agent, group), data)
         older = [node_id for node_id in nodes if not self._knows_members(node_id)]
         if is_sealed:
             listed = list(filter(self._registry.incarnation_of, older))
-            check_sealable(group, has_queues=any(one.to for one in copies), older=listed)
+            check_sealable(group, has_queues=any(one.target for one in copies), older=listed)
             copies = dict(self._sealed(from_agent, group, copies, data))
             older = []
-        withheld = {copy: copies.pop(copy) for copy in list(copies) if not self.may_hear(copy.to_agent, group)}
+        unsent = {copy: copies.pop(copy) for copy in list(copies) if not self.may_hear(copy.to_agent, group)}
         if not (copies or older):
             raise UnknownAgent(
                 f"nobody else is in group {group!r} and may hear it, or was when this node last published durably to "
@@ -191,9 +198,11 @@ class Recipients:
         self._durable.check_room(sum(map(len, copies.values())))  # all of them are stored, or none
         publish = partial(self._durable.publish, from_agent, group, is_sealed=is_sealed, priority=int(priority))
         storing = asyncio.gather(*starmap(publish, copies.items()))
-        if withheld:
-            withhold = partial(self._durable.withhold, from_agent, group, is_sealed=is_sealed, priority=int(priority))
-            await asyncio.gather(storing, *starmap(withhold, withheld.items()))
+        if unsent:
+            dead_letter_unsent = partial(
+                self._durable.dead_letter_unsent, from_agent, group, is_sealed=is_sealed, priority=int(priority)
+            )
+            await asyncio.gather(storing, *starmap(dead_letter_unsent, unsent.items()))
         receipts = await storing
         receipt = Receipt(GroupDelivery(receipts), 0, receipts[0].message_id if receipts else f"{group}:earlier")
         if older:
@@ -227,12 +236,13 @@ class Recipients:
         plain = (self._members_to_serve(key).values() for key in keys if not key[1])
         members = {one.agent_id: one for each in plain for one in each if one.agent_id != from_agent}
         for agent_id, member in members.items():
-            wait_s = self._absence_s if member.is_lasting else min(PASSING_S, self._absence_s)
+            wait_s = self._absence_s if member.has_fixed_id else min(TRANSIENT_S, self._absence_s)
             yield MemberCopy(agent_id, int(wait_s * MS))
         for pattern, name in keys:
             queue = GroupQueue(pattern, name)
-            if name and (taker := self._choose_member(queue, from_agent)) is not None:
-                yield MemberCopy(taker, to=text_of(queue))
+            chosen = self._choose_member(queue, from_agent) if name else None
+            if chosen is not None:
+                yield MemberCopy(chosen, target=encode_target(queue))
 
     def may_hear(self, agent_id: int, group: str) -> bool:
         """Whether the policy still lets the agent hear this group. An absent one may: it was checked when it joined."""
@@ -241,7 +251,7 @@ class Recipients:
 
     def _choose_member(self, queue: GroupQueue, from_agent: int) -> int | None:
         """The least busy member of a queue that is present, or else one that may return."""
-        found = self.stand_in(queue, from_agent)
+        found = self.choose_agent(queue, from_agent)
         if found is not None:
             return found
         return self._least_busy(
@@ -277,8 +287,8 @@ class Recipients:
             for group, queue in agent.queues.items():
                 yield ReportedMember(group, agent_id, queue, agent.is_lasting)
 
-    def _note_queues(self, group: str) -> Iterator[str]:
-        """The nodes with members of the group's queues. Members on nodes of earlier versions are noted on the way."""
+    def _nodes_of_queues(self, group: str) -> Iterator[str]:
+        """The nodes with members of the group's queues. Also records the members on nodes of earlier versions."""
         for pattern, queue in self._registry.queues_of(group):
             for agent_id, node_id, _ in self._registry.members((pattern, queue)):
                 yield node_id
@@ -302,9 +312,9 @@ class Recipients:
             age_ms = now_ms - member.seen_ms
             if reachability is Reachability.PRESENT:
                 if age_ms > SEEN_MS:
-                    self._put(key, StoredGroupMember(agent_id, now_ms, member.is_lasting))
+                    self._put(key, StoredGroupMember(agent_id, now_ms, member.has_fixed_id))
             elif age_ms > self._absence_s * MS + SEEN_MS or (
-                not member.is_lasting and self._node_of_member(agent_id) is None  # one that is cut off may return
+                not member.has_fixed_id and self._node_of_member(agent_id) is None  # one that is cut off may return
             ):
                 self._remove(key, agent_id)
         return self._members.get(key, {})
@@ -312,12 +322,12 @@ class Recipients:
     def _node_of_member(self, agent_id: int) -> str | None:
         """A member is reported over the link, which can be quicker than the gossip that announces the agent."""
         node_id, until = self._unlisted.get(agent_id, (None, 0.0))
-        is_awaited = node_id is not None and self._runtime.clock() < until and self.is_there(node_id)
+        is_awaited = node_id is not None and self._runtime.clock() < until and self.is_up(node_id)
         return self.home_of(agent_id) or (node_id if is_awaited else None)
 
-    def _update_members(self, told: Iterable[ReportedMember]) -> None:
+    def _update_members(self, reported: Iterable[ReportedMember]) -> None:
         now_ms = self._runtime.wall_ms()
-        for one in told:
+        for one in reported:
             key = one.group, one.queue
             if not one.is_present or key not in self._members or one.agent_id not in self._members[key]:
                 for other in [other for other in self._members if other[0] == one.group]:
@@ -345,19 +355,20 @@ class Recipients:
 
     async def _wait_for_members(self, nodes: Iterable[str]) -> None:
         """Wait until these nodes have reported which of their agents are in groups. They report changes unasked."""
-        waits = [told for node_id in nodes if (told := self._ask(node_id)) is not None and not told.is_set()]
+        answers = [self._ask(node_id) for node_id in nodes]
+        waits = [answer for answer in answers if answer is not None and not answer.is_set()]
         if not waits:
             return
         with suppress(TimeoutError):
             async with asyncio.timeout(self._runtime.with_min_wait(GROUP_TIMEOUT_S)):
-                for told in waits:
-                    await told.wait()
-        for told in waits:
-            told.set()  # a node that does not answer is not waited for again
+                for answer in waits:
+                    await answer.wait()
+        for answer in waits:
+            answer.set()  # a node that does not answer is not waited for again
 
     def _ask(self, node_id: str) -> asyncio.Event | None:
         """An event that is set when the node has answered. None if it cannot be asked now."""
-        if node_id == self._runtime.node_id or not self._knows_members(node_id) or not self.is_there(node_id):
+        if node_id == self._runtime.node_id or not self._knows_members(node_id) or not self.is_up(node_id):
             return None
         link = self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
         asked = self._asked.get(node_id)
@@ -367,23 +378,23 @@ class Recipients:
             link.append_control(AskMembers())
         return asked[1]
 
-    def _receive_members(self, outbox: Outbox, note: MembersReport) -> None:
+    def _receive_members(self, outbox: Outbox, report: MembersReport) -> None:
         node_id = outbox.origin.node_id
         if node_id not in self._asked:
             return
         now = self._runtime.clock()
         may = self._runtime.access.may
-        self._unlisted = {agent_id: told for agent_id, told in self._unlisted.items() if now < told[1]}
-        for one in note.members:
+        self._unlisted = {agent_id: entry for agent_id, entry in self._unlisted.items() if now < entry[1]}
+        for one in report.members:
             if one.is_present and len(self._unlisted) < MAX_MEMBERS and self._registry.home_of(one.agent_id) is None:
                 self._unlisted.setdefault(one.agent_id, (node_id, now + ANNOUNCING_S))
         self._update_members(
             one
-            for one in note.members
+            for one in report.members
             if self._registry.home_of(one.agent_id) in (node_id, None)
             and not (one.is_present and may(node_id, Act.SUBSCRIBE, one.group) is False)
         )
-        if note.is_last:
+        if report.is_last:
             self._asked[node_id][1].set()
 
     # -- members on this node ------------------------------------------------------------------------------------------
@@ -392,9 +403,8 @@ class Recipients:
         self._askers = {asker: None for asker in self._askers if asker.closed is None} | {outbox: None}
         members = list(self._own_members())
         for at in range(0, max(1, len(members)), MAX_REPORTED_MEMBERS):
-            outbox.send_control(
-                MembersReport(members[at : at + MAX_REPORTED_MEMBERS], at + MAX_REPORTED_MEMBERS >= len(members))
-            )
+            end = at + MAX_REPORTED_MEMBERS
+            outbox.send_control(MembersReport(members[at:end], is_last=end >= len(members)))
 
     async def announce_membership(self, agent: LocalMember, group: str, queue: str | None, *, is_present: bool) -> None:
         """Announce that an agent here has joined or left a group. Returns when the nodes that publish durably know."""
@@ -404,10 +414,10 @@ class Recipients:
         askers = [asker for asker in self._askers if asker.closed is None]
         for asker in askers:
             asker.send_control(MembersReport([one], is_last=False))
-        taken = [self._links.link_to_node(asker.origin.node_id).flush_control_messages() for asker in askers]
+        flushes = [self._links.link_to_node(asker.origin.node_id).flush_control_messages() for asker in askers]
         with suppress(TimeoutError):
             async with asyncio.timeout(self._runtime.with_min_wait(GROUP_TIMEOUT_S)):
-                await asyncio.gather(*taken, return_exceptions=True)
+                await asyncio.gather(*flushes, return_exceptions=True)
 
     def groups_of(self, agent: LocalMember) -> list[tuple[str, str]]:
         """The groups that an agent here is in, each with its queue or ""."""

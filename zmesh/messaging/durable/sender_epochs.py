@@ -1,7 +1,8 @@
-"""Which process of a sender has numbered which durable messages of a stream.
+"""Which process of a sender has numbered which durable messages of a sequence.
 
-A sender whose disk was set back gives numbers again that its receivers have seen. It cannot know that. So each of its
-processes draws a random **epoch**, and a message is a duplicate only if its number and its epoch are both known.
+A sender whose disk was rolled back uses numbers again that its receivers have seen, and cannot know that. So each of
+its processes draws a random **producer id**, as in Kafka. A message is a duplicate only if the receiver has had its
+number from the same producer. The journal's rows call it an epoch.
 """
 
 from __future__ import annotations
@@ -11,50 +12,55 @@ from collections.abc import Iterable, Iterator
 from operator import itemgetter
 from typing import Final
 
-UNKNOWN: Final = 0  # the epoch of messages that an earlier version has numbered, or stored
-FORGOTTEN: Final = -1  # the epoch of numbers that are older than all that is remembered
-SPARE_EPOCHS: Final = 32  # remembered beyond those that the sender has messages of, in case its disk is set back
+UNKNOWN: Final = 0  # the producer id of messages that an earlier version has numbered, or stored
+FORGOTTEN: Final = -1  # the producer id of numbers that are older than all that is remembered
+SPARE_PRODUCERS: Final = 32  # remembered beyond those that the sender has messages of, in case its disk is rolled back
 _AFTER: Final = itemgetter(1)
 
 
 class ProducerHistory:
-    """The epochs of one stream. ``begun`` has each with the number after which it begins, in ascending order."""
+    """The producers of one sequence. ``starts`` has each id with the number after which it begins, ascending."""
 
-    __slots__ = ("begun",)
+    __slots__ = ("starts",)
 
-    def __init__(self, begun: Iterable[tuple[int, int]] = ()) -> None:
-        self.begun = list(begun)
+    def __init__(self, starts: Iterable[tuple[int, int]] = ()) -> None:
+        self.starts = list(starts)
 
-    def note(self, epoch: int, after: int, oldest: int) -> bool:
-        """Note that the numbers after ``after`` belong to this epoch. Returns whether that is news.
+    def record(self, producer_id: int, after: int, oldest: int) -> bool:
+        """Record that the numbers after ``after`` belong to this producer. Returns whether that changes the history.
 
-        ``oldest`` is the lowest number that the sender still has, and may post again.
+        ``oldest`` is the lowest number that the sender still has, and may send again.
         """
-        begun = self.begun
-        if (begun[-1][0] == epoch and begun[-1][1] <= after) if begun else epoch == UNKNOWN:
+        starts = self.starts
+        if starts:
+            latest, latest_after = starts[-1]
+            if latest == producer_id and latest_after <= after:
+                return False
+        elif producer_id == UNKNOWN:
             return False
-        if not begun and after:
-            begun.append((UNKNOWN, 0))
-        del begun[bisect_left(begun, after, key=_AFTER) :]  # their messages could not be stored
-        if not begun or begun[-1][0] != epoch:
-            begun.append((epoch, after))
-        del begun[: max(0, bisect_left(begun, oldest, key=_AFTER) - 1 - SPARE_EPOCHS)]
+        elif after:
+            starts.append((UNKNOWN, 0))
+        del starts[bisect_left(starts, after, key=_AFTER) :]  # their messages could not be stored
+        if not starts or starts[-1][0] != producer_id:
+            starts.append((producer_id, after))
+        del starts[: max(0, bisect_left(starts, oldest, key=_AFTER) - 1 - SPARE_PRODUCERS)]
         return True
 
     def at(self, number: int) -> int:
-        """The epoch of a number that is not beyond the stream's last one."""
-        if not self.begun:
+        """The producer id of a number that is not beyond the sequence's last one."""
+        if not self.starts:
             return UNKNOWN
-        index = bisect_left(self.begun, number, key=_AFTER)
-        return self.begun[index - 1][0] if index else FORGOTTEN
+        index = bisect_left(self.starts, number, key=_AFTER)
+        return self.starts[index - 1][0] if index else FORGOTTEN
 
-    def has_others(self, epoch: int, first: int, last: int) -> bool:
-        """Whether the stream has messages of another epoch under these numbers."""
-        return epoch != UNKNOWN and not {self.at(first), self.at(last)} <= {epoch, UNKNOWN}
+    def has_others(self, producer_id: int, first: int, last: int) -> bool:
+        """Whether the sequence has messages of another producer under these numbers."""
+        return producer_id != UNKNOWN and not {self.at(first), self.at(last)} <= {producer_id, UNKNOWN}
 
-    def spans(self, last: int) -> Iterator[tuple[int, int, int]]:
-        """Each epoch with its first and last number, in a stream that ends at ``last``."""
-        begun = self.begun or [(UNKNOWN, 0)]
-        for (epoch, after), end in zip(begun, [*map(_AFTER, begun[1:]), last], strict=True):
+    def ranges(self, last: int) -> Iterator[tuple[int, int, int]]:
+        """Each producer id with its first and last number, in a sequence that ends at ``last``."""
+        starts = self.starts or [(UNKNOWN, 0)]
+        ends = [*map(_AFTER, starts[1:]), last]
+        for (producer_id, after), end in zip(starts, ends, strict=True):
             if after < min(end, last):
-                yield epoch, after + 1, min(end, last)
+                yield producer_id, after + 1, min(end, last)

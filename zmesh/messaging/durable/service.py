@@ -1,7 +1,7 @@
-"""Durable messages: they survive the restart of either node (docs/design/04-durable-messages.md).
+"""The entry point of durable messages (docs/design/04-durable-messages.md).
 
-``DurableMessages`` opens the node's journal, and makes its two halves: ``outbox.py`` sends,
-``inbox.py`` receives. Further below are ``once``, and the functions for the journal of a stopped node.
+``DurableMessages`` opens the node's journal, and creates its two halves: ``DurableOutbox`` (``sender.py``) and
+``DurableInbox`` (``receiver.py``). Further below are ``once``, and the functions for the journal of a stopped node.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import sqlite3
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from math import inf
 from pathlib import Path
 from types import TracebackType
@@ -23,9 +24,10 @@ from zmesh.base.public import exported_from
 from zmesh.base.sqlite.files import JournalLoss, holds_messages
 from zmesh.base.sqlite.journal import Done, Journal, wait_for
 from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent, UsageError
+from zmesh.messaging.durable.acks import DurableBatchAcks
+from zmesh.messaging.durable.locator import AgentLocator, encode_target
 from zmesh.messaging.durable.receiver import DurableInbox, size_of
-from zmesh.messaging.durable.sender import AgentLocator, DurableOutbox, new_epoch, resent_run, text_of, withheld_run
-from zmesh.messaging.durable.shipping import DurableBatchAcks
+from zmesh.messaging.durable.sender import DurableOutbox, new_producer_id, resent_span, unsent_span
 from zmesh.messaging.durable.tables import (
     MESSAGES_FILE,
     DeadLetter,
@@ -61,7 +63,7 @@ from zmesh.security.policy.rules import Act
 
 INBOX_FULL: Final = "the waiting messages have reached durable_inbox_limit_bytes"
 RETRY_S: Final = 5.0  # between two attempts to open the journal
-FULL_S: Final = 5.0  # an inbox counts as full for so long after a Post had to wait: a busy one fills again at once
+FULL_S: Final = 5.0  # an inbox counts as full for so long after a batch had to wait: a busy one fills again at once
 
 
 class MemberCopy(NamedTuple):
@@ -69,11 +71,16 @@ class MemberCopy(NamedTuple):
 
     to_agent: int
     ttl_ms: int = 0
-    to: str = ""  # the queue, if any of its members may have the copy, as ``text_of`` writes it
+    target: str = ""  # the encoded queue, if any of its members may have the copy
 
 
 class DurableMessages:
-    """The durable messages of a running node. The journal is made on first use: a node without any has no file."""
+    """The durable messages of a running node: what agents send and publish, and what arrives over the links.
+
+    The journal is opened at the start if it exists, and is otherwise created on first use: a node without durable
+    messages has no file. Until then ``outbox`` and ``inbox`` are None. This class routes calls and records to these
+    two, and applies backpressure: batches wait here, and hold their link's credit, while the inbox is full.
+    """
 
     locator: AgentLocator  # set by the owner of the agents, which is created after this object and before ``start``
 
@@ -108,17 +115,17 @@ class DurableMessages:
         self._journal: MessageJournal | None = None
         self.outbox: DurableOutbox | None = None
         self.inbox: DurableInbox | None = None
-        self._reviews: tuple[OrphanedWork, WaitingMessages] | tuple[()] = ()
-        self._notes = DurableBatchAcks(runtime, link_to, self._receive_own_note)
-        self._obstacle = ""  # why the journal cannot be opened for what has come
+        self._watchers: tuple[OrphanedWork, WaitingMessages] | tuple[()] = ()
+        self._acks = DurableBatchAcks(runtime, link_to, self._receive_own_ack)
+        self._open_error = ""  # why the journal cannot be opened for the batches that have arrived
         self._opening = asyncio.Lock()
         self._is_closed = False
         # the arguments of the last ``send``, then its type and priority as plain numbers
         self._checked: tuple[Any, ...] = (object(),)
         self._agents: dict[int, None] = {}  # of this node
         self._pending = PendingBatches()
-        self._full_at = 0.0  # when a Post last found the inbox full
-        self._is_taking_pending = False  # in the next turn of the loop
+        self._full_at = 0.0  # when a batch last found the inbox full
+        self._is_taking_pending = False  # in the next tick of the event loop
         plane.dispatcher.register(self.receive, Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
         plane.message_reports.sources.append(self.report_of)
         runtime.timers.add(self._tick)
@@ -158,7 +165,7 @@ class DurableMessages:
             self._journal, outbox, inbox = await in_thread(self._read, self._storage)
             self.outbox = outbox
             self.inbox = inbox
-        self._reviews = (
+        self._watchers = (
             OrphanedWork(self._runtime, self.locator, inbox, outbox),
             WaitingMessages(self._runtime, inbox, outbox),
         )
@@ -176,22 +183,22 @@ class DurableMessages:
             outbox = DurableOutbox(
                 self._runtime,
                 journal,
+                self._acks,
                 self._limit_bytes,
-                mesh=self.locator,
+                locator=self.locator,
                 takeover_s=self._takeover_s,
                 link_to=self._link_to,
-                deliver_here=self._receive_own_post,
-                tell=self._notes.send,
+                loopback=self._receive_own_batch,
             )
             inbox = DurableInbox(
                 self._runtime,
                 self._mailboxes,
                 journal,
-                self._notes,
+                self._acks,
                 self._attempts,
                 self._silence_s,
-                mesh=self.locator,
-                room_made=self._room_made,
+                locator=self.locator,
+                on_room=self._room_made,
             )
         except BaseException:
             journal.close()
@@ -217,7 +224,7 @@ class DurableMessages:
             self.inbox.leave()
 
     def leave(self, error: NetworkError) -> None:
-        """Receive, send and hand out nothing more, because the node leaves. What handlers have done still counts."""
+        """Receive, send and deliver nothing more, because the node leaves. What handlers have done still counts."""
         self._is_closed = True
         self._dispatcher.unregister(Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
         if self.outbox is not None and self.inbox is not None:
@@ -230,7 +237,7 @@ class DurableMessages:
             await asyncio.sleep(0)  # let handlers that were just stopped, or have just returned, report that
             self.inbox.flush()
         if self.outbox is not None:
-            self.outbox.delete_gathered()
+            self.outbox.flush()
         self.outbox = self.inbox = None
         if self._journal is not None:
             await in_thread(self._journal.close)
@@ -255,7 +262,9 @@ class DurableMessages:
 
         Neither this function nor those that it calls are coroutines: each would cost 1 us for every message.
         """
-        last = self._checked  # compared by identity, because 9.0 and True equal integers
+        # A fast path: arguments that are the same objects as in the last call are not checked again. Equality would not
+        # do, because 9.0 and True equal integers.
+        last = self._checked
         if not (
             last[0] is from_agent
             and last[1] is to_agent
@@ -274,17 +283,17 @@ class DurableMessages:
                 int(message_type),
                 int(priority),
             )
-        to = "" if capability is None else text_of(capability)
+        target = "" if capability is None else encode_target(capability)
         kind = last[5] + SEALED if is_sealed else last[5]
         if self.outbox is None:
-            return self._open_and_submit(from_agent, to_agent, last[6], kind, ttl_ms, payload, to)
-        return self.outbox.submit(from_agent, to_agent, last[6], kind, ttl_ms, payload, to)
+            return self._open_and_submit(from_agent, to_agent, last[6], kind, ttl_ms, payload, target)
+        return self.outbox.submit(from_agent, to_agent, last[6], kind, ttl_ms, payload, target)
 
     async def _open_and_submit(
-        self, from_agent: int, to_agent: int, priority: int, message_type: int, ttl_ms: int, payload: bytes, to: str
+        self, from_agent: int, to_agent: int, priority: int, message_type: int, ttl_ms: int, payload: bytes, target: str
     ) -> Receipt:
         outbox, _ = await self._open()
-        return await outbox.submit(from_agent, to_agent, priority, message_type, ttl_ms, payload, to)
+        return await outbox.submit(from_agent, to_agent, priority, message_type, ttl_ms, payload, target)
 
     # -- messages to groups --------------------------------------------------------------------------------------------
 
@@ -297,13 +306,13 @@ class DurableMessages:
     def publish(
         self, from_agent: int, group: str, copy: MemberCopy, payload: bytes, *, is_sealed: bool, priority: int
     ) -> Awaitable[Receipt]:
-        """Store one copy of a message to a group. Call this in the same turn of the loop as ``check_room``."""
+        """Store one copy of a message to a group. Call this in the same tick of the event loop as ``check_room``."""
         if self.outbox is None:
             raise NotJoined("this node has left the mesh: join again, then publish")
-        kind = MessageType.BROADCAST + SEALED * is_sealed
-        return self.outbox.submit(from_agent, copy.to_agent, priority, kind, copy.ttl_ms, payload, copy.to, group)
+        kind = MessageType.BROADCAST + (SEALED if is_sealed else 0)
+        return self.outbox.submit(from_agent, copy.to_agent, priority, kind, copy.ttl_ms, payload, copy.target, group)
 
-    def withhold(
+    def dead_letter_unsent(
         self, from_agent: int, group: str, copy: MemberCopy, payload: bytes, *, is_sealed: bool, priority: int
     ) -> Awaitable[None]:
         """Like ``publish``, for a member that the policy no longer lets hear the group: its copy is a dead letter."""
@@ -311,14 +320,29 @@ class DurableMessages:
             raise NotJoined("this node has left the mesh: join again, then publish")
         runtime = self._runtime
         node_id = self.locator.home_of(copy.to_agent) or self._runtime.node_id
-        kind = MessageType.BROADCAST + SEALED * is_sealed
-        message_id = f"{new_epoch():012x}:{copy.to_agent:x}:{priority}:1"
-        head = copy.to_agent, priority, 1, 1, [from_agent], kind, message_id, runtime.wall_ms(), 0
-        message = StoredSpan(*head, [payload], len(payload), runtime.node_id, group=group, wanted=copy.to, node=node_id)
-        return self.inbox.withhold(message, runtime.access.explain(node_id, Act.SUBSCRIBE, group))
+        kind = MessageType.BROADCAST + (SEALED if is_sealed else 0)
+        message_id = f"{new_producer_id():012x}:{copy.to_agent:x}:{priority}:1"
+        message = StoredSpan(
+            copy.to_agent,
+            priority,
+            first=1,
+            last=1,
+            senders=[from_agent],
+            message_type=kind,
+            message_id=message_id,
+            timestamp_ms=runtime.wall_ms(),
+            expires_ms=0,
+            payloads=[payload],
+            payload_bytes=len(payload),
+            from_node=runtime.node_id,
+            group=group,
+            target=copy.target,
+            node=node_id,
+        )
+        return self.inbox.dead_letter_unsent(message, runtime.access.explain(node_id, Act.SUBSCRIBE, group))
 
     def work_of(self, agent_id: int) -> int:
-        """How many unfinished messages an agent has from this node that other agents could do as well."""
+        """How many unfinished work items an agent has from this node."""
         return self.outbox.work_of(agent_id) if self.outbox is not None else 0
 
     async def stored_members(self) -> dict[tuple[str, str], dict[int, StoredGroupMember]]:
@@ -332,6 +356,7 @@ class DurableMessages:
             MemberTable(self._journal).store(*key, members)
 
     def serve(self, agent_id: int, *, is_present: bool) -> None:
+        """Start or stop delivering to an agent of this node."""
         if is_present:
             self._agents[agent_id] = None
         else:
@@ -343,7 +368,7 @@ class DurableMessages:
         """Find agents that are on other nodes now."""
         if self.outbox is not None and self.inbox is not None and not self._is_closed:
             self.outbox.mesh_changed()
-            self.inbox.mesh_changed()
+            self.inbox.work.mesh_changed()
 
     def _tick(self, now: float) -> float:
         if self.outbox is None or self.inbox is None or self._is_closed:
@@ -353,52 +378,55 @@ class DurableMessages:
             due = min(due, max(now, self._full_at + FULL_S))
         else:
             self._incidents.end(IncidentKind.INBOX_FULL, source=str(self._storage))
-        return min([due, *(review.handle_timeout(now) for review in self._reviews)])
+        return min([due, *(watcher.handle_timeout(now) for watcher in self._watchers)])
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 
-    def receive(self, outbox: Outbox, run: RecordGroup, share: int, credit_window: CreditWindow) -> int:
-        """Process Posts and notes of another node. Returns how many records are held. Raises ``ProtocolViolation``."""
+    def receive(self, outbox: Outbox, record_group: RecordGroup, credit_bytes: int, credit_window: CreditWindow) -> int:
+        """Process another node's batches and acks. Returns how many records are held. Raises ``ProtocolViolation``."""
         node_id = outbox.origin.node_id
-        if run.kind is Kind.DURABLE_ACK:
-            for payload in run.payloads:
-                self._receive_note(node_id, decode_durable_ack(payload))
+        if record_group.kind is Kind.DURABLE_ACK:
+            for payload in record_group.payloads:
+                self._receive_ack(node_id, decode_durable_ack(payload))
             return 0
-        posts = [decode_durable_batch(payload) for payload in run.payloads]
-        for post in posts:
-            self._receive_post(PendingBatch(node_id, post, lambda: credit_window.release(share), credit_window))
-        return len(posts)
+        batches = [decode_durable_batch(payload) for payload in record_group.payloads]
+        for batch in batches:
+            release = partial(credit_window.release, credit_bytes)
+            self._receive_batch(PendingBatch(node_id, batch, release, credit_window))
+        return len(batches)
 
-    def _receive_note(self, node_id: str, note: DurableBatchAck) -> None:
-        """Process a note about messages of this node's journal, or from a node that has sent messages here."""
+    def _receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
+        """Process an ack about messages of this node's journal, or from a node that has sent messages here."""
         if self._journal is None or self.outbox is None or self.inbox is None:
-            if note.asked and self._storage is not None and not self._storage.exists():
-                self._runtime.tasks.spawn(self._open_and_answer(node_id, note))
+            if ack.asked and self._storage is not None and not self._storage.exists():
+                self._runtime.tasks.spawn(self._open_and_answer(node_id, ack))
             return
-        if note.journal_id == self._journal.journal_id:
-            self.outbox.receive_note(node_id, note)
+        if ack.journal_id == self._journal.journal_id:
+            self.outbox.receive_ack(node_id, ack)
         else:
-            self.inbox.receive_note(node_id, note)
+            self.inbox.receive_ack(node_id, ack)
 
-    async def _open_and_answer(self, node_id: str, note: DurableBatchAck) -> None:
+    async def _open_and_answer(self, node_id: str, ack: DurableBatchAck) -> None:
         """Answer a question about messages in a journal that is gone. A new journal says that it has none."""
         with suppress(JournalError, NotJoined):
             await self._open()
-            self._receive_note(node_id, note)
+            self._receive_ack(node_id, ack)
 
-    def _receive_own_note(self, note: DurableBatchAck) -> None:
-        """Pass a note between the outbox and the inbox of this node. The outbox sends ``shares`` and ``recalled``."""
-        if self.outbox is not None and self.inbox is not None:
-            (self.inbox if note.assignments or note.reclaimed else self.outbox).receive_note(
-                self._runtime.node_id, note
-            )
+    def _receive_own_ack(self, ack: DurableBatchAck) -> None:
+        """Pass an ack between the outbox and the inbox of this node."""
+        if self.outbox is None or self.inbox is None:
+            return
+        if ack.assignments or ack.reclaimed:  # only an outbox sends these
+            self.inbox.receive_ack(self._runtime.node_id, ack)
+        else:
+            self.outbox.receive_ack(self._runtime.node_id, ack)
 
-    def _receive_own_post(self, post: DurableBatch) -> None:
-        self._receive_post(PendingBatch(self._runtime.node_id, post, lambda: None, None))  # it holds no credit
+    def _receive_own_batch(self, batch: DurableBatch) -> None:
+        self._receive_batch(PendingBatch(self._runtime.node_id, batch, lambda: None, None))  # it holds no credit
 
-    def _receive_post(self, arrived: PendingBatch) -> None:
-        if self.inbox is not None and not self._pending and self.has_room(arrived.post):
-            self.inbox.receive(arrived.node_id, arrived.post, arrived.release)
+    def _receive_batch(self, arrived: PendingBatch) -> None:
+        if self.inbox is not None and not self._pending and self.has_room(arrived.batch):
+            self.inbox.receive(arrived.node_id, arrived.batch, arrived.release)
             return
         self._pending.add(arrived)
         if self.inbox is not None:
@@ -412,17 +440,17 @@ class DurableMessages:
         elif len(self._pending) == 1:
             self._runtime.tasks.supervise("opening the journal", self._open_for_pending)
 
-    def has_room(self, post: DurableBatch) -> bool:
-        """Whether the inbox has room for a Post. An empty one accepts any Post, whatever the limit is."""
+    def has_room(self, batch: DurableBatch) -> bool:
+        """Whether the inbox has room for a batch. An empty one accepts any batch, whatever the limit is."""
         held = self.inbox.held_bytes if self.inbox is not None else 0
-        return not held or held + size_of(post) <= self._inbox_limit_bytes
+        return not held or held + size_of(batch) <= self._inbox_limit_bytes
 
     def _take_pending(self) -> None:
         self._is_taking_pending = False
         inbox = self.inbox
         if inbox is not None and not self._is_closed:
-            while (post := self._pending.next(self.has_room)) is not None:
-                inbox.receive(post.node_id, post.post, post.release)
+            while (pending := self._pending.next(self.has_room)) is not None:
+                inbox.receive(pending.node_id, pending.batch, pending.release)
 
     def _room_made(self) -> None:
         if self._pending and not self._is_taking_pending:
@@ -434,7 +462,7 @@ class DurableMessages:
             try:
                 await self._open()
             except JournalError as error:
-                self._obstacle = str(error)
+                self._open_error = str(error)
                 reason = f"durable messages cannot be stored: {error}"
                 self._incidents.begin(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
                 await asyncio.sleep(RETRY_S)
@@ -451,29 +479,29 @@ class DurableMessages:
 
         Raises ``JournalError``, ``UsageError``, ``UnknownAgent``.
         """
-        wanted = checked_letters(letters)
+        numbers = checked_letters(letters)
         if to is not None:
             check_destination(to)
         outbox, inbox = await self._open()
         if to is None:
-            return await inbox.replay(wanted) + await self._send_withheld(outbox, inbox, wanted)
-        found = await inbox.letters(wanted)
+            return await inbox.replay(numbers) + await self._send_unsent(outbox, inbox, numbers)
+        found = await inbox.letters(numbers)
         sent = [self._resend_dead_letters(outbox, letter, to) for letter in found]
         await asyncio.gather(*sent)
-        inbox.note_outcome([letter.message_id for letter in found], 0)
-        await inbox.purge(wanted)  # if the process ends before, the other agent may get them twice, under the same ids
+        inbox.record_outcome([letter.message_id for letter in found], 0)
+        await inbox.purge(numbers)  # if the process ends before, the other agent may get them twice, under the same ids
         return len(found)
 
-    async def _send_withheld(self, outbox: DurableOutbox, inbox: DurableInbox, letters: list[int]) -> int:
-        """Send the dead letters that this node has kept from members of groups, if these may have them now."""
+    async def _send_unsent(self, outbox: DurableOutbox, inbox: DurableInbox, letters: list[int]) -> int:
+        """Send the copies that the policy had withheld from members of groups, if it allows them now."""
         found = await asyncio.gather(*(inbox.letters([letter]) for letter in letters))
         allowed = {
-            letter: run
-            for letter, runs in zip(letters, found, strict=True)
-            for run in runs
-            if run.node and self.locator.may_hear(run.to_agent, run.group)
+            letter: span
+            for letter, spans in zip(letters, found, strict=True)
+            for span in spans
+            if span.node and self.locator.may_hear(span.to_agent, span.group)
         }
-        await asyncio.gather(*map(outbox.send_withheld, allowed.values()))
+        await asyncio.gather(*map(outbox.send_unsent, allowed.values()))
         return await inbox.purge(list(allowed)) if allowed else 0
 
     def _resend_dead_letters(
@@ -481,10 +509,10 @@ class DurableMessages:
     ) -> Awaitable[Receipt]:
         if not isinstance(to, Capability):
             return outbox.resend_dead_letter(letter, to, "")
-        agent_id = self.locator.stand_in(to, letter.to_agent)
+        agent_id = self.locator.choose_agent(to, letter.to_agent)
         if agent_id is None:
             raise UnknownAgent(f"no active agent has the capability {to.name!r}")
-        return outbox.resend_dead_letter(letter, agent_id, text_of(to))
+        return outbox.resend_dead_letter(letter, agent_id, encode_target(to))
 
     async def purge(self, letters: Iterable[int] | None) -> int:
         """Delete dead letters, all for None. Returns how many there were. Raises ``JournalError``, ``UsageError``."""
@@ -500,38 +528,38 @@ class DurableMessages:
         Raises ``JournalError``.
         """
         if self.outbox is None or self.inbox is None:
-            return self._report_obstacle(message_id, self._obstacle)
+            return self._report_store_error(message_id, self._open_error)
         inbox = self.inbox
         state = self.outbox.state_of(message_id)
         if state is not None and state is not MessageState.DELIVERED:
             return _waits_at_sender(is_out=state is MessageState.SENT)
-        found = inbox.find(message_id)
+        found = inbox.spans.find(message_id)
         if found is not None:
             return _waits_at_receiver(*found)
         if state is not None:
             return report_with(state, "its agent's node has it; this journal keeps a copy until it is handled")
         past = self._report_ended(inbox, message_id)  # before awaiting, because more messages may end meanwhile
-        obstacle = INBOX_FULL if self._pending else inbox.obstacle
+        store_error = INBOX_FULL if self._pending else inbox.store_error
         # Only a message that has ended can be a dead letter that is not written yet. A full disk delays those for long.
         has_ended = past is not None or self._runtime.losses.log.find("", 0, message_id) is not None
         letters = await (inbox.dead_letters() if has_ended else inbox.written_dead_letters())
-        return _dead_letter_of(letters, message_id) or past or self._report_obstacle(message_id, obstacle)
+        return _dead_letter_of(letters, message_id) or past or self._report_store_error(message_id, store_error)
 
-    def _report_obstacle(self, message_id: str, obstacle: str) -> MessageReport | None:
+    def _report_store_error(self, message_id: str, store_error: str) -> MessageReport | None:
         """The report for a message that this node does not know, while it cannot store messages for its agent."""
-        if not obstacle or not is_durable_id(message_id) or int(message_id.split(":")[1], 16) not in self._agents:
+        if not store_error or not is_durable_id(message_id) or int(message_id.split(":")[1], 16) not in self._agents:
             return None
-        return report_with(MessageState.SENT, f"messages for its agent cannot be stored here now: {obstacle}")
+        return report_with(MessageState.SENT, f"messages for its agent cannot be stored here now: {store_error}")
 
     def _report_ended(self, inbox: DurableInbox, message_id: str) -> MessageReport | None:
         """Report on a message that is gone: handled, unless this process has lost it, or another agent has got it."""
-        ledger = self._runtime.losses.log
-        loss = ledger.find("", 0, message_id)
+        loss_log = self._runtime.losses.log
+        loss = loss_log.find("", 0, message_id)
         if not is_durable_id(message_id) or (loss is not None and loss.cause != LossCause.DEAD_LETTER):
             return None
-        done_by = inbox.outcomes.get(message_id)
-        if done_by is not None:
-            return _done_or_given_away(done_by)
+        handled_by = inbox.outcomes.get(message_id)
+        if handled_by is not None:
+            return _handled_or_passed_on(handled_by)
         if loss is not None:
             return None
         prefix, *numbers = message_id.split(":")
@@ -539,11 +567,11 @@ class DurableMessages:
             to_agent, priority, number = (int(text, 16) for text in numbers)
         except ValueError:
             return None
-        began, last = inbox.last_numbers(prefix, to_agent, priority, number)
+        last_at_start, last = inbox.last_numbers(prefix, to_agent, priority, number)
         if not 0 < number <= last:
             return None
-        if number > began and not ledger.may_have_forgotten("", 0):
-            return _done_or_given_away(to_agent)
+        if number > last_at_start and not loss_log.may_have_forgotten("", 0):
+            return _handled_or_passed_on(to_agent)
         text = (
             "it was stored here and is gone: it was handled, unless its ttl ran out, another agent has got it, or "
             "it was damaged or purged"
@@ -551,23 +579,23 @@ class DurableMessages:
         return report_with(MessageState.DELIVERED, f"{text}; this node no longer knows losses from so long ago")
 
 
-# -- Posts that cannot be stored yet -----------------------------------------------------------------------------------
+# -- batches that cannot be stored yet ---------------------------------------------------------------------------------
 
 
 class PendingBatch(NamedTuple):
-    """A Post that has arrived."""
+    """A batch that has arrived."""
 
     node_id: str
-    post: DurableBatch
+    batch: DurableBatch
     release: Callable[[], None]  # gives its credit back
     session: object  # the one that it arrived over
 
 
 class PendingBatches:
-    """Posts that wait because the journal is not open yet, or the inbox is full.
+    """Batches that wait because the journal is not open yet, or the inbox is full.
 
     They hold their credit, so that a sender has at most a window of them here, and the rest on its own disk. They have
-    not been recorded anywhere, so dropping them is safe: their sender posts them again.
+    not been recorded anywhere, so dropping them is safe: their sender sends them again.
     """
 
     def __init__(self) -> None:
@@ -577,10 +605,10 @@ class PendingBatches:
         return len(self._waiting)
 
     def add(self, arrived: PendingBatch) -> None:
-        """Add a Post. Posts that the same journal sent over an earlier session are dropped, as they are sent again."""
+        """Add a batch, and drop those that the same journal sent over an earlier session: they are sent again."""
 
         def is_superseded(waiting: PendingBatch) -> bool:
-            return waiting.post.journal_id == arrived.post.journal_id and waiting.session is not arrived.session
+            return waiting.batch.journal_id == arrived.batch.journal_id and waiting.session is not arrived.session
 
         if any(is_superseded(each) for each in self._waiting):
             waiting = self._waiting
@@ -593,8 +621,8 @@ class PendingBatches:
         self._waiting.append(arrived)
 
     def next(self, has_room: Callable[[DurableBatch], bool]) -> PendingBatch | None:
-        """Take the first Post, if there is room for it."""
-        return self._waiting.popleft() if self._waiting and has_room(self._waiting[0].post) else None
+        """Take the first batch, if there is room for it."""
+        return self._waiting.popleft() if self._waiting and has_room(self._waiting[0].batch) else None
 
 
 # -- the effect of a message exactly once ------------------------------------------------------------------------------
@@ -608,7 +636,7 @@ def once(connection: sqlite3.Connection, message: AgentMessage) -> bool:
 
     Puts the message's id into the table ``zmesh_handled`` of that database, in the transaction that is open there or
     begins here; commit it together with the effect. If the process dies after that commit, and before zmesh has noted
-    that the message was handled, the handler runs again: then ``once`` returns False, and the handler returns.
+    that the message was handled, the handler spans again: then ``once`` returns False, and the handler returns.
 
         async def deposit(message):
             with database:                                   # one transaction, committed at the end
@@ -673,33 +701,35 @@ class StoredDeadLetters:
 
         With ``to``, the node sends them to that agent.
         """
-        wanted = checked_letters(letters)
+        numbers = checked_letters(letters)
         if to is not None:
-            return self._resend_dead_letters(wanted, to)
-        found: list[StoredSpan] = wait_for(lambda done: self.inbox.replay(wanted, done))
-        withheld: list[StoredSpan] = wait_for(lambda done: self.inbox.letters(wanted, done))  # only these are left
-        if withheld:
-            self._send(list(map(withheld_run, withheld)), wanted)
-        record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found) + len(withheld))
-        return len(found) + len(withheld)
+            return self._resend_dead_letters(numbers, to)
+        found: list[StoredSpan] = wait_for(lambda done: self.inbox.replay(numbers, done))
+        unsent: list[StoredSpan] = wait_for(lambda done: self.inbox.letters(numbers, done))  # only these are left
+        if unsent:
+            self._send(list(map(unsent_span, unsent)), numbers)
+        record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found) + len(unsent))
+        return len(found) + len(unsent)
 
-    def _resend_dead_letters(self, wanted: list[int], to: int) -> int:
+    def _resend_dead_letters(self, numbers: list[int], to: int) -> int:
         check_agent_id(to)
-        found: list[StoredSpan] = wait_for(lambda done: self.inbox.letters(wanted, done))
+        found: list[StoredSpan] = wait_for(lambda done: self.inbox.letters(numbers, done))
         wall_ms, _ = message_sources.get()
-        self._send([resent_run(letter, to, wall_ms()) for letter in found], wanted)
+        self._send([resent_span(letter, to, wall_ms()) for letter in found], numbers)
         record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_REPLAYED, count=len(found))
         return len(found)
 
-    def _send(self, runs: list[StoredSpan], letters: list[int]) -> None:
+    def _send(self, spans: list[StoredSpan], letters: list[int]) -> None:
         """Store messages in the outbox, and delete the dead letters that they were."""
         wall_ms, _ = message_sources.get()
-        outbox, epoch = OutboxTable(self._journal, wall_ms()), new_epoch()
-        for run in runs:
-            stream = (run.to_agent, run.priority)
-            run.epoch = epoch
-            run.first = run.last = outbox.last_numbers[stream] = outbox.last_numbers[stream] + 1
-        wait_for(lambda done: outbox.append(runs, done))
+        outbox = OutboxTable(self._journal, wall_ms())
+        producer_id = new_producer_id()
+        for span in spans:
+            sequence = (span.to_agent, span.priority)
+            span.producer_id = producer_id
+            outbox.last_numbers[sequence] += 1
+            span.first = span.last = outbox.last_numbers[sequence]
+        wait_for(lambda done: outbox.append(spans, done))
         self._delete(letters)
 
     def purge(self, letters: Iterable[int] | None = None) -> int:
@@ -711,8 +741,8 @@ class StoredDeadLetters:
     def waiting(self) -> dict[int, int]:
         """How many durable messages the node has yet to deliver, by the receiver's id. Raises ``JournalError``."""
         counts: Counter[int] = Counter()
-        for run in OutboxTable(self._journal).load_now():
-            counts[run.to_agent] += len(run.senders)
+        for span in OutboxTable(self._journal).load_now():
+            counts[span.to_agent] += len(span.senders)
         return dict(sorted(counts.items()))
 
     def purge_waiting(self, to: int | None = None) -> int:
@@ -723,13 +753,13 @@ class StoredDeadLetters:
         if to is not None:
             check_agent_id(to)
         outbox = OutboxTable(self._journal)
-        runs = [run for run in outbox.load_now() if to in (None, run.to_agent)]
+        spans = [span for span in outbox.load_now() if to in (None, span.to_agent)]
 
         def ask(done: Done[int]) -> None:
-            outbox.delete(runs, done)
+            outbox.delete(spans, done)
 
         wait_for(ask)
-        purged = sum(len(run.senders) for run in runs)
+        purged = sum(len(span.senders) for span in spans)
         target = "waiting messages" if to is None else f"waiting messages to agent {to}"
         record_file_change(self._journal.path, AuditEvent.DEAD_LETTERS_PURGED, target, purged)
         return purged
@@ -760,12 +790,12 @@ def report_from_journal(path: Path, message_id: str) -> MessageReport | None:
         raise JournalError(f"there is no journal {path}")
     journal = Journal(path, MESSAGES_FILE)
     try:
-        if any(message_id in run.ids() for run in OutboxTable(journal).load_now()):
+        if any(message_id in span.ids() for span in OutboxTable(journal).load_now()):
             return _waits_at_sender(is_out=False)
         inbox = InboxTable(journal)
-        for run in inbox.load_now():
-            if message_id in (ids := run.ids()):
-                return _waits_at_receiver(run.to_agent, run.attempts.get(run.first + ids.index(message_id), 0))
+        for span in inbox.load_now():
+            if message_id in (ids := span.ids()):
+                return _waits_at_receiver(span.to_agent, span.attempts.get(span.first + ids.index(message_id), 0))
         return _dead_letter_of(wait_for(inbox.dead_letters), message_id)
     finally:
         journal.close()
@@ -801,13 +831,13 @@ def _waits_at_sender(*, is_out: bool) -> MessageReport:
 
 
 def _waits_at_receiver(to_agent: int, attempts: int) -> MessageReport:
-    tried = f"handed out {attempts} times so far" if attempts else "not handed out yet"
-    return report_with(MessageState.DELIVERED, f"in this journal, for agent {to_agent}, {tried}")
+    progress = f"handed out {attempts} times so far" if attempts else "not handed out yet"
+    return report_with(MessageState.DELIVERED, f"in this journal, for agent {to_agent}, {progress}")
 
 
-def _done_or_given_away(done_by: int) -> MessageReport:
-    if done_by:
-        return report_with(MessageState.HANDLED, f"it was stored here, and agent {done_by} has handled it")
+def _handled_or_passed_on(handled_by: int) -> MessageReport:
+    if handled_by:
+        return report_with(MessageState.HANDLED, f"it was stored here, and agent {handled_by} has handled it")
     return report_with(MessageState.DELIVERED, "it was stored here, and was then given to another agent")
 
 

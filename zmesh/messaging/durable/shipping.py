@@ -1,147 +1,260 @@
-"""Carries durable messages over the links: ``DurableBatchQueues`` the Posts, ``DurableBatchAcks`` the answers to them."""
+"""Sends the committed spans of the outbox to the nodes of their agents, until those nodes have acknowledged them."""
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import islice, repeat
-from typing import Final
-
-from msgspec.structs import astuple
+from itertools import chain, islice, repeat
 
 from zmesh.base.limits import INLINE_BYTES
-from zmesh.errors import NetworkError, PeerLost
+from zmesh.errors import PeerLost
 from zmesh.messaging.context import NodeContext
+from zmesh.messaging.durable.locator import AgentLocator, is_queue
+from zmesh.messaging.durable.receipts import SPARE, DurableReceipts
+from zmesh.messaging.durable.spans import OutboxSpans, Payloads
+from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.outbox import Outbox, Route
-from zmesh.messaging.protocol.durable import AckStored, Gap, ReceivedSpan, SendDurableBatch, SentSpan, SequenceKey
+from zmesh.messaging.protocol.durable import (
+    ENDED,
+    DurableSender,
+    ForgetMessages,
+    RemovalCause,
+    SendDurableBatch,
+    SenderEffect,
+    SentSpan,
+)
 from zmesh.messaging.protocol.frames import (
-    MAX_DURABLE_BATCH,
-    MAX_ERROR_CHARS,
+    MAX_TARGET_CHARS,
     DurableBatch,
-    DurableBatchAck,
-    DurableOutcome,
+    DurableBatchOptions,
+    DurableRecord,
     Kind,
-    SequencePosition,
-    SequenceSpan,
+    TracedDurableRecord,
     encode_durable,
 )
-
-TELLING_S: Final = 1.0  # for a sender to hear of an attempt, before a handler begins that may kill this process
-OUTCOMES_S: Final = 0.002  # for more outcomes to share a note, while further messages wait for the same handler
-
-Payloads = dict[SentSpan, list[bytes]]
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.work_queue import WorkBacklog
 
 
-# -- Posts on their way over the links ---------------------------------------------------------------------------------
-
-
-class _PostQueue:
-    """The Posts for one node that have not left yet."""
+class DurableBatchQueue:
+    """The batches for one node that have not left yet."""
 
     def __init__(self) -> None:
         self.waiting: deque[SendDurableBatch] = deque()
-        self.unsent: tuple[Route, bytes] | None = None  # the one before them, which is encoded already
-        self.link: Outbox | None = None  # the one that the last Post was sent over
+        self.unsent: tuple[Route, bytes] | None = None  # the batch before them, which is encoded already
+        self.link: Outbox | None = None  # over which the last batch was sent
         self.times_forgotten = 0  # of that link, at that time
         self.is_busy = False
 
     @property
     def is_lost(self) -> bool:
-        """Whether either side has given up the session of the last Post, so that no answer may come."""
+        """Whether either side has given up the session of the last batch, so that no ack may come."""
         link = self.link
         return link is not None and (link.closed is not None or link.times_forgotten != self.times_forgotten)
 
 
-class DurableBatchQueues:
-    """Sends Posts to each node in order, and detects when the connection that carried them is lost."""
+class Shipper:
+    """Drives the ``DurableSender`` state machine, and carries out its effects.
+
+    The machine knows only numbers and sizes, and decides which spans go to which node. This class loads their payloads,
+    builds the batches, and sends those of each node in order. When a connection is lost, it informs the machine, which
+    then sends the unacknowledged spans again. When a span is acknowledged or expires, this class updates its receipts
+    and deletes it, unless it is a work item, which stays until it is handled.
+
+    Callers give inputs to ``machine``, and pass the effects to ``apply``.
+    """
 
     def __init__(
         self,
         runtime: NodeContext,
+        spans: OutboxSpans,
+        locator: AgentLocator,
+        producer_id: int,
         link_to: Callable[[str], Outbox],
-        deliver_here: Callable[[DurableBatch], None],
-        in_memory: Callable[[SendDurableBatch], Payloads | None],
-        read: Callable[[Iterable[SentSpan], Iterable[SentSpan]], Awaitable[Payloads]],
-        make: Callable[[SendDurableBatch, Payloads], DurableBatch | None],
-        connection_lost: Callable[[str], None],
+        loopback: Callable[[DurableBatch], None],
     ) -> None:
-        """``read`` gets the runs of a Post whose payloads are not all ``in_memory``, and those of the next ones.
-
-        ``connection_lost`` gets the node: Posts that were sent to it, and not answered, must be sent again.
-        """
+        """``loopback`` takes the place of a link for the batches to this node itself."""
         self._runtime = runtime
+        self._spans = spans
+        self._locator = locator
+        self._journal_id = spans.table.journal.journal_id
+        self._producer_id = producer_id
         self._link_to = link_to
-        self._deliver_here = deliver_here
-        self._in_memory = in_memory
-        self._read = read
-        self._make = make
-        self._connection_lost = connection_lost
-        self._queues: dict[str, _PostQueue] = {}
+        self._loopback = loopback
+        self.backlog = WorkBacklog()
+        self.machine = DurableSender(self.backlog.assigned.last_stored)
+        self.receipts = DurableReceipts(runtime.loop, self.machine.is_out)
+        self._queues: dict[str, DurableBatchQueue] = {}  # by node
+        # By the agent, priority and last number of a damaged span: the number before that span.
+        self._damaged: dict[tuple[int, int, int], int] = {}
+        self._prune_at = SPARE  # agents known to the machine, before idle ones are forgotten
 
-    def add(self, post: SendDurableBatch) -> None:
-        """Send a Post, after the earlier ones."""
-        queue = self._queues.get(post.node_id) or self._queues.setdefault(post.node_id, _PostQueue())
-        queue.waiting.append(post)
-        if not queue.is_busy:
-            queue.is_busy = True
-            self._runtime.loop.call_soon(self._begin, post.node_id, queue)
+    # -- spans ---------------------------------------------------------------------------------------------------------
 
-    def review(self) -> None:
-        """Find the connections that are over."""
+    def add(self, stored: StoredSpan) -> SentSpan:
+        """Track a committed span. It is sent once the caller has given it to the machine."""
+        span = self._spans.add(stored)
+        if stored.target:
+            self.backlog.add(span, stored.target, is_queue=is_queue(stored.target))
+        return span
+
+    def remove(self, span: SentSpan) -> StoredSpan:
+        """The inverse of ``add``. The caller deletes the row."""
+        stored = self._spans.remove(span)
+        if stored.target:
+            is_for_queue = is_queue(stored.target)
+            self.backlog.remove(span, stored.target, is_queue=is_for_queue)
+            if is_for_queue and span.to_agent not in self.backlog.queue_members:
+                self._runtime.loop.call_soon(self.limit_prefetch, span.to_agent)  # which lifts the limit
+        return stored
+
+    def oldest(self, to_agent: int, priority: int) -> int:
+        """The lowest number of a sequence that is stored here; 0 if there is none."""
+        if first := self.backlog.assigned.first_stored(to_agent, priority):
+            return first
+        return next((span.first for span in self.machine.spans_of(to_agent, priority)), 0)
+
+    def limit_prefetch(self, agent_id: int) -> None:
+        """Give the machine the present limit of how many messages an agent gets in advance."""
+        self.apply(self.machine.limit(self._runtime.clock(), agent_id, self.backlog.prefetch_room(agent_id)))
+
+    # -- where agents are ----------------------------------------------------------------------------------------------
+
+    def mesh_changed(self) -> None:
+        """Find agents that are on other nodes now, and connections that are lost."""
+        self.machine.forget_idle()
+        for agent_id in list(self.machine.agents):
+            self.locate(agent_id)
+        self.check_links()
+
+    def locate_new(self, receivers: Iterable[int]) -> None:
+        """Find the nodes of agents to which nothing was sent before, or not for a long time."""
+        agents = self.machine.agents
+        if len(agents) > self._prune_at:
+            self.machine.forget_idle()
+            self._prune_at = 2 * len(agents) + SPARE
+        for agent_id in receivers:
+            if agent_id not in agents:
+                self.locate(agent_id)
+
+    def locate(self, agent_id: int) -> None:
+        self.apply(self.machine.set_location(self._runtime.clock(), agent_id, self._locator.home_of(agent_id)))
+
+    def check_links(self) -> None:
+        """Send again what was unacknowledged on connections that have ended."""
         for node_id, queue in list(self._queues.items()):
             if queue.is_lost:
-                self._lost(node_id, queue)
+                self._link_lost(node_id, queue)
 
-    def _lost(self, node_id: str, queue: _PostQueue) -> None:
-        queue.link = queue.unsent = None
+    def _link_lost(self, node_id: str, queue: DurableBatchQueue) -> None:
+        queue.link = None
+        queue.unsent = None
         queue.waiting.clear()
-        self._connection_lost(node_id)
+        self.apply(self.machine.lost(self._runtime.clock(), node_id))
 
-    def _begin(self, node_id: str, queue: _PostQueue) -> None:
-        """Send the Posts that need not wait for the journal or the link. A task, which costs more, sends the others."""
+    # -- effects -------------------------------------------------------------------------------------------------------
+
+    def apply(self, effects: Iterable[SenderEffect], assignee: str = "") -> None:
+        """Carry out the machine's effects.
+
+        ``assignee`` is the node whose ack has caused them, if it supports reassignment. Work items then stay here.
+        """
+        self._runtime.timers.wake()
+        for effect in effects:
+            if isinstance(effect, SendDurableBatch):
+                self._enqueue(effect)
+            else:
+                self._forget(effect, assignee)
+
+    def _forget(self, effect: ForgetMessages, assignee: str) -> None:
+        """Remove messages that the receiving node has acknowledged, or that have expired."""
+        is_acked = effect.cause is RemovalCause.ACKED
+        for span in effect.spans:
+            if is_acked and assignee and self._spans.stored[span].target:
+                self._assign(span, assignee)
+                continue
+            stored = self.remove(span)
+            if is_acked:
+                self._spans.delete_acked(stored)
+                self.receipts.acked(span)
+            else:
+                self._spans.delete_soon(stored)
+                self._lose(span, stored, LossCause.EXPIRED, "expired", "its ttl ran out before its receiver stored it")
+
+    def _assign(self, span: SentSpan, node_id: str) -> None:
+        """Record that the node of the chosen agent has stored these work items."""
+        stored = self._spans.stored[span]
+        self.backlog.assigned.stored(span, node_id)
+        stored.node = node_id
+        self._spans.evict(stored)  # the payloads are needed again only if that node is lost
+        self.receipts.acked(span)
+        self.limit_prefetch(span.to_agent)
+
+    def _lose(self, span: SentSpan, stored: StoredSpan, cause: LossCause, outcome: str, detail: str) -> None:
+        """Record that the messages of a span will not be handled."""
+        for message_id, from_agent in zip(stored.ids(), stored.senders, strict=True):
+            self._runtime.losses.record_durable(
+                cause, message_id, from_agent=from_agent, to_agent=stored.to_agent, detail=detail
+            )
+        self.receipts.ended(span, outcome, detail)
+
+    # -- sending batches -----------------------------------------------------------------------------------------------
+
+    def _enqueue(self, effect: SendDurableBatch) -> None:
+        queue = self._queues.get(effect.node_id)
+        if queue is None:
+            queue = self._queues[effect.node_id] = DurableBatchQueue()
+        queue.waiting.append(effect)
+        if not queue.is_busy:
+            queue.is_busy = True
+            self._runtime.loop.call_soon(self._send_ready, effect.node_id, queue)
+
+    def _send_ready(self, node_id: str, queue: DurableBatchQueue) -> None:
+        """Send the batches that need not wait for the journal or the link. A task, which costs more, sends the rest."""
         unsent = None
         try:
-            while queue.waiting and unsent is None and (payloads := self._in_memory(queue.waiting[0])) is not None:
+            while queue.waiting and unsent is None:
+                payloads = self._spans.cached_payloads(queue.waiting[0].spans)
+                if payloads is None:
+                    break
                 unsent = self._send_next(node_id, queue, payloads)
         finally:
-            queue.unsent, queue.is_busy = unsent, bool(queue.waiting or unsent)
+            queue.unsent = unsent
+            queue.is_busy = bool(queue.waiting or unsent)
             if queue.is_busy:
-                self._runtime.tasks.supervise("posting durable messages", partial(self._send_queue, node_id, queue))
+                self._runtime.tasks.supervise("posting durable messages", partial(self._send_rest, node_id, queue))
 
-    async def _send_queue(self, node_id: str, queue: _PostQueue) -> None:
+    async def _send_rest(self, node_id: str, queue: DurableBatchQueue) -> None:
         while queue.waiting or queue.unsent:
             if queue.unsent is not None:
-                (route, payload) = queue.unsent
+                route, payload = queue.unsent
                 queue.unsent = None
-                await self._send_slowly(node_id, queue, route, payload)
+                await self._send_when_possible(node_id, queue, route, payload)
                 continue
-            wanted = queue.waiting[0]
-            payloads = await self._read(
-                wanted.runs, (run for post in islice(queue.waiting, 1, None) for run in post.runs)
-            )
-            if queue.waiting and queue.waiting[0] is wanted:  # else the connection was lost meanwhile
+            effect = queue.waiting[0]
+            ahead = (span for later in islice(queue.waiting, 1, None) for span in later.spans)
+            payloads = await self._spans.read(effect.spans, ahead)
+            if queue.waiting and queue.waiting[0] is effect:  # otherwise the connection was lost meanwhile
                 queue.unsent = self._send_next(node_id, queue, payloads)
         queue.is_busy = False
 
-    def _send_next(self, node_id: str, queue: _PostQueue, payloads: Payloads) -> tuple[Route, bytes] | None:
-        """Send the first Post. If it is large, or the link has no room, return it with its route instead."""
-        post = self._make(queue.waiting.popleft(), payloads)
-        if post is None:
+    def _send_next(self, node_id: str, queue: DurableBatchQueue, payloads: Payloads) -> tuple[Route, bytes] | None:
+        """Send the first batch. If it is large, or the link has no room, return it with its route instead."""
+        batch = self._build_batch(queue.waiting.popleft(), payloads)
+        if batch is None:
             return None
         if node_id == self._runtime.node_id:
-            self._deliver_here(post)
+            self._loopback(batch)
             return None
         link = self._link_to(node_id)
         if queue.is_lost or (queue.link is not None and queue.link is not link):
-            self._lost(node_id, queue)  # all that left over the old link is sent again, this Post too
+            self._link_lost(node_id, queue)  # all that left over the old link is sent again, and this batch too
             return None
         queue.link = link
         queue.times_forgotten = link.times_forgotten
         route = Route(link, Kind.DURABLE_BATCH, 0, 0, 0, 0, 0)
-        payload = encode_durable(post)
+        payload = encode_durable(batch)
         if len(payload) > INLINE_BYTES or link.budget <= 0 or link.closed is not None:
             return route, payload
         link.append(route, payload)
@@ -149,7 +262,7 @@ class DurableBatchQueues:
             link.flush_soonest()
         return None
 
-    async def _send_slowly(self, node_id: str, queue: _PostQueue, route: Route, payload: bytes) -> None:
+    async def _send_when_possible(self, node_id: str, queue: DurableBatchQueue, route: Route, payload: bytes) -> None:
         link = route.outbox
         try:
             if len(payload) > INLINE_BYTES:
@@ -159,142 +272,62 @@ class DurableBatchQueues:
                 link.append(route, payload)
         except PeerLost:
             if queue.link is link:
-                self._lost(node_id, queue)
+                self._link_lost(node_id, queue)
 
+    def _build_batch(self, effect: SendDurableBatch, payloads: Payloads) -> DurableBatch | None:
+        """Returns None if all messages of the batch are acknowledged by now, or have expired."""
+        wall_ms = self._runtime.wall_ms()
+        messages: list[DurableRecord] = []
+        options: list[DurableBatchOptions] = []
+        in_force = None  # what the last entry of ``options`` says; a new one is added only when that changes
+        for span, after in zip(effect.spans, effect.afters, strict=True):
+            stored = self._spans.stored.get(span)
+            if stored is None:
+                continue
+            if span not in payloads:
+                self._drop_damaged(span, after, stored)
+                continue
+            self.receipts.sent(span)
+            while (span.to_agent, span.priority, after) in self._damaged:
+                after = self._damaged[span.to_agent, span.priority, after]
+            ttl_ms = max(1, stored.expires_ms - wall_ms) if stored.expires_ms else 0
+            span_payloads = payloads[span]
+            first = span.first
+            while first < span.last and stored.attempts.get(first) == ENDED:  # the span is sent for the second time
+                first += 1
+            if first > span.first:
+                stored = stored.part(first, span.last, span_payloads)
+                stored.earlier_attempts = max(0, stored.earlier_attempts)
+                span_payloads = span_payloads[first - span.first :]
+            target = stored.target if len(stored.target) <= MAX_TARGET_CHARS else ""
+            of_work = target, stored.earlier_attempts, stored.is_poison_candidate, stored.origin
+            needed = span.to_agent, span.priority, stored.producer_id, of_work
+            if in_force != needed:
+                in_force = needed
+                oldest = self.oldest(span.to_agent, span.priority)
+                options.append(DurableBatchOptions(len(messages), stored.producer_id, oldest, *of_work))
+            messages += map(  # a loop in C: this is on the path of every message
+                DurableRecord if stored.trace is None else partial(TracedDurableRecord, trace=stored.trace),
+                repeat(span.to_agent),
+                repeat(span.priority),
+                range(first, span.last + 1),
+                chain((after,), range(first, span.last)),
+                stored.senders,
+                repeat(stored.message_type),
+                repeat(stored.timestamp_ms),
+                repeat(ttl_ms),
+                stored.ids(),
+                span_payloads,
+                repeat(stored.group),
+                repeat(bool(stored.target)),
+            )
+        if not messages:
+            return None
+        return DurableBatch(self._journal_id, messages, self._producer_id, options)
 
-# -- answers to senders ------------------------------------------------------------------------------------------------
-
-
-class DurableBatchAcks:
-    """Tells senders which messages are kept, missing or handled, with one note to each in a turn of the loop.
-
-    A note that is lost with its connection is repeated when its Post arrives again.
-    """
-
-    def __init__(
-        self, runtime: NodeContext, link_to: Callable[[str], Outbox], note_here: Callable[[DurableBatchAck], None]
-    ) -> None:
-        """``note_here`` gets the notes to this node itself."""
-        self._runtime = runtime
-        self._link_to = link_to
-        self._note_here = note_here
-        self.senders: dict[bytes, str] = {}  # by journal: the node that has used it last
-        self._open: dict[bytes, DurableBatchAck] = {}
-        self._ended: dict[SequenceKey, int] = {}
-        self._is_scheduled = False  # for the next turn of the loop
-
-    def kept(self, effect: AckStored) -> None:
-        key = effect.stream
-        self._note(key.journal_id).acked.append(SequencePosition(key.to_agent, key.priority, effect.last))
-
-    def gap(self, effect: Gap) -> None:
-        key = effect.stream
-        self._note(key.journal_id).gaps.append(SequencePosition(key.to_agent, key.priority, effect.last))
-
-    def ended(self, stream: SequenceKey, last: int) -> None:
-        """Report that all messages of the stream up to ``last`` have ended."""
-        self._note(stream.journal_id)
-        self._ended[stream] = last
-
-    def had(self, stream: SequenceKey, last: int) -> None:
-        self._note(stream.journal_id).duplicates.append(SequencePosition(stream.to_agent, stream.priority, last))
-
-    def released(self, stream: SequenceKey, last: int) -> None:
-        self._note(stream.journal_id).released.append(SequencePosition(stream.to_agent, stream.priority, last))
-
-    def taken(self, stream: SequenceKey, epoch: int, first: int, last: int) -> None:
-        self._note(stream.journal_id).conflicts.append(
-            SequenceSpan(stream.to_agent, stream.priority, epoch, first, last)
-        )
-
-    def gone(self, stream: SequenceKey, epoch: int, first: int, last: int) -> None:
-        self._note(stream.journal_id).gone.append(SequenceSpan(stream.to_agent, stream.priority, epoch, first, last))
-
-    def tried(self, stream: SequenceKey, epoch: int, first: int, last: int, attempts: int) -> None:
-        span = SequenceSpan(stream.to_agent, stream.priority, epoch, first, last, attempts)
-        self._note(stream.journal_id).attempts.append(span)
-
-    def handled(self, run: ReceivedSpan, outcome: str, error: str, epoch: int, *, may_wait: bool) -> None:
-        """Report the outcome of messages."""
-        key = run.stream
-        handled = self._note(run.stream.journal_id, may_wait=may_wait).handled
-        numbers = range(run.first, run.last + 1)
-        rest = map(repeat, (outcome, error[:MAX_ERROR_CHARS], epoch))
-        handled += map(DurableOutcome, repeat(key.to_agent), repeat(key.priority), numbers, *rest)
-
-    async def heard_by(self, node_id: str) -> None:
-        """Wait until a node has the notes of earlier turns of the loop, for at most ``TELLING_S``."""
-        if node_id != self._runtime.node_id:
-            link = self._link_to(node_id)
-            with suppress(TimeoutError, NetworkError):
-                async with asyncio.timeout(TELLING_S):
-                    await link.acknowledged(link.next_record - 1)
-
-    def _note(self, journal_id: bytes, *, may_wait: bool = False) -> DurableBatchAck:
-        if may_wait and not self._open:
-            self._runtime.loop.call_later(OUTCOMES_S, self._send_all)
-        elif not may_wait and not self._is_scheduled:
-            self._is_scheduled = True
-            self._runtime.loop.call_soon(self._send_all)
-        note = self._open.get(journal_id)
-        if note is None:
-            note = self._open[journal_id] = DurableBatchAck(journal_id)
-        return note
-
-    def hurry(self) -> None:
-        """Send the notes that may wait in the next turn of the loop."""
-        for journal_id in self._open:
-            self._note(journal_id)
-
-    def send_open(self) -> None:
-        """Do not wait for the end of this turn of the loop, unless a note is for this node itself."""
-        if self._runtime.node_id not in map(self.senders.get, self._open):
-            self._send_all()
-
-    def _send_all(self) -> None:
-        notes = self._open
-        self._open = {}
-        self._is_scheduled = False
-        ended = self._ended
-        self._ended = {}
-        for stream, last in ended.items():
-            notes[stream.journal_id].ended.append(SequencePosition(stream.to_agent, stream.priority, last))
-        for note in notes.values():
-            node_id = self.senders.get(note.journal_id)
-            if node_id is not None:
-                self.send(node_id, note)
-
-    def send(self, node_id: str, note: DurableBatchAck) -> None:
-        """Send a note now."""
-        if node_id == self._runtime.node_id:
-            self._note_here(note)
-            return
-        link = self._link_to(node_id)
-        route = Route(link, Kind.DURABLE_ACK, 0, 0, 0, 0, 0)
-        for part in _parts(note):
-            payload = encode_durable(part)
-            if len(payload) > INLINE_BYTES:
-                self._runtime.tasks.spawn(_send_large(route, payload))
-            elif link.closed is None:
-                link.append(route, payload)  # even without credit: it is small, and makes room at the sender
-        if note.acked:
-            link.flush_soonest()  # else it would wait for the handlers of its messages
-
-
-async def _send_large(route: Route, payload: bytes) -> None:
-    try:
-        await route.outbox.send_large(route, payload)
-    except PeerLost:
-        return  # the Post is sent again, and answered again
-
-
-def _parts(note: DurableBatchAck) -> list[DurableBatchAck]:
-    """The note, in several parts if it would exceed ``MAX_DURABLE_BATCH``."""
-    journal_id, *lists = astuple(note)
-    most = max(map(len, lists))
-    if most <= MAX_DURABLE_BATCH:
-        return [note]
-    return [
-        DurableBatchAck(journal_id, *(each[at : at + MAX_DURABLE_BATCH] for each in lists))
-        for at in range(0, most, MAX_DURABLE_BATCH)
-    ]
+    def _drop_damaged(self, span: SentSpan, after: int, stored: StoredSpan) -> None:
+        """Drop a span whose row is damaged. The journal has set the row aside, and the spans behind it continue."""
+        self._damaged[span.to_agent, span.priority, span.last] = after
+        self._lose(span, stored, LossCause.DAMAGED, "damaged", "its row in the sender's journal fails its checksum")
+        self.remove(span)
+        self.apply(self.machine.withdraw(self._runtime.clock(), span))

@@ -1,7 +1,8 @@
 """Durable messages on the disk: outgoing ones, received ones, and dead letters.
 
 ``OutboxTable`` and ``InboxTable`` are the interface. Below them are the tables, the rows with their checksums, and the
-file's schema (docs/design/04-durable-messages.md).
+file's schema (docs/design/04-durable-messages.md). Stored names say "stream" for a sequence, and "epoch" for a
+producer id.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ from zmesh.errors import JournalError, check
 from zmesh.messaging.durable.sender_epochs import UNKNOWN, ProducerHistory
 
 T = TypeVar("T")
-NUMBER_BITS: Final = 43  # of a message in its stream: 300,000 messages a second in one stream for 339 days
+NUMBER_BITS: Final = 43  # of a message in its sequence: enough for 300,000 messages per second for 339 days
 MAX_NUMBER: Final = (1 << NUMBER_BITS) - 1
-MAX_STREAMS: Final = (1 << (63 - NUMBER_BITS)) - 1  # 1,048,575: rows are positive signed 64-bit integers
+MAX_SEQUENCES: Final = (1 << (63 - NUMBER_BITS)) - 1  # 1,048,575: rows are positive signed 64-bit integers
 MAX_DEAD_LETTERS: Final = 10_000  # nobody reads more; the oldest one is deleted, and counted
 MAX_REFUSED_BYTES: Final = 256 * 1024 * 1024  # of dead letters, beyond which those that a policy refuses are not kept
 UNCHECKED: Final = (1 << 64) - 1
-STREAM_TABLES: Final = ("outbox_streams", "inbox_streams")
+SEQUENCE_TABLES: Final = ("outbox_streams", "inbox_streams")
 _CHECKSUM_BYTES: Final = 4
 
 
@@ -67,13 +68,12 @@ class MessageJournal(Protocol):
 
 
 class StoredSpan(Struct):
-    """Successive messages of one stream that were sent or received together. They share one row.
+    """Consecutive messages of one sequence that were sent or received together. They share one row.
 
     ``message_id`` is that of the first message; the other ids count upwards from it. ``expires_ms`` is by this
     machine's clock, 0 for never. ``payloads`` is None if they must be read from the journal.
 
-    In the inbox, ``second_text`` is the sender's node; in the outbox, it is the capability to which the messages were
-    sent, or "". ``follows`` is for the inbox: the number that must be the last stored one of the stream, 0 for none and
+    ``follows`` is for the inbox: the number that must be the last stored one of the sequence, 0 for none and
     ``UNCHECKED`` for any.
     """
 
@@ -88,31 +88,31 @@ class StoredSpan(Struct):
     expires_ms: int
     payloads: list[bytes] | None
     payload_bytes: int
-    second_text: str = ""
+    from_node: str = ""  # in the inbox: the node from which they came
     journal_id: bytes = b""  # of the sender
     follows: int = UNCHECKED
     row: int = 0
     attempts: dict[int, int] = {}  # by number: the counted attempts to handle the message
     group: str = ""  # to which the messages were published
-    is_shared: bool = False  # in the inbox: the sender keeps them too, and may give them to another agent
+    is_reassignable: bool = False  # in the inbox: the sender keeps them too, and may give them to another agent
     payload_checksum: int = 0
     ended_behind: int = 0  # messages that have ended although an earlier one has not
     trace: dict[str, str] | None = None  # the headers of the trace to which its only message belongs
-    epoch: int = UNKNOWN  # of the sender's process that has numbered them
-    oldest: int = 0  # when they are stored: the lowest number of their stream that the sender still has
-    wanted: str = ""  # in the inbox: the capability or the queue to which shared messages were sent
-    node: str = ""  # in the outbox: the node of the agent that was chosen for shared messages; see also ``withhold``
+    producer_id: int = UNKNOWN  # of the sender's process that has numbered them
+    oldest: int = 0  # when they are stored: the lowest number of their sequence that the sender still has
+    target: str = ""  # of work items: the capability or the queue to which they were sent, from ``encode_target``
+    node: str = ""  # of work items in the outbox, and of unsent dead letters: the node of the chosen agent
     origin: str = ""  # the node that sent them, if another one has taken them over
     earlier_attempts: int = 0  # that its only message has had at other agents
-    is_suspect: bool = False  # a node was lost while it had them
+    is_poison_candidate: bool = False  # a node was lost while it had them
 
     @property
     def sender_node(self) -> str:
-        """In the inbox: the node that the handler is told of, and that the policy judges."""
-        return self.origin or self.second_text
+        """In the inbox: the sender's node as the handler and the policy see it."""
+        return self.origin or self.from_node
 
     def part(self, first: int, last: int, payloads: list[bytes]) -> StoredSpan:
-        """Some messages as a run of their own, with the attempts that the first has had. ``payloads`` are of all."""
+        """Some messages as a span of their own, with the attempts that the first has had. ``payloads`` are of all."""
         begin = first - self.first
         end = 1 + last - self.first
         return replace(
@@ -147,7 +147,7 @@ class StoredSpan(Struct):
             return False
 
     def row_of(self, number: int) -> int:
-        """The row that this message would have as a run by itself."""
+        """The row that this message would have as a span by itself."""
         return self.row - self.last + number
 
     def end(self, first: int, last: int) -> bool:
@@ -176,12 +176,12 @@ class SpanTable:
     def __init__(self, journal: MessageJournal, table: str) -> None:
         self.journal = journal
         self._table = MessageTable(journal, table)
-        self._epochs = EpochTable(journal, table)
+        self._producers = ProducerTable(journal, table)
 
     def payloads(self, rows: Iterable[int], done: Done[dict[int, list[bytes]]]) -> None:
         """Read the payloads of rows. Rows missing from the result were deleted, or are damaged and reported."""
-        wanted = list(rows)
-        self.journal.submit(lambda connection: self._table.payloads(connection, wanted), done)
+        requested = list(rows)
+        self.journal.submit(lambda connection: self._table.payloads(connection, requested), done)
 
 
 # -- outgoing messages, until the receiving node has stored them -------------------------------------------------------
@@ -190,64 +190,65 @@ _OUTBOX_KEY: Final = struct.Struct("<QB")
 
 
 class OutboxTable(SpanTable):
-    """The tables of outgoing messages, for one thread. Creating this blocks, as it reads the streams' numbers.
+    """The tables of outgoing messages, for one thread. Creating this blocks, as it reads the sequences' numbers.
 
-    ``last_numbers`` has the number after which each stream (to_agent, priority) continues. Methods with ``done`` return
-    at once, and the journal calls ``done`` after the commit.
+    ``last_numbers`` has the number after which each sequence (to_agent, priority) continues. Methods with ``done``
+    return at once, and the journal calls ``done`` after the commit.
     """
 
     def __init__(self, journal: MessageJournal, wall_ms: int = 0) -> None:
-        """All streams continue after ``wall_ms``, the present time.
+        """All sequences continue after ``wall_ms``, the present time.
 
         A file that was restored from an earlier copy does not contain the numbers used since. The time is usually
-        beyond them, so that nothing needs new numbers, and receivers that know no epochs take nothing for a duplicate.
+        beyond them, so that nothing needs new numbers, and receivers without producer ids see no false duplicates.
         """
         super().__init__(journal, "outbox")
         # otherwise the clock is wrong, and would use up the numbers
         begin = wall_ms if wall_ms < MAX_NUMBER // 2 else 0
-        lasts = journal.run(self._table.streams.read)
+        lasts = journal.run(self._table.sequences.read)
         self._used = lasts  # by key: the last number that a message has got
         self.last_numbers: defaultdict[tuple[int, int], int] = defaultdict(lambda: begin)
         self.last_numbers.update((_OUTBOX_KEY.unpack(key), max(last, begin)) for key, last in lasts.items())
 
-    def append(self, runs: Sequence[StoredSpan], done: Done[None] | None = None) -> None:
-        """Store messages, all or none. In each stream numbers must ascend, also between calls."""
-        rows = [seal(self._number(run), run) for run in runs]
-        self._epochs.store(self._table.insert, rows, done)
+    def append(self, spans: Sequence[StoredSpan], done: Done[None] | None = None) -> None:
+        """Store messages, all or none. In each sequence numbers must ascend, also between calls."""
+        rows = [pack_row(self._number(span), span) for span in spans]
+        self._producers.store(self._table.insert, rows, done)
 
-    def renumber(self, runs: Mapping[int, StoredSpan], done: Done[None]) -> None:
-        """Move the messages of rows to the numbers that these runs have, all or none. They need no payloads."""
-        for run in runs.values():
-            run.row = self._number(run) << NUMBER_BITS | run.last
+    def renumber(self, spans: Mapping[int, StoredSpan], done: Done[None]) -> None:
+        """Move the messages of rows to the numbers that these spans have, all or none. They need no payloads."""
+        for span in spans.values():
+            span.row = self._number(span) << NUMBER_BITS | span.last
 
         def move(connection: sqlite3.Connection, _: Sequence[Row]) -> None:
-            for row, run in runs.items():
-                if (old := self._table.undamaged_run(connection, row)) is not None:
-                    new = replace(old, first=run.first, last=run.last, epoch=run.epoch)
+            for row, span in spans.items():
+                if (old := self._table.undamaged_span(connection, row)) is not None:
+                    new = replace(old, first=span.first, last=span.last, producer_id=span.producer_id)
                     self._table.delete(connection, [row])
-                    self._table.insert(connection, [seal(row >> NUMBER_BITS, new)])
+                    self._table.insert(connection, [pack_row(row >> NUMBER_BITS, new)])
 
-        self._epochs.store(move, (), done)
+        self._producers.store(move, (), done)
 
-    def _number(self, run: StoredSpan) -> int:
-        """Note that a run's numbers are used. Returns the number of its stream."""
-        key = _OUTBOX_KEY.pack(run.to_agent, run.priority)
-        stream = self._table.streams.stream_of(key)
-        self._epochs.note(key, run, self._used.get(key, 0))
-        self._used[key] = run.last
-        return stream
+    def _number(self, span: StoredSpan) -> int:
+        """Record that a span's numbers are used. Returns the number of its sequence."""
+        key = _OUTBOX_KEY.pack(span.to_agent, span.priority)
+        sequence = self._table.sequences.id_of(key)
+        self._producers.record(key, span, self._used.get(key, 0))
+        self._used[key] = span.last
+        return sequence
 
-    def remembered(self, to_agent: int, priority: int) -> list[tuple[int, int]]:
-        """The epochs in which this journal has numbered messages of a stream, each with its last number."""
+    def known_producers(self, to_agent: int, priority: int) -> list[tuple[int, int]]:
+        """The ids of the producers that have numbered messages of a sequence, each with its last number."""
         key = _OUTBOX_KEY.pack(to_agent, priority)
-        return [(epoch, last) for epoch, _, last in self._epochs.of(key).spans(self._used.get(key, 0))]
+        ranges = self._producers.of(key).ranges(self._used.get(key, 0))
+        return [(producer_id, last) for producer_id, _, last in ranges]
 
-    def delete(self, runs: Iterable[StoredSpan], done: Done[int] | None = None) -> None:
-        """Delete runs with the next transaction. ``done`` gets the number of deleted ones."""
-        self.journal.remove(self._table.delete, [run.row for run in runs], done, may_wait=True)
+    def delete(self, spans: Iterable[StoredSpan], done: Done[int] | None = None) -> None:
+        """Delete spans with the next transaction. ``done`` gets the number of deleted ones."""
+        self.journal.remove(self._table.delete, [span.row for span in spans], done, may_wait=True)
 
     def load_now(self) -> list[StoredSpan]:
-        """Load all messages without payloads, each stream in the order of its numbers. Blocks."""
+        """Load all messages without payloads, each sequence in the order of its numbers. Blocks."""
         return self.journal.run(self._table.load)
 
 
@@ -325,41 +326,41 @@ class DeadLetter(NamedTuple):
 
 
 class InboxTable(SpanTable):
-    """The tables of received messages, for one thread. Creating this blocks, as it reads the streams' numbers.
+    """The tables of received messages, for one thread. Creating this blocks, as it reads the sequences' numbers.
 
-    ``last_numbers`` has the last number of each stream (journal_id, to_agent, priority) when the file was opened.
+    ``last_numbers`` has the last number of each sequence (journal_id, to_agent, priority) when the file was opened.
     Methods with ``done`` return at once, and the journal calls ``done`` after the commit.
     """
 
     def __init__(self, journal: MessageJournal, max_dead_letters: int = MAX_DEAD_LETTERS) -> None:
         super().__init__(journal, "inbox")
         self._letters = DeadLetterTable(journal, max_dead_letters)
-        lasts = journal.run(self._table.streams.read)
+        lasts = journal.run(self._table.sequences.read)
         journal.run(self._letters.begin)
         self.last_numbers: dict[tuple[bytes, int, int], int] = {
             _INBOX_KEY.unpack(key): last for key, last in lasts.items()
         }
 
-    def store(self, runs: Sequence[StoredSpan], done: Done[None] | None = None) -> None:
-        """Store messages and the last numbers of their streams, all or none.
+    def store(self, spans: Sequence[StoredSpan], done: Done[None] | None = None) -> None:
+        """Store messages and the last numbers of their sequences, all or none.
 
-        In each stream the numbers must ascend, also between calls. If the message before one could not be stored,
+        In each sequence the numbers must ascend, also between calls. If the message before one could not be stored,
         ``done`` gets a ``JournalError``.
         """
-        streams = self._table.streams
+        sequences = self._table.sequences
         rows = []
-        for run in runs:
-            check(len(run.journal_id) == JOURNAL_ID_BYTES, "a journal id of 16 bytes")
-            key = _INBOX_KEY.pack(run.journal_id, run.to_agent, run.priority)
-            rows.append(seal(streams.stream_of(key), run))
-            self._epochs.note(key, run, run.follows)
-        self._epochs.store(self._table.insert_next, rows, done)
+        for span in spans:
+            check(len(span.journal_id) == JOURNAL_ID_BYTES, "a journal id of 16 bytes")
+            key = _INBOX_KEY.pack(span.journal_id, span.to_agent, span.priority)
+            rows.append(pack_row(sequences.id_of(key), span))
+            self._producers.record(key, span, span.follows)
+        self._producers.store(self._table.insert_next, rows, done)
 
-    def epochs_of(self, journal_id: bytes, to_agent: int, priority: int) -> ProducerHistory:
-        """The epochs of a stream's messages that are stored, or being stored."""
-        return self._epochs.of(_INBOX_KEY.pack(journal_id, to_agent, priority))
+    def history_of(self, journal_id: bytes, to_agent: int, priority: int) -> ProducerHistory:
+        """The producer ids of a sequence's messages that are stored, or being stored."""
+        return self._producers.of(_INBOX_KEY.pack(journal_id, to_agent, priority))
 
-    def note_attempts(self, attempts: Mapping[int, int], done: Done[None] | None = None) -> None:
+    def record_attempts(self, attempts: Mapping[int, int], done: Done[None] | None = None) -> None:
         """Store the numbers of attempts, this one included, by the row that each message would have by itself."""
         values = [(row, count, _attempts_checksum(row, count)) for row, count in attempts.items()]
 
@@ -370,22 +371,22 @@ class InboxTable(SpanTable):
 
     def delete(
         self,
-        runs: Iterable[StoredSpan],
+        spans: Iterable[StoredSpan],
         *,
-        begun: Iterable[StoredSpan] = (),
+        shortened: Iterable[StoredSpan] = (),
         counted: Iterable[int] = (),
         new_dead_letters: Iterable[NewDeadLetter] = (),
         done: Done[int] | None = None,
     ) -> None:
-        """Delete ``runs`` with the next transaction. Runs in ``begun`` lose only the messages before their ``first``.
+        """Delete ``spans`` with the next transaction. The ``shortened`` lose only the messages before their ``first``.
 
         Messages in ``new_dead_letters`` become dead letters. The attempts for the messages in ``counted`` are
-        forgotten; each message is identified by the row that it would have by itself. Deleting a run twice is harmless.
-        ``done`` gets the number of deleted runs.
+        forgotten; each message is identified by the row that it would have by itself. Deleting a span twice is
+        harmless. ``done`` gets the number of deleted spans.
         """
-        doomed = [run.row for run in runs]
+        doomed = [span.row for span in spans]
         forgotten = [(row,) for row in counted]
-        shorter = [(run.row, run.first) for run in begun if run.first <= run.last]
+        shorter = [(span.row, span.first) for span in shortened if span.first <= span.last]
         letters = list(new_dead_letters)
 
         def write(connection: sqlite3.Connection, rows: Sequence[int]) -> int:
@@ -398,9 +399,9 @@ class InboxTable(SpanTable):
 
         self.journal.remove(write, doomed, done, may_wait=True)
 
-    def withhold(self, run: StoredSpan, failure: FailedAttempts, done: Done[int] | None = None) -> None:
-        """Store one message of this node as a dead letter, in place of sending it. ``run.node`` must be set."""
-        row = seal(0, run)
+    def dead_letter_unsent(self, span: StoredSpan, failure: FailedAttempts, done: Done[int] | None = None) -> None:
+        """Store one message of this node as a dead letter, in place of sending it. ``span.node`` must be set."""
+        row = pack_row(0, span)
         self.journal.submit(lambda connection: self._letters.add(connection, *row, failure), done)
 
     def dead_letters(self, done: Done[list[DeadLetter]]) -> None:
@@ -409,16 +410,16 @@ class InboxTable(SpanTable):
 
     def letters(self, letters: Iterable[int], done: Done[list[StoredSpan]]) -> None:
         """Read these dead letters with their payloads, to send them to another agent. They are not removed."""
-        wanted = list(letters)
-        self.journal.submit(lambda connection: self._letters.read(connection, wanted), done)
+        requested = list(letters)
+        self.journal.submit(lambda connection: self._letters.read(connection, requested), done)
 
     def replay(self, letters: Iterable[int], done: Done[list[StoredSpan]] | None = None) -> None:
         """Return dead letters to the inbox, with no attempts counted. ``done`` gets the restored messages.
 
-        Those of ``withhold`` stay, since they belong into the outbox.
+        Those of ``dead_letter_unsent`` stay, since they belong in the outbox.
         """
-        wanted = list(letters)
-        self.journal.submit(lambda connection: self._replay(connection, wanted), done)
+        requested = list(letters)
+        self.journal.submit(lambda connection: self._replay(connection, requested), done)
 
     def purge(self, letters: Iterable[int] | None, done: Done[int] | None = None) -> None:
         """Delete these dead letters, or all for None. ``done`` gets the number of deleted ones."""
@@ -428,24 +429,24 @@ class InboxTable(SpanTable):
             self.journal.remove(self._letters.purge, list(letters), done)
 
     def load_now(self) -> list[StoredSpan]:
-        """Load all messages without payloads, each stream in the order of its numbers. Blocks."""
+        """Load all messages without payloads, each sequence in the order of its numbers. Blocks."""
         return self.journal.run(self._load)
 
     def _load(self, connection: sqlite3.Connection) -> list[StoredSpan]:
         attempts = self._attempts(connection)
-        runs = self._table.load(connection)
-        for run in runs:
-            run.journal_id = self._journal_id_of(run.row)
+        spans = self._table.load(connection)
+        for span in spans:
+            span.journal_id = self._journal_id_of(span.row)
             if attempts:
-                rows = {number: run.row_of(number) for number in range(run.first, run.last + 1)}
-                run.attempts = {number: attempts.pop(row) for number, row in rows.items() if row in attempts}
-            if run.earlier_attempts:
-                run.attempts.setdefault(run.first, run.earlier_attempts)
+                rows = {number: span.row_of(number) for number in range(span.first, span.last + 1)}
+                span.attempts = {number: attempts.pop(row) for number, row in rows.items() if row in attempts}
+            if span.earlier_attempts:
+                span.attempts.setdefault(span.first, span.earlier_attempts)
         _FORGET_ATTEMPTS.run(connection, [(row,) for row in attempts])  # of messages that were set aside
-        return runs
+        return spans
 
     def _journal_id_of(self, row: int) -> bytes:
-        key = self._table.streams.key_of(row >> NUMBER_BITS)
+        key = self._table.sequences.key_of(row >> NUMBER_BITS)
         return b"" if key is None else bytes(_INBOX_KEY.unpack(key)[0])
 
     def _attempts(self, connection: sqlite3.Connection) -> dict[int, int]:
@@ -460,57 +461,60 @@ class InboxTable(SpanTable):
         return found
 
     def _shorten(self, connection: sqlite3.Connection, row: int, first: int) -> None:
-        """Keep the messages of a run from number ``first`` on."""
-        run = self._table.undamaged_run(connection, row)
-        if run is not None and run.first < first:
-            run.drop_before(first)
-            self._table.replace(connection, run)
+        """Keep the messages of a span from number ``first`` on."""
+        span = self._table.undamaged_span(connection, row)
+        if span is not None and span.first < first:
+            span.drop_before(first)
+            self._table.replace(connection, span)
 
     def _move_to_dead_letters(self, connection: sqlite3.Connection, letter: NewDeadLetter) -> None:
-        """Make messages dead letters. All earlier messages of their run have ended."""
+        """Make messages dead letters. All earlier messages of their span have ended."""
         row, first, failure, more = letter
-        run = self._table.undamaged_run(connection, row)
-        if run is None or first < run.first:
+        span = self._table.undamaged_span(connection, row)
+        if span is None or first < span.first:
             return  # it was damaged, or is a dead letter already
-        # Its sender gives it up now, so a later replay need not ask the sender.
-        run.earlier_attempts, run.is_suspect, ids = 0, False, run.ids()
-        if first + more == run.last:
+        span.earlier_attempts = 0
+        span.is_poison_candidate = False
+        ids = span.ids()
+        if first + more == span.last:
             self._table.delete(connection, [row])
         else:
             self._shorten(connection, row, first + more + 1)
         for number in range(first, first + more + 1):
-            alone = seal(row >> NUMBER_BITS, replace(part_of(run, number, ids[number - run.first]), is_shared=False))
-            connection.execute("DELETE FROM attempts WHERE row = ?", (run.row_of(number),))
+            # The sender deletes its copy now, so a later replay need not ask the sender.
+            message = replace(part_of(span, number, ids[number - span.first]), is_reassignable=False)
+            alone = pack_row(row >> NUMBER_BITS, message)
+            connection.execute("DELETE FROM attempts WHERE row = ?", (span.row_of(number),))
             self._letters.add(connection, *alone, failure)
 
     def _list(self, connection: sqlite3.Connection) -> list[DeadLetter]:
         return [
-            DeadLetter(letter, self._entry(run, failure.attempts), failure.error, failure.failed_ms)
-            for letter, run, failure in self._letters.all(connection)
+            DeadLetter(letter, self._entry(span, failure.attempts), failure.error, failure.failed_ms)
+            for letter, span, failure in self._letters.all(connection)
         ]
 
     def _replay(self, connection: sqlite3.Connection, letters: list[int]) -> list[StoredSpan]:
-        letters = [letter for letter in letters if not self._letters.is_withheld(connection, letter)]
+        letters = [letter for letter in letters if not self._letters.is_unsent(connection, letter)]
         rows = [row for row in (self._letters.take(connection, letter) for letter in letters) if row is not None]
-        runs = [self._table.put_back(connection, row) for row in rows]
-        for run in runs:
-            run.journal_id = self._journal_id_of(run.row)
-        return runs
+        spans = [self._table.put_back(connection, row) for row in rows]
+        for span in spans:
+            span.journal_id = self._journal_id_of(span.row)
+        return spans
 
-    def _entry(self, run: StoredSpan, attempts: int) -> InboxEntry:
+    def _entry(self, span: StoredSpan, attempts: int) -> InboxEntry:
         return InboxEntry(
-            run.row,
-            self._journal_id_of(run.row),
-            run.to_agent,
-            run.priority,
-            run.first,
-            run.senders[0],
-            run.sender_node,
-            run.message_type,
-            run.message_id,
-            run.expires_ms,
-            run.timestamp_ms,
-            run.payload_bytes,
+            span.row,
+            self._journal_id_of(span.row),
+            span.to_agent,
+            span.priority,
+            span.first,
+            span.senders[0],
+            span.sender_node,
+            span.message_type,
+            span.message_id,
+            span.expires_ms,
+            span.timestamp_ms,
+            span.payload_bytes,
             attempts,
         )
 
@@ -522,11 +526,11 @@ def _attempts_checksum(row: int, attempts: int) -> int:
     return crc32(b"%d %d" % (row, attempts))
 
 
-# -- the epochs of streams ---------------------------------------------------------------------------------------------
+# -- the producer ids of sequences -------------------------------------------------------------------------------------
 
 
-class EpochTable:
-    """The ``ProducerHistory`` of a table's streams: a row of ``meta`` for each.
+class ProducerTable:
+    """The ``ProducerHistory`` of a table's sequences: a row of ``meta`` for each.
 
     Creating this blocks, as it reads them.
     """
@@ -534,9 +538,9 @@ class EpochTable:
     def __init__(self, journal: MessageJournal, table: str) -> None:
         self._journal = journal
         self._prefix = f"epochs:{table}:"
-        self._epochs = journal.run(self._load)
+        self._producers = journal.run(self._load)
         self._unsaved: dict[bytes, None] = {}
-        self._to_write: dict[bytes, None] = {}  # those of them whose streams are in the next call of ``store``
+        self._to_write: dict[bytes, None] = {}  # those of them whose sequences are in the next call of ``store``
 
     def _load(self, connection: sqlite3.Connection) -> dict[bytes, ProducerHistory]:
         found = {}
@@ -544,7 +548,7 @@ class EpochTable:
         for name, value, checksum in connection.execute(query, (f"{self._prefix}*",)).fetchall():
             if isinstance(name, bytes) and isinstance(value, bytes) and crc32(name + value) == checksum:
                 found[bytes.fromhex(name.decode().removeprefix(self._prefix))] = ProducerHistory(
-                    _epochs_decoder.decode(value)
+                    _starts_decoder.decode(value)
                 )
             else:
                 connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))  # it was read as bytes
@@ -553,36 +557,36 @@ class EpochTable:
         return found
 
     def of(self, key: bytes) -> ProducerHistory:
-        return self._epochs.get(key) or ProducerHistory()
+        return self._producers.get(key) or ProducerHistory()
 
-    def note(self, key: bytes, run: StoredSpan, after: int) -> None:
-        """Note the epoch of a run that follows the number ``after``. Call ``store`` for the run next."""
-        epochs = self.of(key)
-        if epochs.note(run.epoch, after, run.oldest):
-            self._epochs[key] = epochs
+    def record(self, key: bytes, span: StoredSpan, after: int) -> None:
+        """Record the producer id of a span that follows the number ``after``. Call ``store`` for the span next."""
+        history = self.of(key)
+        if history.record(span.producer_id, after, span.oldest):
+            self._producers[key] = history
             self._unsaved[key] = None
         if key in self._unsaved:
             self._to_write[key] = None
 
     def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None) -> None:
-        """Store rows, and in the same transaction the epochs that have changed with them."""
+        """Store rows, and in the same transaction the producer ids that have changed with them."""
         if rows and not self._to_write:
             self._journal.store(sink, rows, done)
             return
-        written = {key: list(self._epochs[key].begun) for key in self._to_write}
+        written = {key: list(self._producers[key].starts) for key in self._to_write}
         self._to_write.clear()
 
         def write(connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
             sink(connection, rows)
-            for key, begun in written.items():
+            for key, starts in written.items():
                 name = f"{self._prefix}{key.hex()}"
-                value = msgpack.encode(begun)
+                value = msgpack.encode(starts)
                 row = name, value, crc32(name.encode() + value)
                 connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row)
 
         def finish(_: None, error: Exception | None) -> None:
-            for key, begun in written.items():
-                if error is None and begun == self._epochs[key].begun:
+            for key, starts in written.items():
+                if error is None and starts == self._producers[key].starts:
                     self._unsaved.pop(key, None)
             if done is not None:
                 done(None, error)
@@ -590,7 +594,7 @@ class EpochTable:
         self._journal.store(write, rows, finish)  # not ``submit``, which may use up the reserve
 
 
-_epochs_decoder: Final = msgpack.Decoder(list[tuple[int, int]])
+_starts_decoder: Final = msgpack.Decoder(list[tuple[int, int]])
 
 
 # -- members of groups, who get missed messages when they return -------------------------------------------------------
@@ -600,8 +604,8 @@ class StoredGroupMember(Struct, array_like=True, frozen=True):
     """An agent's membership in a group."""
 
     agent_id: int
-    seen_ms: int  # when it was last there, in ms since the epoch
-    is_lasting: bool = True  # its program has chosen its id, so that it returns with the same one
+    seen_ms: int  # when it was last there, in ms since 1970
+    has_fixed_id: bool = True  # its program has chosen its id, so that it returns with the same one
 
 
 class MemberTable:
@@ -647,7 +651,7 @@ _FAILURE: Final = struct.Struct("<QQqI")
 
 
 class FailedAttempts(NamedTuple):
-    """The reason why a message is a dead letter. ``failed_ms`` is in ms since the epoch."""
+    """The reason why a message is a dead letter. ``failed_ms`` is in ms since 1970."""
 
     error: str
     failed_ms: int
@@ -655,7 +659,7 @@ class FailedAttempts(NamedTuple):
 
 
 class NewDeadLetter(NamedTuple):
-    """A message that is about to become a dead letter, by its run's row and its number."""
+    """A message that is about to become a dead letter, by its span's row and its number."""
 
     row: int
     number: int
@@ -691,8 +695,8 @@ class DeadLetterTable:
             self.journal.report_loss(JournalLoss("dead_letter_dropped", detail))
             return 0
         self._last += 1
-        sealed = _seal_failure(self._last, row, failure)
-        connection.execute("INSERT INTO dead_letters VALUES (?, ?, ?, ?, ?)", (self._last, row, head, payload, sealed))
+        packed = _pack_failure(self._last, row, failure)
+        connection.execute("INSERT INTO dead_letters VALUES (?, ?, ?, ?, ?)", (self._last, row, head, payload, packed))
         if not failure.attempts:
             return self._last
         dropped = connection.execute(
@@ -712,18 +716,19 @@ class DeadLetterTable:
         self._taken = (count + 1, taken + size) if has_room else (count, taken)
         return has_room
 
-    def is_withheld(self, connection: sqlite3.Connection, letter: int) -> bool:
-        """Whether a letter is from ``InboxTable.withhold``."""
+    def is_unsent(self, connection: sqlite3.Connection, letter: int) -> bool:
+        """Whether a letter is from ``InboxTable.dead_letter_unsent``."""
         found = connection.execute("SELECT row, head FROM dead_letters WHERE letter = ?", (letter,)).fetchone()
-        return found is not None and (run := open_head(*found)) is not None and bool(run.node)
+        span = None if found is None else unpack_head(*found)
+        return span is not None and bool(span.node)
 
     def all(self, connection: sqlite3.Connection) -> list[tuple[int, StoredSpan, FailedAttempts]]:
         """(letter, message, failure) of each, oldest first, without payloads. Damaged ones are set aside."""
         found = []
         query = "SELECT letter, row, head, failure FROM dead_letters ORDER BY letter"
         for letter, row, head, failure in connection.execute(query).fetchall():
-            opened = open_head(row, head)
-            why = _open_failure(letter, row, failure)
+            opened = unpack_head(row, head)
+            why = _unpack_failure(letter, row, failure)
             if opened is None or why is None:
                 self._set_aside(connection, letter)
             else:
@@ -734,14 +739,15 @@ class DeadLetterTable:
         """The messages of these letters with their payloads. Missing and damaged ones are left out."""
         query = "SELECT row, head, payload FROM dead_letters WHERE letter = ?"
         found = [connection.execute(query, (letter,)).fetchone() for letter in letters]
-        return [run for row in found if row is not None and (run := open_row(*row)) is not None]
+        spans = [unpack_row(*row) for row in found if row is not None]
+        return [span for span in spans if span is not None]
 
     def take(self, connection: sqlite3.Connection, letter: int) -> tuple[int, bytes, bytes] | None:
         """Remove a letter. Returns its original row, or None if the letter is missing or damaged."""
         query = "SELECT row, head, payload, failure FROM dead_letters WHERE letter = ?"
         self._taken = None
         for row, head, payload, failure in connection.execute(query, (letter,)).fetchall():
-            if open_row(row, head, payload) is None or _open_failure(letter, row, failure) is None:
+            if unpack_row(row, head, payload) is None or _unpack_failure(letter, row, failure) is None:
                 self._set_aside(connection, letter)
                 return None
             connection.execute("DELETE FROM dead_letters WHERE letter = ?", (letter,))
@@ -763,17 +769,17 @@ class DeadLetterTable:
         connection.execute("DELETE FROM dead_letters WHERE letter = ?", (letter,))
 
 
-def _seal_failure(letter: int, row: int, failure: FailedAttempts) -> bytes:
+def _pack_failure(letter: int, row: int, failure: FailedAttempts) -> bytes:
     text = failure.error[:MAX_ERROR_CHARACTERS].encode(errors="replace")
     body = _FAILURE.pack(letter, row, failure.failed_ms, failure.attempts) + text
     return body + crc32(body).to_bytes(_CHECKSUM_BYTES, "little")
 
 
-def _open_failure(letter: int, row: object, sealed: object) -> FailedAttempts | None:
-    if not isinstance(sealed, bytes) or len(sealed) < _FAILURE.size + _CHECKSUM_BYTES:
+def _unpack_failure(letter: int, row: object, packed: object) -> FailedAttempts | None:
+    if not isinstance(packed, bytes) or len(packed) < _FAILURE.size + _CHECKSUM_BYTES:
         return None
-    body = sealed[:-_CHECKSUM_BYTES]
-    if crc32(body) != int.from_bytes(sealed[-_CHECKSUM_BYTES:], "little"):
+    body = packed[:-_CHECKSUM_BYTES]
+    if crc32(body) != int.from_bytes(packed[-_CHECKSUM_BYTES:], "little"):
         return None
     own_letter, own_row, failed_ms, attempts = _FAILURE.unpack_from(body)
     if (own_letter, own_row) != (letter, row):
@@ -785,10 +791,10 @@ def _open_failure(letter: int, row: object, sealed: object) -> FailedAttempts | 
 
 
 class MessageTable:
-    """The outbox or the inbox, with its streams. Its methods are called in tasks of the journal's thread."""
+    """The outbox or the inbox, with its sequences. Its methods are called in tasks of the journal's thread."""
 
     def __init__(self, journal: MessageJournal, table: str) -> None:
-        self.streams = SequenceNumbers(f"{table}_streams")
+        self.sequences = SequenceNumbers(f"{table}_streams")
         self.journal = journal
         self._table = table
         self._insert = f"INSERT INTO {table} VALUES (?, ?, ?)"  # noqa: S608  # one of two names, here and below
@@ -799,60 +805,67 @@ class MessageTable:
         self._deletes = BulkStatement(f"DELETE FROM {table} WHERE row IN (", "?", ")")  # noqa: S608  # as above
 
     def insert(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
-        """Store rows, and the last numbers of their streams."""
+        """Store rows, and the last numbers of their sequences."""
         self._inserts.run(connection, rows)
-        self.streams.write(connection, rows)
+        self.sequences.write(connection, rows)
 
     def insert_next(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
-        """Like ``insert``, if each row ``follows`` the last number of its stream. Raises ``JournalError`` otherwise.
+        """Like ``insert``, if each row ``follows`` the last number of its sequence. Raises ``JournalError`` otherwise.
 
-        If a transaction fails, later messages in the queue must not be stored. Otherwise the stream's last number would
-        be beyond the missing messages, which would be dropped as duplicates when they are sent again.
+        If a transaction fails, later messages in the queue must not be stored. Otherwise the sequence's last number
+        would be beyond the missing messages, which would be dropped as duplicates when they are sent again.
         """
         lasts: dict[int, int] = {}
         for row, head, _ in rows:
-            stream = row >> NUMBER_BITS
+            sequence = row >> NUMBER_BITS
             follows = int.from_bytes(head[_FOLLOWS], "little")
-            last = lasts.get(stream)
+            last = lasts.get(sequence)
             if last is None:
-                last = self.streams.last(connection, stream)
+                last = self.sequences.last(connection, sequence)
             if follows not in (last, UNCHECKED):
                 raise JournalError(f"number {follows} of a stream could not be stored, so nothing after it is")
-            lasts[stream] = row & MAX_NUMBER
+            lasts[sequence] = row & MAX_NUMBER
         self.insert(connection, rows)
 
     def load(self, connection: sqlite3.Connection) -> list[StoredSpan]:
-        """Load all rows without payloads, by stream and number. Damaged rows are set aside."""
-        found = [(row, open_head(row, head)) for row, head in connection.execute(self._heads)]
-        for row, run in found:
-            if run is None:
+        """Load all rows without payloads, by sequence and number. Damaged rows are set aside."""
+        found = [(row, unpack_head(row, head)) for row, head in connection.execute(self._heads)]
+        for row, span in found:
+            if span is None:
                 self.set_aside(connection, row)
-        return [run for _, run in found if run is not None]
+        return [self._interpret(span) for _, span in found if span is not None]
 
     def payloads(self, connection: sqlite3.Connection, rows: Iterable[int]) -> dict[int, list[bytes]]:
         """Read the payloads of these rows. Missing rows are left out, damaged ones are set aside."""
-        found = [self.undamaged_run(connection, row) for row in rows]
-        return {run.row: run.payloads for run in found if run is not None and run.payloads is not None}
+        found = [self.undamaged_span(connection, row) for row in rows]
+        return {span.row: span.payloads for span in found if span is not None and span.payloads is not None}
 
-    def undamaged_run(self, connection: sqlite3.Connection, row: int) -> StoredSpan | None:
+    def undamaged_span(self, connection: sqlite3.Connection, row: int) -> StoredSpan | None:
         """Read a row. Returns None if it is missing, or was damaged and is now set aside."""
         for head, payload in connection.execute(self._one, (row,)).fetchall():
-            if (run := open_row(row, head, payload)) is not None:
-                return run
+            if (span := unpack_row(row, head, payload)) is not None:
+                return self._interpret(span)
             self.set_aside(connection, row)
         return None
 
-    def replace(self, connection: sqlite3.Connection, run: StoredSpan) -> None:
-        """Store a run again that has become shorter."""
-        row, head, payload = seal(run.row >> NUMBER_BITS, run)
+    def _interpret(self, span: StoredSpan) -> StoredSpan:
+        """``unpack_head`` reads every row as one of the inbox. The outbox has the target in place of the node."""
+        if self._table == "outbox":
+            span.target = span.from_node
+            span.from_node = ""
+        return span
+
+    def replace(self, connection: sqlite3.Connection, span: StoredSpan) -> None:
+        """Store a span again that has become shorter."""
+        row, head, payload = pack_row(span.row >> NUMBER_BITS, span)
         connection.execute(self._update, (head, payload, row))
 
-    def put_back(self, connection: sqlite3.Connection, sealed: Row) -> StoredSpan:
+    def put_back(self, connection: sqlite3.Connection, packed: Row) -> StoredSpan:
         """Store a row that was taken from this table before."""
-        connection.execute(self._insert, sealed)
-        run = open_head(sealed[0], sealed[1])
-        check(run is not None, "a row that was checked when it was taken")
-        return cast("StoredSpan", run)
+        connection.execute(self._insert, packed)
+        span = unpack_head(packed[0], packed[1])
+        check(span is not None, "a row that was checked when it was taken")
+        return cast("StoredSpan", span)
 
     def delete(self, connection: sqlite3.Connection, rows: Iterable[int]) -> int:
         """Delete rows. Returns the number of deleted ones."""
@@ -865,9 +878,9 @@ class MessageTable:
         self.delete(connection, [row])
 
 
-# -- the last number of each stream ------------------------------------------------------------------------------------
+# -- the last number of each sequence ----------------------------------------------------------------------------------
 #
-# The last number outlives the messages of its stream: if a number were used twice, the receiver would drop the second
+# The last number outlives the messages of its sequence: if a number were used twice, the receiver would drop the second
 # message as a duplicate. So the last numbers are stored in two tables, and each row has a checksum: a damaged row is
 # restored from the other table.
 
@@ -878,120 +891,123 @@ _WRITE: Final = (
 
 
 class SequenceNumbers:
-    """The last number of each stream in a table.
+    """The last number of each sequence in a table.
 
-    A stream has a ``key``, and its own number, which forms the upper bits of its rows' numbers.
+    A sequence has a ``key``, and its own number, which forms the upper bits of its rows' numbers.
 
-    ``stream_of`` is called by the thread that appends, ``write`` and ``read`` in tasks of the journal's thread.
+    ``id_of`` is called by the thread that appends, ``write`` and ``read`` in tasks of the journal's thread.
     """
 
     def __init__(self, table: str) -> None:
-        check(table in STREAM_TABLES, "a table of streams that the schema has")
+        check(table in SEQUENCE_TABLES, "a table of streams that the schema has")
         self._tables = (table, f"{table}_copy")
         self._write = [_WRITE.format(name) for name in self._tables]
-        self._streams: dict[bytes, int] = {}
+        self._ids: dict[bytes, int] = {}
         self._keys: dict[int, bytes] = {}
         self._next = 1
         self.repaired = 0
 
     def read(self, connection: sqlite3.Connection) -> dict[bytes, int]:
-        """Read the last number of each stream, by key. Raises ``Unreadable`` if both copies of one are damaged."""
+        """Read the last number of each sequence, by key. Raises ``Unreadable`` if both copies of one are damaged."""
         copies = [self._read_copy(connection, table) for table in self._tables]
         lasts: dict[bytes, int] = {}
-        for stream in sorted(copies[0].keys() | copies[1].keys()):
-            found = [copy.get(stream) for copy in copies]
+        for sequence in sorted(copies[0].keys() | copies[1].keys()):
+            found = [copy.get(sequence) for copy in copies]
             best = max((one for one in found if one is not None), key=lambda one: one[1], default=None)
             if best is None:
-                raise Unreadable(f"both copies of the last number of stream {stream} are damaged ({self._tables[0]})")
+                raise Unreadable(f"both copies of the last number of stream {sequence} are damaged ({self._tables[0]})")
             if found[0] != found[1]:
                 self.repaired += 1
-                self._put(connection, stream, *best)
-            self._enter(best[0], stream)
+                self._put(connection, sequence, *best)
+            self._enter(best[0], sequence)
             lasts[best[0]] = best[1]
         return lasts
 
-    def stream_of(self, key: bytes) -> int:
-        """The stream's number. A new stream gets one now. Raises ``JournalError`` if there are too many streams."""
-        stream = self._streams.get(key)
-        if stream is None:
-            stream = self._next
-            if stream > MAX_STREAMS:
+    def id_of(self, key: bytes) -> int:
+        """The sequence's own number. A new sequence gets one now. Raises ``JournalError`` if there are too many."""
+        sequence = self._ids.get(key)
+        if sequence is None:
+            sequence = self._next
+            if sequence > MAX_SEQUENCES:
                 raise JournalError(
-                    f"the journal has had {MAX_STREAMS:,} streams (an agent and a priority each): move it away once it "
-                    "is empty, and a new one is made"
+                    f"the journal has had {MAX_SEQUENCES:,} streams (an agent and a priority each): move it away once "
+                    "it is empty, and a new one is made"
                 )
-            self._enter(key, stream)
-        return stream
+            self._enter(key, sequence)
+        return sequence
 
     def known(self, key: bytes) -> int | None:
-        """The stream's number, or None if nothing was ever stored for it."""
-        return self._streams.get(key)
+        """The sequence's number, or None if nothing was ever stored for it."""
+        return self._ids.get(key)
 
-    def key_of(self, stream: int) -> bytes | None:
-        return self._keys.get(stream)
+    def key_of(self, sequence: int) -> bytes | None:
+        return self._keys.get(sequence)
 
-    def last(self, connection: sqlite3.Connection, stream: int) -> int:
-        """The last number stored of a stream, or 0, as seen by this transaction."""
+    def last(self, connection: sqlite3.Connection, sequence: int) -> int:
+        """The last number stored of a sequence, or 0, as seen by this transaction."""
         query = f"SELECT last FROM {self._tables[0]} WHERE stream = ?"  # noqa: S608  # a name of the schema's
-        found = connection.execute(query, (stream,)).fetchone()
+        found = connection.execute(query, (sequence,)).fetchone()
         return 0 if found is None else int(found[0])
 
     def write(self, connection: sqlite3.Connection, rows: Iterable[Row]) -> None:
-        """Store the last number of each stream in ``rows``. Within a stream, numbers must ascend."""
+        """Store the last number of each sequence in ``rows``. Within a sequence, numbers must ascend."""
         lasts = {row >> NUMBER_BITS: row & MAX_NUMBER for row, _, _ in rows}
-        values = [(stream, self._keys[stream], last) for stream, last in lasts.items()]
-        sealed = [(*value, _stream_checksum(*value)) for value in values]
+        values = [(sequence, self._keys[sequence], last) for sequence, last in lasts.items()]
+        packed = [(*value, _sequence_checksum(*value)) for value in values]
         for statement in self._write:
-            connection.executemany(statement, sealed)
+            connection.executemany(statement, packed)
 
-    def _enter(self, key: bytes, stream: int) -> None:
-        self._streams[key] = stream
-        self._keys[stream] = key
-        self._next = max(self._next, stream + 1)
+    def _enter(self, key: bytes, sequence: int) -> None:
+        self._ids[key] = sequence
+        self._keys[sequence] = key
+        self._next = max(self._next, sequence + 1)
 
-    def _put(self, connection: sqlite3.Connection, stream: int, key: bytes, last: int) -> None:
+    def _put(self, connection: sqlite3.Connection, sequence: int, key: bytes, last: int) -> None:
         for table in self._tables:
             statement = f"INSERT OR REPLACE INTO {table} VALUES (?, ?, ?, ?)"  # noqa: S608  # a name of the schema's
-            connection.execute(statement, (stream, key, last, _stream_checksum(stream, key, last)))
+            connection.execute(statement, (sequence, key, last, _sequence_checksum(sequence, key, last)))
 
     @staticmethod
     def _read_copy(connection: sqlite3.Connection, table: str) -> dict[int, tuple[bytes, int] | None]:
-        """The key and the last number of each stream, or None if its checksum is wrong."""
+        """The key and the last number of each sequence, or None if its checksum is wrong."""
         found: dict[int, tuple[bytes, int] | None] = {}
         query = f"SELECT stream, key, last, checksum FROM {table}"  # noqa: S608  # a name of the schema's
-        for stream, key, last, checksum in connection.execute(query):
+        for sequence, key, last, checksum in connection.execute(query):
             is_undamaged = (
-                isinstance(key, bytes) and isinstance(last, int) and _stream_checksum(stream, key, last) == checksum
+                isinstance(key, bytes) and isinstance(last, int) and _sequence_checksum(sequence, key, last) == checksum
             )
-            found[stream] = (key, last) if is_undamaged else None
+            found[sequence] = (key, last) if is_undamaged else None
         return found
 
 
-def _stream_checksum(stream: int, key: bytes, last: int) -> int:
-    return crc32(b"%d %d " % (stream, last) + key)
+def _sequence_checksum(sequence: int, key: bytes, last: int) -> int:
+    return crc32(b"%d %d " % (sequence, last) + key)
 
 
 # -- rows as they are in the file: (row, head, payload) ----------------------------------------------------------------
 #
-# SQLite does not check the contents of its pages, so each row has checksums. The head has all fields of a run, and the
+# SQLite does not check the contents of its pages, so each row has checksums. The head has all fields of a span, and the
 # payload's length and CRC-32. The head's own CRC-32 also covers the row's number, and so detects a row in the wrong
-# place. A run can be checked without reading its payload. (The fields have no columns of their own: the checksum needs
+# place. A span can be checked without reading its payload. (The fields have no columns of their own: the checksum needs
 # them packed anyway, and SQLite binds three values faster than twelve.)
 #
-# A row's number has the stream in its upper bits and the number of its last message in the lower ones. So the rows of
-# a stream are adjacent and in order, and need no index. A run keeps its row when its first messages have ended.
+# A row's number has the sequence in its upper bits and the number of its last message in the lower ones. So the rows of
+# a sequence are adjacent and in order, and need no index. A span keeps its row when its first messages have ended.
 #
 # The payload of a single message is stored as it was sent. Several payloads are stored as a MessagePack array: then the
 # byte of the message type includes ``SEVERAL``, and four bytes with their number precede the texts. If that byte also
 # includes ``MIXED``, the agents that sent them follow, with eight bytes each. Files of version 1 have only rows of one
 # message.
 #
-# From version 3 on, the last text of a head may continue after a NUL: with ``SHARED`` if the sender keeps the messages
-# too, and with the group to which they were published. If the type includes ``TRACED``, the head ends with the headers
-# of a trace, and four bytes with their length.
+# The texts of a head are the id of its first message, and then ``from_node`` in the inbox, or ``target`` in the outbox.
 #
-# From version 4 on, if the type includes ``EXTENDED``, the head ends with a MessagePack array of the fields from
-# ``epoch`` on, and four bytes with its length. A count of -1 in the table ``attempts`` marks a message that has ended.
+# From version 3 on, the last text may continue after a NUL: with ``REASSIGNABLE`` if the sender keeps the messages too,
+# and with the group to which they were published. If the type includes ``TRACED``, the head ends with the headers of a
+# trace, and four bytes with their length.
+#
+# From version 4 on, if the type includes ``EXTENDED``, the head ends with a MessagePack array, and four bytes with its
+# length. The array has ``producer_id``, the ``target`` in the inbox, ``node``, ``origin``, ``earlier_attempts`` and
+# ``is_poison_candidate``. A count of -1 in the table ``attempts`` marks a message that has ended.
 
 _FIELDS: Final = struct.Struct("<QQQQqqBBIIB")
 _FOLLOWS: Final = slice(24, 32)  # the bytes of ``follows`` in a head
@@ -1001,7 +1017,7 @@ MIXED = 0x40
 TRACED = 0x20
 EXTENDED = 0x10
 _MARKS: Final = "\0"
-SHARED: Final = "\1"
+REASSIGNABLE: Final = "\1"
 _payloads_decoder: Final = msgpack.Decoder(list[bytes])
 _trace_decoder: Final = msgpack.Decoder(dict[str, str])
 _extension_decoder: Final = msgpack.Decoder(tuple[int, str, str, str, int, bool])
@@ -1012,32 +1028,32 @@ def number_of(row: int) -> int:
     return row & MAX_NUMBER
 
 
-def part_of(run: StoredSpan, number: int, message_id: str = "") -> StoredSpan:
-    """One message of a run as a run by itself. The run must have its payloads."""
-    at = number - run.first
-    payload = (run.payloads or [])[at]
+def part_of(span: StoredSpan, number: int, message_id: str = "") -> StoredSpan:
+    """One message of a span as a span by itself. The span must have its payloads."""
+    at = number - span.first
+    payload = (span.payloads or [])[at]
     return replace(
-        run,
+        span,
         first=number,
         last=number,
-        senders=[run.senders[at]],
-        message_id=message_id or run.ids()[at],
+        senders=[span.senders[at]],
+        message_id=message_id or span.ids()[at],
         payloads=[payload],
         payload_bytes=len(payload),
         attempts={},
     )
 
 
-def seal(stream: int, run: StoredSpan) -> Row:
-    """Build a row with its checksums, and set ``run.row`` to its number.
+def pack_row(sequence: int, span: StoredSpan) -> Row:
+    """Build a row with its checksums, and set ``span.row`` to its number.
 
     Raises ``struct.error`` if a number is out of range.
     """
-    check(0 < run.first <= run.last <= MAX_NUMBER, "a number from 1 to 2^43 - 1")
-    row = run.row = stream << NUMBER_BITS | run.last
-    payloads = run.payloads or []
-    senders = run.senders
-    kind = run.message_type
+    check(0 < span.first <= span.last <= MAX_NUMBER, "a number from 1 to 2^43 - 1")
+    row = span.row = sequence << NUMBER_BITS | span.last
+    payloads = span.payloads or []
+    senders = span.senders
+    kind = span.message_type
     payload = payloads[0]
     several = b""
     if len(payloads) > 1:
@@ -1047,16 +1063,17 @@ def seal(stream: int, run: StoredSpan) -> Row:
         if senders.count(senders[0]) != len(senders):
             kind |= MIXED
             several += struct.pack(f"<{len(senders)}Q", *senders)
-    name = run.message_id.encode()
-    text = run.second_text
+    name = span.message_id.encode()
+    text = span.from_node or span.target  # only spans of the inbox have a node
+    inbox_target = span.target if span.from_node else ""
     trace = b""
-    if run.group or run.is_shared:
-        text = f"{text}{_MARKS}{SHARED if run.is_shared else ''}{run.group}"
-    if run.trace is not None:
+    if span.group or span.is_reassignable:
+        text = f"{text}{_MARKS}{REASSIGNABLE if span.is_reassignable else ''}{span.group}"
+    if span.trace is not None:
         kind |= TRACED
-        trace = msgpack.encode(run.trace)
+        trace = msgpack.encode(span.trace)
         trace += _COUNT.pack(len(trace))
-    fields = (run.epoch, run.wanted, run.node, run.origin, run.earlier_attempts, run.is_suspect)
+    fields = (span.producer_id, inbox_target, span.node, span.origin, span.earlier_attempts, span.is_poison_candidate)
     extension = b""
     if fields != _NO_EXTENSION:
         kind |= EXTENDED
@@ -1064,12 +1081,12 @@ def seal(stream: int, run: StoredSpan) -> Row:
         extension += _COUNT.pack(len(extension))
     body = _FIELDS.pack(
         row,
-        run.to_agent,
+        span.to_agent,
         senders[0],
-        run.follows,
-        run.expires_ms,
-        run.timestamp_ms,
-        run.priority,
+        span.follows,
+        span.expires_ms,
+        span.timestamp_ms,
+        span.priority,
         kind,
         crc32(payload),
         len(payload),
@@ -1079,8 +1096,8 @@ def seal(stream: int, run: StoredSpan) -> Row:
     return row, body + crc32(body).to_bytes(_CHECKSUM_BYTES, "little"), payload
 
 
-def open_head(row: int, head: object) -> StoredSpan | None:
-    """The run of a head, without payloads; None if its checksum is wrong. ``head`` may be any value from the file."""
+def unpack_head(row: int, head: object) -> StoredSpan | None:
+    """The span of a head, without payloads; None if its checksum is wrong. ``head`` may be any value from the file."""
     if not isinstance(head, bytes) or len(head) < _FIELDS.size + _CHECKSUM_BYTES:
         return None
     body = head[:-_CHECKSUM_BYTES]
@@ -1108,9 +1125,9 @@ def open_head(row: int, head: object) -> StoredSpan | None:
     if kind & TRACED:
         body, tail = _split_tail(body)
         trace = _trace_decoder.decode(tail)
-    epoch, wanted, node, origin, earlier_attempts, is_suspect = extension
+    producer_id, target, node, origin, earlier_attempts, is_poison_candidate = extension
     last = number_of(row)
-    second_text, _, marks = body[at + length :].decode().partition(_MARKS)
+    from_node, _, marks = body[at + length :].decode().partition(_MARKS)
     return StoredSpan(
         to_agent,
         priority,
@@ -1123,19 +1140,19 @@ def open_head(row: int, head: object) -> StoredSpan | None:
         expires_ms,
         None,
         size,
-        second_text,
+        from_node,
         follows=follows,
         row=row,
-        group=marks.removeprefix(SHARED),
-        is_shared=marks.startswith(SHARED),
+        group=marks.removeprefix(REASSIGNABLE),
+        is_reassignable=marks.startswith(REASSIGNABLE),
         payload_checksum=checksum,
         trace=trace,
-        epoch=epoch,
-        wanted=wanted,
+        producer_id=producer_id,
+        target=target,
         node=node,
         origin=origin,
         earlier_attempts=earlier_attempts,
-        is_suspect=is_suspect,
+        is_poison_candidate=is_poison_candidate,
     )
 
 
@@ -1146,21 +1163,21 @@ def _split_tail(body: bytes) -> tuple[bytes, bytes]:
     return body[:begin], body[begin:end]
 
 
-def open_row(row: int, head: object, payload: object) -> StoredSpan | None:
-    """Like ``open_head``, but with the payloads, which are checked too."""
-    run = open_head(row, head)
-    if run is None or not isinstance(payload, bytes):
+def unpack_row(row: int, head: object, payload: object) -> StoredSpan | None:
+    """Like ``unpack_head``, but with the payloads, which are checked too."""
+    span = unpack_head(row, head)
+    if span is None or not isinstance(payload, bytes):
         return None
-    if len(payload) != run.payload_bytes or crc32(payload) != run.payload_checksum:
+    if len(payload) != span.payload_bytes or crc32(payload) != span.payload_checksum:
         return None
-    run.payloads = [payload] if run.first == run.last else _payloads_decoder.decode(payload)
-    return run
+    span.payloads = [payload] if span.first == span.last else _payloads_decoder.decode(payload)
+    return span
 
 
 # -- the file ----------------------------------------------------------------------------------------------------------
 
 _ROWS: Final = "(row INTEGER PRIMARY KEY, head BLOB NOT NULL, payload BLOB NOT NULL)"
-_STREAMS: Final = "(stream INTEGER PRIMARY KEY, key BLOB NOT NULL, last INTEGER NOT NULL, checksum INTEGER NOT NULL)"
+_SEQUENCES: Final = "(stream INTEGER PRIMARY KEY, key BLOB NOT NULL, last INTEGER NOT NULL, checksum INTEGER NOT NULL)"
 _LETTERS: Final = (
     "(letter INTEGER PRIMARY KEY, row INTEGER NOT NULL, head BLOB NOT NULL, payload BLOB NOT NULL, "
     "failure BLOB NOT NULL)"
@@ -1169,7 +1186,7 @@ _TABLES: Final = (
     META_TABLE,
     f"CREATE TABLE outbox {_ROWS}",
     f"CREATE TABLE inbox {_ROWS}",
-    *(f"CREATE TABLE {table}{copy} {_STREAMS}" for table in STREAM_TABLES for copy in ("", "_copy")),
+    *(f"CREATE TABLE {table}{copy} {_SEQUENCES}" for table in SEQUENCE_TABLES for copy in ("", "_copy")),
     # Not a column of the inbox: counting an attempt must not write a payload of 1 MiB again.
     "CREATE TABLE attempts (row INTEGER PRIMARY KEY, attempts INTEGER NOT NULL, checksum INTEGER NOT NULL)",
     f"CREATE TABLE dead_letters {_LETTERS}",
@@ -1177,18 +1194,18 @@ _TABLES: Final = (
 )
 
 
-def _repair_streams(connection: sqlite3.Connection) -> list[JournalLoss]:
-    """Check the numbers of streams when the file is opened. Messages are checked whenever they are read."""
+def _repair_sequences(connection: sqlite3.Connection) -> list[JournalLoss]:
+    """Check the numbers of sequences when the file is opened. Messages are checked whenever they are read."""
     repaired = 0
-    for table in STREAM_TABLES:
-        streams = SequenceNumbers(table)
-        streams.read(connection)
-        repaired += streams.repaired
+    for table in SEQUENCE_TABLES:
+        sequences = SequenceNumbers(table)
+        sequences.read(connection)
+        repaired += sequences.repaired
     detail = "one of two copies of a stream's last number was damaged"
     return [JournalLoss("repaired_stream", detail, repaired)] if repaired else []
 
 
-MESSAGES_FILE: Final = Schema("a journal of messages", _TABLES, _repair_streams, version=4, oldest=1)
+MESSAGES_FILE: Final = Schema("a journal of messages", _TABLES, _repair_sequences, version=4, oldest=1)
 
 
 class MessageStorage(Protocol):

@@ -1,8 +1,8 @@
 """Stored messages that nobody attends to.
 
-The sender of a job gives it to another agent if the first one is gone or stuck. If the sender is gone too,
-``OrphanedWork`` does that in its place: it moves the job from this node's inbox to its outbox. ``WaitingMessages``
-names the messages that still wait for an agent after that.
+The sender of a work item gives it to another agent if the first one is gone or stuck. If the sender is gone too,
+``OrphanedWork`` does that on its behalf: it moves the item from this node's inbox to its outbox. ``WaitingMessages``
+reports the messages that still wait for an agent after that.
 """
 
 from __future__ import annotations
@@ -17,142 +17,145 @@ import msgspec
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.messaging.context import NodeContext
-from zmesh.messaging.durable.receiver import SUSPENSION_S, DurableInbox
-from zmesh.messaging.durable.sender import (
-    LOOK_S,
-    MOVED_AT_ONCE,
-    AgentLocator,
-    DurableOutbox,
-    GroupQueue,
-    may_overtake,
-    wanted_of,
-)
+from zmesh.messaging.durable.locator import AgentLocator, GroupQueue, decode_target, may_overtake
+from zmesh.messaging.durable.receiver import DurableInbox
+from zmesh.messaging.durable.sender import DurableOutbox
 from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.durable.work_queue import CHECK_S, MOVED_AT_ONCE, SUSPENSION_S
 from zmesh.messaging.protocol.durable import ReceivedSpan, SequenceKey
 
-UNATTENDED_S: Final = (
-    5.0  # for a sender to move its jobs itself, or to be found by a node that has started or was cut off
-)
-RECALL_S: Final = 3 * LOOK_S  # a sender that has asked for a stream within this time is attending to it
+# For a sender to reassign its work itself, or to be found by a node that has started or was cut off.
+UNATTENDED_S: Final = 5.0
+RECLAIM_S: Final = 3 * CHECK_S  # a sender that has reclaimed a sequence within this time is attending to it
 WAITING_S: Final = 15.0  # messages that have waited so long for an absent agent are a problem; a restart is quicker
-STUCK_S: Final = 120.0  # without a sign of work, while messages wait; longer than for others, since jobs take long
-REVIEW_S: Final = 2.0
-NAMED: Final = 3  # messages in the text of a problem
+STUCK_S: Final = 120.0  # without a sign of work, while messages wait; longer than for others, since work takes long
+WAITING_CHECK_S: Final = 2.0
+MAX_NAMED: Final = 3  # messages in the text of a problem
 
 
 class OrphanedWork:
-    """Sends the jobs in the inbox to other agents, if their own agent is gone or stuck and their sender does not."""
+    """Sends the work items in the inbox to other agents, if their own agent is gone or stuck and their sender does not.
 
-    def __init__(self, runtime: NodeContext, mesh: AgentLocator, inbox: DurableInbox, outbox: DurableOutbox) -> None:
+    So a program can send work and exit. This node becomes the items' sender, and they keep their ids. A sender that
+    returns reclaims its work before it reassigns any, and so learns that these items are gone.
+    """
+
+    def __init__(self, runtime: NodeContext, locator: AgentLocator, inbox: DurableInbox, outbox: DurableOutbox) -> None:
         self._runtime = runtime
-        self._mesh = mesh
+        self._locator = locator
         self._inbox = inbox
         self._outbox = outbox
-        self._since: dict[SequenceKey, float] = {}  # streams whose agent or sender is away, and that others could do
+        self._since: dict[SequenceKey, float] = {}  # sequences whose agent or sender is away, and that others could do
         self._moving: dict[SequenceKey, None] = {}
-        self._look_at = 0.0
-        self._at_once = MOVED_AT_ONCE  # runs; fewer while the disk has little room
+        self._check_at = 0.0
+        self._at_once = MOVED_AT_ONCE  # spans; fewer while the disk has little room
 
     def handle_timeout(self, now: float) -> float:
-        if now < self._look_at:
-            return self._look_at
-        self._look_at = now + LOOK_S
+        """Returns when to call this again."""
+        if now < self._check_at:
+            return self._check_at
+        self._check_at = now + CHECK_S
         before = self._since
         self._since = {}
-        streams = self._inbox.shared_streams()
-        for stream, sender in streams.items():
-            is_served = self._inbox.machine.is_served(stream.to_agent)
-            has_sender = self._mesh.is_there(sender)
-            if (is_served and has_sender) or not any(self._jobs(stream, is_served=is_served, with_first=True)):
+        senders = self._inbox.work.senders()
+        for sequence, sender in senders.items():
+            is_served = self._inbox.machine.is_served(sequence.to_agent)
+            has_sender = self._locator.is_up(sender)
+            if (is_served and has_sender) or not any(self._movable(sequence, is_served=is_served, with_first=True)):
                 continue
-            since = self._since[stream] = before.get(stream, now)
-            if has_sender and stream not in before:
-                self._inbox.ask(stream)  # it may have moved them already
-            if now - since < UNATTENDED_S or stream in self._moving:
+            since = self._since[sequence] = before.get(sequence, now)
+            if has_sender and sequence not in before:
+                self._inbox.work.suspend_and_ask([sequence])  # the sender may have reassigned the work already
+            if now - since < UNATTENDED_S or sequence in self._moving:
                 continue
-            if has_sender and self._is_attended(now, stream):
+            if has_sender and self._is_attended(now, sequence):
                 continue
-            if self._stop(now, stream):
-                self._moving[stream] = None
-                self._runtime.tasks.spawn(self._take_over(stream, is_served=is_served))
-        return self._look_at if streams else inf
+            if self._suspend(now, sequence):
+                self._moving[sequence] = None
+                self._runtime.tasks.spawn(self._take_over(sequence, is_served=is_served))
+        return self._check_at if senders else inf
 
-    def _is_attended(self, now: float, stream: SequenceKey) -> bool:
-        """Whether a sender that is there cares for a stream. It does not if it has lost the jobs with its disk."""
-        recalled_at = self._inbox.recalled_at.get(stream)
-        return self._mesh.home_of(stream.to_agent) is not None or (
-            recalled_at is not None and now - recalled_at < RECALL_S
-        )
-
-    def _stop(self, now: float, stream: SequenceKey) -> bool:
-        """Suspend a stream, unless its agent makes progress."""
-        machine = self._inbox.machine
-        if self._inbox.release(now, stream) is not None:  # the handler of an agent that was closed may still run
+    def _is_attended(self, now: float, sequence: SequenceKey) -> bool:
+        """Whether a sender that is up attends to a sequence. It does not if it has lost the work with its disk."""
+        if self._locator.home_of(sequence.to_agent) is not None:
             return True
-        return not machine.is_served(stream.to_agent) and machine.suspend(now, stream, SUSPENSION_S)
+        reclaimed_at = self._inbox.work.reclaimed_at.get(sequence)
+        return reclaimed_at is not None and now - reclaimed_at < RECLAIM_S
 
-    def _jobs(
-        self, stream: SequenceKey, *, is_served: bool, with_first: bool = False
+    def _suspend(self, now: float, sequence: SequenceKey) -> bool:
+        """Suspend a sequence, unless its agent makes progress."""
+        machine = self._inbox.machine
+        if self._inbox.work.release(now, sequence) is not None:  # the handler of a closed agent may still run
+            return True
+        return not machine.is_served(sequence.to_agent) and machine.suspend(now, sequence, SUSPENSION_S)
+
+    def _movable(
+        self, sequence: SequenceKey, *, is_served: bool, with_first: bool = False
     ) -> Iterable[tuple[ReceivedSpan, list[int]]]:
-        """The waiting runs of a stream that other agents could do, each with these agents.
+        """The waiting spans of a sequence that other agents could handle, each with these agents.
 
-        ``with_first``: also the run that is handed out, of which some messages may not have begun.
+        ``with_first``: also the span that is being delivered, of which some messages may not have started.
         """
         machine = self._inbox.machine
-        found = dict[tuple[object, ...], list[int]]()
-        for run in machine.unended_runs(stream) if with_first else machine.waiting_runs(stream):
-            stored = self._inbox.stored_of(run)
-            if not run.is_shared:
+        spans = machine.unended_spans(sequence) if with_first else machine.waiting_spans(sequence)
+        workers: dict[tuple[object, ...], list[int]] = {}  # by all that they depend on
+        for span in spans:
+            stored = self._inbox.spans.by_row[span.row]
+            if not span.is_reassignable:
                 continue
-            if (key := (stored.wanted, stored.group, stored.sender_node, *dict.fromkeys(stored.senders))) not in found:
-                found[key] = self._workers(stored, is_served=is_served)
-            if found[key]:
-                yield run, found[key]
+            key = (stored.target, stored.group, stored.sender_node, *dict.fromkeys(stored.senders))
+            if key not in workers:
+                workers[key] = self._workers_for(stored, is_served=is_served)
+            if workers[key]:
+                yield span, workers[key]
 
-    def _workers(self, stored: StoredSpan, *, is_served: bool) -> list[int]:
+    def _workers_for(self, stored: StoredSpan, *, is_served: bool) -> list[int]:
         try:
-            if is_served and not may_overtake(stored.wanted):
+            if is_served and not may_overtake(stored.target):
                 return []
-            workers = self._mesh.workers(wanted_of(stored.wanted), stored.senders[0])
-        except msgspec.DecodeError:  # earlier versions do not say what a job was sent to
+            workers = self._locator.workers(decode_target(stored.target), stored.senders[0])
+        except msgspec.DecodeError:  # earlier versions do not send the target
             return []
-        others = [one for one in workers if one != stored.to_agent and self._mesh.may_pass_on(stored, one)]
-        if not may_overtake(stored.wanted):  # the jobs of one key stay together
-            chosen = self._mesh.stand_in(wanted_of(stored.wanted), stored.senders[0])
+        others = [one for one in workers if one != stored.to_agent and self._locator.may_forward(stored, one)]
+        if not may_overtake(stored.target):  # the work of one routing key stays together
+            chosen = self._locator.choose_agent(decode_target(stored.target), stored.senders[0])
             return [one for one in others if one == chosen] or others[:1]
-        return [one for one in others if self._mesh.home_of(one) == self._runtime.node_id and not is_served] or others
+        if is_served:
+            return others
+        return [one for one in others if self._locator.home_of(one) == self._runtime.node_id] or others
 
-    async def _take_over(self, stream: SequenceKey, *, is_served: bool) -> None:
-        """Store some jobs in the outbox, then delete them from the inbox. After a crash between, both have them."""
-        machine = self._inbox.machine
-        stored = []
+    async def _take_over(self, sequence: SequenceKey, *, is_served: bool) -> None:
+        """Store some work in the outbox, then delete it from the inbox. After a crash in between, both have it."""
         at_once = self._at_once
+        committed = []
         try:
-            # A job that waits for its next attempt stays.
-            busy = machine.blocked_after(self._runtime.clock(), stream, 0.0) if is_served else None
-            jobs = (job for job in self._jobs(stream, is_served=is_served) if job[0].first > (busy or 0))
-            copies = [(run, workers, await self._inbox.copy_of(run)) for run, workers in list(islice(jobs, at_once))]
+            stays_up_to = 0
+            if is_served:  # an item that waits for its next attempt stays
+                stays_up_to = self._inbox.machine.blocked_after(self._runtime.clock(), sequence, 0.0) or 0
+            movable = self._movable(sequence, is_served=is_served)
+            chosen = list(islice(((span, workers) for span, workers in movable if span.first > stays_up_to), at_once))
+            copies = [(span, workers, await self._inbox.spans.copy_of(span)) for span, workers in chosen]
             for _, _, copy in copies:
                 if copy is not None and not is_served:
-                    copy.is_suspect = True  # it may have killed the last process before its attempt was counted
+                    copy.is_poison_candidate = True  # it may have killed a process before its attempt was counted
             storing = {
-                run: self._outbox.take_over(copy, min(workers, key=self._outbox.work_of))
-                for run, workers, copy in copies
+                span: self._outbox.take_over(copy, min(workers, key=self._outbox.work_of))
+                for span, workers, copy in copies
                 if copy is not None
             }
-            outcomes = await asyncio.gather(*storing.values(), return_exceptions=True)
-            stored = [run for run, outcome in zip(storing, outcomes, strict=True) if not isinstance(outcome, Exception)]
-            self._at_once = 1 if len(stored) < len(storing) else min(2 * at_once, MOVED_AT_ONCE)
-            if len(stored) == at_once:
-                self._look_at = 0.0  # there are more
+            results = await asyncio.gather(*storing.values(), return_exceptions=True)
+            committed = [span for span, each in zip(storing, results, strict=True) if not isinstance(each, Exception)]
+            self._at_once = 1 if len(committed) < len(storing) else min(2 * at_once, MOVED_AT_ONCE)
+            if len(committed) == at_once:
+                self._check_at = 0.0  # there are more
                 self._runtime.timers.wake()
         finally:
-            del self._moving[stream]
-            self._inbox.give_away(stream, stored)
+            del self._moving[sequence]
+            self._inbox.give_away(sequence, committed)
 
 
 class WaitingMessages:
-    """Keeps a problem for each absent or stuck agent that messages in the journal have been waiting for."""
+    """Keeps a problem open for each absent or stuck agent that messages in the journal have been waiting for."""
 
     def __init__(self, runtime: NodeContext, inbox: DurableInbox, outbox: DurableOutbox) -> None:
         self._incidents = runtime.incidents
@@ -160,32 +163,34 @@ class WaitingMessages:
         self._inbox = inbox
         self._outbox = outbox
         self._since: dict[int, float] = {}  # by agent
-        self._named: list[int] = []
-        self._stuck: list[str] = []  # the sources of problems
-        self._review_at = 0.0
+        self._absent: list[int] = []  # the agents with an open problem
+        self._stuck: list[str] = []  # the sources of open problems
+        self._check_at = 0.0
 
     def handle_timeout(self, now: float) -> float:
-        if now < self._review_at:
-            return self._review_at
-        self._review_at = now + REVIEW_S
-        unserved = self._inbox.machine.unserved()
-        unreached = self._outbox.unreached()
-        self._since = {agent: self._since.get(agent, now) for agent in (*unserved, *unreached)}
+        """Returns when to call this again."""
+        if now < self._check_at:
+            return self._check_at
+        self._check_at = now + WAITING_CHECK_S
+        of_inbox = self._inbox.machine.unserved()
+        of_outbox = self._outbox.absent_receivers()
+        self._since = {agent: self._since.get(agent, now) for agent in (*of_inbox, *of_outbox)}
         overdue = {agent for agent, since in self._since.items() if now - since >= WAITING_S}
-        waiting = self._find(overdue.intersection(unserved), overdue.intersection(unreached))
-        for agent in self._named:
+        waiting = self._find(overdue.intersection(of_inbox), overdue.intersection(of_outbox))
+        for agent in self._absent:
             if agent not in waiting:
                 self._incidents.end(IncidentKind.MESSAGES_WAITING, source=str(agent))
-        self._named = list(waiting)
-        for agent, runs in waiting.items():
-            reason = _explain(agent, runs)
-            if self._access.policy is not None and any(run.wanted or run.origin for run, _ in runs):
+        self._absent = list(waiting)
+        for agent, spans in waiting.items():
+            reason = _explain(agent, spans)
+            has_foreign_work = any((span.from_node and span.target) or span.origin for span in spans)
+            if self._access.policy is not None and has_foreign_work:
                 reason += ", on this node unless the policy lets this node send such jobs to others"
             self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=str(agent), reason=reason)
-        self._review_stuck(now)
-        return self._review_at if self._since or self._inbox.has_unfinished else inf
+        self._check_stuck(now)
+        return self._check_at if self._since or self._inbox.has_unfinished else inf
 
-    def _review_stuck(self, now: float) -> None:
+    def _check_stuck(self, now: float) -> None:
         stuck = {
             f"durable messages for agent {agent}": (
                 f"durable messages wait for agent {agent}, which has shown no sign of work on {message_id} for "
@@ -200,35 +205,36 @@ class WaitingMessages:
         for source, reason in stuck.items():
             self._incidents.begin(IncidentKind.HANDLERS_STUCK, source=source, reason=reason)
 
-    def _find(self, received: set[int], unsent: set[int]) -> dict[int, list[tuple[StoredSpan, str]]]:
-        """The runs for these agents in the inbox and in the outbox, each with what it was sent to."""
-        waiting: dict[int, list[tuple[StoredSpan, str]]] = {}
-        # Members of groups may be away, and their copies expire.
-        for run in self._inbox.all_stored() if received else ():
-            if run.to_agent in received and (run.wanted or not (run.group and run.expires_ms)):
-                waiting.setdefault(run.to_agent, []).append((run, run.wanted))
-        for run in self._outbox.all_stored() if unsent else ():
-            if run.to_agent in unsent and (run.second_text or not run.group):
-                waiting.setdefault(run.to_agent, []).append((run, run.second_text))
+    def _find(self, of_inbox: set[int], of_outbox: set[int]) -> dict[int, list[StoredSpan]]:
+        """The spans for these agents, without copies for group members: those may be away, and the copies expire."""
+        waiting: dict[int, list[StoredSpan]] = {}
+        if of_inbox:
+            for span in self._inbox.spans.by_row.values():
+                if span.to_agent in of_inbox and (span.target or not (span.group and span.expires_ms)):
+                    waiting.setdefault(span.to_agent, []).append(span)
+        if of_outbox:
+            for span in self._outbox.all_stored():
+                if span.to_agent in of_outbox and (span.target or not span.group):
+                    waiting.setdefault(span.to_agent, []).append(span)
         return waiting
 
 
-def _explain(agent: int, runs: list[tuple[StoredSpan, str]]) -> str:
-    """``runs`` have what they were sent to, or "" for the agent itself."""
-    count = sum(len(run.senders) - run.ended_behind for run, _ in runs)
-    ids = list(islice((each for run, _ in runs for each in run.ids()), NAMED))
-    remedy = " or ".join(_remedy(agent, text) for text in islice(dict.fromkeys(text for _, text in runs), NAMED))
+def _explain(agent: int, spans: list[StoredSpan]) -> str:
+    count = sum(len(span.senders) - span.ended_behind for span in spans)
+    ids = list(islice((each for span in spans for each in span.ids()), MAX_NAMED))
+    targets = dict.fromkeys(span.target for span in spans)
+    remedy = " or ".join(_remedy(agent, target) for target in islice(targets, MAX_NAMED))
     return (
         f"durable messages on this node's disk wait for agent {agent}, which is not there ({count:,}: "
-        f"{', '.join(ids)}{', ...' if count > NAMED else ''}): start {remedy}"
+        f"{', '.join(ids)}{', ...' if count > MAX_NAMED else ''}): start {remedy}"
     )
 
 
-def _remedy(agent: int, text: str) -> str:
+def _remedy(agent: int, encoded_target: str) -> str:
     try:
-        wanted = wanted_of(text)
-    except msgspec.DecodeError:
+        target = decode_target(encoded_target)
+    except msgspec.DecodeError:  # "" for a message to the agent itself
         return f"an agent with the id {agent}"
-    if isinstance(wanted, GroupQueue):
-        return f"a member of the queue {wanted.name!r} of the group {wanted.pattern!r}"
-    return f"an agent with the capability {wanted.name!r}"
+    if isinstance(target, GroupQueue):
+        return f"a member of the queue {target.name!r} of the group {target.pattern!r}"
+    return f"an agent with the capability {target.name!r}"

@@ -1,8 +1,9 @@
-"""Durable messages that any of several agents may handle: where they are stored, and which are unfinished.
+"""The sender's bookkeeping of work items: durable messages that any of several agents may handle.
 
-The sender keeps such a message in its journal until it is handled, although the chosen agent's node has stored it too.
-So the message survives the loss of either node. ``AssignedWork`` tracks what other nodes have stored.
-``AbsenceTracker`` decides when an agent has been away for so long that its work goes to another one.
+The sender keeps a work item in its journal until it is handled, although the chosen agent's node has stored it too. So
+the item survives the loss of either node. ``WorkBacklog`` counts the unfinished items of each agent, and
+``AssignedWork`` tracks those that other nodes have stored. ``AbsenceTracker`` decides when an agent has been away for
+so long that its work goes to another one. ``zmesh.messaging.durable.work_queue`` acts on all three.
 """
 
 from __future__ import annotations
@@ -13,79 +14,153 @@ from collections.abc import Iterable, Iterator
 from itertools import takewhile
 from typing import Final
 
-from zmesh.messaging.protocol.durable import SentSpan
+from zmesh.messaging.protocol.durable import OutboxKey, SentSpan
+
+# A member of a queue gets twice as many messages in advance as it has finished between two checks. The others wait at
+# the sender, where they can still go to other members.
+MIN_PREFETCH: Final = 2
+MAX_PREFETCH: Final = 4096
+
+
+class WorkBacklog:
+    """The unfinished work items of each agent, from their submission until they have ended.
+
+    The counts decide which agent is the least busy, and how many items a member of a queue gets in advance: its
+    *prefetch*, as in AMQP, except that it follows the member's speed.
+    """
+
+    def __init__(self) -> None:
+        self.spans: dict[tuple[int, str], dict[SentSpan, None]] = {}  # committed ones, by agent and encoded target
+        self.assigned = AssignedWork()  # those of them that the agent's node has stored too
+        self.unfinished: Counter[int] = Counter()  # the messages in ``spans``, by agent
+        self.queue_members: Counter[int] = Counter()  # the same for the messages that were sent to queues
+        self.finished: Counter[int] = Counter()  # messages that have ended since ``update_prefetch``, by agent
+        self.is_draining = False  # the node leaves, so prefetch is unlimited
+        self._reserved: Counter[int] = Counter()  # messages that are not committed yet, by agent
+        self._prefetch: dict[int, int] = {}  # by agent
+
+    def work_of(self, agent_id: int) -> int:
+        """How many unfinished work items an agent has, with those that are not committed yet."""
+        return self.unfinished[agent_id] + self._reserved[agent_id]
+
+    def reserve(self, agent_id: int, count: int) -> None:
+        """Count items for an agent until their commit, so that the next choice of an agent sees them."""
+        self._reserved[agent_id] += count
+
+    def unreserve(self, agent_id: int, count: int) -> None:
+        _subtract(self._reserved, agent_id, count)
+
+    def add(self, span: SentSpan, target: str, *, is_queue: bool) -> None:
+        self.spans.setdefault((span.to_agent, target), {})[span] = None
+        self.unfinished[span.to_agent] += span.length
+        if is_queue:
+            self.queue_members[span.to_agent] += span.length
+
+    def remove(self, span: SentSpan, target: str, *, is_queue: bool) -> None:
+        _subtract(self.unfinished, span.to_agent, span.length)
+        if is_queue:
+            _subtract(self.queue_members, span.to_agent, span.length)
+        spans = self.spans[span.to_agent, target]
+        del spans[span]
+        if not spans:
+            del self.spans[span.to_agent, target]
+
+    def spans_of(self, to_agent: int, priority: int) -> list[SentSpan]:
+        """The spans of one sequence, whatever their targets."""
+        of_agent = (spans for (agent_id, _), spans in self.spans.items() if agent_id == to_agent)
+        return [span for spans in of_agent for span in spans if span.priority == priority]
+
+    def prefetch_room(self, agent_id: int) -> int | None:
+        """How many more messages may be sent to an agent now; None for no limit."""
+        if agent_id not in self.queue_members or self.is_draining:
+            return None
+        return max(0, self._prefetch.get(agent_id, MIN_PREFETCH) - self.assigned.unfinished[agent_id])
+
+    def update_prefetch(self) -> Iterable[int]:
+        """Set each member's prefetch by what it has finished since the last call. Returns the members."""
+        self._prefetch = {
+            agent_id: min(max(2 * self.finished[agent_id], MIN_PREFETCH), MAX_PREFETCH)
+            for agent_id in self.queue_members
+        }
+        self.finished.clear()
+        return self._prefetch.keys()
+
+
+def _subtract(counts: Counter[int], agent_id: int, count: int) -> None:
+    """Lower a count, and drop it at zero."""
+    counts[agent_id] -= count
+    if not counts[agent_id]:
+        del counts[agent_id]
 
 
 class AssignedWork:
-    """The runs that receiving nodes have stored and not finished, by stream and in the order of their numbers."""
+    """The spans that receiving nodes have stored and not finished, by sequence and in the order of their numbers."""
 
     def __init__(self) -> None:
-        self._stored: dict[tuple[int, int], OrderedDict[SentSpan, str]] = {}  # each run with the node that stores it
-        self._ended: dict[tuple[int, int], int] = {}  # all messages up to this number have ended
-        self.ahead: Counter[int] = Counter()  # unfinished messages by agent
+        self._stored: dict[OutboxKey, OrderedDict[SentSpan, str]] = {}  # each span with the node that stores it
+        self._ended: dict[OutboxKey, int] = {}  # all messages up to this number have ended
+        self.unfinished: Counter[int] = Counter()  # unfinished messages by agent
 
-    def __contains__(self, run: SentSpan) -> bool:
-        return run in self._stored.get(run[:2], ())
+    def __contains__(self, span: SentSpan) -> bool:
+        return span in self._stored.get(span.sequence, ())
 
-    def streams(self) -> list[tuple[int, int, int]]:
-        """Each stream (agent, priority) with unfinished runs, and its last stored number."""
-        return [(*key, next(reversed(runs)).last) for key, runs in self._stored.items()]
+    def sequences(self) -> list[tuple[int, int, int]]:
+        """Each sequence (agent, priority) with unfinished spans, and its last stored number."""
+        return [(*key, next(reversed(spans)).last) for key, spans in self._stored.items()]
 
-    def stored(self, run: SentSpan, node_id: str) -> None:
-        """Note that the agent's node has stored the run."""
-        self._stored.setdefault(run[:2], OrderedDict())[run] = node_id
-        self.ahead[run.to_agent] += 1 + run.last - run.first
+    def stored(self, span: SentSpan, node_id: str) -> None:
+        """Record that the agent's node has stored the span."""
+        self._stored.setdefault(span.sequence, OrderedDict())[span] = node_id
+        self.unfinished[span.to_agent] += span.length
 
     def ended(self, to_agent: int, priority: int, last: int) -> list[SentSpan]:
-        """Note that all messages of a stream up to ``last`` have ended. Returns the runs that are now finished."""
+        """Record that all messages of a sequence up to ``last`` have ended. Returns the finished spans."""
         key = to_agent, priority
-        runs = self._stored.get(key)
-        if runs is None:
+        spans = self._stored.get(key)
+        if spans is None:
             return []
         self._ended[key] = max(last, self._ended.get(key, 0))
         over = []
-        while runs and next(iter(runs)).last <= last:
-            over.append(runs.popitem(last=False)[0])
+        while spans and next(iter(spans)).last <= last:
+            over.append(spans.popitem(last=False)[0])
             self._count_out(over[-1])
         self._tidy(key)
         return over
 
     def beyond(self, to_agent: int, priority: int, last: int) -> list[SentSpan]:
-        """The stream's runs after ``last``, which the node had reported as stored, and now reports as missing."""
-        return [run for run in self._stored.get((to_agent, priority), ()) if run.last > last]
+        """The sequence's spans after ``last``, which the node had reported as stored, and now reports as missing."""
+        return [span for span in self._stored.get((to_agent, priority), ()) if span.last > last]
 
     def within(self, to_agent: int, priority: int, first: int, last: int) -> Iterator[SentSpan]:
-        """The stream's runs that have one of these numbers."""
-        runs = takewhile(lambda run: run.first <= last, self._stored.get((to_agent, priority), ()))
-        return (run for run in runs if run.last >= first)
+        """The sequence's spans that have one of these numbers."""
+        spans = takewhile(lambda span: span.first <= last, self._stored.get((to_agent, priority), ()))
+        return (span for span in spans if span.last >= first)
 
     def first_stored(self, to_agent: int, priority: int) -> int:
-        """The first number of the stream's runs; 0 if it has none."""
-        runs = self._stored.get((to_agent, priority))
-        return next(iter(runs)).first if runs else 0
+        """The first number of the sequence's spans; 0 if it has none."""
+        spans = self._stored.get((to_agent, priority))
+        return next(iter(spans)).first if spans else 0
 
     def last_stored(self, to_agent: int, priority: int) -> int:
-        """The last number of the stream's runs; 0 if it has none."""
-        runs = self._stored.get((to_agent, priority))
-        return next(reversed(runs)).last if runs else 0
+        """The last number of the sequence's spans; 0 if it has none."""
+        spans = self._stored.get((to_agent, priority))
+        return next(reversed(spans)).last if spans else 0
 
-    def first_left(self, run: SentSpan) -> int:
-        """The number of the run's first message that is not known to have ended."""
-        return max(run.first, self._ended.get(run[:2], 0) + 1)
+    def first_left(self, span: SentSpan) -> int:
+        """The number of the span's first message that is not known to have ended."""
+        return max(span.first, self._ended.get(span.sequence, 0) + 1)
 
-    def remove(self, run: SentSpan) -> str:
-        """Remove a run that another agent has taken over. Returns the node that still stores it."""
-        node_id = self._stored[run[:2]].pop(run)
-        self._count_out(run)
-        self._tidy(run[:2])
+    def remove(self, span: SentSpan) -> str:
+        """Remove a span that another agent has taken over. Returns the node that still stores it."""
+        node_id = self._stored[span.sequence].pop(span)
+        self._count_out(span)
+        self._tidy(span.sequence)
         return node_id
 
-    def _count_out(self, run: SentSpan) -> None:
-        self.ahead[run.to_agent] -= 1 + run.last - run.first
-        if not self.ahead[run.to_agent]:
-            del self.ahead[run.to_agent]
+    def _count_out(self, span: SentSpan) -> None:
+        _subtract(self.unfinished, span.to_agent, span.length)
 
-    def _tidy(self, key: tuple[int, int]) -> None:
+    def _tidy(self, key: OutboxKey) -> None:
         if not self._stored[key]:
             del self._stored[key]
             self._ended.pop(key, None)
@@ -115,11 +190,11 @@ class AbsenceTracker:
         if reachability is Reachability.PRESENT:
             self._since.pop(agent, None)
             return False
-        patience_s = self._silent_s if reachability is Reachability.SILENT else min(ABSENT_S, self._silent_s)
-        return now - self._since.setdefault(agent, now) >= patience_s
+        timeout_s = self._silent_s if reachability is Reachability.SILENT else min(ABSENT_S, self._silent_s)
+        return now - self._since.setdefault(agent, now) >= timeout_s
 
     def heard_of(self, agent: int) -> None:
-        """Begin to wait anew, because the agent's node is about to continue its work."""
+        """Restart the timeout, because the agent's node is about to continue its work."""
         self._since.pop(agent, None)
 
     def keep(self, agents: Iterable[int]) -> None:
@@ -127,12 +202,12 @@ class AbsenceTracker:
         self._since = {agent: self._since[agent] for agent in agents if agent in self._since}
 
 
-def ranges_of(runs: Iterable[SentSpan]) -> list[tuple[int, int]]:
-    """The numbers of one stream's runs as ranges; adjacent ranges are joined."""
+def ranges_of(spans: Iterable[SentSpan]) -> list[tuple[int, int]]:
+    """The numbers of one sequence's spans as ranges; adjacent ranges are joined."""
     found: list[tuple[int, int]] = []
-    for run in sorted(runs):
-        if found and run.first <= found[-1][1] + 1:
-            found[-1] = found[-1][0], max(run.last, found[-1][1])
+    for span in sorted(spans):
+        if found and span.first <= found[-1][1] + 1:
+            found[-1] = found[-1][0], max(span.last, found[-1][1])
         else:
-            found.append((run.first, run.last))
+            found.append((span.first, span.last))
     return found

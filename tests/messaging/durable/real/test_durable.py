@@ -1,4 +1,4 @@
-"""Durable messages between real nodes: kept, handed out until handled, across the ends of either process."""
+"""Durable messages between real nodes: kept, delivered until handled, across the ends of either process."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ CHILD = PROGRAMS / "durable_child.py"
 
 
 class Handler:
-    """Notes what it is given, and fails as often as it is told to."""
+    """Records what it is given, and fails as often as it is told to."""
 
     def __init__(self, failures: int = 0) -> None:
         self.failures = failures
@@ -47,7 +47,7 @@ class Handler:
 
 
 @in_loop
-async def test_a_message_is_kept_and_then_handled(home: Path, loop: str) -> None:
+async def test_a_message_is_acknowledged_and_then_handled(home: Path, loop: str) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         handler = Handler()
@@ -103,7 +103,7 @@ async def test_an_agent_of_the_same_node_gets_them_too(home: Path) -> None:
 
 
 @in_loop
-async def test_nothing_new_is_taken_for_old_after_the_senders_disk_was_set_back(home: Path) -> None:
+async def test_nothing_new_is_taken_for_old_after_the_senders_disk_was_rolled_back(home: Path) -> None:
     place, snapshot = home / "default" / "nodes" / "a", home / "snapshot"
     handler = Handler()
     async with Mesh(home) as mesh:
@@ -293,7 +293,7 @@ async def test_a_higher_priority_overtakes_and_order_holds_within_each(home: Pat
 
 
 @in_loop
-async def test_the_limit_of_what_waits_is_told(home: Path) -> None:
+async def test_the_limit_of_what_waits_is_reported(home: Path) -> None:
     async with Mesh(home) as mesh:
         network = await mesh.node("a", durable_limit_bytes=1000)
         seven = await network.register_agent(7)
@@ -305,7 +305,7 @@ async def test_the_limit_of_what_waits_is_told(home: Path) -> None:
 
 
 @in_loop
-async def test_a_journal_that_cannot_be_opened_is_told_and_the_node_goes_on(home: Path) -> None:
+async def test_a_journal_that_cannot_be_opened_is_reported_and_the_node_continues(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         seven, nine = await agents(a, b)
@@ -321,7 +321,7 @@ async def test_a_journal_that_cannot_be_opened_is_told_and_the_node_goes_on(home
 
 
 @in_loop
-async def test_a_damaged_journal_is_set_aside_and_told(home: Path) -> None:
+async def test_a_damaged_journal_is_set_aside_and_reported(home: Path) -> None:
     async with Mesh(home) as mesh:
         await (await (await mesh.node("a")).register_agent(7)).send(9, b"x", durable=True)
     path = home / "default" / "nodes" / "a" / "messages.sqlite"
@@ -340,11 +340,11 @@ async def test_a_handled_message_that_cannot_be_deleted_is_deleted_later(home: P
     handler, failures = Handler(), [zmesh.JournalError("the disk is full")]
     delete = InboxTable.delete
 
-    def failing(self: InboxTable, runs: Any, *, done: Any, **options: Any) -> None:
+    def failing(self: InboxTable, spans: Any, *, done: Any, **options: Any) -> None:
         if failures:
             done(None, failures.pop())
         else:
-            delete(self, runs, done=done, **options)
+            delete(self, spans, done=done, **options)
 
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(InboxTable, "delete", failing)
@@ -413,7 +413,7 @@ async def child(mode: str, home: Path, by: zmesh.AgentNetwork, argument: object)
 
 
 def noted(database: Path) -> list[int]:
-    """The numbers that a receiving child has noted."""
+    """The numbers that a receiving child has recorded."""
     if not database.exists():
         return []
     with closing(sqlite3.connect(database)) as connection:
@@ -423,7 +423,7 @@ def noted(database: Path) -> list[int]:
 @pytest.mark.slow
 @in_loop
 async def test_a_receiver_that_is_killed_again_and_again_does_everything_once(home: Path, tmp_path: Path) -> None:
-    database, count, chance = tmp_path / "numbers.sqlite", 400, random.Random(1)
+    database, count, rng = tmp_path / "numbers.sqlite", 400, random.Random(1)
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         seven = await a.register_agent(7)
@@ -431,7 +431,7 @@ async def test_a_receiver_that_is_killed_again_and_again_does_everything_once(ho
         for _ in range(5):
             async with child("receive", home, a, database):
                 before = len(noted(database))
-                wanted = min(count, before + chance.randrange(1, 60))
+                wanted = min(count, before + rng.randrange(1, 60))
                 await until(lambda wanted=wanted: len(noted(database)) >= wanted, "it has done some more")
         async with child("receive", home, a, database):
             await sent

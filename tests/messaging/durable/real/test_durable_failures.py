@@ -15,9 +15,10 @@ from tests.messaging.durable.real.test_durable import Child, Handler, noted
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop, node_of, read, until
 from zmesh.base.sqlite.journal import Journal
 from zmesh.messaging.context import NodeContext
-from zmesh.messaging.durable.receiver import DurableInbox, InboxUpdates
+from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.durable.sender import DurableOutbox
 from zmesh.messaging.durable.service import DurableMessages
+from zmesh.messaging.durable.spans import InboxUpdates
 from zmesh.messaging.durable.tables import MESSAGES_FILE, InboxTable
 from zmesh.testing import inspect_node
 
@@ -79,14 +80,14 @@ async def test_without_once_it_has_it_again_and_a_message_that_always_kills_is_a
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         receipt = await (await a.register_agent(7)).send(9, b"1", durable=True)
-        for _ in range(3):  # the first is not counted: it ends the process in the turn in which it began
+        for _ in range(3):  # the first is not counted: it ends the process in the tick in which it began
             await ended("blunder", home, a, database)
         assert noted(database) == [1, 1, 1]
         process = Child("blunder", home, a, database)
         try:
             with pytest.raises(zmesh.MessageFailed, match=r"handler_error.*the process ended during attempt 2"):
                 await receipt.handled(PATIENCE_S)
-            await asyncio.to_thread(process.leave)  # the sender is told before the dead letter is on the disk
+            await asyncio.to_thread(process.leave)  # the sender is notified before the dead letter is on the disk
         finally:
             await asyncio.to_thread(process.kill)
         with zmesh.StoredDeadLetters(journal_of(home, "blunder")) as letters:
@@ -152,7 +153,7 @@ async def test_a_clock_set_back_makes_no_message_a_duplicate(home: Path, monkeyp
 
 @pytest.mark.parametrize("damaged", [0, 1, 2])
 @in_loop
-async def test_a_damaged_message_is_told_of_and_counted_and_the_others_go_on(home: Path, damaged: int) -> None:
+async def test_a_damaged_message_is_reported_and_counted_and_the_others_continue(home: Path, damaged: int) -> None:
     handler = Handler()
     async with Mesh(home) as mesh:
         seven = await (await mesh.node("a")).register_agent(7)
@@ -194,11 +195,11 @@ async def _letters_after_a_failure(home: Path, monkeypatch: pytest.MonkeyPatch) 
     """The sizes of what a process finds among its dead letters, if the one before failed at first to write them."""
     delete, failures = InboxTable.delete, [zmesh.JournalError("the disk is full")]
 
-    def failing(table: InboxTable, runs: Any, *, new_dead_letters: Any, done: Any, **options: Any) -> None:
+    def failing(table: InboxTable, spans: Any, *, new_dead_letters: Any, done: Any, **options: Any) -> None:
         if new_dead_letters and failures:
             done(None, failures.pop())
         else:
-            delete(table, runs, new_dead_letters=new_dead_letters, done=done, **options)
+            delete(table, spans, new_dead_letters=new_dead_letters, done=done, **options)
 
     def handle(message: zmesh.AgentMessage) -> None:
         if message.payload == b"bad":
@@ -284,13 +285,13 @@ async def _fill_inbox(mesh: Mesh) -> tuple[zmesh.AgentNetwork, zmesh.AgentNetwor
     seven, nine = await agents(a, b)
     for number in range(COUNT):
         last = await seven.send(9, b"%d" % number + bytes(SIZE), durable=True)
-    await until(lambda: inspect_node(b).incidents_of("inbox_full"), "it is told of")
+    await until(lambda: inspect_node(b).incidents_of("inbox_full"), "it is reported")
     assert "durable_inbox_limit_bytes" in str(await a.why(last.message_id))
     await b.register_agent(8, handler=lambda message: message.payload)
     await a.registry.wait_for_agent(8, PATIENCE_S)
     answer = await seven.request(
         8, b"as ever", timeout_s=PATIENCE_S
-    )  # it came behind the Posts, and they are no obstacle
+    )  # it came behind the batches, and they do not block it
     assert answer.payload == b"as ever"
     return a, b, nine
 
@@ -320,7 +321,7 @@ async def test_messages_that_wait_at_the_sender_survive_it(home: Path) -> None:
 @pytest.mark.slow
 @in_loop
 async def test_without_that_rule_the_inbox_grows(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(DurableMessages, "has_room", lambda self, post: True)
+    monkeypatch.setattr(DurableMessages, "has_room", lambda self, batch: True)
     async with Mesh(home) as mesh:
         a, b = await mesh.node("a"), await mesh.node("b", durable_inbox_limit_bytes=LIMIT)
         seven, _ = await agents(a, b)

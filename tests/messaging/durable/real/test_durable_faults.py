@@ -27,11 +27,11 @@ from zmesh.testing import inspect_node
 pytestmark = pytest.mark.slow
 
 LIVES = (1, 5)  # the commit of each life in which its process ends
-AGAIN_S = 120.0  # what was in hand when its process ended is handed out again later each time
+AGAIN_S = 120.0  # what was in hand when its process ended is delivered again later each time
 
 
 class Numbers:
-    """What a sending process was told is on the disk, over all its lives, and what a receiving one has noted."""
+    """What a sending process was told is on the disk, over all its lives, and what a receiving one has recorded."""
 
     def __init__(self, database: Path) -> None:
         self.database = database
@@ -52,14 +52,14 @@ class Numbers:
         """Have a sender send some more to the receiver that lives, and wait until all that was ever said is done."""
         async with child("send", home, by, self.first()) as sender:
             last = self.last()
-            await until(lambda: self.last() > last, "it goes on")
+            await until(lambda: self.last() > last, "it continues")
         self.said += sender.printed
         async with child("send", home, by, self.first()):  # what it has said may wait in its journal for its next life
             await until(lambda: self.last() >= max(self.said), "everything said is done", AGAIN_S)
         self.check()
 
     def last(self) -> int:
-        """The number that was noted last; -1 for none."""
+        """The number that was recorded last; -1 for none."""
         if not self.database.exists():
             return -1
         with closing(sqlite3.connect(self.database)) as connection:
@@ -150,7 +150,7 @@ async def test_stopped_until_it_is_taken_for_dead(home: Path, tmp_path: Path, vi
             stopped.signal(signal.SIGCONT)
             await until(lambda: _is_active(a, victim), "it is there again")
             before = numbers.last()
-            await until(lambda: numbers.last() > before, "and goes on")
+            await until(lambda: numbers.last() > before, "and continues")
         numbers.said += sender.printed
         async with child("receive", home, a, numbers.database):
             await numbers.finish(a, home)
@@ -285,14 +285,14 @@ async def _send_without_end(agent: zmesh.Agent) -> None:
 
 @pytest.mark.system
 @in_loop
-async def test_a_sender_whose_disk_is_full_says_so_and_goes_on(home: Path) -> None:
+async def test_a_sender_whose_disk_is_full_says_so_and_continues(home: Path) -> None:
     handler = Handler()
     async with short_of_disk(home, "a", handler, durable_limit_bytes=150_000) as (_, _, seven, place):
         ballast = fill(place)
         with pytest.raises(zmesh.JournalError, match="the disk is full: free space there, then try again"):
             await _send_without_end(seven)
         await (await seven.send(9, b"not durable")).delivered(PATIENCE_S)
-        await until(lambda: b"not durable" in handler.done, "the node goes on")
+        await until(lambda: b"not durable" in handler.done, "the node continues")
         ballast.unlink()
         last = bytes(150_000)  # all that may wait: what could not be stored does not count
         await (await seven.send(9, last, durable=True)).handled(PATIENCE_S)
@@ -310,13 +310,13 @@ async def test_a_receiver_whose_disk_is_full_takes_them_when_there_is_space(home
         ballast = fill(place)
         payloads = [bytes([number]) * 50_000 for number in range(100)]
         receipts = [await seven.send(9, payload, durable=True) for payload in payloads]
-        await until(lambda: inspect_node(b).incidents_of("journal_failed"), "it is told of")
+        await until(lambda: inspect_node(b).incidents_of("journal_failed"), "it is reported")
         # That incident can be about deleting the first message, before any of the others has failed to be stored.
         told = ""
         async with asyncio.timeout(PATIENCE_S):
             while "stored here now: " not in told:
                 told = str(await a.why(receipts[-1].message_id))
-        assert not all(receipt.is_delivered for receipt in receipts), "what is not stored is not called kept"
+        assert not all(receipt.is_delivered for receipt in receipts), "what is not stored is not acknowledged"
         ballast.unlink()
         await until(lambda: len(handler.done) > len(payloads), "all are handled")
         assert handler.done == [b"first", *payloads]

@@ -22,7 +22,7 @@ GROUP = "jobs"
 
 
 class Heard(list[tuple[int | None, bytes]]):
-    """A handler that notes what its agents get."""
+    """A handler that records what its agents get."""
 
     def __call__(self, message: zmesh.AgentMessage) -> None:
         assert message.group == GROUP
@@ -55,7 +55,7 @@ async def test_who_has_joined_gets_what_is_published_from_then_on_and_who_has_le
 
 
 @in_loop
-async def test_a_queue_takes_what_is_published_while_none_of_its_members_is_there(home: Path) -> None:
+async def test_a_queue_takes_what_is_published_while_none_of_its_members_is_present(home: Path) -> None:
     heard = Heard()
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
@@ -98,8 +98,8 @@ def buried_late(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
     waiting: list[Any] = []
     delete = InboxTable.delete
 
-    def later(self: InboxTable, runs: Any, **options: Any) -> None:
-        waiting.append(lambda: delete(self, runs, **options))
+    def later(self: InboxTable, spans: Any, **options: Any) -> None:
+        waiting.append(lambda: delete(self, spans, **options))
 
     monkeypatch.setattr(InboxTable, "delete", later)
     yield waiting
@@ -216,7 +216,7 @@ async def test_only_the_node_of_an_agent_says_what_that_has_done(home: Path) -> 
         number = int(sent.message_id.rpartition(":")[2], 16)
         ended = DurableBatchAck(b"", ended=[SequencePosition(9, int(zmesh.MessagePriority.NORMAL), number)])
         for node_id, state in (("c", zmesh.MessageState.DELIVERED), ("b", None)):
-            outbox.receive_note(node_id, ended)
+            outbox.receive_ack(node_id, ended)
             assert outbox.state_of(sent.message_id) is state
         is_over.set()
 
@@ -251,7 +251,7 @@ async def test_nodes_of_earlier_versions_take_part(tmp_path: Path, earlier_versi
 @pytest.mark.parametrize("is_sealed", [False, True])
 @in_loop
 async def test_a_member_gets_its_copy_before_its_node_has_announced_the_agent(home: Path, is_sealed: bool) -> None:
-    """That it has joined is told over the link, which is quicker than the gossip about new agents."""
+    """That it has joined is reported over the link, which is quicker than the gossip about new agents."""
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         sender, heard = await a.register_agent(7), []

@@ -27,7 +27,7 @@ async def test_a_node_without_a_name_says_which_directories_hold_messages_of_oth
     async with Mesh(home) as mesh:
         await mesh.node("sent-all")
         network = await mesh.node(None)
-        await until(lambda: told(network), "it is told of")
+        await until(lambda: told(network), "it is reported")
         ((source, reason),) = told(network)
         assert source == "other"
         assert str(journal_of(home, "other")) in reason

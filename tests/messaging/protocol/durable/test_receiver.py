@@ -27,24 +27,24 @@ from zmesh.messaging.protocol.durable import (
 )
 
 AGENT = 7
-STREAM = SequenceKey(b"j" * 16, AGENT, 1)
+SEQUENCE = SequenceKey(b"j" * 16, AGENT, 1)
 
 
-def judge(machine: DurableReceiver, number: int, after: int, stream: SequenceKey = STREAM) -> str:
+def check_new(machine: DurableReceiver, number: int, after: int, sequence: SequenceKey = SEQUENCE) -> str:
     """What the machine says of one message."""
-    new = machine.first_new(stream, number, number, after)
+    new = machine.first_new(sequence, number, number, after)
     return "gap" if new is None else "new" if new == number else "duplicate"
 
 
-def posted(
-    machine: DurableReceiver, number: int, after: int, stream: SequenceKey = STREAM
+def batched(
+    machine: DurableReceiver, number: int, after: int, sequence: SequenceKey = SEQUENCE
 ) -> tuple[SequenceKey, int | None]:
     """The same, as ``answers`` wants it."""
-    return stream, machine.first_new(stream, number, number, after)
+    return sequence, machine.first_new(sequence, number, number, after)
 
 
-def handled(machine: DurableReceiver, now: float, run: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
-    return machine.handled(now, run, run.last)
+def handled(machine: DurableReceiver, now: float, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
+    return machine.handled(now, span, span.last)
 
 
 class Half:
@@ -63,23 +63,25 @@ def machine() -> DurableReceiver:
     return new_machine()
 
 
-def row(number: int, stream: SequenceKey = STREAM, expires_at: float | None = None, attempts: int = 0) -> ReceivedSpan:
-    return ReceivedSpan(stream, number, number, number, expires_at, attempts)
+def row(
+    number: int, sequence: SequenceKey = SEQUENCE, expires_at: float | None = None, attempts: int = 0
+) -> ReceivedSpan:
+    return ReceivedSpan(sequence, number, number, number, expires_at, attempts)
 
 
 def keep(machine: DurableReceiver, *rows: ReceivedSpan, now: float = 0.0) -> tuple[ReceiverEffect, ...]:
     for each in rows:
-        assert judge(machine, each.first, 0, each.stream) == "new"
+        assert check_new(machine, each.first, 0, each.sequence) == "new"
     return machine.stored(now, rows)
 
 
 def handed_out(effects: Iterable[ReceiverEffect]) -> list[int]:
-    return [effect.run.first for effect in effects if isinstance(effect, DeliverSpan)]
+    return [effect.span.first for effect in effects if isinstance(effect, DeliverSpan)]
 
 
-def run_until_it_does(machine: DurableReceiver, most: int = 100) -> tuple[float, tuple[ReceiverEffect, ...]]:
+def run_until_it_does(machine: DurableReceiver, limit: int = 100) -> tuple[float, tuple[ReceiverEffect, ...]]:
     """Let time pass until there is an effect."""
-    for _ in range(most):
+    for _ in range(limit):
         deadline = machine.next_deadline()
         assert deadline is not None
         if effects := machine.handle_timeout(deadline):
@@ -105,59 +107,59 @@ def run_until_it_does(machine: DurableReceiver, most: int = 100) -> tuple[float,
 def test_a_message_is_new_a_duplicate_or_behind_a_gap(
     machine: DurableReceiver, number: int, after: int, verdict: str
 ) -> None:
-    machine.restore(0.0, {STREAM: 5}, [])
-    assert judge(machine, number, after) == verdict
+    machine.restore(0.0, {SEQUENCE: 5}, [])
+    assert check_new(machine, number, after) == verdict
     assert (machine.duplicates, machine.gaps) == (verdict == "duplicate", verdict == "gap")
 
 
-def test_a_message_judged_new_counts_before_its_commit(machine: DurableReceiver) -> None:
-    assert [judge(machine, n, n - 1) for n in (1, 2, 2, 4)] == ["new", "new", "duplicate", "gap"]
+def test_a_message_found_new_counts_before_its_commit(machine: DurableReceiver) -> None:
+    assert [check_new(machine, n, n - 1) for n in (1, 2, 2, 4)] == ["new", "new", "duplicate", "gap"]
 
 
-def test_streams_know_nothing_of_each_other(machine: DurableReceiver) -> None:
-    others = [STREAM._replace(priority=2), STREAM._replace(to_agent=8), STREAM._replace(journal_id=b"k" * 16)]
-    assert [judge(machine, 1, 0, stream) for stream in (STREAM, *others)] == ["new"] * 4
+def test_sequences_know_nothing_of_each_other(machine: DurableReceiver) -> None:
+    others = [SEQUENCE._replace(priority=2), SEQUENCE._replace(to_agent=8), SEQUENCE._replace(journal_id=b"k" * 16)]
+    assert [check_new(machine, 1, 0, sequence) for sequence in (SEQUENCE, *others)] == ["new"] * 4
 
 
 def test_a_message_that_expired_at_the_sender_does_not_stop_the_next(machine: DurableReceiver) -> None:
-    assert judge(machine, 1, 0) == "new"
-    assert judge(machine, 3, 1) == "new"
+    assert check_new(machine, 1, 0) == "new"
+    assert check_new(machine, 3, 1) == "new"
 
 
-def test_each_stream_of_a_post_is_answered_once_with_what_is_committed(machine: DurableReceiver) -> None:
-    other = STREAM._replace(priority=2)
-    judged = [posted(machine, n, n - 1, stream) for n in (1, 2) for stream in (STREAM, other)]
+def test_each_sequence_of_a_batch_is_answered_once_with_what_is_committed(machine: DurableReceiver) -> None:
+    other = SEQUENCE._replace(priority=2)
+    checked = [batched(machine, n, n - 1, sequence) for n in (1, 2) for sequence in (SEQUENCE, other)]
     machine.stored(0.0, [row(1), row(1, other), row(2), row(2, other)])
-    assert machine.answers(judged) == (AckStored(STREAM, 2), AckStored(other, 2))
+    assert machine.answers(checked) == (AckStored(SEQUENCE, 2), AckStored(other, 2))
 
 
 def test_a_duplicate_is_acknowledged_again(machine: DurableReceiver) -> None:
     keep(machine, row(1), row(2))
-    assert machine.answers([posted(machine, 1, 0)]) == (AckStored(STREAM, 2),)
+    assert machine.answers([batched(machine, 1, 0)]) == (AckStored(SEQUENCE, 2),)
 
 
 def test_a_duplicate_of_what_is_not_committed_acknowledges_nothing(machine: DurableReceiver) -> None:
-    judge(machine, 1, 0)
-    assert machine.answers([posted(machine, 1, 0)]) == (AckStored(STREAM, 0),)
+    check_new(machine, 1, 0)
+    assert machine.answers([batched(machine, 1, 0)]) == (AckStored(SEQUENCE, 0),)
 
 
-def test_a_hole_is_told_once(machine: DurableReceiver) -> None:
+def test_a_gap_is_reported_once(machine: DurableReceiver) -> None:
     keep(machine, row(1))
-    first, second = [posted(machine, n, n - 1) for n in (5, 6)]
-    assert machine.answers([first]) == (Gap(STREAM, 1),)
+    first, second = [batched(machine, n, n - 1) for n in (5, 6)]
+    assert machine.answers([first]) == (Gap(SEQUENCE, 1),)
     assert machine.answers([second]) == ()
 
 
-def test_after_the_sender_began_again_the_next_hole_is_told(machine: DurableReceiver) -> None:
+def test_after_the_sender_began_again_the_next_gap_is_reported(machine: DurableReceiver) -> None:
     keep(machine, row(1))
-    machine.answers([posted(machine, 5, 4)])
-    judge(machine, 1, 0)
-    assert machine.answers([posted(machine, 5, 4)]) == (Gap(STREAM, 1),)
+    machine.answers([batched(machine, 5, 4)])
+    check_new(machine, 1, 0)
+    assert machine.answers([batched(machine, 5, 4)]) == (Gap(SEQUENCE, 1),)
 
 
-def test_a_gap_in_a_stream_of_which_nothing_is_known(machine: DurableReceiver) -> None:
-    judged = [posted(machine, 5, 4)]
-    assert machine.answers(judged) == (Gap(STREAM, 0),)
+def test_a_gap_in_a_sequence_of_which_nothing_is_known(machine: DurableReceiver) -> None:
+    checked = [batched(machine, 5, 4)]
+    assert machine.answers(checked) == (Gap(SEQUENCE, 0),)
 
 
 # -- commits that fail -------------------------------------------------------------------------------------------------
@@ -165,40 +167,40 @@ def test_a_gap_in_a_stream_of_which_nothing_is_known(machine: DurableReceiver) -
 
 def test_a_message_that_could_not_be_stored_is_new_when_it_comes_again(machine: DurableReceiver) -> None:
     keep(machine, row(1))
-    assert [judge(machine, n, n - 1) for n in (2, 3)] == ["new", "new"]
+    assert [check_new(machine, n, n - 1) for n in (2, 3)] == ["new", "new"]
     machine.undo(0.0, [row(2), row(3)])
-    assert judge(machine, 3, 2) == "gap"
-    assert judge(machine, 2, 1) == "new"
+    assert check_new(machine, 3, 2) == "gap"
+    assert check_new(machine, 2, 1) == "new"
 
 
-def test_the_sender_is_told_a_second_later_to_begin_again(machine: DurableReceiver) -> None:
-    judge(machine, 1, 0)
+def test_the_sender_is_asked_a_second_later_to_begin_again(machine: DurableReceiver) -> None:
+    check_new(machine, 1, 0)
     machine.undo(0.0, [row(1)])
-    assert machine.answers([posted(machine, 2, 1)]) == ()
+    assert machine.answers([batched(machine, 2, 1)]) == ()
     assert machine.next_deadline() == UNDO_WAIT_S
-    assert machine.handle_timeout(UNDO_WAIT_S) == (Gap(STREAM, 0),)
+    assert machine.handle_timeout(UNDO_WAIT_S) == (Gap(SEQUENCE, 0),)
 
 
-def test_the_sender_is_not_told_when_it_has_begun_again_meanwhile(machine: DurableReceiver) -> None:
-    judge(machine, 1, 0)
+def test_the_sender_is_not_asked_when_it_has_begun_again_meanwhile(machine: DurableReceiver) -> None:
+    check_new(machine, 1, 0)
     machine.undo(0.0, [row(1)])
     keep(machine, row(1))
     assert machine.handle_timeout(UNDO_WAIT_S) == ()
 
 
-def test_messages_judged_after_a_failed_one_are_undone_with_it(machine: DurableReceiver) -> None:
+def test_messages_checked_after_a_failed_one_are_undone_with_it(machine: DurableReceiver) -> None:
     for number in (1, 2, 3):
-        judge(machine, number, number - 1)
+        check_new(machine, number, number - 1)
     machine.stored(0.0, [row(1)])
     machine.undo(0.0, [row(2)])
     with pytest.raises(InternalError, match="what was judged before it"):
         machine.stored(0.0, [row(3)])
     machine.undo(0.0, [row(3)])
-    assert judge(machine, 2, 1) == "new"
+    assert check_new(machine, 2, 1) == "new"
 
 
-def test_a_message_that_was_never_judged_cannot_be_stored(machine: DurableReceiver) -> None:
-    judge(machine, 1, 0)
+def test_a_message_that_was_never_checked_cannot_be_stored(machine: DurableReceiver) -> None:
+    check_new(machine, 1, 0)
     with pytest.raises(InternalError):
         machine.stored(0.0, [row(2)])
 
@@ -206,7 +208,7 @@ def test_a_message_that_was_never_judged_cannot_be_stored(machine: DurableReceiv
 # -- handing out -------------------------------------------------------------------------------------------------------
 
 
-def test_the_head_of_a_stream_is_handed_out_and_the_next_when_it_succeeded(machine: DurableReceiver) -> None:
+def test_the_head_of_a_sequence_is_delivered_and_the_next_when_it_succeeded(machine: DurableReceiver) -> None:
     machine.serve(0.0, AGENT, 5)
     assert keep(machine, row(1), row(2)) == (DeliverSpan(row(1), 1, must_count_first=False),)
     assert handled(machine, 1.0, row(1)) == (
@@ -223,25 +225,25 @@ def test_a_message_waits_for_its_agent(machine: DurableReceiver) -> None:
 
 def test_an_agent_takes_as_many_at_once_as_it_has_slots(machine: DurableReceiver) -> None:
     machine.serve(0.0, AGENT, 2)
-    streams = [STREAM._replace(journal_id=bytes([n]) * 16) for n in range(3)]
-    assert len(keep(machine, *(row(1, stream) for stream in streams))) == 2
-    assert handled(machine, 0.0, row(1, streams[0]))[1:] == (DeliverSpan(row(1, streams[2]), 1, False),)
+    sequences = [SEQUENCE._replace(journal_id=bytes([n]) * 16) for n in range(3)]
+    assert len(keep(machine, *(row(1, sequence) for sequence in sequences))) == 2
+    assert handled(machine, 0.0, row(1, sequences[0]))[1:] == (DeliverSpan(row(1, sequences[2]), 1, False),)
 
 
-def test_higher_priorities_are_handed_out_first_and_streams_in_turn(machine: DurableReceiver) -> None:
-    high, other = STREAM._replace(priority=3), STREAM._replace(journal_id=b"k" * 16)
+def test_higher_priorities_are_delivered_first_and_sequences_round_robin(machine: DurableReceiver) -> None:
+    high, other = SEQUENCE._replace(priority=3), SEQUENCE._replace(journal_id=b"k" * 16)
     keep(machine, row(1), row(2), row(1, other), row(1, high), row(2, high))
     order, effects = [], machine.serve(0.0, AGENT, 1)
     while effects:
-        (given,) = [effect.run for effect in effects if isinstance(effect, DeliverSpan)] or [None]
+        (given,) = [effect.span for effect in effects if isinstance(effect, DeliverSpan)] or [None]
         if given is None:
             break
-        order.append((given.stream, given.first))
+        order.append((given.sequence, given.first))
         effects = handled(machine, 0.0, given)
-    assert order == [(high, 1), (high, 2), (STREAM, 1), (other, 1), (STREAM, 2)]
+    assert order == [(high, 1), (high, 2), (SEQUENCE, 1), (other, 1), (SEQUENCE, 2)]
 
 
-def test_a_message_stays_handed_out_when_its_agent_goes_away(machine: DurableReceiver) -> None:
+def test_a_message_stays_delivered_when_its_agent_goes_away(machine: DurableReceiver) -> None:
     machine.serve(0.0, AGENT, 1)
     keep(machine, row(1), row(2))
     assert machine.serve(0.0, AGENT, 0) == ()
@@ -251,7 +253,7 @@ def test_a_message_stays_handed_out_when_its_agent_goes_away(machine: DurableRec
     assert handed_out(machine.serve(0.0, AGENT, 1)) == [2]
 
 
-def test_a_message_that_was_not_handed_out_cannot_end(machine: DurableReceiver) -> None:
+def test_a_message_that_was_not_delivered_cannot_end(machine: DurableReceiver) -> None:
     keep(machine, row(1))
     with pytest.raises(InternalError, match="not handed out"):
         machine.handled(0.0, row(1), 1)
@@ -259,20 +261,20 @@ def test_a_message_that_was_not_handed_out_cannot_end(machine: DurableReceiver) 
         machine.failed(0.0, row(1), "error")
 
 
-# -- runs of several messages ------------------------------------------------------------------------------------------
+# -- spans of several messages -----------------------------------------------------------------------------------------
 
 
-def run(first: int, last: int, expires_at: float | None = None) -> ReceivedSpan:
-    return ReceivedSpan(STREAM, first, last, last, expires_at)
+def span(first: int, last: int, expires_at: float | None = None) -> ReceivedSpan:
+    return ReceivedSpan(SEQUENCE, first, last, last, expires_at)
 
 
 def part(of: ReceivedSpan, first: int, last: int) -> ReceivedSpan:
     return of._replace(first=first, last=last)
 
 
-def keep_run(machine: DurableReceiver, run: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
-    assert machine.first_new(run.stream, run.first, run.last, 0) == run.first
-    return machine.stored(0.0, [run])
+def keep_span(machine: DurableReceiver, span: ReceivedSpan) -> tuple[ReceiverEffect, ...]:
+    assert machine.first_new(span.sequence, span.first, span.last, 0) == span.first
+    return machine.stored(0.0, [span])
 
 
 @pytest.mark.parametrize(
@@ -282,23 +284,25 @@ def keep_run(machine: DurableReceiver, run: ReceivedSpan) -> tuple[ReceiverEffec
 def test_of_successive_messages_the_last_ones_may_be_new(
     machine: DurableReceiver, first: int, last: int, after: int, new: int | None
 ) -> None:
-    machine.restore(0.0, {STREAM: 5}, [])
-    assert machine.first_new(STREAM, first, last, after) == new
+    machine.restore(0.0, {SEQUENCE: 5}, [])
+    assert machine.first_new(SEQUENCE, first, last, after) == new
     assert machine.duplicates == (0 if new is None else new - first)
 
 
-def test_a_run_is_handed_out_and_ends_as_one(machine: DurableReceiver) -> None:
-    five = run(1, 5)
+def test_a_span_is_delivered_and_ends_as_one(machine: DurableReceiver) -> None:
+    five = span(1, 5)
     machine.serve(0.0, AGENT, 1)
-    assert keep_run(machine, five) == (DeliverSpan(five, 1, must_count_first=False),)
+    assert keep_span(machine, five) == (DeliverSpan(five, 1, must_count_first=False),)
     assert machine.handled(0.0, five, 5) == (DeleteMessages((five,), RemovalCause.HANDLED),)
 
 
-def test_where_the_handler_waits_the_rest_takes_its_turn_behind_higher_priorities(machine: DurableReceiver) -> None:
-    five, urgent = run(1, 5), row(1, STREAM._replace(priority=3))
+def test_where_the_handler_waits_the_rest_waits_behind_higher_priorities(machine: DurableReceiver) -> None:
+    five, urgent = span(1, 5), row(1, SEQUENCE._replace(priority=3))
     machine.serve(0.0, AGENT, 1)
-    keep_run(machine, five)
-    assert machine.handled(0.0, five, 1, goes_on=True) == (DeleteMessages((part(five, 1, 1),), RemovalCause.HANDLED),)
+    keep_span(machine, five)
+    assert machine.handled(0.0, five, 1, has_begun_next=True) == (
+        DeleteMessages((part(five, 1, 1),), RemovalCause.HANDLED),
+    )
     assert keep(machine, urgent) == ()
     effects = machine.handled(1.0, five, 2)
     assert effects == (DeleteMessages((part(five, 2, 2),), RemovalCause.HANDLED), DeliverSpan(urgent, 1, False))
@@ -306,10 +310,10 @@ def test_where_the_handler_waits_the_rest_takes_its_turn_behind_higher_prioritie
 
 
 def test_a_message_that_fails_is_tried_again_by_itself_before_the_rest(machine: DurableReceiver) -> None:
-    five = run(1, 5)
+    five = span(1, 5)
     machine.serve(0.0, AGENT, 1)
-    keep_run(machine, five)
-    machine.handled(0.0, five, 2, goes_on=True)
+    keep_span(machine, five)
+    machine.handled(0.0, five, 2, has_begun_next=True)
     assert machine.failed(0.0, five, "boom") == ()
     third, rest = part(five, 3, 3), part(five, 4, 5)
     for attempt in range(2, ATTEMPTS + 1):
@@ -318,10 +322,10 @@ def test_a_message_that_fails_is_tried_again_by_itself_before_the_rest(machine: 
     assert effects == (MakeDeadLetter(third, "boom", ATTEMPTS), DeliverSpan(rest, 1, must_count_first=False))
 
 
-def test_the_rest_of_a_run_expires_while_its_handler_waits(machine: DurableReceiver) -> None:
-    brief = run(1, 5, expires_at=5.0)
+def test_the_rest_of_a_span_expires_while_its_handler_waits(machine: DurableReceiver) -> None:
+    brief = span(1, 5, expires_at=5.0)
     machine.serve(0.0, AGENT, 1)
-    keep_run(machine, brief)
+    keep_span(machine, brief)
     assert machine.handle_timeout(6.0) == ()
     assert machine.handled(7.0, brief, 1) == (
         DeleteMessages((part(brief, 1, 1),), RemovalCause.HANDLED),
@@ -329,10 +333,10 @@ def test_the_rest_of_a_run_expires_while_its_handler_waits(machine: DurableRecei
     )
 
 
-def test_of_a_run_that_fails_after_its_expiry_all_expires(machine: DurableReceiver) -> None:
-    brief = run(1, 5, expires_at=5.0)
+def test_of_a_span_that_fails_after_its_expiry_all_expires(machine: DurableReceiver) -> None:
+    brief = span(1, 5, expires_at=5.0)
     machine.serve(0.0, AGENT, 1)
-    keep_run(machine, brief)
+    keep_span(machine, brief)
     machine.handle_timeout(6.0)
     assert machine.failed(7.0, brief, "boom") == (
         DeleteMessages((part(brief, 1, 1),), RemovalCause.EXPIRED),
@@ -368,14 +372,14 @@ def test_the_random_half_stays_within_its_bounds() -> None:
     assert 57.0 < max(waits) <= RETRY.longest_s
 
 
-def test_nothing_of_a_stream_overtakes_its_head_that_waits_for_the_next_attempt(machine: DurableReceiver) -> None:
-    other = STREAM._replace(priority=0)
+def test_nothing_of_a_sequence_overtakes_its_head_that_waits_for_the_next_attempt(machine: DurableReceiver) -> None:
+    other = SEQUENCE._replace(priority=0)
     machine.serve(0.0, AGENT, 1)
     keep(machine, row(1), row(2), row(1, other))
     assert machine.failed(0.0, row(1), "boom") == (DeliverSpan(row(1, other), 1, False),)
 
 
-def test_after_ten_attempts_it_is_a_dead_letter_and_the_stream_goes_on(machine: DurableReceiver) -> None:
+def test_after_ten_attempts_it_is_a_dead_letter_and_the_sequence_continues(machine: DurableReceiver) -> None:
     machine.serve(0.0, AGENT, 1)
     keep(machine, row(1), row(2))
     for _ in range(ATTEMPTS - 1):
@@ -398,7 +402,7 @@ def test_a_waiting_message_expires(machine: DurableReceiver) -> None:
     assert handed_out(handled(machine, 5.0, row(1))) == [3]
 
 
-def test_an_expired_message_is_not_handed_out_though_the_timeout_is_late(machine: DurableReceiver) -> None:
+def test_an_expired_message_is_not_delivered_though_the_timeout_is_late(machine: DurableReceiver) -> None:
     keep(machine, row(1, expires_at=5.0), row(2))
     effects = machine.serve(5.0, AGENT, 1)
     assert effects == (DeleteMessages((row(1, expires_at=5.0),), RemovalCause.EXPIRED), DeliverSpan(row(2), 1, False))
@@ -422,7 +426,7 @@ def test_a_message_that_fails_after_its_expiry_is_not_tried_again(machine: Durab
     )
 
 
-def test_a_head_that_expires_between_attempts_lets_the_stream_go_on(machine: DurableReceiver) -> None:
+def test_a_head_that_expires_between_attempts_lets_the_sequence_continue(machine: DurableReceiver) -> None:
     brief = row(1, expires_at=0.1)
     machine.serve(0.0, AGENT, 1)
     keep(machine, brief, row(2))
@@ -447,15 +451,15 @@ def test_what_has_expired_takes_no_memory_behind_what_has_not(machine: DurableRe
     for number in range(2, 3000):
         keep(machine, row(number, expires_at=float(number)), now=float(number) - 1)
     machine.handle_timeout(3000.0)
-    assert len(machine.streams[STREAM].waiting) < 200
+    assert len(machine.sequences[SEQUENCE].waiting) < 200
 
 
 # -- restarts ----------------------------------------------------------------------------------------------------------
 
 
 def test_the_journal_is_gone_on_with_and_each_attempt_counted_first(machine: DurableReceiver) -> None:
-    machine.restore(0.0, {STREAM: 9}, [row(8), row(9)])
-    assert judge(machine, 9, 0) == "duplicate"
+    machine.restore(0.0, {SEQUENCE: 9}, [row(8), row(9)])
+    assert check_new(machine, 9, 0) == "duplicate"
     assert machine.serve(0.0, AGENT, 1) == (DeliverSpan(row(8), 1, must_count_first=True),)
 
 
@@ -464,29 +468,29 @@ def test_a_message_that_was_being_handled_when_the_process_died_waits_for_its_ne
 ) -> None:
     tried = row(8, attempts=2)
     machine.serve(0.0, AGENT, 1)
-    assert machine.restore(0.0, {STREAM: 9}, [tried, row(9)]) == ()
+    assert machine.restore(0.0, {SEQUENCE: 9}, [tried, row(9)]) == ()
     then, effects = run_until_it_does(machine)
     assert then == pytest.approx(0.3)
     assert effects == (DeliverSpan(tried, 3, must_count_first=True),)
 
 
-def test_what_is_far_behind_at_the_start_was_never_handed_out_and_is_not_counted_first(
+def test_what_is_far_behind_at_the_start_was_never_delivered_and_is_not_counted_first(
     machine: DurableReceiver,
 ) -> None:
     rows = [row(number) for number in range(1, COUNTED_AT_START + 3)]
-    machine.restore(0.0, {STREAM: len(rows)}, rows)
+    machine.restore(0.0, {SEQUENCE: len(rows)}, rows)
     effects = machine.serve(0.0, AGENT, 1)
     counted = []
     for _ in rows:
         (handed,) = (effect for effect in effects if isinstance(effect, DeliverSpan))
         counted.append(handed.must_count_first)
-        effects = handled(machine, 0.0, handed.run)
+        effects = handled(machine, 0.0, handed.span)
     assert counted == [True] * COUNTED_AT_START + [False] * 2
 
 
 def test_a_message_tried_more_often_than_allowed_now_is_a_dead_letter() -> None:
     tried = row(8, attempts=5)
-    (bury,) = DurableReceiver(random.Random(1), 3).restore(0.0, {STREAM: 9}, [tried])
+    (bury,) = DurableReceiver(random.Random(1), 3).restore(0.0, {SEQUENCE: 9}, [tried])
     assert bury == MakeDeadLetter(
         tried, "it had 5 attempts before this process began, which allows 3 (durable_attempts)", 5
     )
@@ -495,38 +499,38 @@ def test_a_message_tried_more_often_than_allowed_now_is_a_dead_letter() -> None:
 def test_a_message_that_has_killed_its_process_ten_times_is_a_dead_letter(machine: DurableReceiver) -> None:
     deadly = row(8, attempts=ATTEMPTS)
     machine.serve(0.0, AGENT, 1)
-    effects = machine.restore(0.0, {STREAM: 9}, [deadly, row(9)])
+    effects = machine.restore(0.0, {SEQUENCE: 9}, [deadly, row(9)])
     assert effects == (MakeDeadLetter(deadly, "the process ended during attempt 10", 10), DeliverSpan(row(9), 1, True))
 
 
 def test_a_message_that_expired_while_the_process_was_down_is_dropped(machine: DurableReceiver) -> None:
     brief = row(8, expires_at=-1.0)
-    assert machine.restore(0.0, {STREAM: 9}, [brief]) == (DeleteMessages((brief,), RemovalCause.EXPIRED),)
+    assert machine.restore(0.0, {SEQUENCE: 9}, [brief]) == (DeleteMessages((brief,), RemovalCause.EXPIRED),)
 
 
-def test_a_row_beyond_the_last_of_its_stream_is_our_bug(machine: DurableReceiver) -> None:
+def test_a_row_beyond_the_last_of_its_sequence_is_our_bug(machine: DurableReceiver) -> None:
     with pytest.raises(InternalError, match="beyond the last"):
-        machine.restore(0.0, {STREAM: 7}, [row(8)])
+        machine.restore(0.0, {SEQUENCE: 7}, [row(8)])
 
 
 # -- several things at once --------------------------------------------------------------------------------------------
 
 
-def test_each_message_with_attempts_is_restored_as_a_run_by_itself() -> None:
-    parts = parts_by_attempts(ReceivedSpan(STREAM, 1, 6), {2: 3, 3: 1, 5: 2})
+def test_each_message_with_attempts_is_restored_as_a_span_by_itself() -> None:
+    parts = parts_by_attempts(ReceivedSpan(SEQUENCE, 1, 6), {2: 3, 3: 1, 5: 2})
     expected = [(1, 1, 0), (2, 2, 3), (3, 3, 1), (4, 4, 0), (5, 5, 2), (6, 6, 0)]
     assert [(part.first, part.last, part.attempts) for part in parts] == expected
 
 
-def test_a_failed_commit_takes_back_nothing_that_was_judged_before_it(machine: DurableReceiver) -> None:
-    assert [judge(machine, number, number - 1) for number in (1, 2, 3)] == ["new"] * 3
+def test_a_failed_commit_takes_back_nothing_that_was_checked_before_it(machine: DurableReceiver) -> None:
+    assert [check_new(machine, number, number - 1) for number in (1, 2, 3)] == ["new"] * 3
     machine.undo(0.0, [row(2)])
-    assert machine.accepted(STREAM) == 1
+    assert machine.accepted(SEQUENCE) == 1
     machine.stored(0.0, [row(1)])
-    assert judge(machine, 2, 1) == "new"
+    assert check_new(machine, 2, 1) == "new"
 
 
-def test_the_stream_goes_on_behind_a_damaged_run(machine: DurableReceiver) -> None:
+def test_the_sequence_continues_behind_a_damaged_span(machine: DurableReceiver) -> None:
     keep(machine, row(1, expires_at=5.0), row(2))
     machine.serve(0.0, AGENT, 1)
     assert handed_out(machine.lost(0.0, row(1))) == [2]
@@ -540,11 +544,11 @@ def test_a_replayed_letter_comes_last_and_is_counted_first(machine: DurableRecei
     assert handled(machine, 0.0, row(2))[-1] == DeliverSpan(row(1), 1, must_count_first=True)
 
 
-def test_the_rest_of_a_run_is_handed_out_until_its_expiry(machine: DurableReceiver) -> None:
-    run = ReceivedSpan(STREAM, 1, 2, 2, expires_at=5.0)
-    machine.restore(0.0, {STREAM: 2}, [run])
+def test_the_rest_of_a_span_is_delivered_until_its_expiry(machine: DurableReceiver) -> None:
+    span = ReceivedSpan(SEQUENCE, 1, 2, 2, expires_at=5.0)
+    machine.restore(0.0, {SEQUENCE: 2}, [span])
     machine.serve(0.0, AGENT, 1)
-    assert handed_out(machine.handled(4.9, run, 1)) == [2]
+    assert handed_out(machine.handled(4.9, span, 1)) == [2]
 
 
 def test_a_head_waits_for_its_next_attempt_although_a_message_behind_it_expires(machine: DurableReceiver) -> None:
@@ -555,12 +559,12 @@ def test_a_head_waits_for_its_next_attempt_although_a_message_behind_it_expires(
 
 
 def test_a_head_without_attempts_does_not_wait_for_those_of_a_later_message(machine: DurableReceiver) -> None:
-    machine.restore(0.0, {STREAM: 2}, [row(1), row(2, attempts=5)])
+    machine.restore(0.0, {SEQUENCE: 2}, [row(1), row(2, attempts=5)])
     assert handed_out(machine.serve(0.0, AGENT, 1)) == [1]
 
 
 def test_tidying_the_timers_drops_none_that_is_still_needed(machine: DurableReceiver) -> None:
-    other = STREAM._replace(to_agent=AGENT + 1)
+    other = SEQUENCE._replace(to_agent=AGENT + 1)
     keep(machine, row(1, other, expires_at=7.0))
     machine.serve(0.0, AGENT, 1)
     for number in range(1, 200):

@@ -24,27 +24,27 @@ from zmesh.messaging.protocol.durable import (
 from zmesh.messaging.protocol.work_queue import ABSENT_S, AbsenceTracker, AssignedWork, Reachability, ranges_of
 
 AGENT = 7
-STREAM = SequenceKey(b"j" * 16, AGENT, 1)
+SEQUENCE = SequenceKey(b"j" * 16, AGENT, 1)
 
 
-def run(first: int, last: int, agent: int = AGENT) -> SentSpan:
+def span(first: int, last: int, agent: int = AGENT) -> SentSpan:
     return SentSpan(agent, 1, first, last)
 
 
 # -- the sender --------------------------------------------------------------------------------------------------------
 
 
-def test_runs_are_kept_until_all_of_them_has_ended() -> None:
+def test_spans_are_kept_until_all_of_them_has_ended() -> None:
     work = AssignedWork()
-    for each in (run(1, 4), run(5, 8), run(9, 12)):
+    for each in (span(1, 4), span(5, 8), span(9, 12)):
         work.stored(each, "b")
-    assert work.ended(AGENT, 1, 6) == [run(1, 4)]
-    assert (work.first_left(run(5, 8)), work.first_left(run(9, 12))) == (7, 9)
-    assert (work.ahead[AGENT], work.streams()) == (8, [(AGENT, 1, 12)])
-    assert work.beyond(AGENT, 1, 8) == [run(9, 12)], "the node had said that it has this"
-    assert work.remove(run(5, 8)) == "b"
-    assert work.ended(AGENT, 1, 12) == [run(9, 12)]
-    assert (work.ahead[AGENT], work.streams(), work.ended(AGENT, 1, 12)) == (0, [], [])
+    assert work.ended(AGENT, 1, 6) == [span(1, 4)]
+    assert (work.first_left(span(5, 8)), work.first_left(span(9, 12))) == (7, 9)
+    assert (work.unfinished[AGENT], work.sequences()) == (8, [(AGENT, 1, 12)])
+    assert work.beyond(AGENT, 1, 8) == [span(9, 12)], "the node had said that it has this"
+    assert work.remove(span(5, 8)) == "b"
+    assert work.ended(AGENT, 1, 12) == [span(9, 12)]
+    assert (work.unfinished[AGENT], work.sequences(), work.ended(AGENT, 1, 12)) == (0, [], [])
 
 
 def test_an_agent_is_waited_for_longer_if_its_node_may_only_be_cut_off() -> None:
@@ -62,19 +62,19 @@ def test_an_agent_is_waited_for_longer_if_its_node_may_only_be_cut_off() -> None
 
 def test_an_agent_gets_no_more_than_its_limit_in_advance() -> None:
     machine = DurableSender()
-    machine.place(0.0, AGENT, "b")
+    machine.set_location(0.0, AGENT, "b")
     machine.limit(0.0, AGENT, 3)
-    posts = machine.append(0.0, [(run(number, number), 10, None) for number in range(1, 10)])
-    assert [each for post in posts if isinstance(post, SendDurableBatch) for each in post.runs] == [
-        run(n, n) for n in (1, 2, 3)
+    batches = machine.append(0.0, [(span(number, number), 10, None) for number in range(1, 10)])
+    assert [each for batch in batches if isinstance(batch, SendDurableBatch) for each in batch.spans] == [
+        span(n, n) for n in (1, 2, 3)
     ]
-    assert (machine.is_fresh(run(3, 3)), machine.is_fresh(run(4, 4))) == (False, True)
-    (_, post) = machine.kept(0.0, "b", [(AGENT, 1, 2)])
-    assert isinstance(post, SendDurableBatch)
-    assert post.runs == (run(4, 4), run(5, 5))
-    (post,) = machine.limit(0.0, AGENT, None)
-    assert isinstance(post, SendDurableBatch)
-    assert post.runs == tuple(run(number, number) for number in range(6, 10))
+    assert (machine.is_unsent(span(3, 3)), machine.is_unsent(span(4, 4))) == (False, True)
+    (_, batch) = machine.acked(0.0, "b", [(AGENT, 1, 2)])
+    assert isinstance(batch, SendDurableBatch)
+    assert batch.spans == (span(4, 4), span(5, 5))
+    (batch,) = machine.limit(0.0, AGENT, None)
+    assert isinstance(batch, SendDurableBatch)
+    assert batch.spans == tuple(span(number, number) for number in range(6, 10))
 
 
 # -- the receiver ------------------------------------------------------------------------------------------------------
@@ -84,63 +84,63 @@ def test_an_agent_gets_no_more_than_its_limit_in_advance() -> None:
 def machine() -> DurableReceiver:
     """It has the messages 1 to 5, and 6 to 10."""
     machine = DurableReceiver(random.Random(1))
-    machine.restore(0.0, {STREAM: 10}, [ReceivedSpan(STREAM, 1, 5, 5), ReceivedSpan(STREAM, 6, 10, 10)])
+    machine.restore(0.0, {SEQUENCE: 10}, [ReceivedSpan(SEQUENCE, 1, 5, 5), ReceivedSpan(SEQUENCE, 6, 10, 10)])
     return machine
 
 
 def handed_out(effects: tuple[ReceiverEffect, ...]) -> list[tuple[int, int]]:
-    return [(effect.run.first, effect.run.last) for effect in effects if isinstance(effect, DeliverSpan)]
+    return [(effect.span.first, effect.span.last) for effect in effects if isinstance(effect, DeliverSpan)]
 
 
 def moved(effects: tuple[ReceiverEffect, ...]) -> list[tuple[int, int]]:
     deleted = [each for each in effects if isinstance(each, DeleteMessages) and each.cause is RemovalCause.MOVED]
-    return [(run.first, run.last) for each in deleted for run in each.runs]
+    return [(span.first, span.last) for each in deleted for span in each.spans]
 
 
 def always(_: ReceivedSpan) -> bool:
     return True
 
 
-def test_nothing_is_handed_out_before_the_sender_has_said_what_is_left(machine: DurableReceiver) -> None:
-    assert machine.suspend(0.0, STREAM, 10.0)
+def test_nothing_is_delivered_before_the_sender_has_said_what_is_left(machine: DurableReceiver) -> None:
+    assert machine.suspend(0.0, SEQUENCE, 10.0)
     assert machine.serve(0.0, AGENT, 1) == ()
-    effects = machine.share(1.0, STREAM, 10, [(4, 7)], always)
+    effects = machine.keep_assigned(1.0, SEQUENCE, 10, [(4, 7)], always)
     assert (moved(effects), handed_out(effects)) == ([(1, 3), (8, 10)], [(4, 5)])
-    assert machine.last_ended(STREAM) == 3
+    assert machine.last_ended(SEQUENCE) == 3
 
 
 def test_a_sender_that_does_not_answer_is_not_waited_for(machine: DurableReceiver) -> None:
-    machine.suspend(0.0, STREAM, 10.0)
+    machine.suspend(0.0, SEQUENCE, 10.0)
     machine.serve(0.0, AGENT, 1)
     assert machine.handle_timeout(9.9) == ()
     assert handed_out(machine.handle_timeout(10.0)) == [(1, 5)]
 
 
-def test_a_handler_finishes_what_it_has_and_gets_nothing_more_of_that_run(machine: DurableReceiver) -> None:
+def test_a_handler_finishes_what_it_has_and_gets_nothing_more_of_that_span(machine: DurableReceiver) -> None:
     (handing_out,) = machine.serve(0.0, AGENT, 1)
     assert isinstance(handing_out, DeliverSpan)
-    assert moved(machine.share(1.0, STREAM, 10, [], always)) == [(6, 10)]
-    effects = machine.handled(2.0, handing_out.run, 1)
+    assert moved(machine.keep_assigned(1.0, SEQUENCE, 10, [], always)) == [(6, 10)]
+    effects = machine.handled(2.0, handing_out.span, 1)
     assert (moved(effects), handed_out(effects)) == ([(2, 5)], [])
-    assert machine.last_ended(STREAM) == 10
+    assert machine.last_ended(SEQUENCE) == 10
 
 
 def test_messages_that_are_this_node_s_alone_stay(machine: DurableReceiver) -> None:
-    effects = machine.share(0.0, STREAM, 10, [], lambda run: run.first > 5)
+    effects = machine.keep_assigned(0.0, SEQUENCE, 10, [], lambda span: span.first > 5)
     assert moved(effects) == [(6, 10)]
     assert handed_out(machine.serve(0.0, AGENT, 1)) == [(1, 5)]
 
 
 NUMBERS = st.integers(1, 30)
-RUNS = st.lists(st.tuples(NUMBERS, st.integers(0, 5)), max_size=6).map(
-    lambda some: [run(first, first + more) for first, more in some]
+SPANS = st.lists(st.tuples(NUMBERS, st.integers(0, 5)), max_size=6).map(
+    lambda some: [span(first, first + more) for first, more in some]
 )
 
 
-@given(NUMBERS, st.integers(0, 20), RUNS)
-def test_numbers_are_cut_where_the_ranges_begin_and_end(first: int, more: int, runs: list[SentSpan]) -> None:
-    ranges = ranges_of(runs)
-    wanted = {number for each in runs for number in range(each.first, each.last + 1)}
+@given(NUMBERS, st.integers(0, 20), SPANS)
+def test_numbers_are_cut_where_the_ranges_begin_and_end(first: int, more: int, spans: list[SentSpan]) -> None:
+    ranges = ranges_of(spans)
+    wanted = {number for each in spans for number in range(each.first, each.last + 1)}
     parts = list(parts_in(first, first + more, ranges))
     numbers = [(number, is_in) for begin, end, is_in in parts for number in range(begin, end + 1)]
     assert numbers == [(number, number in wanted) for number in range(first, first + more + 1)]
@@ -149,16 +149,16 @@ def test_numbers_are_cut_where_the_ranges_begin_and_end(first: int, more: int, r
 # -- borders, and what comes late --------------------------------------------------------------------------------------
 
 
-def test_a_late_note_takes_back_nothing_that_has_ended() -> None:
+def test_a_late_ack_takes_back_nothing_that_has_ended() -> None:
     work = AssignedWork()
-    work.stored(run(1, 8), "b")
+    work.stored(span(1, 8), "b")
     assert work.ended(AGENT, 1, 6) == work.ended(AGENT, 1, 3) == []
-    assert (work.first_left(run(1, 8)), work.beyond(AGENT, 1, 7)) == (7, [run(1, 8)])
-    work.remove(run(1, 8))
-    assert (work.first_left(run(1, 8)), run(1, 8) in work, dict(work.ahead)) == (1, False, {})
+    assert (work.first_left(span(1, 8)), work.beyond(AGENT, 1, 7)) == (7, [span(1, 8)])
+    work.remove(span(1, 8))
+    assert (work.first_left(span(1, 8)), span(1, 8) in work, dict(work.unfinished)) == (1, False, {})
 
 
-def test_an_absence_counts_anew_for_an_agent_that_had_no_work_meanwhile() -> None:
+def test_an_absence_starts_again_for_an_agent_that_had_no_work_meanwhile() -> None:
     absences = AbsenceTracker(silent_s=1.0)
     for agent in (1, 2):
         assert not absences.must_reassign(0.0, agent, Reachability.ABSENT)
@@ -167,79 +167,81 @@ def test_an_absence_counts_anew_for_an_agent_that_had_no_work_meanwhile() -> Non
 
 
 def test_ranges_that_touch_are_joined() -> None:
-    assert ranges_of([run(3, 4), run(1, 2), run(6, 9), run(7, 7)]) == [(1, 4), (6, 9)]
+    assert ranges_of([span(3, 4), span(1, 2), span(6, 9), span(7, 7)]) == [(1, 4), (6, 9)]
 
 
 @pytest.mark.parametrize("end", ["lost", "withdrawn"])
 def test_what_is_no_longer_out_does_not_count_against_the_limit_of_its_agent(end: str) -> None:
     machine = DurableSender()
-    machine.place(0.0, AGENT, "b")
+    machine.set_location(0.0, AGENT, "b")
     machine.limit(0.0, AGENT, 2)
-    machine.append(0.0, [(run(1, 2), 10, None), (run(3, 4), 10, None)])
-    effects = machine.lost(0.0, "b") if end == "lost" else machine.withdraw(0.0, run(1, 2))
-    assert effects == (SendDurableBatch("b", (run(1, 2) if end == "lost" else run(3, 4),), (0,)),)
+    machine.append(0.0, [(span(1, 2), 10, None), (span(3, 4), 10, None)])
+    effects = machine.lost(0.0, "b") if end == "lost" else machine.withdraw(0.0, span(1, 2))
+    assert effects == (SendDurableBatch("b", (span(1, 2) if end == "lost" else span(3, 4),), (0,)),)
 
 
 def test_a_sender_knows_what_is_out_and_whether_all_has_left() -> None:
     machine = DurableSender()
-    machine.append(0.0, [(run(2, 3), 10, None)])
-    assert (machine.has_left(AGENT), machine.is_out(AGENT, 1, 2)) == (False, False)
-    machine.place(0.0, AGENT, "b")
+    machine.append(0.0, [(span(2, 3), 10, None)])
+    assert (machine.is_all_acked(AGENT), machine.is_out(AGENT, 1, 2)) == (False, False)
+    machine.set_location(0.0, AGENT, "b")
     assert [machine.is_out(AGENT, 1, number) for number in range(1, 5)] == [False, True, True, False]
-    assert not machine.has_left(AGENT)
-    machine.kept(0.0, "b", [(AGENT, 1, 3)])
-    assert machine.has_left(AGENT)
+    assert not machine.is_all_acked(AGENT)
+    machine.acked(0.0, "b", [(AGENT, 1, 3)])
+    assert machine.is_all_acked(AGENT)
 
 
 def test_nothing_that_was_stored_before_a_restart_is_fresh() -> None:
     machine = DurableSender()
-    machine.restore(0.0, [(run(1, 1), 10, None)], {})
-    machine.append(0.0, [(run(2, 2), 10, None)])
-    assert (machine.is_fresh(run(1, 1)), machine.is_fresh(run(2, 2))) == (False, True)
+    machine.restore(0.0, [(span(1, 1), 10, None)], {})
+    machine.append(0.0, [(span(2, 2), 10, None)])
+    assert (machine.is_unsent(span(1, 1)), machine.is_unsent(span(2, 2))) == (False, True)
 
 
 def test_a_sender_speaks_of_messages_up_to_its_last_one_and_of_no_later_ones() -> None:
     machine = DurableReceiver(random.Random(1))
-    machine.restore(0.0, {STREAM: 2}, [ReceivedSpan(STREAM, number, number, number) for number in (1, 2)])
-    assert moved(machine.share(0.0, STREAM, 1, [], always)) == [(1, 1)]
+    machine.restore(0.0, {SEQUENCE: 2}, [ReceivedSpan(SEQUENCE, number, number, number) for number in (1, 2)])
+    assert moved(machine.keep_assigned(0.0, SEQUENCE, 1, [], always)) == [(1, 1)]
 
 
-def test_the_rest_of_a_run_whose_handler_fails_is_cut_too(machine: DurableReceiver) -> None:
+def test_the_rest_of_a_span_whose_handler_fails_is_cut_too(machine: DurableReceiver) -> None:
     (handing_out,) = machine.serve(0.0, AGENT, 1)
-    machine.share(1.0, STREAM, 10, [(4, 10)], always)
-    assert machine.last_ended(STREAM) == 0
-    assert moved(machine.failed(2.0, handing_out.run, "not now")) == [(1, 1), (2, 3)]
+    machine.keep_assigned(1.0, SEQUENCE, 10, [(4, 10)], always)
+    assert machine.last_ended(SEQUENCE) == 0
+    assert moved(machine.failed(2.0, handing_out.span, "not now")) == [(1, 1), (2, 3)]
 
 
-def test_what_is_left_of_a_run_keeps_its_expiry_and_is_counted_first() -> None:
+def test_what_is_left_of_a_span_keeps_its_expiry_and_is_counted_first() -> None:
     machine = DurableReceiver(random.Random(1))
-    machine.restore(0.0, {STREAM: 5}, [ReceivedSpan(STREAM, 1, 5, 5, expires_at=9.0)])
-    machine.share(0.0, STREAM, 5, [(2, 2), (4, 4)], always)
+    machine.restore(0.0, {SEQUENCE: 5}, [ReceivedSpan(SEQUENCE, 1, 5, 5, expires_at=9.0)])
+    machine.keep_assigned(0.0, SEQUENCE, 5, [(2, 2), (4, 4)], always)
     (handing_out,) = machine.serve(0.0, AGENT, 1)
-    assert (handing_out.run.first, handing_out.must_count_first) == (2, True)
-    assert machine.handle_timeout(9.0) == (DeleteMessages((ReceivedSpan(STREAM, 4, 4, 5, 9.0),), RemovalCause.EXPIRED),)
+    assert (handing_out.span.first, handing_out.must_count_first) == (2, True)
+    assert machine.handle_timeout(9.0) == (
+        DeleteMessages((ReceivedSpan(SEQUENCE, 4, 4, 5, 9.0),), RemovalCause.EXPIRED),
+    )
 
 
 def test_a_second_suspension_lasts_its_whole_time(machine: DurableReceiver) -> None:
     for now in (0.0, 5.0):
-        machine.suspend(now, STREAM, 10.0)
+        machine.suspend(now, SEQUENCE, 10.0)
     machine.serve(5.0, AGENT, 1)
     assert (machine.handle_timeout(10.0), handed_out(machine.handle_timeout(15.0))) == ((), [(1, 5)])
 
 
-def test_a_stream_is_suspended_while_a_handler_has_its_last_run_and_not_when_it_is_empty() -> None:
+def test_a_sequence_is_suspended_while_a_handler_has_its_last_span_and_not_when_it_is_empty() -> None:
     machine = DurableReceiver(random.Random(1))
-    machine.restore(0.0, {STREAM: 5}, [ReceivedSpan(STREAM, 1, 5, 5)])
+    machine.restore(0.0, {SEQUENCE: 5}, [ReceivedSpan(SEQUENCE, 1, 5, 5)])
     (handing_out,) = machine.serve(0.0, AGENT, 1)
-    assert machine.suspend(0.0, STREAM, 10.0)
-    machine.handled(0.0, handing_out.run, 5)
-    assert not machine.suspend(0.0, STREAM, 10.0)
+    assert machine.suspend(0.0, SEQUENCE, 10.0)
+    machine.handled(0.0, handing_out.span, 5)
+    assert not machine.suspend(0.0, SEQUENCE, 10.0)
 
 
-def test_a_run_that_is_left_whole_stays_and_one_that_has_expired_does_not_return() -> None:
+def test_a_span_that_is_left_whole_stays_and_one_that_has_expired_does_not_return() -> None:
     machine = DurableReceiver(random.Random(1))
-    runs = [ReceivedSpan(STREAM, 1, 1, 1), ReceivedSpan(STREAM, 2, 3, 3, expires_at=1.0)]
-    machine.restore(0.0, {STREAM: 3}, runs)
+    spans = [ReceivedSpan(SEQUENCE, 1, 1, 1), ReceivedSpan(SEQUENCE, 2, 3, 3, expires_at=1.0)]
+    machine.restore(0.0, {SEQUENCE: 3}, spans)
     machine.handle_timeout(1.0)
-    assert machine.share(2.0, STREAM, 3, [(1, 2)], always) == ()
+    assert machine.keep_assigned(2.0, SEQUENCE, 3, [(1, 2)], always) == ()
     assert handed_out(machine.serve(2.0, AGENT, 1)) == [(1, 1)]

@@ -42,43 +42,43 @@ def test_everything_accepted_is_handled_or_given_up(seed: int) -> None:
 
 
 class StoresDuplicates(DurableReceiver):
-    def first_new(self, stream: SequenceKey, first: int, last: int, after: int) -> int | None:
-        new = super().first_new(stream, first, last, after)
+    def first_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
+        new = super().first_new(sequence, first, last, after)
         if new == last + 1:
-            self.streams[stream].in_flight.append(last)
+            self.sequences[sequence].in_flight.append(last)
             return first
         return new
 
 
 class StoresBehindGaps(DurableReceiver):
-    def first_new(self, stream: SequenceKey, first: int, last: int, after: int) -> int | None:
-        return super().first_new(stream, first, last, 0)
+    def first_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
+        return super().first_new(sequence, first, last, 0)
 
 
-class JudgesByCommits(DurableReceiver):
-    """Judges by what is committed alone."""
+class ChecksByCommits(DurableReceiver):
+    """Checks by what is committed alone."""
 
-    def first_new(self, stream: SequenceKey, first: int, last: int, after: int) -> int | None:
-        state = self.streams.get(stream)
+    def first_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
+        state = self.sequences.get(sequence)
         if state is not None:
             state.accepted = state.last
-        return super().first_new(stream, first, last, after)
+        return super().first_new(sequence, first, last, after)
 
 
 class CountsOnTheOneBeforeIt(DurableSender):
     """Says ``after`` as if nothing ever expired, as a number stored at ``send`` would."""
 
-    def go_on(self, now: float, streams: Iterable[object]) -> tuple[SenderEffect, ...]:
-        effects = super().go_on(now, streams)
+    def advance(self, now: float, sequences: Iterable[object]) -> tuple[SenderEffect, ...]:
+        effects = super().advance(now, sequences)
         return tuple(
-            SendDurableBatch(e.node_id, e.runs, tuple(run.first - 1 for run in e.runs))
+            SendDurableBatch(e.node_id, e.spans, tuple(span.first - 1 for span in e.spans))
             if isinstance(e, SendDurableBatch)
             else e
             for e in effects
         )
 
 
-class NeverPostsAgain(DurableSender):
+class NeverSendsAgain(DurableSender):
     def lost(self, now: float, node_id: str) -> tuple[SenderEffect, ...]:
         return ()
 
@@ -89,36 +89,36 @@ class IgnoresGaps(DurableSender):
 
 
 class NeverAsksAgain(DurableReceiver):
-    """Tells nobody that a commit failed."""
+    """Reports to nobody that a commit failed."""
 
-    def ask_again(self, now: float, stream: InboundSequence) -> Iterable[ReceiverEffect]:
+    def ask_again(self, now: float, sequence: InboundSequence) -> Iterable[ReceiverEffect]:
         return ()
 
 
 class HandsOutTwoAtOnce(DurableReceiver):
-    def can_deliver(self, stream: InboundSequence) -> bool:
+    def can_deliver(self, sequence: InboundSequence) -> bool:
         return True
 
     def settle(self, now: float, effects: list[ReceiverEffect]) -> tuple[ReceiverEffect, ...]:
-        for stream in self.streams.values():
-            self.wake(stream)
+        for sequence in self.sequences.values():
+            self.wake(sequence)
         return super().settle(now, effects)
 
 
 class HandsOutTheNextMeanwhile(DurableReceiver):
-    """Lets a stream go on while its head waits for its next attempt."""
+    """Lets a sequence continue while its head waits for its next attempt."""
 
-    def can_deliver(self, stream: InboundSequence) -> bool:
-        if stream.retry_at is not None and len(stream.waiting) > 1:
-            stream.waiting.rotate(-1)
-            return stream.out is None
-        return super().can_deliver(stream)
+    def can_deliver(self, sequence: InboundSequence) -> bool:
+        if sequence.retry_at is not None and len(sequence.waiting) > 1:
+            sequence.waiting.rotate(-1)
+            return sequence.out is None
+        return super().can_deliver(sequence)
 
 
 class CountsAfterwards(DurableReceiver):
     def settle(self, now: float, effects: list[ReceiverEffect]) -> tuple[ReceiverEffect, ...]:
         return tuple(
-            DeliverSpan(e.run, e.attempt, must_count_first=False) if isinstance(e, DeliverSpan) else e
+            DeliverSpan(e.span, e.attempt, must_count_first=False) if isinstance(e, DeliverSpan) else e
             for e in super().settle(now, effects)
         )
 
@@ -137,7 +137,7 @@ class SaysSentBeforeTheCommit(SenderProcess):
     waits_for_commit = False
 
 
-class SaysKeptBeforeTheCommit(ReceiverProcess):
+class AcksBeforeTheCommit(ReceiverProcess):
     waits_for_commit = False
 
 
@@ -151,7 +151,7 @@ def _receiver(machine: type[DurableReceiver]) -> type[ReceiverProcess]:
 
 UNENDED = "neither handled nor given up"
 LOST = f"{UNENDED}|and not stored"
-AGAIN = "impossible_kept"  # a number was given twice: the receiver has more of the stream than its sender knows
+AGAIN = "impossible_kept"  # a number was given twice: the receiver has more of the sequence than its sender knows
 
 
 @pytest.mark.slow
@@ -160,13 +160,13 @@ AGAIN = "impossible_kept"  # a number was given twice: the receiver has more of 
     [
         pytest.param(SenderProcess, _receiver(StoresDuplicates), "disconnect", "twice|again", id="duplicates"),
         pytest.param(SenderProcess, _receiver(StoresBehindGaps), "disk_full", LOST, id="gaps"),
-        pytest.param(SenderProcess, _receiver(JudgesByCommits), "", "committed|twice", id="what is in flight"),
+        pytest.param(SenderProcess, _receiver(ChecksByCommits), "", "committed|twice", id="what is in flight"),
         pytest.param(_sender(CountsOnTheOneBeforeIt), ReceiverProcess, "", UNENDED, id="after and expiry"),
-        pytest.param(_sender(NeverPostsAgain), ReceiverProcess, "disconnect", UNENDED, id="post again"),
+        pytest.param(_sender(NeverSendsAgain), ReceiverProcess, "disconnect", UNENDED, id="send again"),
         pytest.param(
             SaysSentBeforeTheCommit, ReceiverProcess, "power_off", f"{LOST}|{AGAIN}", id="commit before send returns"
         ),
-        pytest.param(SenderProcess, SaysKeptBeforeTheCommit, "", "and not stored", id="commit before Kept"),
+        pytest.param(SenderProcess, AcksBeforeTheCommit, "", "and not stored", id="commit before the ack"),
         pytest.param(SenderProcess, _receiver(HandsOutTwoAtOnce), "", "at once", id="one at a time"),
         pytest.param(SenderProcess, _receiver(HandsOutTheNextMeanwhile), "", "order|at once", id="the head waits"),
         pytest.param(SenderProcess, _receiver(CountsAfterwards), "kill", "more often", id="count first"),
@@ -198,7 +198,7 @@ def test_what_a_killed_process_left_unsynced_is_synced_before_anybody_acts_on_it
     assert re.search(f"and not stored|{AGAIN}", found), found
 
 
-# -- Each kind of fault by itself, often ------------------------------------------------------------------------------
+# -- Each kind of fault by itself, often -------------------------------------------------------------------------------
 
 
 FAULTS = {

@@ -1,13 +1,13 @@
-"""Durable messages when a disk or a clock is set back, or a disk is empty: nothing that a node still has is lost."""
+"""Durable messages when a disk is rolled back or empty, or a clock is set back: nothing stored is lost."""
 
 import asyncio
 
 import pytest
 
-from tests.messaging.durable.test_outbox import WORK, Sender, Worker, fill_disk, free_disk, numbers
+from tests.messaging.durable.test_sender import WORK, Sender, Worker, fill_disk, free_disk, numbers
 from tests.support.directed import directed
 from zmesh.messaging.durable import receiver as inbox
-from zmesh.messaging.durable.sender_epochs import FORGOTTEN, SPARE_EPOCHS, UNKNOWN, ProducerHistory
+from zmesh.messaging.durable.sender_epochs import FORGOTTEN, SPARE_PRODUCERS, UNKNOWN, ProducerHistory
 from zmesh.messaging.protocol.frames import DurableBatch
 
 pytestmark = pytest.mark.computes
@@ -85,12 +85,12 @@ async def test_new_numbers_wait_for_room_on_the_disk(mesh):
 
 @pytest.mark.slow
 @directed
-async def test_a_receiver_that_knows_no_epochs_shows_the_set_back_by_its_last_number(mesh, monkeypatch):
+async def test_a_receiver_that_knows_no_producer_ids_shows_the_rollback_by_its_last_number(mesh, monkeypatch):
     receive = inbox.DurableInbox.receive
     monkeypatch.setattr(
         inbox.DurableInbox,
         "receive",
-        lambda self, node, post, release: receive(self, node, DurableBatch(post.journal_id, post.messages), release),
+        lambda self, node, batch, release: receive(self, node, DurableBatch(batch.journal_id, batch.messages), release),
     )
     a, _ = await forget_a_batch(mesh, worker := Worker())
     sender = await Sender.on(a)
@@ -116,7 +116,7 @@ async def test_messages_on_the_older_disk_that_have_arrived_since_are_not_handle
 
 
 @directed
-async def test_jobs_that_their_sender_has_forgotten_are_not_taken_for_moved_nor_for_its_new_ones(mesh):
+async def test_work_items_that_their_sender_has_forgotten_are_not_taken_for_moved_nor_for_its_new_ones(mesh):
     a, b = await forget_a_batch(mesh, Worker(stuck_at=b"first"), WORK)
     await b.start()
     sender = await Sender.on(a)
@@ -129,7 +129,7 @@ async def test_jobs_that_their_sender_has_forgotten_are_not_taken_for_moved_nor_
 
 @pytest.mark.parametrize("is_empty", [True, False])
 @directed
-async def test_a_receiver_that_is_set_back_gets_the_jobs_again_before_newer_ones(mesh, is_empty):
+async def test_a_receiver_that_is_rolled_back_gets_the_work_items_again_before_newer_ones(mesh, is_empty):
     a, b = await mesh.node("a"), await mesh.node("b")
     sender = await Sender.on(a)
     await b.agent(9, ["work"], handler=Worker(stuck_at=b"1"))
@@ -144,13 +144,13 @@ async def test_a_receiver_that_is_set_back_gets_the_jobs_again_before_newer_ones
     assert worker.done == [b"1", b"2", b"after"]
 
 
-def test_epochs_are_remembered_while_the_sender_has_messages_of_them_and_a_little_longer():
-    epochs = ProducerHistory()
-    for epoch in range(1, 101):
-        assert epochs.note(epoch, 10 * epoch, oldest=11)
-        assert not epochs.note(epoch, 10 * epoch + 5, oldest=11)
-    assert [epochs.at(number) for number in (10, 11, 20, 21)] == [UNKNOWN, 1, 1, 2]
-    assert epochs.note(101, 1010, oldest=1011)
-    assert (len(epochs.begun), epochs.at(11)) == (SPARE_EPOCHS + 1, FORGOTTEN)
-    assert epochs.note(100, 1005, oldest=1001), "the messages of the last epoch could not be stored"
-    assert list(epochs.spans(1007))[-1] == (100, 1001, 1007)
+def test_producer_ids_are_remembered_while_the_sender_has_messages_of_them_and_a_little_longer():
+    history = ProducerHistory()
+    for producer_id in range(1, 101):
+        assert history.record(producer_id, 10 * producer_id, oldest=11)
+        assert not history.record(producer_id, 10 * producer_id + 5, oldest=11)
+    assert [history.at(number) for number in (10, 11, 20, 21)] == [UNKNOWN, 1, 1, 2]
+    assert history.record(101, 1010, oldest=1011)
+    assert (len(history.starts), history.at(11)) == (SPARE_PRODUCERS + 1, FORGOTTEN)
+    assert history.record(100, 1005, oldest=1001), "the messages of the last producer could not be stored"
+    assert list(history.ranges(1007))[-1] == (100, 1001, 1007)

@@ -38,51 +38,51 @@ pytestmark = pytest.mark.computes
 U64 = (1 << 64) - 1
 
 
-def without_payloads(run: StoredSpan, payload_bytes: int) -> StoredSpan:
-    """A run as it is when a journal is opened."""
-    return replace(run, payloads=None, payload_bytes=payload_bytes)
+def without_payloads(span: StoredSpan, payload_bytes: int) -> StoredSpan:
+    """A span as it is when a journal is opened."""
+    return replace(span, payloads=None, payload_bytes=payload_bytes)
 
 
 def checked(found: list[StoredSpan]) -> list[StoredSpan]:
     """What was read, but for the checksum."""
-    return [replace(run, payload_checksum=0) for run in found]
+    return [replace(span, payload_checksum=0) for span in found]
 
 
 @pytest.mark.parametrize("payloads", [[b""], [b"", b"x", b"y" * 70_000]], ids=["one", "several"])
 def test_what_is_stored_comes_back_as_it_was(tmp_path: Path, payloads: list[bytes]) -> None:
     last = 6 + len(payloads)
     senders = [U64 - 1, 0, 5][: len(payloads)]
-    run = StoredSpan(U64, 3, 7, last, senders, 2, "ü" * 100 + ":a", 1_600_000_000_000, 1_700_000_000_000, payloads, 0)
+    span = StoredSpan(U64, 3, 7, last, senders, 2, "ü" * 100 + ":a", 1_600_000_000_000, 1_700_000_000_000, payloads, 0)
     with opened(tmp_path / "j") as journal:
-        OutboxTable(journal).append([run])
+        OutboxTable(journal).append([span])
         settle(journal)
     with opened(tmp_path / "j") as journal:
         outbox = OutboxTable(journal)
         (found,) = outbox.load_now()
-        assert checked([found]) == [without_payloads(run, found.payload_bytes)]
+        assert checked([found]) == [without_payloads(span, found.payload_bytes)]
         assert found.ids() == ["ü" * 100 + end for end in (":a", ":b", ":c")[: len(payloads)]]
-        told = Told()
-        outbox.payloads([run.row, run.row + 1], told)
+        results = Told()
+        outbox.payloads([span.row, span.row + 1], results)
         settle(journal)
-        assert told.values == [{run.row: payloads}]
+        assert results.values == [{span.row: payloads}]
 
 
 def test_a_message_keeps_its_trace_also_as_a_dead_letter(tmp_path: Path) -> None:
     trace = {"traceparent": "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01", "baggage": "ü" * 5000}
-    run = replace(incoming(1), trace=trace)
+    span = replace(incoming(1), trace=trace)
     with opened(tmp_path / "j") as journal:
-        InboxTable(journal).store([run, incoming(2)])
+        InboxTable(journal).store([span, incoming(2)])
         settle(journal)
     with opened(tmp_path / "j") as journal:
         inbox = InboxTable(journal)
         (traced, plain) = inbox.load_now()
-        assert (traced.trace, traced.second_text) == (trace, run.second_text)
+        assert (traced.trace, traced.from_node) == (trace, span.from_node)
         assert plain.trace is None
         inbox.delete([], new_dead_letters=[NewDeadLetter(traced.row, 1, FailedAttempts("no", 0, 3))])
         again = Told()
         inbox.replay([1], again)
         settle(journal)
-        assert [[run.trace for run in runs] for runs in again.values] == [[trace]]
+        assert [[span.trace for span in spans] for spans in again.values] == [[trace]]
 
 
 @pytest.mark.parametrize("count", [1, ROWS_A_STATEMENT[0] - 1, ROWS_A_STATEMENT[0], 2 * ROWS_A_STATEMENT[0] + 5])
@@ -93,7 +93,7 @@ def test_any_count_of_rows_is_stored(tmp_path: Path, count: int) -> None:
         assert numbers_of(journal) == list(range(1, count + 1))
 
 
-def test_streams_come_each_in_the_order_of_its_numbers(tmp_path: Path) -> None:
+def test_sequences_come_each_in_the_order_of_its_numbers(tmp_path: Path) -> None:
     with opened(tmp_path / "j") as journal:
         outbox = OutboxTable(journal)
         for number in range(1, 101):
@@ -101,32 +101,32 @@ def test_streams_come_each_in_the_order_of_its_numbers(tmp_path: Path) -> None:
                 [outgoing(number, to_agent=agent, priority=priority) for agent in (9, 4) for priority in (2, 0)]
             )
         settle(journal)
-        runs = outbox.load_now()
-        for stream in ((9, 2), (9, 0), (4, 2), (4, 0)):
-            own = [run.first for run in runs if (run.to_agent, run.priority) == stream]
+        spans = outbox.load_now()
+        for sequence in ((9, 2), (9, 0), (4, 2), (4, 0)):
+            own = [span.first for span in spans if (span.to_agent, span.priority) == sequence]
             assert own == list(range(1, 101))
 
 
-def test_runs_are_deleted_each_by_itself(tmp_path: Path) -> None:
-    told = Told()
+def test_spans_are_deleted_each_by_itself(tmp_path: Path) -> None:
+    results = Told()
     with opened(tmp_path / "j") as journal:
         outbox = OutboxTable(journal)
-        runs = [outgoing(1), outgoing(2, 5), outgoing(6), outgoing(7, 9), outgoing(2, priority=2)]
-        outbox.append(runs)
-        outbox.delete([runs[1], runs[3]], told)
-        outbox.delete([runs[1]], told)
-        outbox.delete([], told)
+        spans = [outgoing(1), outgoing(2, 5), outgoing(6), outgoing(7, 9), outgoing(2, priority=2)]
+        outbox.append(spans)
+        outbox.delete([spans[1], spans[3]], results)
+        outbox.delete([spans[1]], results)
+        outbox.delete([], results)
         settle(journal)
-        assert told.values == [2, 0, 0]
+        assert results.values == [2, 0, 0]
         assert numbers_of(journal) == [1, 6, 2]
 
 
-def test_the_last_number_of_an_empty_stream_is_kept(tmp_path: Path) -> None:
+def test_the_last_number_of_an_empty_sequence_is_kept(tmp_path: Path) -> None:
     with opened(tmp_path / "j") as journal:
         outbox = OutboxTable(journal)
-        run = outgoing(1, 50)
-        outbox.append([run, outgoing(3, to_agent=6)])
-        outbox.delete([run])
+        span = outgoing(1, 50)
+        outbox.append([span, outgoing(3, to_agent=6)])
+        outbox.delete([span])
     with opened(tmp_path / "j") as journal:
         outbox = OutboxTable(journal)
         assert outbox.last_numbers == {(5, 1): 50, (6, 1): 3}
@@ -177,42 +177,42 @@ BOOM = FailedAttempts("ValueError: boom", 1_700_000_000_000, 10)
 
 
 def test_what_is_stored_in_an_inbox_comes_back_as_it_was(tmp_path: Path) -> None:
-    run = incoming(7, 9, to_agent=U64, priority=3)
+    span = incoming(7, 9, to_agent=U64, priority=3)
     with opened(tmp_path / "j") as journal:
-        InboxTable(journal).store([run])
+        InboxTable(journal).store([span])
         settle(journal)
     with opened(tmp_path / "j") as journal:
         inbox = InboxTable(journal)
         (found,) = inbox.load_now()
-        assert checked([found]) == [without_payloads(run, found.payload_bytes)]
+        assert checked([found]) == [without_payloads(span, found.payload_bytes)]
         assert inbox.last_numbers == {(SENDER, U64, 3): 9}
-        told = Told()
-        inbox.payloads([run.row, run.row + 1], told)
+        results = Told()
+        inbox.payloads([span.row, span.row + 1], results)
         settle(journal)
-        assert told.values == [{run.row: run.payloads}]
+        assert results.values == [{span.row: span.payloads}]
 
 
 def test_messages_and_last_numbers_are_stored_together_or_not_at_all(tmp_path: Path) -> None:
-    told = Told()
+    results = Told()
     with opened(tmp_path / "j") as journal:
         inbox = InboxTable(journal)
-        inbox.store([incoming(1)], told)
+        inbox.store([incoming(1)], results)
         settle(journal)
-        inbox.store([incoming(1), incoming(2)], told)
+        inbox.store([incoming(1), incoming(2)], results)
         settle(journal)
-        assert isinstance(told.errors[0], JournalError)
-        assert [run.first for run in inbox.load_now()] == [1]
+        assert isinstance(results.errors[0], JournalError)
+        assert [span.first for span in inbox.load_now()] == [1]
     with opened(tmp_path / "j") as journal:
         assert InboxTable(journal).last_numbers == {(SENDER, 5, 1): 1}
 
 
-def test_streams_of_two_journals_do_not_mix(tmp_path: Path) -> None:
+def test_sequences_of_two_journals_do_not_mix(tmp_path: Path) -> None:
     other = bytes(16)
     with opened(tmp_path / "j") as journal:
         inbox = InboxTable(journal)
         inbox.store([incoming(1), incoming(1, journal_id=other), incoming(2)])
         settle(journal)
-        assert [(run.journal_id, run.first) for run in inbox.load_now()] == [
+        assert [(span.journal_id, span.first) for span in inbox.load_now()] == [
             (SENDER, 1),
             (SENDER, 2),
             (other, 1),
@@ -222,62 +222,62 @@ def test_streams_of_two_journals_do_not_mix(tmp_path: Path) -> None:
 
 
 def test_attempts_are_counted_and_go_with_their_messages(tmp_path: Path) -> None:
-    told = Told()
+    results = Told()
     with opened(tmp_path / "j") as journal:
         inbox = InboxTable(journal)
         first, second = incoming(1), incoming(2, 4)
         inbox.store([first, second])
-        inbox.note_attempts({first.row: 1, second.row_of(2): 1, second.row_of(4): 1})
-        inbox.note_attempts({second.row_of(2): 2})
-        inbox.delete([first], counted=[first.row], done=told)
-    assert told.values == [1]
+        inbox.record_attempts({first.row: 1, second.row_of(2): 1, second.row_of(4): 1})
+        inbox.record_attempts({second.row_of(2): 2})
+        inbox.delete([first], counted=[first.row], done=results)
+    assert results.values == [1]
     with opened(tmp_path / "j") as journal:
-        assert [(run.first, run.attempts) for run in InboxTable(journal).load_now()] == [(2, {2: 2, 4: 1})]
+        assert [(span.first, span.attempts) for span in InboxTable(journal).load_now()] == [(2, {2: 2, 4: 1})]
     assert raw(tmp_path / "j", "SELECT count(*) FROM attempts") == [(2,)]
 
 
-def test_of_a_run_that_has_begun_the_rest_is_kept(tmp_path: Path) -> None:
+def test_of_a_span_that_has_begun_the_rest_is_kept(tmp_path: Path) -> None:
     payloads = Told()
     with opened(tmp_path / "j") as journal:
         inbox = InboxTable(journal)
-        run, other = incoming(1, 5), incoming(6, 8)
-        inbox.store([run, other])
+        span, other = incoming(1, 5), incoming(6, 8)
+        inbox.store([span, other])
         settle(journal)
-        assert not run.end(1, 3)
-        inbox.delete([], begun=[run])
-        inbox.delete([], begun=[run])  # as after a failure that was none
+        assert not span.end(1, 3)
+        inbox.delete([], shortened=[span])
+        inbox.delete([], shortened=[span])  # as after a failure that was none
     with opened(tmp_path / "j") as journal:
         inbox = InboxTable(journal)
         found = inbox.load_now()
-        assert [(run.first, run.last, run.message_id) for run in found] == [(4, 5, "id:4"), (6, 8, "id:6")]
+        assert [(span.first, span.last, span.message_id) for span in found] == [(4, 5, "id:4"), (6, 8, "id:6")]
         inbox.payloads([found[0].row], payloads)
         settle(journal)
     assert list(payloads.values[0].values()) == [[payload_of(4), payload_of(5)]]
 
 
-def test_a_run_ends_with_its_last_message_in_whatever_order() -> None:
-    run = incoming(1, 5)
-    assert not run.end(1, 1)
-    assert not run.end(3, 5), "the second has not ended"
-    assert run.end(2, 2)
+def test_a_span_ends_with_its_last_message_in_whatever_order() -> None:
+    span = incoming(1, 5)
+    assert not span.end(1, 1)
+    assert not span.end(3, 5), "the second has not ended"
+    assert span.end(2, 2)
 
 
 def test_damaged_attempts_begin_again_and_are_reported(tmp_path: Path) -> None:
     with opened(tmp_path / "j") as journal:
         inbox = InboxTable(journal)
-        run = incoming(1)
-        inbox.store([run])
-        inbox.note_attempts({run.row: 1})
+        span = incoming(1)
+        inbox.store([span])
+        inbox.record_attempts({span.row: 1})
     raw(tmp_path / "j", "UPDATE attempts SET attempts = 9")
     with opened(tmp_path / "j") as journal:
-        assert [run.attempts for run in InboxTable(journal).load_now()] == [{}]
+        assert [span.attempts for span in InboxTable(journal).load_now()] == [{}]
         settle(journal)
         assert journal.losses == {"corrupt_attempts": 1}
 
 
-def bury(inbox: InboxTable, run: StoredSpan, *numbers: int) -> None:
-    """Make messages of a run dead letters, and delete those before them."""
-    inbox.delete([], new_dead_letters=[NewDeadLetter(run.row, number, BOOM) for number in numbers or [run.first]])
+def bury(inbox: InboxTable, span: StoredSpan, *numbers: int) -> None:
+    """Make messages of a span dead letters, and delete those before them."""
+    inbox.delete([], new_dead_letters=[NewDeadLetter(span.row, number, BOOM) for number in numbers or [span.first]])
 
 
 def test_a_dead_letter_is_kept_with_its_reason_and_can_be_replayed(tmp_path: Path) -> None:
@@ -286,22 +286,22 @@ def test_a_dead_letter_is_kept_with_its_reason_and_can_be_replayed(tmp_path: Pat
         inbox = InboxTable(journal)
         first, second = incoming(1), incoming(2)
         inbox.store([first, second])
-        inbox.note_attempts({first.row: 10})
+        inbox.record_attempts({first.row: 10})
         bury(inbox, first)
         bury(inbox, first)  # it is gone already
     with opened(tmp_path / "j") as journal:
         inbox = InboxTable(journal)
-        assert [run.row for run in inbox.load_now()] == [second.row]
+        assert [span.row for span in inbox.load_now()] == [second.row]
         inbox.dead_letters(listed)
         inbox.replay([1, 77], replayed)
         inbox.replay([1], replayed)
         inbox.payloads([first.row], payloads)
         settle(journal)
-        assert [(run.row, run.attempts) for run in inbox.load_now()] == [(first.row, {}), (second.row, {})]
+        assert [(span.row, span.attempts) for span in inbox.load_now()] == [(first.row, {}), (second.row, {})]
     ((letter,),) = listed.values
     assert (letter.letter, letter.error, letter.failed_ms, letter.message.attempts) == (1, *BOOM)
     assert (letter.message.journal_id, letter.message.number, letter.message.sender_node) == (SENDER, 1, "desk/2")
-    assert [[(run.row, run.journal_id) for run in runs] for runs in replayed.values] == [[(first.row, SENDER)], []]
+    assert [[(span.row, span.journal_id) for span in spans] for spans in replayed.values] == [[(first.row, SENDER)], []]
     assert payloads.values == [{first.row: [payload_of(1)]}]
 
 
@@ -309,34 +309,34 @@ def test_a_dead_letter_leaves_the_messages_behind_it_and_comes_back_beside_them(
     listed, replayed = Told(), Told()
     with opened(tmp_path / "j") as journal:
         inbox = InboxTable(journal)
-        run = incoming(1, 5)
-        inbox.store([run])
-        bury(inbox, run, 2, 3)
+        span = incoming(1, 5)
+        inbox.store([span])
+        bury(inbox, span, 2, 3)
         inbox.dead_letters(listed)
         settle(journal)
         assert [(left.first, left.last) for left in inbox.load_now()] == [(4, 5)]
         inbox.replay([1], replayed)
         settle(journal)
         assert [(left.first, left.last) for left in inbox.load_now()] == [(2, 2), (4, 5)]
-        inbox.delete([run])
+        inbox.delete([span])
         settle(journal)
         assert [(left.first, left.last) for left in inbox.load_now()] == [(2, 2)]
     assert [(letter.message.number, letter.message_id) for letter in listed.values[0]] == [(2, "id:2"), (3, "id:3")]
 
 
 def test_dead_letters_are_purged(tmp_path: Path) -> None:
-    told, listed = Told(), Told()
+    results, listed = Told(), Told()
     with opened(tmp_path / "j") as journal:
         inbox = InboxTable(journal)
-        run = incoming(1, 5)
-        inbox.store([run])
-        bury(inbox, run, 1, 2, 3, 4, 5)
-        inbox.purge([2, 4, 99], told)
+        span = incoming(1, 5)
+        inbox.store([span])
+        bury(inbox, span, 1, 2, 3, 4, 5)
+        inbox.purge([2, 4, 99], results)
         inbox.dead_letters(listed)
-        inbox.purge(None, told)
+        inbox.purge(None, results)
         inbox.dead_letters(listed)
         settle(journal)
-    assert told.values == [2, 3]
+    assert results.values == [2, 3]
     assert [[letter.letter for letter in letters] for letters in listed.values] == [[1, 3, 5], []]
 
 
@@ -344,9 +344,9 @@ def dropped(path: Path, limit: int) -> tuple[list[int], dict[str, int]]:
     listed = Told()
     with opened(path) as journal:
         inbox = InboxTable(journal, max_dead_letters=limit)
-        run = incoming(1, 8)
-        inbox.store([run])
-        bury(inbox, run, *range(1, 9))
+        span = incoming(1, 8)
+        inbox.store([span])
+        bury(inbox, span, *range(1, 9))
         inbox.dead_letters(listed)
         settle(journal)
         return [letter.message.number for letter in listed.values[0]], dict(journal.losses)
@@ -360,10 +360,10 @@ def test_refused_messages_push_out_no_other_dead_letters(tmp_path: Path) -> None
     listed = Told()
     with opened(tmp_path / "j") as journal:
         inbox = InboxTable(journal, max_dead_letters=4)
-        run = incoming(1, 8)
-        inbox.store([run])
-        bury(inbox, run, 1, 2)
-        inbox.delete([], new_dead_letters=[NewDeadLetter(run.row, 3, FailedAttempts("refused", 0, 0), more=4)])
+        span = incoming(1, 8)
+        inbox.store([span])
+        bury(inbox, span, 1, 2)
+        inbox.delete([], new_dead_letters=[NewDeadLetter(span.row, 3, FailedAttempts("refused", 0, 0), more=4)])
         inbox.dead_letters(listed)
         settle(journal)
         assert journal.losses == {"dead_letter_dropped": 3}
@@ -380,9 +380,9 @@ def test_a_damaged_dead_letter_is_set_aside(tmp_path: Path, column: str) -> None
     listed, replayed = Told(), Told()
     with opened(tmp_path / "j") as journal:
         inbox = InboxTable(journal)
-        run = incoming(1, 2)
-        inbox.store([run])
-        bury(inbox, run, 1, 2)
+        span = incoming(1, 2)
+        inbox.store([span])
+        bury(inbox, span, 1, 2)
     raw(tmp_path / "j", f"UPDATE dead_letters SET {column} = x'00' || substr({column}, 2) WHERE letter = 1")  # noqa: S608  # names of ours
     with opened(tmp_path / "j") as journal:
         inbox = InboxTable(journal)
@@ -390,13 +390,13 @@ def test_a_damaged_dead_letter_is_set_aside(tmp_path: Path, column: str) -> None
         inbox.dead_letters(listed)
         settle(journal)
         assert journal.losses == {"corrupt_message": 1}
-    assert [[run.first for run in runs] for runs in replayed.values] == [[2]]
+    assert [[span.first for span in spans] for spans in replayed.values] == [[2]]
     assert listed.values == [[]]
     assert raw(tmp_path / "j", "SELECT origin FROM damaged") == [("dead_letters",)]
 
 
 def stored_after_a_failure(path: Path) -> tuple[int, int]:
-    """The last number of a stream whose first message could not be stored while the second was on its way.
+    """The last number of a sequence whose first message could not be stored while the second was on its way.
 
     And how many of the two were told an error.
     """

@@ -40,8 +40,8 @@ class Work:
         self.join = join
         self.pause_s = pause_s  # that a handler takes
         self.stored: list[int] = []
-        self.done: Counter[tuple[str, int]] = Counter()  # by worker and job: effects
-        self.wanted = self.given = 0  # how many jobs the publisher shall give, and has begun with
+        self.done: Counter[tuple[str, int]] = Counter()  # by worker and work item: effects
+        self.wanted = self.given = 0  # how many work items the publisher shall give, and has begun with
         self.to: zmesh.Capability | None = None  # in place of the group
         self.handled = 0  # the receipts that said so
         self.is_publishing = False
@@ -93,14 +93,14 @@ class Work:
         for name in WORKERS:
             self.simulation.start(name, self.work)
         await self.simulation.until(lambda: self.is_publishing and len(self.joined) == 3, 20.0)
-        await asyncio.sleep(2.0)  # heartbeats tell of the queue
+        await asyncio.sleep(2.0)  # heartbeats announce the queue
 
     async def give(self, count: int) -> None:
         self.wanted += count
         await self.simulation.until(lambda: len(self.stored) == self.wanted, 30.0)
 
     def times(self, number: int) -> int:
-        """How often a job was done, by whomever."""
+        """How often a work item was done, by whomever."""
         return sum(self.done[worker, number] for worker in WORKERS)
 
     @property
@@ -184,7 +184,7 @@ def test_what_a_dead_node_has_stored_is_done_by_others_and_not_again(to: zmesh.C
 
 @pytest.mark.slow
 def test_it_would_wait_for_the_dead_node_if_its_sender_did_not_keep_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Recipients, "shares_work", lambda *_: False)
+    monkeypatch.setattr(Recipients, "supports_reassignment", lambda *_: False)
     with pytest.raises(LivenessFailure, match="others do what it had stored"):
         run(with_slow_handlers(None), lose_a_worker_for_a_while)
 
@@ -214,8 +214,8 @@ def test_who_is_cut_off_does_little_that_others_do_too() -> None:
 
 
 @pytest.mark.parametrize("is_done", [pytest.param(True, marks=pytest.mark.slow), False])
-def test_what_was_taken_from_a_node_that_was_cut_off_is_told_as_it_ended(is_done: bool) -> None:
-    """A job at which every handler has failed is a dead letter, whatever the node believes that had it first."""
+def test_what_was_taken_from_a_node_that_was_cut_off_is_reported_as_it_ended(is_done: bool) -> None:
+    """A work item at which every handler has failed is a dead letter, whatever the node believes that had it first."""
     receipts: list[zmesh.Receipt] = []
     said: list[zmesh.Explanation] = []
     ended: list[str] = []
@@ -234,7 +234,7 @@ def test_what_was_taken_from_a_node_that_was_cut_off_is_told_as_it_ended(is_done
     async def publish(place: Place) -> None:
         async with place.network as network:
             agent = await network.register_agent(PUBLISHER)
-            await asyncio.sleep(5.0)  # heartbeats tell of the queue
+            await asyncio.sleep(5.0)  # heartbeats announce the queue
             receipts.extend([await agent.publish(GROUP, b"%d" % job, durable=True) for job in range(20)])
             await asyncio.sleep(60.0)
             said.extend([await network.why(receipt.message_id) for receipt in receipts])
@@ -289,7 +289,7 @@ STORM = (
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
-def test_every_job_takes_effect_once_in_a_storm(seed: int) -> None:
+def test_every_work_item_takes_effect_once_in_a_storm(seed: int) -> None:
     """Handlers share what ``zmesh.once`` would have written down: a set that outlives their processes."""
 
     async def storm(work: Work) -> None:

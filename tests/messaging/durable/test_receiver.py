@@ -7,10 +7,12 @@ from contextlib import suppress
 import pytest
 
 import zmesh
-from tests.messaging.durable.test_outbox import WORK, Sender, Worker, fill_disk, free_disk, numbers, work_at_b
+from tests.messaging.durable.test_sender import WORK, Sender, Worker, fill_disk, free_disk, numbers, work_at_b
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
-from zmesh.messaging.durable.receiver import MAX_UNCOMMITTED, MESSAGE_BYTES, DispatchedSpan
+from zmesh.messaging.durable.dispatch import DispatchedSpan
+from zmesh.messaging.durable.receiver import MESSAGE_BYTES
+from zmesh.messaging.durable.spans import MAX_UNCOMMITTED
 from zmesh.messaging.durable.tables import InboxTable
 from zmesh.messaging.mailboxes.handlers import CANCEL_GRACE_S
 from zmesh.messaging.protocol.durable import COUNTED_AT_START
@@ -37,8 +39,8 @@ async def letters_of(node):
 
 
 @directed
-async def test_what_cannot_be_stored_is_not_called_kept_takes_no_room_and_comes_again(mesh):
-    (sender, b), worker = await pair(mesh, durable_inbox_limit_bytes=1), Worker()  # one Post at a time
+async def test_what_cannot_be_stored_is_not_acknowledged_takes_no_room_and_comes_again(mesh):
+    (sender, b), worker = await pair(mesh, durable_inbox_limit_bytes=1), Worker()  # one batch at a time
     await b.agent(9, handler=worker)
     await sender.handled(await sender.send(9, b"first"))
     await asyncio.sleep(0.5)
@@ -118,14 +120,14 @@ async def test_a_message_that_comes_twice_is_handled_once(mesh):
     with mesh.paused("b"):
         await sender.together(9, numbers(3))
         await asyncio.sleep(0.1)
-        mesh.kill("a")  # before it hears that they are kept
+        mesh.kill("a")  # before it hears that they are stored
     await sender.node.start()
     await mesh.until(lambda: not sender.held_bytes, 5.0)
     assert (worker.begun, b.statistics.durable_duplicates, held_bytes(b)) == ([b"first", *numbers(3)], 3, 0)
 
 
 @directed
-async def test_every_receipt_hears_of_its_outcome_if_one_note_cannot_hold_them_all(mesh):
+async def test_every_receipt_hears_of_its_outcome_if_one_ack_cannot_hold_them_all(mesh):
     sender, b = await pair(mesh)
     nine = await b.agent(9)
     receipts = await sender.together(9, numbers(2 * MAX_DURABLE_BATCH + 1))
@@ -224,7 +226,7 @@ async def test_an_attempt_counts_if_its_process_is_killed_and_not_if_it_leaves(m
 
 
 @directed
-async def test_a_message_that_was_tried_before_is_not_handed_out_until_its_attempt_is_on_the_disk(mesh):
+async def test_a_message_that_was_tried_before_is_not_delivered_until_its_attempt_is_on_the_disk(mesh):
     sender, b = await pair(mesh)
     await b.agent(9)
     await sender.node.call((await sender.send(9, b"0")).delivered, 2.0)
@@ -325,7 +327,7 @@ async def test_a_handler_that_ignores_its_cancellation_is_given_up(mesh):
 
 
 @directed
-async def test_what_a_new_policy_forbids_is_not_handed_out_although_it_is_stored(mesh):
+async def test_what_a_new_policy_forbids_is_not_delivered_although_it_is_stored(mesh):
     (sender, b), worker = await pair(mesh), Worker(pause_s=2.0)
     await b.agent(9, handler=worker)
     first, second = await sender.together(9, numbers(2))
@@ -347,7 +349,7 @@ async def test_only_the_sender_says_that_its_messages_were_moved(mesh, speaker, 
     nothing_is_left = DurableBatchAck(
         journal_id, assignments=[AssignmentUpdate(9, int(zmesh.MessagePriority.NORMAL), last, [], known)]
     )
-    await b.call(node_of(b.network).durable.inbox.receive_note, speaker, nothing_is_left)
+    await b.call(node_of(b.network).durable.inbox.receive_ack, speaker, nothing_is_left)
     await mesh.until(lambda: not held_bytes(b), 3.0)
     assert worker.done == numbers(1 if is_believed else 4)
 
@@ -437,22 +439,22 @@ async def test_a_node_calls_a_message_handled_only_if_it_knows_that(mesh):
     assert [await state_of(message_id) for message_id in ids] == ["delivered", "delivered", "failed", None, None]
 
 
-# -- writes and notes that are gathered --------------------------------------------------------------------------------
+# -- writes and acks that are gathered ---------------------------------------------------------------------------------
 
 
 @directed
 async def test_quick_handlers_that_await_share_their_writes_and_a_slow_one_is_counted(mesh, monkeypatch):
     sender, b = await pair(mesh)
-    note_attempts, counted = InboxTable.note_attempts, []
+    record_attempts, counted = InboxTable.record_attempts, []
 
     def noting(table, attempts, done=None):
         counted.extend(attempts)
-        note_attempts(table, attempts, done)
+        record_attempts(table, attempts, done)
 
     async def handler(message):
         await asyncio.sleep(60.0 if message.payload == b"slow" else 0.0001)
 
-    monkeypatch.setattr(InboxTable, "note_attempts", noting)
+    monkeypatch.setattr(InboxTable, "record_attempts", noting)
     receipts = [await sender.send(9, payload) for payload in (*numbers(20), b"slow")]
     await asyncio.sleep(0.5)
     await b.agent(9, handler=handler)

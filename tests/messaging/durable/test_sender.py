@@ -8,7 +8,8 @@ import zmesh
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
 from zmesh import MessagePriority, MessageState, MessageType
-from zmesh.messaging.durable.sender import CACHED_BYTES, SPARE
+from zmesh.messaging.durable.receipts import SPARE
+from zmesh.messaging.durable.spans import CACHED_BYTES
 from zmesh.messaging.durable.tables import OutboxTable
 from zmesh.messaging.protocol.work_queue import ABSENT_S
 
@@ -59,7 +60,7 @@ class Sender:
         return self.node.call(self.agent.send, to, payload, durable=True, **options)
 
     def together(self, to, payloads, **options):
-        """Send in one turn of the loop."""
+        """Send in one tick of the event loop."""
         return self.node.call(
             lambda: asyncio.gather(*(self.agent.send(to, each, durable=True, **options) for each in payloads))
         )
@@ -102,10 +103,10 @@ def free_disk(node):
 
 
 @directed
-async def test_messages_that_are_sent_together_keep_their_own_terms(mesh):
+async def test_messages_that_are_sent_together_keep_their_own_options(mesh):
     a, worker = await mesh.node("a"), Worker()
     sender, other = await Sender.on(a), await a.agent(8)
-    terms = [
+    cases = [
         (sender.agent, {"ttl_ms": 500}),
         (sender.agent, {}),
         (other, {}),
@@ -114,7 +115,7 @@ async def test_messages_that_are_sent_together_keep_their_own_terms(mesh):
         (sender.agent, {"priority": MessagePriority.LOW}),
     ]
     receipts = await a.call(
-        lambda: asyncio.gather(*(agent.send(9, b"", durable=True, **options) for agent, options in terms))
+        lambda: asyncio.gather(*(agent.send(9, b"", durable=True, **options) for agent, options in cases))
     )
     await asyncio.sleep(1.0)
     await a.agent(9, handler=worker)
@@ -202,7 +203,7 @@ async def test_a_message_expires_in_the_journal_of_a_sender_that_has_restarted(m
     assert a.statistics.lost_expired == 0, "it was deleted"
 
 
-# -- posting -----------------------------------------------------------------------------------------------------------
+# -- sending -----------------------------------------------------------------------------------------------------------
 
 
 @directed
@@ -265,7 +266,7 @@ async def test_more_than_fits_into_memory_is_read_from_the_journals(mesh):
 
 
 @directed
-async def test_a_receipt_tells_each_stage_when_it_is_reached_and_not_before(mesh):
+async def test_a_receipt_reports_each_stage_when_it_is_reached_and_not_before(mesh):
     a, b = await mesh.node("a"), await mesh.node("b")
     sender = await Sender.on(a)
     receipt = await sender.send(9)
@@ -350,7 +351,7 @@ async def work_at_b(mesh, worker, count=4, **settings):
 
 
 @directed
-async def test_work_stays_with_an_agent_that_is_there_and_makes_progress(mesh):
+async def test_work_stays_with_an_agent_that_is_present_and_makes_progress(mesh):
     sender, receipts, _, _, other = await work_at_b(mesh, Worker(pause_s=0.9), durable_takeover_s=0.5)
     assert (sender.held_bytes, sender.work_of(8, 9)) == (4, [0, 4]), "the sender keeps it too"
     await sender.handled(*receipts)
@@ -405,7 +406,7 @@ async def test_a_node_that_returns_does_nothing_that_was_moved_meanwhile(mesh):
     mesh.kill("b")
     await sender.handled(*receipts)
     await asyncio.sleep(0.5)
-    await sender.node.start()  # it no longer knows whom to tell
+    await sender.node.start()  # it no longer knows whom to notify
     with mesh.partition("b"):
         await b.start()
         await b.agent(9, ["work"], handler=(again := Worker()))
@@ -475,7 +476,7 @@ async def test_the_next_process_of_the_sender_knows_what_its_work_was_for(mesh):
 
 @directed
 async def test_a_node_lets_go_of_work_that_others_have_done_for_an_agent_that_was_closed(mesh):
-    """Programs may open and close an agent for each job: their node's disk must not fill."""
+    """Programs may open and close an agent for each task: their node's disk must not fill."""
     sender, receipts, b, nine, other = await work_at_b(mesh, None)
     assert b.statistics.durable_inbox_bytes
     await b.call(nine.close)

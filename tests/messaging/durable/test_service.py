@@ -1,4 +1,4 @@
-"""Posts that cannot be stored yet, rows of the inbox, ``once``, and the journal of a stopped node."""
+"""Batches that cannot be stored yet, rows of the inbox, ``once``, and the journal of a stopped node."""
 
 from __future__ import annotations
 
@@ -14,42 +14,42 @@ from msgspec.structs import replace
 
 import zmesh
 from tests.support.real_meshes import Mesh, in_loop, until
-from zmesh.messaging.durable.receiver import runs_of
+from zmesh.messaging.durable.receiver import spans_of
 from zmesh.messaging.durable.service import PendingBatch, PendingBatches, report_from_journal
-from zmesh.messaging.protocol.durable import RUN_BYTES
+from zmesh.messaging.protocol.durable import SPAN_BYTES
 from zmesh.messaging.protocol.frames import DurableBatch, DurableRecord
 
 ONE, OTHER = b"one journal's id", b"the other one's."
 
 
 class Pending:
-    """Pending Posts with one message each, and the numbers of those that were dropped."""
+    """Pending batches with one message each, and the numbers of those that were dropped."""
 
     def __init__(self) -> None:
-        self.posts = PendingBatches()
+        self.batches = PendingBatches()
         self.dropped: list[int] = []
 
     def arrive(self, number: int, session: object, journal_id: bytes = ONE) -> None:
-        post = DurableBatch(journal_id, [DurableRecord(9, 1, number, 0, 7, 1, 0, 0, f"id-{number}", b"x")])
-        self.posts.add(PendingBatch("a", post, lambda: self.dropped.append(number), session))
+        batch = DurableBatch(journal_id, [DurableRecord(9, 1, number, 0, 7, 1, 0, 0, f"id-{number}", b"x")])
+        self.batches.add(PendingBatch("a", batch, lambda: self.dropped.append(number), session))
 
     def take(self, room: int) -> list[int]:
         taken: list[int] = []
-        while (arrived := self.posts.next(lambda _: len(taken) < room)) is not None:
-            taken.append(arrived.post.messages[0].number)
+        while (arrived := self.batches.next(lambda _: len(taken) < room)) is not None:
+            taken.append(arrived.batch.messages[0].number)
         return taken
 
 
-def test_pending_posts_are_taken_in_order_as_there_is_room() -> None:
+def test_pending_batches_are_taken_in_order_as_there_is_room() -> None:
     pending = Pending()
     for number in range(5):
         pending.arrive(number, "session")
     assert [pending.take(0), pending.take(2), pending.take(10)] == [[], [0, 1], [2, 3, 4]]
-    assert len(pending.posts) == 0
+    assert len(pending.batches) == 0
     assert pending.dropped == []
 
 
-def test_posts_that_come_again_over_another_session_replace_the_pending_ones() -> None:
+def test_batches_that_come_again_over_another_session_replace_the_pending_ones() -> None:
     """Else each new connection would leave a window's worth more here."""
     pending = Pending()
     for session in ("first", "second", "third"):
@@ -59,7 +59,7 @@ def test_posts_that_come_again_over_another_session_replace_the_pending_ones() -
     assert pending.take(10) == [0, 1, 2]
 
 
-def test_the_posts_of_other_journals_stay() -> None:
+def test_the_batches_of_other_journals_stay() -> None:
     pending = Pending()
     pending.arrive(1, "first")
     pending.arrive(2, "theirs", OTHER)
@@ -68,7 +68,7 @@ def test_the_posts_of_other_journals_stay() -> None:
     assert pending.take(10) == [2, 3]
 
 
-# -- which messages of a Post share a row ------------------------------------------------------------------------------
+# -- which messages of a batch share a row -----------------------------------------------------------------------------
 
 
 def posted(number: int, **changes: Any) -> DurableRecord:
@@ -81,9 +81,9 @@ FORBIDDEN = 99  # a sender that the policy refuses
 
 
 def together(*messages: DurableRecord) -> list[tuple[list[str], list[bytes], int]]:
-    """Of each run its ids, its payloads, and the number before it."""
-    runs = runs_of(DurableBatch(ONE, list(messages)), "a", 5000, lambda node, sender, *_: sender != FORBIDDEN)
-    return [(run.ids(), run.payloads or [], before) for run, before in runs]
+    """Of each span its ids, its payloads, and the number before it."""
+    spans = spans_of(DurableBatch(ONE, list(messages)), "a", 5000, lambda node, sender, *_: sender != FORBIDDEN)
+    return [(span.ids(), span.payloads or [], before) for span, before in spans]
 
 
 def test_messages_that_were_sent_together_share_a_row_whoever_sent_them() -> None:
@@ -104,16 +104,16 @@ def test_messages_that_were_sent_together_share_a_row_whoever_sent_them() -> Non
         {"group": "jobs"},
         {"is_reassignable": True},
         {"message_id": "abc:7:1:3"},
-        {"payload": bytes(RUN_BYTES)},
+        {"payload": bytes(SPAN_BYTES)},
     ],
     ids=lambda change: next(iter(change)),
 )
 def test_a_message_that_differs_has_a_row_of_its_own(change: dict[str, Any]) -> None:
-    """Its sender may be of a version that does not send runs, or have moved it from another agent."""
-    runs = together(posted(9), posted(10, **change), posted(11))
-    assert [payload for _, payloads, _ in runs for payload in payloads] == [b"9", change.get("payload", b"10"), b"11"]
-    assert [message_id for ids, _, _ in runs for message_id in ids][1] == change.get("message_id", "abc:9:1:a")
-    assert len(runs) > 1
+    """Its sender may be of a version that does not send spans, or have moved it from another agent."""
+    spans = together(posted(9), posted(10, **change), posted(11))
+    assert [payload for _, payloads, _ in spans for payload in payloads] == [b"9", change.get("payload", b"10"), b"11"]
+    assert [message_id for ids, _, _ in spans for message_id in ids][1] == change.get("message_id", "abc:9:1:a")
+    assert len(spans) > 1
 
 
 def test_ids_of_any_form_are_kept() -> None:

@@ -1,0 +1,215 @@
+"""What the inbox reports to senders: which messages are stored, missing, attempted or handled.
+
+``DurableBatchAcks`` gathers the reports and sends them. ``WorkProgress`` decides what to report about work items.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from itertools import repeat
+from typing import Final
+
+from msgspec.structs import astuple
+
+from zmesh.base.limits import INLINE_BYTES
+from zmesh.errors import NetworkError, PeerLost
+from zmesh.messaging.context import NodeContext
+from zmesh.messaging.durable.tables import NewDeadLetter, StoredSpan
+from zmesh.messaging.outbox import Outbox, Route
+from zmesh.messaging.protocol.durable import AckStored, DurableReceiver, Gap, ReceivedSpan, SequenceKey
+from zmesh.messaging.protocol.frames import (
+    MAX_DURABLE_BATCH,
+    MAX_ERROR_CHARS,
+    DurableBatchAck,
+    DurableOutcome,
+    Kind,
+    SequencePosition,
+    SequenceSpan,
+    encode_durable,
+)
+
+# For a sender to learn of an attempt, before a handler starts that may kill this process.
+REPORT_TIMEOUT_S: Final = 1.0
+OUTCOMES_S: Final = 0.002  # for more outcomes to share an ack, while further messages wait for the same handler
+
+
+class DurableBatchAcks:
+    """Gathers the reports of one tick of the event loop into one ack per sender.
+
+    Acks are not retransmitted. If one is lost with its connection, the sender ships the batch again, and the duplicate
+    is acknowledged again.
+    """
+
+    def __init__(
+        self, runtime: NodeContext, link_to: Callable[[str], Outbox], loopback: Callable[[DurableBatchAck], None]
+    ) -> None:
+        """``loopback`` takes the place of a link for the acks to this node itself."""
+        self._runtime = runtime
+        self._link_to = link_to
+        self._loopback = loopback
+        self.senders: dict[bytes, str] = {}  # by journal id: the node that used the journal last
+        self._open: dict[bytes, DurableBatchAck] = {}
+        self._ended_up_to: dict[SequenceKey, int] = {}
+        self._is_scheduled = False  # for the next tick
+
+    def add_stored(self, effect: AckStored) -> None:
+        key = effect.sequence
+        self._ack_for(key.journal_id).acked.append(SequencePosition(key.to_agent, key.priority, effect.last))
+
+    def add_gap(self, effect: Gap) -> None:
+        key = effect.sequence
+        self._ack_for(key.journal_id).gaps.append(SequencePosition(key.to_agent, key.priority, effect.last))
+
+    def add_ended(self, key: SequenceKey, last: int) -> None:
+        """Report that all messages of the sequence up to ``last`` have ended."""
+        self._ack_for(key.journal_id)
+        self._ended_up_to[key] = last
+
+    def add_duplicates(self, key: SequenceKey, last: int) -> None:
+        """Report duplicates up to ``last`` that an earlier process of the sender has numbered."""
+        self._ack_for(key.journal_id).duplicates.append(SequencePosition(key.to_agent, key.priority, last))
+
+    def add_released(self, key: SequenceKey, last: int) -> None:
+        """Report that no message after ``last`` has started, so that the sender may reassign those."""
+        self._ack_for(key.journal_id).released.append(SequencePosition(key.to_agent, key.priority, last))
+
+    def add_conflict(self, key: SequenceKey, producer_id: int, first: int, last: int) -> None:
+        """Report that the inbox has other messages under these numbers."""
+        self._ack_for(key.journal_id).conflicts.append(
+            SequenceSpan(key.to_agent, key.priority, producer_id, first, last)
+        )
+
+    def add_gone(self, key: SequenceKey, producer_id: int, first: int, last: int) -> None:
+        """Report messages that have ended here, or were forwarded."""
+        self._ack_for(key.journal_id).gone.append(SequenceSpan(key.to_agent, key.priority, producer_id, first, last))
+
+    def add_attempts(self, key: SequenceKey, producer_id: int, first: int, last: int, attempts: int) -> None:
+        report = SequenceSpan(key.to_agent, key.priority, producer_id, first, last, attempts)
+        self._ack_for(key.journal_id).attempts.append(report)
+
+    def add_outcome(self, span: ReceivedSpan, outcome: str, error: str, producer_id: int, *, may_wait: bool) -> None:
+        """Report the outcome of each message of a span."""
+        key = span.sequence
+        outcomes = self._ack_for(key.journal_id, may_wait=may_wait).handled
+        outcomes += map(  # a loop in C: this is on the path of every message
+            DurableOutcome,
+            repeat(key.to_agent),
+            repeat(key.priority),
+            range(span.first, span.last + 1),
+            repeat(outcome),
+            repeat(error[:MAX_ERROR_CHARS]),
+            repeat(producer_id),
+        )
+
+    async def wait_until_received(self, node_id: str) -> None:
+        """Wait until a node has the acks of earlier ticks, for at most ``REPORT_TIMEOUT_S``."""
+        if node_id != self._runtime.node_id:
+            link = self._link_to(node_id)
+            with suppress(TimeoutError, NetworkError):
+                async with asyncio.timeout(REPORT_TIMEOUT_S):
+                    await link.acknowledged(link.next_record - 1)
+
+    def _ack_for(self, journal_id: bytes, *, may_wait: bool = False) -> DurableBatchAck:
+        """The open ack to the owner of a journal. It is sent in the next tick, or after ``OUTCOMES_S``."""
+        if may_wait and not self._open:
+            self._runtime.loop.call_later(OUTCOMES_S, self._send_all)
+        elif not may_wait and not self._is_scheduled:
+            self._is_scheduled = True
+            self._runtime.loop.call_soon(self._send_all)
+        ack = self._open.get(journal_id)
+        if ack is None:
+            ack = self._open[journal_id] = DurableBatchAck(journal_id)
+        return ack
+
+    def send_soon(self) -> None:
+        """Send all open acks in the next tick, also those that could wait."""
+        for journal_id in self._open:
+            self._ack_for(journal_id)
+
+    def send_open(self) -> None:
+        """Send all open acks now, unless one of them is for this node itself."""
+        if self._runtime.node_id not in map(self.senders.get, self._open):
+            self._send_all()
+
+    def _send_all(self) -> None:
+        acks = self._open
+        self._open = {}
+        self._is_scheduled = False
+        for key, last in self._ended_up_to.items():
+            acks[key.journal_id].ended.append(SequencePosition(key.to_agent, key.priority, last))
+        self._ended_up_to = {}
+        for ack in acks.values():
+            node_id = self.senders.get(ack.journal_id)
+            if node_id is not None:
+                self.send(node_id, ack)
+
+    def send(self, node_id: str, ack: DurableBatchAck) -> None:
+        """Send an ack now."""
+        if node_id == self._runtime.node_id:
+            self._loopback(ack)
+            return
+        link = self._link_to(node_id)
+        route = Route(link, Kind.DURABLE_ACK, 0, 0, 0, 0, 0)
+        for part in _parts(ack):
+            payload = encode_durable(part)
+            if len(payload) > INLINE_BYTES:
+                self._runtime.tasks.spawn(_send_large(route, payload))
+            elif link.closed is None:
+                link.append(route, payload)  # even without credit: an ack is small, and makes room at the sender
+        if ack.acked:
+            link.flush_soonest()  # otherwise the ack would wait for the handlers of its messages
+
+
+async def _send_large(route: Route, payload: bytes) -> None:
+    try:
+        await route.outbox.send_large(route, payload)
+    except PeerLost:
+        return  # the batch is sent again, and acknowledged again
+
+
+def _parts(ack: DurableBatchAck) -> list[DurableBatchAck]:
+    """The ack, in several parts if one of its lists would exceed ``MAX_DURABLE_BATCH``."""
+    journal_id, *lists = astuple(ack)
+    longest = max(map(len, lists))
+    if longest <= MAX_DURABLE_BATCH:
+        return [ack]
+    starts = range(0, longest, MAX_DURABLE_BATCH)
+    return [DurableBatchAck(journal_id, *(each[at : at + MAX_DURABLE_BATCH] for each in lists)) for at in starts]
+
+
+class WorkProgress:
+    """Reports the progress of work items to their sender, which keeps a copy of each until it has ended.
+
+    A dead letter counts as ended only once it is committed. Until then, the sender's copy is the only safe one.
+    """
+
+    def __init__(self, machine: DurableReceiver, acks: DurableBatchAcks) -> None:
+        self._machine = machine
+        self._acks = acks
+        self._uncommitted: dict[tuple[int, int], SequenceKey] = {}  # dead letters, by row and number
+
+    def report_attempts(self, stored: StoredSpan, first: int, last: int, attempts: int) -> None:
+        """The sender passes the count on to the next agent if this node is lost. Ignores other messages."""
+        if stored.is_reassignable:
+            sequence = SequenceKey(stored.journal_id, stored.to_agent, stored.priority)
+            self._acks.add_attempts(sequence, stored.producer_id, first, last, attempts)
+
+    def report_ended(self, sequence: SequenceKey) -> None:
+        """Report up to which number the sender may delete its copies."""
+        before_letters = [number - 1 for number in self.uncommitted_letters(sequence)]
+        self._acks.add_ended(sequence, min([self._machine.last_ended(sequence), *before_letters]))
+
+    def uncommitted_letters(self, sequence: SequenceKey) -> list[int]:
+        """The numbers of the sequence's dead letters that are not on the disk yet."""
+        return [number for (_, number), key in self._uncommitted.items() if key == sequence]
+
+    def add_dead_letter(self, span: ReceivedSpan) -> None:
+        self._uncommitted[span.row, span.first] = span.sequence
+
+    def dead_letters_committed(self, letters: Iterable[NewDeadLetter]) -> None:
+        for letter in letters:
+            sequence = self._uncommitted.pop((letter.row, letter.number), None)
+            if sequence is not None:
+                self.report_ended(sequence)

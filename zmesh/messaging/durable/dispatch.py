@@ -1,0 +1,266 @@
+"""Hands durable messages to the mailboxes of their agents, and collects the outcome of each.
+
+A mailbox treats a durable message like a request: when the handler returns or raises, it sends a reply or a failure.
+``InboxDispatcher`` receives these in place of a requester.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from math import inf
+from typing import Final, Protocol, cast
+
+from zmesh.errors import NetworkError, ProtocolViolation
+from zmesh.messaging.context import NodeContext
+from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.mailboxes.batches import Batch, NoCredit
+from zmesh.messaging.mailboxes.handlers import CANCEL_GRACE_S
+from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, Route
+from zmesh.messaging.protocol.durable import ReceivedSpan, SequenceKey
+from zmesh.messaging.protocol.frames import Kind, decode_failure
+
+STALLED_S: Final = 1.0  # a work item that takes longer holds up those behind it, so other agents may have them
+SILENCE_CHECKS: Final = 10  # of a handler within the time for which it may be silent
+MAX_CHECK_INTERVAL_S: Final = 10.0  # between two such checks
+MAX_ORIGINS: Final = 4096  # cached ones
+STEPS_PER_TICK: Final = 64  # spans that are handed out, or have ended; then the event loop serves sockets and timers
+
+
+class OutcomeSink(Protocol):
+    """The part of an ``Outbox`` that a mailbox uses to answer a durable message."""
+
+    @property
+    def closed(self) -> NetworkError | None: ...
+
+    def append_reply(self, route: Route, correlation: int, payload: bytes) -> None: ...
+
+
+def _as_outbox(sink: OutcomeSink) -> Outbox:
+    """Mailboxes ask for a whole ``Outbox`` because of streamed answers, which durable messages do not have."""
+    return cast("Outbox", sink)
+
+
+class DispatchedSpan:
+    """The messages of a span on their way through their agent's handler, one after the other."""
+
+    __slots__ = (
+        "attempt",
+        "began_at",
+        "counted",
+        "error",
+        "is_busy",
+        "is_over",
+        "last",
+        "next",
+        "opened",
+        "origin",
+        "reported",
+        "seen_at",
+        "span",
+        "stored",
+    )
+
+    def __init__(self, span: ReceivedSpan, last: int, stored: StoredSpan, attempt: int, counted: int) -> None:
+        self.span = span
+        self.last = last  # of the messages that the handler may have now
+        self.stored = stored
+        self.opened: list[bytes] | None = None  # the decrypted payloads of sealed messages
+        self.attempt = attempt  # of the first message
+        self.counted = counted  # the last message whose attempt is counted
+        self.next = span.first  # the first message that has not ended
+        self.reported = span.first  # like ``next``, as far as the state machine knows
+        self.error: str | None = None  # what the handler raised at ``next``
+        self.is_busy = False  # the handler works on ``next``
+        self.origin: Origin | None = None  # of its messages
+        self.began_at = 0.0  # when the mailbox got the span, or the handler began with ``next``
+        self.seen_at = 0.0  # when the handler began with ``next``, or last reported progress
+        self.is_over = False  # the handler gets no more of this span
+
+    def messages(self, origin: Origin, delivery_id: int, clock: Callable[[], float]) -> Iterator[ReceivedMessage]:
+        """Yield the messages, as long as the handler returns from each at once. The others are delivered later."""
+        span = self.span
+        stored = self.stored
+        message_type = MESSAGE_TYPES[stored.message_type]
+        priority = PRIORITIES[stored.priority]
+        skipped = span.first - stored.first
+        ids = stored.ids_from(span.first)
+        senders = stored.senders
+        payloads = self.opened or stored.payloads or []
+        for at in range(skipped, skipped + 1 + self.last - span.first):
+            if self.is_busy or self.is_over or self.error is not None:
+                return
+            if span.expires_at is not None and at > skipped and span.expires_at <= clock():
+                return
+            self.is_busy = True
+            self.began_at = self.seen_at = clock()
+            yield ReceivedMessage(
+                senders[at],
+                stored.to_agent,
+                payloads[at],
+                message_type,
+                stored.timestamp_ms,
+                0,
+                priority,
+                next(ids),
+                origin,
+                delivery_id,
+                _trace=stored.trace,
+            )
+
+
+class InboxDispatcher:
+    """Delivers spans to mailboxes, and is the ``OutcomeSink`` for their messages.
+
+    Each delivery has an id, which the mailbox returns with every outcome. Deliveries and outcomes are queued, and
+    processed in a callback of the event loop. The dispatcher also cancels handlers that stay silent for too long.
+    """
+
+    def __init__(
+        self,
+        runtime: NodeContext,
+        mailboxes: Mailboxes,
+        on_progress: Callable[[DispatchedSpan], None],
+        silence_s: float,
+    ) -> None:
+        """``on_progress`` gets the spans that were given to a mailbox, and those of which messages have ended.
+
+        A handler that shows no sign of work for ``silence_s`` is cancelled.
+        """
+        self._runtime = runtime
+        self._mailboxes = mailboxes
+        self._on_progress = on_progress
+        self._silence_s = silence_s
+        self._in_flight: dict[int, DispatchedSpan] = {}  # by delivery id
+        self._next_id = 1
+        self._credit = NoCredit()
+        self._origins: dict[tuple[str, str], Origin] = {}  # by node and group
+        self._to_deliver: deque[DispatchedSpan] = deque()
+        self._to_report: dict[int, DispatchedSpan] = {}  # to ``on_progress``
+        self._is_scheduled = False
+        self._check_at = 0.0  # for silent handlers
+        self.closed = None  # this sink always takes outcomes
+        self._sink = _as_outbox(self)
+
+    def dispatch(self, dispatched: DispatchedSpan) -> None:
+        """Deliver messages from a callback of the loop. The mailbox starts handlers eagerly, which a task cannot do."""
+        self._to_deliver.append(dispatched)
+        self._schedule()
+
+    def _deliver(self, dispatched: DispatchedSpan) -> None:
+        stored = dispatched.stored
+        if stored.trace is not None:
+            self._runtime.tracing.follow()
+        mailbox = self._mailboxes.get(stored.to_agent)
+        if mailbox is None:
+            dispatched.error = "its agent was closed before it got to the message"
+            dispatched.is_over = True
+            self._on_progress(dispatched)
+            return
+        delivery_id = self._next_id
+        self._next_id += 1
+        self._in_flight[delivery_id] = dispatched
+        origin = self._origins.get((stored.sender_node, stored.group))
+        if origin is None:
+            if len(self._origins) >= MAX_ORIGINS:
+                self._origins.clear()  # most are probably names of groups
+            origin = Origin(stored.sender_node, "", stored.group or None, on_progress=self._record_activity)
+            self._origins[stored.sender_node, stored.group] = origin
+        dispatched.origin = origin
+        dispatched.began_at = self._runtime.clock()
+        messages = dispatched.messages(origin, delivery_id, self._runtime.clock)
+        # The batch announces one message: those behind it follow only if the handler returns from it at once.
+        mailbox.deliver(Batch(messages, 1, self._credit, self._sink, 0, None, is_durable=True))
+        self._to_report[delivery_id] = dispatched
+
+    def unfinished(self) -> list[DispatchedSpan]:
+        """The spans that mailboxes or handlers have."""
+        return [dispatched for dispatched in self._in_flight.values() if dispatched.error is None]
+
+    def stalled(self, now: float, sequence: SequenceKey) -> DispatchedSpan | None:
+        """The span of a sequence, if its handler has had one message for ``STALLED_S``, or not begun for so long."""
+        for delivery_id, dispatched in self._in_flight.items():
+            if dispatched.span.sequence == sequence and delivery_id not in self._to_report:
+                return dispatched if now - dispatched.began_at >= STALLED_S else None
+        return None
+
+    def shorten(self, dispatched: DispatchedSpan, last: int) -> None:
+        """Give the handler no message after ``last``."""
+        dispatched.span = dispatched.span._replace(last=last)
+        dispatched.last = last
+        if last < dispatched.next:
+            dispatched.is_over = True
+            self._in_flight = {key: each for key, each in self._in_flight.items() if each is not dispatched}
+
+    def append_reply(self, route: Route, correlation: int, payload: bytes) -> None:
+        """Process an outcome: a handler has returned or raised, or an iterating agent has replied."""
+        dispatched = self._in_flight.get(correlation)
+        if dispatched is None:
+            return
+        dispatched.is_busy = False
+        if route.kind is Kind.FAILURE:
+            try:
+                dispatched.error = ": ".join(decode_failure(payload))
+            except ProtocolViolation as violation:
+                dispatched.error = str(violation)
+        else:
+            dispatched.next += 1
+        self._to_report[correlation] = dispatched
+        if not self._is_scheduled:
+            self._schedule()
+
+    def _record_activity(self, delivery_id: int) -> None:
+        """A handler has called ``message.progress()``."""
+        if (dispatched := self._in_flight.get(delivery_id)) is not None:
+            dispatched.seen_at = self._runtime.clock()
+
+    def handle_timeout(self, now: float) -> float:
+        """Stop the handlers that have been silent for too long. Returns when to call this again.
+
+        The task of an agent that iterates is not cancelled. Its attempt fails all the same, as does that of a handler
+        which ignores its cancellation.
+        """
+        if now < self._check_at:
+            return self._check_at if self._in_flight else inf
+        self._check_at = now + min(self._silence_s / SILENCE_CHECKS, MAX_CHECK_INTERVAL_S)
+        for delivery_id, dispatched in self._in_flight.items():
+            silent_s = now - dispatched.seen_at
+            if not dispatched.is_busy or silent_s < self._silence_s:
+                continue
+            text = f"its handler showed no sign of work for {self._silence_s:g} s: let it await message.progress()"
+            self._mailboxes.handlers.stop(dispatched.origin, delivery_id, text)
+            if silent_s > self._silence_s + CANCEL_GRACE_S:
+                dispatched.error = text
+                dispatched.is_busy = False
+                self._to_report[delivery_id] = dispatched
+                self._schedule()
+        return self._check_at if self._in_flight else inf
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._runtime.loop.call_soon(self._process)
+
+    def _process(self) -> None:
+        """Deliver spans, and report their progress. Handlers that do not wait end at once, so one tick may do many."""
+        try:
+            for _ in range(STEPS_PER_TICK):
+                if self._to_report:
+                    delivery_id = next(iter(self._to_report))
+                    dispatched = self._to_report.pop(delivery_id)
+                    has_outcome = dispatched.next > dispatched.reported or dispatched.error is not None
+                    if has_outcome and not dispatched.is_busy:
+                        dispatched.is_over = True
+                        del self._in_flight[delivery_id]
+                        beyond_first = dispatched.next - dispatched.span.first - 1  # the mailbox has counted the first
+                        self._runtime.statistics.messages_delivered += max(0, beyond_first)
+                    self._on_progress(dispatched)
+                elif self._to_deliver:
+                    self._deliver(self._to_deliver.popleft())
+                else:
+                    break
+        finally:
+            self._is_scheduled = False
+            if self._to_report or self._to_deliver:
+                self._schedule()

@@ -1,0 +1,84 @@
+"""The targets of work items, and ``AgentLocator``: the questions that durable messages ask about the mesh.
+
+A *target* is what a message was sent to if any of several agents may handle it: a capability, or a queue of a group.
+The journal and the wire carry it as a JSON string.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+import msgspec
+from msgspec import Struct
+
+from zmesh.base.model import Capability
+from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.protocol.work_queue import Reachability
+from zmesh.messaging.routes.router import KEYED
+
+
+class GroupQueue(Struct, frozen=True, tag="queue"):
+    """A queue of a group, or of the groups that a pattern matches."""
+
+    pattern: str
+    name: str
+
+
+Target = Capability | GroupQueue
+
+
+def encode_target(target: Target) -> str:
+    """The string that the journal stores."""
+    return msgspec.json.encode(target).decode()
+
+
+def is_queue(encoded: str) -> bool:
+    """Whether an encoded target is a queue."""
+    return encoded.startswith('{"type"')
+
+
+def decode_target(encoded: str) -> Target:
+    """The inverse of ``encode_target``. Raises ``msgspec.DecodeError``."""
+    kind: type[Any] = GroupQueue if is_queue(encoded) else Capability
+    target: Target = msgspec.json.decode(encoded, type=kind)
+    return target
+
+
+def may_overtake(encoded: str) -> bool:
+    """Whether messages to an encoded target may leave an agent that is present. A routing key binds them to it."""
+    target = decode_target(encoded)
+    return isinstance(target, GroupQueue) or target.choice not in KEYED
+
+
+class AgentLocator(Protocol):
+    """Where agents are, which can take a work item, and what the policy allows. ``Recipients`` implements it."""
+
+    def home_of(self, agent_id: int) -> str | None:
+        """The node of an agent, which may be this node."""
+
+    def reachability(self, agent_id: int) -> Reachability:
+        """Whether an agent is present, or why not."""
+
+    def choose_agent(self, target: Target, from_agent: int) -> int | None:
+        """An agent that may take a message to ``target``; None if none is present."""
+
+    def workers(self, target: Target, from_agent: int) -> list[int]:
+        """All agents that are present, and may take a message to ``target``."""
+
+    def is_up(self, node_id: str) -> bool:
+        """Whether a node is up, as far as this node knows."""
+
+    def supports_reassignment(self, node_id: str) -> bool:
+        """Whether the node supports messages that their sender keeps too. Earlier versions do not."""
+
+    def lacks_producer_ids(self, agent_id: int) -> bool:
+        """Whether the agent is, or was last, on a node of a version up to 0.3.0."""
+
+    def may_forward(self, work: StoredSpan, to_agent: int) -> bool:
+        """Whether the policy lets this node give another node's work items to that agent."""
+
+    def may_hear(self, agent_id: int, group: str) -> bool:
+        """Whether the policy still lets a member receive the messages of a group."""
+
+    def may_send(self, node_id: str, from_agent: int, to_agent: int, group: str, is_sealed: bool) -> bool | None:
+        """Whether the policy lets that agent send to ``to_agent``, or publish to ``group``. None: not known yet."""

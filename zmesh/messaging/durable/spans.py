@@ -1,0 +1,383 @@
+"""The spans that the outbox and the inbox hold in memory, and how changes to them are written back to the journal.
+
+The head of every stored span stays in memory. Payloads are cached up to ``CACHED_BYTES`` per side, and the others are
+read from the journal when they are needed. Deletions are written lazily: if a crash loses one, the message is sent or
+delivered again, which at-least-once delivery allows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Final
+
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.loop import wait_for_callback
+from zmesh.errors import JournalError
+from zmesh.messaging.durable.acks import WorkProgress
+from zmesh.messaging.durable.tables import FailedAttempts, InboxTable, NewDeadLetter, OutboxTable, SpanTable, StoredSpan
+from zmesh.messaging.protocol.durable import COUNTED_AT_START, ENDED, DurableReceiver, ReceivedSpan, SentSpan
+
+CACHED_BYTES: Final = 16 * 1024 * 1024
+RETRY_S: Final = 1.0  # between two attempts to use a disk that fails
+GATHER_S: Final = 0.02  # between two deletions of a busy node, so that most commits change fewer pages
+MAX_UNCOMMITTED: Final = COUNTED_AT_START // 2  # deletions; beyond it, each attempt is first written behind them
+MAX_GATHERED: Final = MAX_UNCOMMITTED // 8  # so many deletions do not wait for more
+READ_AHEAD: Final = 128  # spans of a sequence that are read together, of up to ``READ_AHEAD_BYTES``
+READ_AHEAD_BYTES: Final = 1024 * 1024
+
+Payloads = dict[SentSpan, list[bytes]]
+
+
+async def read_payloads(table: SpanTable, rows: list[int]) -> dict[int, list[bytes]]:
+    """The payloads of rows, without those that were deleted or are damaged. Retries while the disk fails."""
+    while True:
+        try:
+            return await wait_for_callback(lambda done: table.payloads(rows, done))
+        except JournalError:
+            await asyncio.sleep(RETRY_S)
+
+
+def expiry_of(stored: StoredSpan, now: float, wall_ms: int) -> float | None:
+    """When a span expires, on the node's monotonic clock; None for never."""
+    if not stored.expires_ms:
+        return None
+    return now + (stored.expires_ms - wall_ms) / 1000
+
+
+# -- the outbox --------------------------------------------------------------------------------------------------------
+
+
+def sent_span(stored: StoredSpan) -> SentSpan:
+    return SentSpan(stored.to_agent, stored.priority, stored.first, stored.last)
+
+
+class OutboxSpans:
+    """The committed spans of the outbox, with a cache of their payloads and the deletions that wait for a commit."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, table: OutboxTable) -> None:
+        self._loop = loop
+        self.table = table
+        self.stored: dict[SentSpan, StoredSpan] = {}
+        self.held_bytes = 0  # of payloads; they count from their submission on, which is before ``add``
+        self._cached_bytes = 0
+        self._to_delete: list[StoredSpan] = []  # at the end of this tick
+        # Acknowledged spans, to be deleted when ``GATHER_S`` has passed. None while no such timer runs.
+        self._gathered: list[StoredSpan] | None = None
+
+    def add(self, stored: StoredSpan) -> SentSpan:
+        """Keep a span in memory, and its payloads if there is room."""
+        span = sent_span(stored)
+        self.stored[span] = stored
+        if stored.payloads is not None:
+            self._cache(stored, stored.payloads)
+        return span
+
+    def remove(self, span: SentSpan) -> StoredSpan:
+        """Drop a span from memory. Its row stays until it is deleted."""
+        stored = self.stored.pop(span)
+        if stored.payloads is not None:
+            self._cached_bytes -= stored.payload_bytes
+        self.held_bytes -= stored.payload_bytes
+        return stored
+
+    def cached_payloads(self, spans: Iterable[SentSpan]) -> Payloads | None:
+        """The payloads of the spans that are still here; None if some must be read from the journal."""
+        found = {}
+        for span in spans:
+            if (stored := self.stored.get(span)) is not None:
+                if stored.payloads is None:
+                    return None
+                found[span] = stored.payloads
+        return found
+
+    async def read(self, spans: Iterable[SentSpan], ahead: Iterable[SentSpan] = ()) -> Payloads:
+        """The payloads of spans, from memory or the journal. Those of damaged spans are missing.
+
+        If the journal must be read, the spans ``ahead`` are read too.
+        """
+        present = {span: self.stored[span] for span in spans if span in self.stored}
+        found = {span: stored.payloads for span, stored in present.items() if stored.payloads is not None}
+        if len(found) < len(present):
+            present |= {span: self.stored[span] for span in ahead if span in self.stored}
+            missing = {stored.row: span for span, stored in present.items() if stored.payloads is None}
+            loaded = await read_payloads(self.table, list(missing))
+            for row, payloads in loaded.items():
+                span = missing[row]
+                found[span] = payloads
+                if span in self.stored and self.stored[span].payloads is None:
+                    self._cache(self.stored[span], payloads)
+        return found
+
+    def _cache(self, stored: StoredSpan, payloads: list[bytes]) -> None:
+        if self._cached_bytes + stored.payload_bytes <= CACHED_BYTES:
+            stored.payloads = payloads
+            self._cached_bytes += stored.payload_bytes
+        else:
+            stored.payloads = None
+
+    def evict(self, stored: StoredSpan) -> None:
+        """Drop the payloads of a span from the cache."""
+        if stored.payloads is not None:
+            self._cached_bytes -= stored.payload_bytes
+            stored.payloads = None
+
+    def delete_soon(self, stored: StoredSpan) -> None:
+        """Delete a span's row at the end of this tick."""
+        if not self._to_delete:
+            self._loop.call_soon(self._delete)
+        self._to_delete.append(stored)
+
+    def delete_acked(self, stored: StoredSpan) -> None:
+        """Delete a span's row within ``GATHER_S``. If a crash comes first, the span is only sent as a duplicate."""
+        if self._gathered is not None:
+            self._gathered.append(stored)
+            return
+        self._gathered = []
+        self._loop.call_later(GATHER_S, self.flush)
+        self.delete_soon(stored)
+
+    def flush(self) -> None:
+        """Submit all waiting deletions to the journal."""
+        self._to_delete += self._gathered or ()
+        self._gathered = None
+        self._delete()
+
+    def _delete(self) -> None:
+        deleted = self._to_delete
+        self._to_delete = []
+        if deleted:
+            with suppress(JournalError):  # the node has left: these are sent again, and dropped as duplicates
+                self.table.delete(deleted)
+
+
+# -- the inbox ---------------------------------------------------------------------------------------------------------
+
+
+class InboxSpans:
+    """The committed spans of the inbox, with a cache of their payloads.
+
+    The state machine splits a ``ReceivedSpan`` when one of its messages fails. All its parts refer to the same row.
+    """
+
+    def __init__(self, table: InboxTable, machine: DurableReceiver) -> None:
+        self.table = table
+        self._machine = machine
+        self.by_row: dict[int, StoredSpan] = {}
+        self._cached_bytes = 0
+
+    def add(self, stored: StoredSpan) -> None:
+        """Keep a span in memory, and its payloads if it has them and there is room."""
+        self.by_row[stored.row] = stored
+        if stored.payloads is not None and self._cached_bytes + stored.payload_bytes <= CACHED_BYTES:
+            self._cached_bytes += stored.payload_bytes
+        else:
+            stored.payloads = None
+
+    def remove(self, stored: StoredSpan) -> None:
+        del self.by_row[stored.row]
+        if stored.payloads is not None:
+            self._cached_bytes -= stored.payload_bytes
+
+    def ids_of(self, span: ReceivedSpan) -> list[str]:
+        stored = self.by_row[span.row]
+        return stored.ids()[span.first - stored.first :][: span.length]
+
+    def find(self, message_id: str) -> tuple[int, int] | None:
+        """The agent of a message that has not ended, and its attempts so far. Searches all messages."""
+        for stored in self.by_row.values():
+            ids = stored.ids()
+            if message_id in ids:
+                number = stored.first + ids.index(message_id)
+                return stored.to_agent, stored.attempts.get(number, 0)
+        return None
+
+    async def load(self, span: ReceivedSpan, stored: StoredSpan) -> bool:
+        """Read the payloads of a span, and of the next ones of its sequence. Returns False if they are damaged."""
+        if stored.payloads is not None:
+            return True
+        to_read = {stored.row: stored}
+        size = stored.payload_bytes
+        for upcoming in self._machine.upcoming(span.sequence, READ_AHEAD):
+            ahead = self.by_row[upcoming.row]
+            size += ahead.payload_bytes
+            if size > READ_AHEAD_BYTES:
+                break
+            if ahead.payloads is None:
+                to_read[ahead.row] = ahead
+        found = await read_payloads(self.table, list(to_read))
+        for row, payloads in found.items():
+            ahead = to_read[row]
+            if (
+                ahead.payloads is None
+                and row in self.by_row
+                and (ahead is stored or self._cached_bytes + ahead.payload_bytes <= CACHED_BYTES)
+            ):
+                ahead.payloads = payloads[-(1 + ahead.last - ahead.first) :]  # the row may still have ended messages
+                self._cached_bytes += ahead.payload_bytes
+        return stored.row in found
+
+    async def copy_of(self, span: ReceivedSpan) -> StoredSpan | None:
+        """The messages of a span with their payloads; None if they are damaged, or have ended meanwhile."""
+        stored = self.by_row.get(span.row)
+        if stored is None or not await self.load(span, stored):
+            return None
+        if stored.payloads is None or span.first < stored.first:
+            return None
+        return stored.part(span.first, span.last, stored.payloads)
+
+
+class EndedMessages:
+    """Messages that have ended, and are written in one transaction."""
+
+    def __init__(self) -> None:
+        self.spans: list[StoredSpan] = []  # whose messages have all ended
+        self.shortened: dict[int, StoredSpan] = {}  # by row: spans with some messages left
+        self.counted: list[int] = []  # rows whose attempts were counted
+        self.new_dead_letters: list[NewDeadLetter] = []
+        self.count = 0
+
+
+class InboxUpdates:
+    """Collects attempt counts, deletions and dead letters during a tick of the event loop, and writes them at its end.
+
+    Messages that have ended are written in one transaction at a time: the next one has all that ended meanwhile. A
+    transaction that fails is repeated before the next, which could otherwise delete a message that is not a dead letter
+    yet.
+    """
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, table: InboxTable, incidents: IncidentLog, progress: WorkProgress
+    ) -> None:
+        self._loop = loop
+        self.table = table
+        self._incidents = incidents
+        self._progress = progress
+        self.is_leaving = False  # the node leaves, so a failed transaction is not repeated
+        self._ended = EndedMessages()
+        self._attempts: dict[int, int] = {}  # by row
+        self._writing: EndedMessages | None = None
+        self._is_idle = asyncio.Event()  # nothing is being written
+        self._is_idle.set()
+        self._is_scheduled = False
+        self._is_gathering = False  # for ``GATHER_S`` after a write was submitted
+        self.uncommitted = 0  # messages that have ended
+
+    def ended(self, stored: StoredSpan, span: ReceivedSpan, failure: FailedAttempts | None, *, is_over: bool) -> None:
+        """Add messages of a row that have ended, or become a dead letter. ``is_over``: the row has no others."""
+        count = span.length
+        self.uncommitted += count
+        self._ended.count += count
+        if not is_over and span.first > stored.first:  # their row stays, and the next process must skip them
+            for number in range(span.first, span.last + 1):
+                self.count(stored, number, ENDED)
+        else:
+            for number in [number for number in stored.attempts if is_over or span.first <= number <= span.last]:
+                del stored.attempts[number]
+                self._attempts.pop(stored.row_of(number), None)
+                self._ended.counted.append(stored.row_of(number))
+        if failure is not None:
+            self._ended.new_dead_letters.append(NewDeadLetter(stored.row, span.first, failure, count - 1))
+        if not is_over:
+            self._ended.shortened[stored.row] = stored
+        elif failure is None or span.last < stored.last:
+            self._ended.spans.append(stored)  # otherwise the row goes with the dead letter, which may be replayed
+        if self._is_due:
+            self._write_soon()
+
+    @property
+    def _is_due(self) -> bool:
+        return not self._is_gathering or self._ended.count >= MAX_GATHERED or bool(self._ended.new_dead_letters)
+
+    def _stop_gathering(self) -> None:
+        self._is_gathering = False
+        self.write()
+
+    def count(self, stored: StoredSpan, number: int, attempt: int, *, may_wait: bool = False) -> None:
+        """Count an attempt: a handler is given the message for the ``attempt``-th time.
+
+        With ``may_wait`` a busy node gathers the counts, and writes none for a message that ends meanwhile.
+        """
+        stored.attempts[number] = attempt
+        self._attempts[stored.row_of(number)] = attempt
+        if not (may_wait and self._is_gathering):
+            self._write_soon()
+
+    async def count_first(self, stored: StoredSpan, span: ReceivedSpan, attempt: int) -> None:
+        """Like ``count``, for a span, and wait for the commit. Retries while the disk fails."""
+        stored.attempts |= dict.fromkeys(range(span.first, span.last + 1), attempt)
+        attempts = {stored.row_of(number): attempt for number in range(span.first, span.last + 1)}
+        for row in attempts:
+            self._attempts.pop(row, None)  # an earlier count must not be written after this one
+        while True:
+            try:
+                await wait_for_callback(lambda done: self.table.record_attempts(attempts, done))
+            except JournalError as error:
+                reason = f"a durable message cannot be handed out: {error}"
+                self._incidents.begin(IncidentKind.JOURNAL_FAILED, source="attempts", reason=reason)
+            else:
+                self._incidents.end(IncidentKind.JOURNAL_FAILED, source="attempts")
+                return
+            await asyncio.sleep(RETRY_S)
+
+    def _write_soon(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._loop.call_soon(self.write)
+
+    async def written(self) -> None:
+        """Return when all ended messages are submitted to the journal, ahead of whatever is submitted next."""
+        await self._is_idle.wait()
+        self.write(is_urgent=True)
+
+    def write(self, *, is_urgent: bool = False) -> None:
+        """Write what was collected."""
+        self._is_scheduled = False
+        attempts = self._attempts
+        self._attempts = {}
+        deletes = self._writing is None and self._ended.count > 0 and (is_urgent or self._is_due)
+        if (attempts or deletes) and not self._is_gathering:
+            self._is_gathering = True
+            self._loop.call_later(GATHER_S, self._stop_gathering)
+        if attempts:
+            self.table.record_attempts(attempts)
+        if deletes:
+            self._is_idle.clear()
+            self._writing = self._ended
+            self._ended = EndedMessages()
+            self._delete(self._writing)
+
+    def flush(self) -> None:
+        """Write everything at once, because the journal will be closed."""
+        if self._writing is not None:
+            self._delete(self._writing)  # again, before the writes that depend on it: the first try may fail
+            self._writing = None
+        self.write(is_urgent=True)
+
+    def _delete(self, ended: EndedMessages) -> None:
+        self.table.delete(
+            ended.spans,
+            shortened=ended.shortened.values(),
+            counted=ended.counted,
+            new_dead_letters=ended.new_dead_letters,
+            done=lambda _, error: self.deleted(ended, error),
+        )
+
+    def deleted(self, ended: EndedMessages, error: Exception | None) -> None:
+        """Finish a transaction. A failed one is repeated, or the next process would deliver the messages again."""
+        if error is not None and not self.is_leaving:
+            reason = f"messages that are handled cannot be deleted yet: {error}"
+            self._incidents.begin(IncidentKind.JOURNAL_FAILED, source="handled messages", reason=reason)
+            self._loop.call_later(RETRY_S, self._delete_again, ended)
+        elif ended is self._writing:
+            self._incidents.end(IncidentKind.JOURNAL_FAILED, source="handled messages")
+            self.uncommitted -= ended.count
+            self._progress.dead_letters_committed(ended.new_dead_letters)
+            self._writing = None
+            self._is_idle.set()
+            self.write()
+
+    def _delete_again(self, ended: EndedMessages) -> None:
+        if not self.is_leaving:
+            self._delete(ended)

@@ -1,0 +1,621 @@
+"""The work queue: durable messages that any of several agents may handle, and that move if their agent cannot.
+
+A work item is stored twice. The node of the chosen agent has it in its inbox, and the sender keeps its own copy until
+the item has ended. So it survives the loss of either node, and the sender can *reassign* it: store it again in the
+sequence of another agent, under the same id. ``WorkQueue`` decides that at the sender. ``ReceivedWork`` is its
+counterpart at the receiver, and keeps reassigned items from being handled there too.
+
+The rules are in docs/spec/07-durable.md, section 3.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from functools import partial
+from typing import Final, NamedTuple
+
+from zmesh.messaging.context import NodeContext
+from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
+from zmesh.messaging.durable.dispatch import STALLED_S, InboxDispatcher
+from zmesh.messaging.durable.locator import AgentLocator, decode_target, is_queue, may_overtake
+from zmesh.messaging.durable.sender_epochs import UNKNOWN
+from zmesh.messaging.durable.shipping import Shipper
+from zmesh.messaging.durable.spans import InboxSpans, InboxUpdates, OutboxSpans, expiry_of
+from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.protocol.durable import (
+    ENDED,
+    AckStored,
+    DurableReceiver,
+    OutboxKey,
+    ReceivedSpan,
+    ReceiverEffect,
+    SentSpan,
+    SequenceKey,
+    parts_in,
+)
+from zmesh.messaging.protocol.frames import (
+    MAX_DURABLE_BATCH,
+    AssignmentUpdate,
+    DurableBatchAck,
+    SequencePosition,
+    SequenceSpan,
+)
+from zmesh.messaging.protocol.work_queue import AbsenceTracker, Reachability, ranges_of
+
+# -- at the sender -----------------------------------------------------------------------------------------------------
+
+CHECK_S: Final = 0.5  # between two checks of which agents are away, and how fast the others are
+POLL_S: Final = 5.0  # between two questions to a node about its progress
+MAX_QUEUE_SPAN: Final = 8  # messages to a queue that share a span, because a span goes to one member
+MOVED_AT_ONCE: Final = 16  # spans in one transaction, of up to 1 MiB each
+MAX_MOVED_AWAY: Final = 10_000  # sequences
+MAX_REBALANCED: Final = 10_000  # messages of one agent, at each check
+MIN_RECLAIMED: Final = 64  # of the messages behind a slow one; of more, half stay, because the slow one may end soon
+
+Move = tuple[SentSpan, int]  # a span, and its new agent
+
+
+class Reassignment(NamedTuple):
+    """Work items that are to be stored for other agents. Messages up to the number ``after`` stay where they are."""
+
+    moves: list[Move]
+    after: int
+
+
+class WorkQueue:
+    """The sender's side of the work queue: decides which work items go to another agent.
+
+    There are three reasons to reassign work:
+
+    - Its agent is lost (``plan_for_lost_agents``).
+    - It has not been sent yet, and another member of its queue is less busy (``plan_rebalance``).
+    - It waits behind a slow item while another agent is idle. The sender asks for it (``reclaim``), and moves it only
+      after the receiver has released it (``plan_for_released``), so that nothing is handled twice.
+
+    The ``plan_`` methods return a ``Reassignment``, or None. ``DurableOutbox`` stores its items again, calls
+    ``reassigned`` after each commit, and ``end_reassignment`` at the end.
+    """
+
+    def __init__(
+        self,
+        runtime: NodeContext,
+        spans: OutboxSpans,
+        shipper: Shipper,
+        locator: AgentLocator,
+        acks: DurableBatchAcks,
+        takeover_s: float,
+    ) -> None:
+        self._runtime = runtime
+        self._spans = spans
+        self._shipper = shipper
+        self._machine = shipper.machine
+        self._backlog = shipper.backlog
+        self._assigned = shipper.backlog.assigned
+        self._locator = locator
+        self._acks = acks
+        self._journal_id = spans.table.journal.journal_id
+        self._absences = AbsenceTracker(takeover_s)
+        self._moving: dict[SentSpan, None] = {}  # spans of a ``Reassignment`` that has not ended
+        # Sequences with messages that were reassigned, but may still be on the disk of their first agent's node: the
+        # last of their numbers, and that node.
+        self._moved_away: dict[OutboxKey, tuple[int, str]] = {}
+        self._slow: dict[OutboxKey, int] = {}  # the number of the item that was found to hold up the others
+        self._check_at = 0.0
+        self._poll_at = 0.0
+
+    # -- the periodic check --------------------------------------------------------------------------------------------
+
+    def next_deadline(self) -> float | None:
+        return self._check_at if self._backlog.spans or self._moved_away else None
+
+    def begin_check(self, now: float) -> bool:
+        """Start the periodic check, and return True, if it is due."""
+        due = self.next_deadline()
+        if due is None or now < due:
+            return False
+        self._check_at = now + CHECK_S
+        self.report_moved_away()
+        self._absences.keep([agent_id for agent_id, _ in self._backlog.spans])
+        return True
+
+    def update_prefetch(self) -> None:
+        """Set how many messages the members of queues get in advance, by how fast they were since the last check."""
+        for agent_id in self._backlog.update_prefetch():
+            self._shipper.limit_prefetch(agent_id)
+
+    def lift_prefetch_limits(self) -> list[int]:
+        """Send the members of queues all their work, because this node leaves. Returns these members."""
+        self._backlog.is_draining = True
+        members = list(self._backlog.queue_members)
+        for agent_id in members:
+            self._shipper.limit_prefetch(agent_id)
+        return members
+
+    def poll_assigned_work(self, now: float) -> None:
+        """Every ``POLL_S``, ask other nodes for their progress, because acks may be lost with a connection."""
+        if now < self._poll_at:
+            return
+        self._poll_at = now + POLL_S
+        questions: dict[str, list[SequencePosition]] = {}
+        for to_agent, priority, last in self._assigned.sequences():
+            node_id = self._locator.home_of(to_agent)
+            if node_id not in (None, self._runtime.node_id) and self._locator.is_up(node_id):
+                questions.setdefault(node_id, []).append(SequencePosition(to_agent, priority, last))
+        for node_id, positions in questions.items():
+            for at in range(0, len(positions), MAX_DURABLE_BATCH):
+                self._acks.send(
+                    node_id, DurableBatchAck(self._journal_id, asked=positions[at : at + MAX_DURABLE_BATCH])
+                )
+
+    # -- choosing work to reassign -------------------------------------------------------------------------------------
+
+    def plan_for_lost_agents(self, among: Iterable[tuple[int, str]]) -> Reassignment | None:
+        """Move work away from agents that are lost. ``among`` names agents, each with the target of its work.
+
+        Work that was never sent moves at once. Work that the agent's node may have stored moves only when the node has
+        been away for long: it may be cut off, and still working. When it is back, it asks what it must still do.
+        """
+        now = self._runtime.clock()
+        moves: list[Move] = []
+        for agent_id, target in among:
+            reachability = self._locator.reachability(agent_id)
+            is_lost = self._absences.must_reassign(now, agent_id, reachability)
+            if reachability is Reachability.PRESENT:
+                continue
+            for span in self._backlog.spans.get((agent_id, target), ()):
+                if span in self._moving:
+                    continue
+                if not is_lost and not self._is_unsent(span):
+                    if is_queue(target):
+                        continue
+                    break  # later messages must not overtake this span
+                stored = self._spans.stored[span]
+                substitute = self._substitute_for(stored)
+                if substitute is None or substitute == agent_id:
+                    break  # no other agent is present
+                moves.append((span, substitute))
+                self._backlog.reserve(substitute, span.length)
+                if not self._is_unsent(span):
+                    stored.is_poison_candidate = True  # it may have killed the node before an attempt was reported
+        return self._plan(moves)
+
+    def plan_rebalance(self) -> Reassignment | None:
+        """Move work that was never sent from busy members of queues to less busy ones."""
+        work_of = self._backlog.work_of
+        moves: list[Move] = []
+        for (agent_id, target), spans in self._backlog.spans.items():
+            if not is_queue(target) or not self._is_unsent(next(reversed(spans))):
+                continue
+            other = self._substitute_for(self._spans.stored[next(iter(spans))])
+            if other is None:
+                continue
+            surplus = (work_of(agent_id) - work_of(other)) // 2
+            if not work_of(other) and self._assigned.unfinished[agent_id]:
+                surplus = max(surplus, MAX_QUEUE_SPAN)  # even the last spans: a blocked node answers no ``reclaim``
+            left = min(surplus, MAX_REBALANCED)
+            for span in reversed(spans):
+                if left < span.length or span in self._moving or not self._is_unsent(span):
+                    break
+                stored = self._spans.stored[span]
+                if stored.origin and other not in self._workers_for(stored):
+                    break
+                left -= span.length
+                moves.append((span, other))
+                self._backlog.reserve(other, span.length)
+        moves.reverse()
+        return self._plan(moves)
+
+    def reclaim(self) -> None:
+        """Ask nodes for the work of agents that they no longer have, or that finish nothing while another one idles."""
+        questions: dict[str, dict[OutboxKey, int]] = {}
+        for (agent_id, _), spans in self._backlog.spans.items():
+            for span in self._to_reclaim(agent_id, spans):
+                node_id = self._locator.home_of(agent_id) or self._spans.stored[span].node
+                questions.setdefault(node_id, {})[span.sequence] = span.last
+        self._slow = {key: number for key, number in self._slow.items() if key[0] in self._backlog.unfinished}
+        for node_id, lasts in questions.items():
+            if self._locator.is_up(node_id):
+                positions = [SequencePosition(*sequence, last) for sequence, last in lasts.items()]
+                self._acks.send(node_id, DurableBatchAck(self._journal_id, reclaimed=positions))
+
+    def _to_reclaim(self, agent_id: int, spans: dict[SentSpan, None]) -> Iterable[SentSpan]:
+        reachability = self._locator.reachability(agent_id)
+        if reachability is Reachability.ABSENT:
+            return (span for span in spans if not self._is_unsent(span))
+        if reachability is Reachability.SILENT or self._backlog.finished[agent_id]:
+            return ()
+        if not self._idle_workers_for(self._spans.stored[next(reversed(spans))]):
+            return ()
+        return (span for span in spans if any(self.unfinished_parts(span, self._slow.get(span.sequence, 0))))
+
+    def plan_for_released(self, released: SequencePosition) -> Reassignment | None:
+        """Move work that waits behind a slow item, and that its receiver has released, to idle agents."""
+        slow = released.last
+        self._slow[released.to_agent, released.priority] = slow
+        left = max(MIN_RECLAIMED, self._backlog.unfinished[released.to_agent] // 2)
+        idle: dict[tuple[str, str], list[int]] = {}  # by target and origin; looked up before these agents get any work
+        moves: list[Move] = []
+        for span in sorted(self._backlog.spans_of(released.to_agent, released.priority)):
+            stored = self._spans.stored[span]
+            if left <= 0 or span in self._moving or not any(self.unfinished_parts(span, slow)):
+                continue
+            key = stored.target, stored.origin
+            if key not in idle:
+                idle[key] = self._idle_workers_for(stored)
+            if idle[key]:
+                other = min(idle[key], key=self._backlog.work_of)
+                moves.append((span, other))
+                self._backlog.reserve(other, span.length)
+                left -= span.length
+        return self._plan(moves, after=slow)
+
+    def _plan(self, moves: list[Move], after: int = 0) -> Reassignment | None:
+        if not moves:
+            return None
+        self._moving |= dict.fromkeys(span for span, _ in moves)
+        return Reassignment(moves, after)
+
+    def _workers_for(self, stored: StoredSpan) -> list[int]:
+        """The agents that may have these work items now."""
+        workers = self._locator.workers(decode_target(stored.target), stored.senders[0])
+        if stored.origin:
+            return [worker for worker in workers if self._locator.may_forward(stored, worker)]
+        return workers
+
+    def _idle_workers_for(self, stored: StoredSpan) -> list[int]:
+        """The agents that could take these work items from their present agent, and have no work from this node."""
+        if not may_overtake(stored.target):
+            return []
+        return [worker for worker in self._workers_for(stored) if not self._backlog.work_of(worker)]
+
+    def _substitute_for(self, stored: StoredSpan) -> int | None:
+        if stored.origin and self._runtime.access.enforced is not None:
+            return min(self._workers_for(stored), key=self._backlog.work_of, default=None)
+        return self._locator.choose_agent(decode_target(stored.target), stored.senders[0])
+
+    def _is_unsent(self, span: SentSpan) -> bool:
+        """Whether no other node can have stored the span."""
+        return span not in self._assigned and self._machine.is_unsent(span)
+
+    def unfinished_parts(self, span: SentSpan, after: int = 0) -> Iterator[SentSpan]:
+        """The parts of a span, behind the number ``after``, that have not ended. An attempted message is a part."""
+        first = self._assigned.first_left(span) if span in self._assigned else span.first
+        first = max(first, after + 1)
+        for number, attempts in sorted(self._spans.stored[span].attempts.items()):
+            if number >= first and attempts:
+                if first < number:
+                    yield span._replace(first=first, last=number - 1)
+                if attempts != ENDED:
+                    yield span._replace(first=number, last=number)
+                first = number + 1
+        if first <= span.last:
+            yield span._replace(first=first)
+
+    # -- after a reassignment ------------------------------------------------------------------------------------------
+
+    def reassigned(self, before: SentSpan, parts: list[SentSpan]) -> None:
+        """End the parts of a span that are committed for another agent now."""
+        stored = self._spans.stored.get(before)
+        if stored is None:
+            return  # it has just expired
+        node_id = "" if self._is_unsent(before) else self._locator.home_of(before.to_agent) or stored.node
+        self._shipper.receipts.forget(before._replace(first=parts[0].first))
+        self._end_parts(before, [(part.first, part.last) for part in parts])
+        if node_id:
+            last, _ = self._moved_away.get(before.sequence, (0, ""))
+            self._moved_away[before.sequence] = max(before.last, last), node_id
+            if len(self._moved_away) > MAX_MOVED_AWAY:
+                del self._moved_away[next(iter(self._moved_away))]  # its node asks when the agent is registered again
+
+    def end_reassignment(self, plan: Reassignment) -> None:
+        """Call this when a plan has been carried out, or has failed."""
+        for span, new_agent in plan.moves:
+            self._moving.pop(span, None)
+            self._backlog.unreserve(new_agent, span.length)
+
+    def _end_parts(self, span: SentSpan, parts: Iterable[tuple[int, int]]) -> None:
+        """Record that the agent of a span is done with these numbers. Deletes the span if no others are left."""
+        attempts = self._spans.stored[span].attempts
+        for first, last in parts:
+            attempts |= dict.fromkeys(range(max(first, span.first), min(last, span.last) + 1), ENDED)
+        if any(self.unfinished_parts(span)):
+            return
+        self._spans.delete_soon(self._shipper.remove(span))
+        if span in self._assigned:
+            self._assigned.remove(span)
+            self._shipper.limit_prefetch(span.to_agent)
+        else:
+            self._shipper.apply(self._machine.withdraw(self._runtime.clock(), span))
+
+    def report_moved_away(self) -> None:
+        """Notify nodes of the messages on their disks that were reassigned.
+
+        Otherwise a node that was cut off would handle them too, and one that has closed the agent would keep them.
+        """
+        if not self._moved_away:
+            return
+        reports: dict[str, list[SequencePosition]] = {}
+        moving = self._moving_sequences()
+        for sequence, (last, node_id) in list(self._moved_away.items()):
+            if sequence not in moving and self._locator.is_up(node_id):
+                del self._moved_away[sequence]
+                reports.setdefault(node_id, []).append(SequencePosition(*sequence, last))
+        for node_id, positions in reports.items():
+            self._send_assignments(node_id, positions)
+
+    def _moving_sequences(self) -> set[OutboxKey]:
+        """The sequences with messages that are being reassigned, and are not committed for their new agent yet."""
+        return {span.sequence for span in self._moving if span in self._spans.stored}
+
+    # -- acks of receiving nodes ---------------------------------------------------------------------------------------
+
+    def receive_progress(self, node_id: str, ack: DurableBatchAck) -> None:
+        """Process which work items a node has attempted, has ended, or no longer has."""
+        for report in ack.attempts:
+            if self._can_report_on(node_id, report.to_agent):
+                self._receive_attempts(report)
+        for position in ack.ended:
+            if self._can_report_on(node_id, position.to_agent):
+                self._receive_ended(position)
+        if ack.gone:
+            self._receive_gone(report for report in ack.gone if self._can_report_on(node_id, report.to_agent))
+
+    def _can_report_on(self, node_id: str, agent_id: int) -> bool:
+        """Whether a node can report on an agent's messages. One that the agent has left may have let some expire."""
+        return self._locator.home_of(agent_id) in (node_id, None)
+
+    def _receive_attempts(self, report: SequenceSpan) -> None:
+        sequence = report.to_agent, report.priority
+        spans = list(self._assigned.within(*sequence, report.first, report.last)) or self._backlog.spans_of(*sequence)
+        for span in spans:
+            stored = self._spans.stored[span]
+            if stored.producer_id == report.producer_id:
+                for number in range(max(report.first, span.first), min(report.last, span.last) + 1):
+                    if stored.attempts.get(number) != ENDED:
+                        stored.attempts[number] = report.attempts
+
+    def _receive_ended(self, position: SequencePosition) -> None:
+        finished = self._assigned.ended(position.to_agent, position.priority, position.last)
+        for span in finished:
+            self._backlog.finished[span.to_agent] += span.length
+            self._spans.delete_soon(self._shipper.remove(span))
+        if finished:
+            self._shipper.limit_prefetch(position.to_agent)
+
+    def _receive_gone(self, reports: Iterable[SequenceSpan]) -> None:
+        gone: dict[OutboxKey, dict[int, list[tuple[int, int]]]] = {}  # ranges of numbers, by sequence and producer id
+        for report in reports:
+            by_producer = gone.setdefault((report.to_agent, report.priority), {})
+            by_producer.setdefault(report.producer_id, []).append((report.first, report.last))
+        for sequence, by_producer in gone.items():
+            for span in self._backlog.spans_of(*sequence):
+                if span in self._spans.stored and not self._is_unsent(span):
+                    self._end_parts(span, by_producer.get(self._spans.stored[span].producer_id, ()))
+
+    def resend_lost(self, node_id: str, position: SequencePosition) -> bool:
+        """Send work again if a node has less than it had acknowledged: its disk was rolled back or replaced.
+
+        Returns whether that was so.
+        """
+        if self._assigned.last_stored(position.to_agent, position.priority) <= position.last:
+            return False
+        if not self._can_report_on(node_id, position.to_agent):
+            return False
+        now = self._runtime.clock()
+        wall_ms = self._runtime.wall_ms()
+        lost = []
+        for span in self._assigned.beyond(position.to_agent, position.priority, position.last):
+            stored = self._spans.stored[span]
+            stored.attempts |= dict.fromkeys(range(span.first, self._assigned.first_left(span)), ENDED)
+            lost.append((span, stored.payload_bytes, expiry_of(stored, now, wall_ms)))
+        for span, _, _ in lost:
+            self._assigned.remove(span)
+        self._shipper.apply(self._machine.put_back(now, lost))
+        self._shipper.locate(position.to_agent)
+        self._shipper.limit_prefetch(position.to_agent)
+        return True
+
+    def receive_questions(self, node_id: str, positions: list[SequencePosition]) -> None:
+        """Answer a node that is back, and asks which of its stored messages it must still handle."""
+        for position in positions:
+            self._absences.heard_of(position.to_agent)
+        self._send_assignments(node_id, positions)
+
+    def _send_assignments(self, node_id: str, positions: Iterable[SequencePosition]) -> None:
+        """Send a node the messages of these sequences that are still assigned to its agents.
+
+        A sequence is left out while some of it is being reassigned, and the node asks again. It would otherwise drop
+        messages that are not stored for another agent yet.
+        """
+        updates = []
+        moving = self._moving_sequences()
+        for position in positions:
+            sequence = position.to_agent, position.priority
+            if sequence in moving:
+                continue
+            left = ranges_of(part for span in self._backlog.spans_of(*sequence) for part in self.unfinished_parts(span))
+            known = self._spans.table.known_producers(*sequence)[-MAX_DURABLE_BATCH:]
+            last = min(position.last, known[-1][1] if known else 0)  # for earlier versions, which ignore ``known``
+            if len(left) > MAX_DURABLE_BATCH:
+                left = left[:MAX_DURABLE_BATCH]
+                last = min(last, left[-1][1])
+            updates.append(AssignmentUpdate(*sequence, last, left, known))
+        if updates:
+            self._acks.send(node_id, DurableBatchAck(self._journal_id, assignments=updates))
+
+
+# -- at the receiver ---------------------------------------------------------------------------------------------------
+
+ASK_S: Final = 0.5  # between two questions to a sender about what is still assigned here
+SUSPENSION_S: Final = 10.0  # then the work is handled without an answer: the sender may be gone for good
+
+
+class ReceivedWork:
+    """The receiver's side of the work queue: keeps work items from being handled here after they were reassigned.
+
+    While an agent or a sender was away, the sender may have reassigned the work that this node still stores. So when
+    either is back, their sequences are *suspended* until the sender has said what is left, or for ``SUSPENSION_S``. A
+    sequence is also suspended when the sender reclaims the work that waits behind a slow item.
+    """
+
+    def __init__(
+        self,
+        runtime: NodeContext,
+        machine: DurableReceiver,
+        spans: InboxSpans,
+        updates: InboxUpdates,
+        dispatcher: InboxDispatcher,
+        locator: AgentLocator,
+        acks: DurableBatchAcks,
+        progress: WorkProgress,
+    ) -> None:
+        self._runtime = runtime
+        self._machine = machine
+        self._spans = spans
+        self._updates = updates
+        self._dispatcher = dispatcher
+        self._locator = locator
+        self._acks = acks
+        self._progress = progress
+        self.is_leaving = False  # the node leaves, and releases no more work
+        self._sequences: dict[int, dict[SequenceKey, None]] = {}  # those with work items, by agent
+        self._suspended: dict[SequenceKey, float] = {}  # those whose senders are asked what is left, and until when
+        self._ask_at = 0.0
+        self._absent_senders: dict[str, None] = {}
+        self.reclaimed_at: dict[SequenceKey, float] = {}  # when their senders last reclaimed them
+
+    def track(self, stored: StoredSpan) -> None:
+        """Call this for each span that enters the inbox."""
+        if stored.is_reassignable:
+            sequence = SequenceKey(stored.journal_id, stored.to_agent, stored.priority)
+            self._sequences.setdefault(stored.to_agent, {})[sequence] = None
+
+    def senders(self) -> dict[SequenceKey, str]:
+        """The sequences with work items, each with its sender's node. Those that have none left are forgotten."""
+        found = {}
+        for agent_id, sequences in list(self._sequences.items()):
+            for sequence in list(sequences):
+                if self._machine.last_ended(sequence) < self._machine.last(sequence):
+                    found[sequence] = self._sender_of(sequence)
+                else:
+                    del sequences[sequence]
+                    self.reclaimed_at.pop(sequence, None)
+            if not sequences:
+                del self._sequences[agent_id]
+        return found
+
+    def _sender_of(self, sequence: SequenceKey) -> str:
+        return self._acks.senders[sequence.journal_id]
+
+    # -- asking senders what is left -----------------------------------------------------------------------------------
+
+    def agent_registered(self, agent_id: int) -> None:
+        self.suspend_and_ask(self._sequences.get(agent_id, ()))
+
+    def mesh_changed(self) -> None:
+        """Find senders that are back after an absence: they may have reassigned work that is stored here."""
+        sequences = [sequence for of_agent in self._sequences.values() for sequence in of_agent]
+        for node_id in dict.fromkeys(map(self._sender_of, sequences)):
+            if not self._locator.is_up(node_id):
+                self._absent_senders[node_id] = None
+            elif node_id in self._absent_senders:
+                del self._absent_senders[node_id]
+                self.suspend_and_ask(sequence for sequence in sequences if self._sender_of(sequence) == node_id)
+
+    def suspend_and_ask(self, sequences: Iterable[SequenceKey]) -> None:
+        """Deliver no more messages of these sequences until their senders have said which are still assigned here."""
+        now = self._runtime.clock()
+        for sequence in sequences:
+            if self._machine.suspend(now, sequence, SUSPENSION_S):
+                self._suspended[sequence] = now + SUSPENSION_S
+                self._ask_at = now
+                self._runtime.timers.wake()
+
+    def next_deadline(self) -> float | None:
+        return self._ask_at if self._suspended else None
+
+    def handle_timeout(self, now: float) -> None:
+        """Every ``ASK_S``, ask the senders of suspended sequences."""
+        if not self._suspended or now < self._ask_at:
+            return
+        self._ask_at = now + ASK_S
+        questions: dict[bytes, list[SequencePosition]] = {}
+        for sequence, until in list(self._suspended.items()):
+            if until <= now:
+                del self._suspended[sequence]
+            elif self._locator.is_up(self._sender_of(sequence)):
+                position = SequencePosition(sequence.to_agent, sequence.priority, self._machine.accepted(sequence))
+                questions.setdefault(sequence.journal_id, []).append(position)
+        for journal_id, positions in questions.items():
+            for at in range(0, len(positions), MAX_DURABLE_BATCH):
+                question = DurableBatchAck(journal_id, asked=positions[at : at + MAX_DURABLE_BATCH])
+                self._acks.send(self._acks.senders[journal_id], question)
+
+    def receive_assignment(self, now: float, journal_id: bytes, update: AssignmentUpdate) -> tuple[ReceiverEffect, ...]:
+        """Resume a sequence with the work that its sender has left here. Returns the machine's effects."""
+        sequence = SequenceKey(journal_id, update.to_agent, update.priority)
+        self._suspended.pop(sequence, None)
+        is_covered = partial(self._is_covered, update)
+        return self._machine.keep_assigned(now, sequence, update.last, update.left, is_covered)
+
+    def _is_covered(self, update: AssignmentUpdate, span: ReceivedSpan) -> bool:
+        """Whether an update speaks of a span. A sender whose disk was rolled back has forgotten it, not moved it."""
+        producer_id = self._spans.by_row[span.row].producer_id
+        return span.is_reassignable and (
+            producer_id == UNKNOWN or any(known == producer_id and span.last <= last for known, last in update.known)
+        )
+
+    # -- answering senders ---------------------------------------------------------------------------------------------
+
+    def answer_poll(self, journal_id: bytes, position: SequencePosition) -> None:
+        """Answer a sender that asks for the progress of a sequence."""
+        sequence = SequenceKey(journal_id, position.to_agent, position.priority)
+        last = self._machine.last(sequence)
+        if last < position.last:  # this journal is older than the one that had these messages
+            self._acks.add_stored(AckStored(sequence, last))
+        self._progress.report_ended(sequence)
+
+    def answer_reclaim(self, now: float, journal_id: bytes, position: SequencePosition) -> None:
+        """Report what is gone and what was attempted, and release the work that a slow item holds up."""
+        sequence = SequenceKey(journal_id, position.to_agent, position.priority)
+        unended = self._machine.unended_spans(sequence)
+        if unended:
+            self.reclaimed_at[sequence] = now
+        here = [(span.first, span.last) for span in unended]
+        here += [(number, number) for number in self._progress.uncommitted_letters(sequence)]
+        here.sort()
+        history = self._spans.table.history_of(*sequence)
+        for producer_id, first, last in history.ranges(self._machine.last(sequence)):
+            for begin, end, is_here in parts_in(first, last, here):
+                if not is_here:
+                    self._acks.add_gone(sequence, producer_id, begin, end)
+        for span in unended:
+            stored = self._spans.by_row[span.row]
+            if (attempts := stored.attempts.get(span.first, 0)) > 0:
+                self._progress.report_attempts(stored, span.first, span.first, attempts)
+        if self._machine.is_served(sequence.to_agent):
+            last_started = self.release(now, sequence)
+            if last_started is not None:
+                self.suspend_and_ask([sequence])
+                self._acks.add_released(sequence, last_started)
+
+    def release(self, now: float, sequence: SequenceKey) -> int | None:
+        """Suspend a sequence if it is stalled. Returns the number behind which no message has started, or None."""
+        if sequence in self._suspended or self.is_leaving:
+            return None
+        dispatched = self._dispatcher.stalled(now, sequence)
+        if dispatched is None:
+            blocked = self._machine.blocked_after(now, sequence, STALLED_S / 2)
+            if blocked is not None and self._machine.suspend(now, sequence, SUSPENSION_S):
+                return blocked
+            return None
+        self._machine.suspend(now, sequence, SUSPENSION_S)
+        stored = dispatched.stored
+        last_started = dispatched.next if dispatched.is_busy else dispatched.next - 1
+        for number in range(last_started + 1, dispatched.last + 1):
+            if (attempt := stored.attempts.get(number, 0)) > 0:  # it was counted in advance
+                self._updates.count(stored, number, attempt - 1)
+                self._progress.report_attempts(stored, number, number, attempt - 1)
+        self._machine.shorten(dispatched.span, last_started)
+        self._dispatcher.shorten(dispatched, last_started)
+        return last_started
