@@ -399,7 +399,7 @@ class DurableSender:
     deleted when that node has acknowledged that it stores them. A link loses nothing while it lives. So messages are
     sent again only after the link was lost, or when the node reports a gap.
 
-    A message is sent with ``after``, the number before it in the sequence that is still stored. It tells the receiver
+    A message is sent with ``after``, the number before it in the sequence that is still stored. It shows the receiver
     that nothing between is missing. It is determined at the time of sending: a stored value would be wrong once the
     message before has expired. The first message that is still stored has 0.
     """

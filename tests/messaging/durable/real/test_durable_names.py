@@ -11,7 +11,7 @@ from zmesh.base.sqlite.files import holds_messages
 from zmesh.testing import inspect_node
 
 
-def told(network: zmesh.AgentNetwork) -> list[tuple[str, str]]:
+def reported(network: zmesh.AgentNetwork) -> list[tuple[str, str]]:
     return [(each.source, each.reason) for each in inspect_node(network).incidents if each.kind == "messages_elsewhere"]
 
 
@@ -27,8 +27,8 @@ async def test_a_node_without_a_name_says_which_directories_hold_messages_of_oth
     async with Mesh(home) as mesh:
         await mesh.node("sent-all")
         network = await mesh.node(None)
-        await until(lambda: told(network), "it is reported")
-        ((source, reason),) = told(network)
+        await until(lambda: reported(network), "it is reported")
+        ((source, reason),) = reported(network)
         assert source == "other"
         assert str(journal_of(home, "other")) in reason
         assert "--name other" in reason
@@ -41,9 +41,9 @@ async def test_one_with_a_name_does_not_nor_of_nodes_that_run(home: Path) -> Non
         await (await other.register_agent(7)).send(9, b"x", durable=True)
         unnamed = await mesh.node(None)
         assert [name for name, _ in node_of(unnamed).home.idle_journals().items()] == []
-        assert told(unnamed) == []
+        assert reported(unnamed) == []
     async with Mesh(home) as mesh:
-        assert told(await mesh.node("named")) == []
+        assert reported(await mesh.node("named")) == []
 
 
 @in_loop

@@ -83,7 +83,7 @@ def test_without_syncs_a_power_off_loses_messages(monkeypatch: pytest.MonkeyPatc
 
 @pytest.mark.slow
 def test_the_seed_decides_it_all() -> None:
-    (first, trace), (second, again) = run(3), span(3)
+    (first, trace), (second, again) = run(3), run(3)
     assert (first.stored, first.done, trace) == (second.stored, second.done, again)
 
 
