@@ -1,4 +1,13 @@
-"""Was in messages."""
+"""What nodes say about themselves and about each other: records, contacts and signed statements.
+
+A *record* (``NodeRecord``) is a node's whole description of itself, with its agents. A *contact* is the small part of
+it that is needed to dial the node. A *statement* is a signed claim that a node is alive, has left, or is silent. The
+membership protocol (``zmesh.registry.protocol``) spreads statements, and fetches each record by its hash. The types are
+defined in this layer because security and transport need them too.
+
+The structures with ``array_like`` are sent as MessagePack arrays of their fields, in this order. A new field goes last
+and has a default. The limits in the annotations are checked when a message is decoded.
+"""
 
 from __future__ import annotations
 
@@ -61,12 +70,12 @@ class StrongPart(enum.IntEnum):
 class VoterPreference(enum.IntEnum):
     """How likely a node is to stay, which decides whether it votes in the strong store."""
 
-    UNKNOWN = 0  # it is of an earlier version
-    STAYS = 1  # it says so, as ``zmesh-node`` does
+    UNKNOWN = 0  # it runs an earlier version
+    STAYS = 1  # it is configured as a voter, as ``zmesh-node`` is
     NAMED = 2  # a program that has chosen its node's name
     UNNAMED = 3  # a program that has taken any free name of its machine
     WORKER = 4  # a child process of a server or a pool
-    NO_VOTE = 5  # it says so
+    NO_VOTE = 5  # it is configured not to vote
 
 
 @exported_from("zmesh.security")
@@ -81,7 +90,7 @@ class AuthorityPart(enum.IntEnum):
 class RelayPart(enum.IntEnum):
     """Whether a node forwards for members that cannot be dialled."""
 
-    UNKNOWN = 0  # it is of an earlier version, which cannot call through a relay either
+    UNKNOWN = 0  # it runs an earlier version, which cannot call through a relay either
     DECLINES = 1
     OFFERS = 2
 
@@ -91,7 +100,7 @@ class RelayAddress(Struct, array_like=True, frozen=True):
 
     relay: Name
     offset: Annotated[int, Meta(ge=0, le=9)]  # the relay's port, counted from its first one
-    serial: Count  # grows with each new line to a relay
+    serial: Count  # grows with each new tunnel to a relay
 
 
 class AgentRecord(Struct, array_like=True, frozen=True):
@@ -135,9 +144,8 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     voter_count: Annotated[int, Meta(ge=0, le=MAX_VOTERS)] = 0  # the voters that it asks for; 0 for the default
     voters: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()  # of the strong store, while it leads that
     supports_rulings: bool = False  # it follows amendments, and answers AskRulings and AskInventory
-    max_unicast_bytes: Count = (
-        0  # it takes published messages up to this size over links, and keeps the newest for viewers
-    )
+    # it accepts published messages up to this size over links, and supports conflating subscribers
+    max_unicast_bytes: Count = 0
     relay_part: Count = 0  # a ``RelayPart``
     via: Annotated[
         tuple[RelayAddress, ...], Meta(max_length=MAX_RELAYS)
@@ -188,7 +196,8 @@ def contact_of(record: NodeRecord) -> Contact:
     """The part of a record that peers pass on to third nodes."""
     relays = [f"via..{via.serial}.{via.offset}.{via.relay.replace('/', ':')}" for via in record.via]
     more = [f"at..{port}.{host}"[:255] for host, port in record.more_addresses]
-    hosts = (*(*record.hosts, *more)[: MAX_HOSTS - len(relays)], *relays)
+    direct = (*record.hosts, *more)[: MAX_HOSTS - len(relays)]
+    hosts = (*direct, *relays)
     return Contact(record.node_id, record.incarnation, hosts, record.introduction_port, record.machine)
 
 
@@ -198,14 +207,17 @@ def addresses_of(contact: Contact) -> list[tuple[str, int]]:
     for host in contact.hosts:
         if ".." not in host:
             addresses.append((host, contact.introduction_port))
-        elif (match := _AT.fullmatch(host)) and 0 < int(match[1]) < 65_536:
+            continue
+        match = _AT.fullmatch(host)
+        if match and 0 < int(match[1]) < 65_536:
             addresses.append((match[2], int(match[1])))
     return addresses
 
 
 def relays_of(contact: Contact) -> list[RelayAddress]:
     """The members through which a node can be called."""
-    found = [match for host in contact.hosts if ".." in host and (match := _VIA.fullmatch(host))]
+    matches = [_VIA.fullmatch(host) for host in contact.hosts if ".." in host]
+    found = [match for match in matches if match]
     return [RelayAddress(match[3].replace(":", "/"), int(match[2]), int(match[1])) for match in found[:MAX_RELAYS]]
 
 
@@ -233,13 +245,16 @@ class MemberEvent(Struct, frozen=True):
 # -- statements --------------------------------------------------------------------------------------------------------
 #
 # Other nodes forward statements, so each carries its author's signature: nobody can make another node join, leave or
-# move, or accuse in its name. The core holds no key: a ``Signer`` signs for this node and checks other signatures.
+# move, or accuse in its name. The protocol holds no key: a ``Signer`` signs for this node and checks other signatures.
 
 TOKEN_BYTES: Final = 8
 
 
 class Alive(Struct, array_like=True, frozen=True, tag=1, dict=True):
-    """A node's statement that it lives, with its contact, certificate and record hash. The highest ``order`` counts.
+    """A node's statement that it is alive, with its contact, certificate and record hash.
+
+    Of two statements about one node, the one with the higher ``order`` counts. The *incarnation* grows with each start
+    of the node, the *life* with each removal that it refutes, and the *version* with each change of its record.
 
     ``dict`` makes room for the cached properties, which follow from the fields and are not sent.
     """
@@ -318,7 +333,7 @@ class Accusation(Struct, array_like=True, frozen=True, tag=3):
 
 
 class Removal(Struct, array_like=True, frozen=True, tag=4):
-    """These observers' proof that a life has ended. The node that collected the accusations need not be trusted."""
+    """The observers' proof that a life has ended. The node that collected the accusations need not be trusted."""
 
     node_id: Name
     incarnation: Count
@@ -331,7 +346,7 @@ Statement = Alive | Left | Accusation
 
 
 class Signer(Protocol):
-    """Signs for this node, and checks signatures."""
+    """Signs statements for this node, and verifies the signatures of others."""
 
     def sign(self, payload: bytes) -> bytes:
         """Sign with this node's key."""

@@ -10,15 +10,20 @@ from zmesh.base.records import AgentRecord
 from zmesh.base.wildcards import matches
 from zmesh.errors import UnknownAgent
 
-NAMED_IDLERS: Final = 5  # in one error's text
+NAMED_IDLERS: Final = 5  # agents that one error message names
 
 MAX_CACHED_GROUPS: Final = 4096  # groups whose queues are cached
-Entry = tuple[int, str, bool, int]
+Entry = tuple[int, str, bool, int]  # agent id, node id, healthy, weight
 Key = TypeVar("Key", bound=Hashable)
 
 
 class AgentIndex:
-    """Agents by id, by capability and by queue. The caller knows which of their nodes take work."""
+    """All agents of the mesh by id, by capability and by queue.
+
+    The lists are kept sorted, so that all nodes see the candidates in the same order. Several nodes may announce the
+    same id; the one that registered it first comes first. The index does not know which nodes accept work: callers pass
+    that as ``idle``.
+    """
 
     def __init__(self) -> None:
         # agent id -> the nodes that announce it, and since when; the first one has the right to it
@@ -36,7 +41,7 @@ class AgentIndex:
         self._list(node_id, agent)
 
     def claim(self, node_id: str, agent_id: int, since_ms: int) -> None:
-        """Correct since when an agent is on a node."""
+        """Correct the time since which an agent is on a node."""
         others = [home for home in self._homes[agent_id] if home[1] != node_id]
         self._homes[agent_id] = sorted([*others, (since_ms, node_id)])
 
@@ -97,25 +102,31 @@ class AgentIndex:
         if found is None:
             if len(self._queues_of) >= MAX_CACHED_GROUPS:
                 self._queues_of.clear()
-            found = self._queues_of[group] = sorted(queue for queue in self._queued if matches(queue[0], group))
+            found = sorted(queue for queue in self._queued if matches(queue[0], group))
+            self._queues_of[group] = found
         return found
 
     def members(self, queue: tuple[str, str], idle: Callable[[str], str]) -> list[tuple[int, str, int]]:
         """The members of a queue that are healthy and take work. If there are none, all members."""
         members = self._queued.get(queue, ())
-        ready = [one for one in members if one[2] and not idle(one[1])]
-        return [(agent_id, node_id, weight) for agent_id, node_id, _, weight in ready or members]
+        ready = [
+            (agent_id, node_id, weight)
+            for agent_id, node_id, healthy, weight in members
+            if healthy and not idle(node_id)
+        ]
+        return ready or [(agent_id, node_id, weight) for agent_id, node_id, _, weight in members]
 
     def _why_none(self, capability: str, idle: Callable[[str], str]) -> str:
         """Name the agents with the capability that get no work, and why. If there are none, name all capabilities."""
         capable = self._capable.get(capability, ())
         if not capable:
             return f"; capabilities known: {', '.join(sorted(self._capable)) or 'none'}"
-        idlers = [
-            f"agent {agent_id} is not well" if not healthy else f"agent {agent_id} is on node {node_id}, which {why}"
-            for agent_id, node_id, healthy, _ in capable[:NAMED_IDLERS]
-            for why in [idle(node_id)]
-        ]
+        idlers = []
+        for agent_id, node_id, healthy, _ in capable[:NAMED_IDLERS]:
+            if healthy:
+                idlers.append(f"agent {agent_id} is on node {node_id}, which {idle(node_id)}")
+            else:
+                idlers.append(f"agent {agent_id} is not well")
         more = f", and {len(capable) - NAMED_IDLERS} more" if len(capable) > NAMED_IDLERS else ""
         return f" now: {', '.join(idlers)}{more}"
 

@@ -1,4 +1,4 @@
-"""Was in interfaces."""
+"""The notices that the control thread sends to the event loop. They are immutable, so both threads may hold them."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ class PeerNotice(Struct, frozen=True):
     curve_public: bytes  # Z85
     fingerprint: str
     is_wide: bool = False  # the mesh has too many members for connections between all of them
-    members: int = 0  # in the view, of which the others may not have been reported yet
-    shift: int = 0  # at ``host``, its ports are so much higher than in its record
+    members: int = 0  # the size of the view; some of its members may not have been reported yet
+    shift: int = 0  # at ``host``, its ports are this much higher than in its record, because they are forwarded
     path: NetworkPath = DIRECT
 
 

@@ -15,7 +15,11 @@ T = TypeVar("T")
 
 
 class EventStream(Generic[T]):
-    """Gives every event to every watcher, in order and without gaps."""
+    """Gives every event to every watcher, in order and without gaps.
+
+    ``emit`` never waits. Each watcher has a bounded queue of its own, so a slow one delays nobody else. A watcher whose
+    queue overflows gets an error instead of a stream with a gap.
+    """
 
     def __init__(self) -> None:
         self._watchers: list[_Watcher[T]] = []

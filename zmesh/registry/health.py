@@ -1,8 +1,8 @@
 """Health checks: an agent whose check fails is not chosen by capability until the check passes again.
 
-One failure is enough to make an agent unhealthy, and one success to make it healthy again. A check that should be more
-patient must do so itself. An agent with a check is unhealthy until the check has passed once, so that nothing reaches
-it by capability before it is ready.
+One failure is enough to make an agent unhealthy, and one success to make it healthy again. A check that should tolerate
+single failures must count them itself. An agent with a check is unhealthy until the check has passed once, so that
+nothing reaches it by capability before it is ready.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class HealthCheck(Struct, frozen=True):
 class HealthMonitor:
     """Runs the health checks of this node's agents.
 
-    ``changed`` is called after agents have become healthy or unhealthy: once for all of one turn of the loop.
+    ``changed`` is called after agents have become healthy or unhealthy: once for all changes in one tick of the loop.
     """
 
     def __init__(self, changed: Callable[[], None], tasks: Tasks) -> None:

@@ -12,16 +12,21 @@ from zmesh.errors import RequestTimeout
 from zmesh.registry.registry import Registry
 
 MEETING_S: Final = 2.0  # after this node's start; expected nodes that have not even answered by then count as absent
-SLOW_PEER_TIMEOUT_S: Final = (
-    15.0  # the same for nodes that have answered, or run on this machine: the line or the node is slow
-)
+# The same for nodes that have answered, or run on this machine: the network or the node is slow.
+SLOW_PEER_TIMEOUT_S: Final = 15.0
 GOSSIP_S: Final = 0.1  # for the nodes that were met to name all others
-RECOUNT_S: Final = 0.25  # between two looks at how many nodes are expected
-POLL_INTERVAL_S: Final = 0.05  # between two looks at who has answered
+RECOUNT_S: Final = 0.25  # between two counts of the expected nodes
+POLL_INTERVAL_S: Final = 0.05  # between two checks of who has answered
 
 
 class InitialSync:
-    """The nodes that a new node should meet before it decides anything as if it were alone."""
+    """Lets a node that has just started wait until it knows the mesh.
+
+    Right after the start, the registry is empty although other nodes may be running. A call made then would fail with
+    "unknown agent". So callers first wait here, in two stages: until the expected nodes have been *met* (``are_met``),
+    and until those have named all others and the registry lists them (``is_complete``). Both stages end after a
+    timeout, because expected nodes may be down.
+    """
 
     def __init__(
         self,
@@ -45,9 +50,9 @@ class InitialSync:
         self._are_local = False
         self._count_at = 0.0
         self._are_met = False
-        self._gossiped_at = 0.0
+        self._gossiped_at = 0.0  # when the nodes that were met should have named all others; 0 if none were met
         self._unreported: set[str] | None = None  # the nodes that those that were met have named
-        self.is_synced = False  # whether they have named all others, as ``wait_for_agent`` found last
+        self.is_synced = False  # the result of ``is_complete`` at the last ``wait_for_agent``, for hot paths
 
     def are_met(self) -> bool:
         """Whether the expected nodes have been met, or have had enough time."""
@@ -55,7 +60,7 @@ class InitialSync:
         if not self._are_met and now >= self._deadline:
             self._are_met = True
         elif not self._are_met:
-            if now >= self._count_at:  # again and again, since some may be about to leave
+            if now >= self._count_at:  # repeatedly, since some may be about to leave
                 self._expected, self._are_local = self._count_expected()
                 self._count_at = now + RECOUNT_S
             has_met = len(self._registry.records_up()) > self._expected  # this node is one of them
@@ -73,7 +78,10 @@ class InitialSync:
             return False
         if not self._gossiped_at or now >= self._deadline:
             return True
-        self._unreported = self._awaited() if self._unreported is None else self._unreported & self._awaited()
+        if self._unreported is None:
+            self._unreported = self._awaited()
+        else:
+            self._unreported = self._unreported & self._awaited()
         return not self._unreported
 
     async def wait(self) -> None:
@@ -98,7 +106,10 @@ class InitialSync:
     async def _wait(self, condition: Callable[[], bool], timeout_s: float) -> None:
         """Wait until the condition is true. Not only the registry's changes can make it true."""
         ends_at = self._clock() + timeout_s
-        while not condition() and (left_s := ends_at - self._clock()) > 0:
+        while not condition():
+            left_s = ends_at - self._clock()
+            if left_s <= 0:
+                return
             with suppress(RequestTimeout):
                 await self._registry.table.wait(condition, min(POLL_INTERVAL_S, left_s), "nobody was met")
 

@@ -70,7 +70,7 @@ class RegistryEvent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ListedNode:
-    """A node, as this one knows it. ``routable`` is false once messages for the node are no longer held."""
+    """One node of the table. ``routable`` is false once messages for the node are no longer held."""
 
     __slots__ = (
         "agents",
@@ -240,10 +240,11 @@ class MemberTable:
         return self.last_heard_ms(node) if node is not None else 0
 
     def is_present(self, node_id: str) -> bool:
+        """Whether a listed node is up or only suspected. Raises ``KeyError`` for other nodes."""
         return self.nodes[node_id].liveness is not NodeStatus.DISCONNECTED
 
     def is_gone(self, node_id: str) -> bool:
-        """Whether the node has left, or was declared dead. Other nodes may be unknown here."""
+        """Whether the node has left, or was declared dead. False for a node that is not listed."""
         node = self.nodes.get(node_id)
         return node is not None and not self.is_present(node_id)
 
@@ -255,7 +256,7 @@ class MemberTable:
         return self.nodes[node_id].liveness is NodeStatus.ACTIVE
 
     def supports_policies(self, node_id: str) -> bool:
-        """Whether the node's version has policies, notes about them, and sealed messages."""
+        """Whether the node's version supports policies, the requests about them, and sealed messages."""
         node = self.nodes.get(node_id)
         return node is not None and node.record.has_policies
 
@@ -275,18 +276,22 @@ class MemberTable:
         return node is not None and node.record.supports_audit
 
     def last_heard_ms(self, node: ListedNode) -> int:
+        """The time of the node's last sign of life, in ms since the epoch; 0 if there was none."""
         if node.is_self:
             return self._wall_ms()
         return max(node.heard_ms, self._last_heard_ms(node.record.node_id) or 0)
 
     def info(self, node: ListedNode) -> NodeInfo:
+        """The node as users see it."""
         return node.info(self.last_heard_ms(node), self._connection_to(node.fingerprint))
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
     def add_self(self, record: NodeRecord, host: str, fingerprint: str) -> None:
         """Add this node itself."""
-        node = self.own = self.nodes[record.node_id] = ListedNode(record, host, fingerprint, is_self=True)
+        node = ListedNode(record, host, fingerprint, is_self=True)
+        self.own = node
+        self.nodes[record.node_id] = node
         self._up = None
         self._emit(self._event(node, RegistryEventKind.NODE_JOINED))
 
@@ -308,7 +313,8 @@ class MemberTable:
         before = node.info(0) if node is not None and is_watched else None
         if node is None:
             node = self.nodes[record.node_id] = ListedNode(record, host, fingerprint)
-        node.host, node.fingerprint = host or node.host, fingerprint or node.fingerprint
+        node.host = host or node.host
+        node.fingerprint = fingerprint or node.fingerprint
         node.shift = shift
         node.relay = relay
         node.liveness = LIVENESS_AFTER.get(event.kind, node.liveness)
@@ -373,6 +379,7 @@ class MemberTable:
     def _replace_agents(
         self, node: ListedNode, agents: tuple[AgentRecord, ...], has_moved: bool = False, has_restarted: bool = False
     ) -> None:
+        """Set all agents of a node, update the index, and emit an event for each difference."""
         before = node.agents
         after = {agent.agent_id: agent for agent in agents}
         gone = [agent for agent_id, agent in before.items() if agent_id not in after]
@@ -382,7 +389,7 @@ class MemberTable:
         node_id = node.record.node_id
         if gone and (has_restarted or not node.routable):
             node.former_agents = frozenset(before)
-        if has_restarted:  # others may have taken over its ids: it has registered its agents anew
+        if has_restarted:  # others may have taken over its ids: it has registered its agents again
             node.seen_ms = 0
             for agent in remaining:
                 self.index.claim(node_id, agent.agent_id, self._since(node, agent))
@@ -422,6 +429,7 @@ class MemberTable:
         return self._events.watch(self._snapshot)
 
     async def wait(self, condition: Callable[[], bool], timeout_s: float, error_text: str) -> None:
+        """Wait until a change makes the condition true. Raises ``RequestTimeout`` or ``NotJoined`` with the text."""
         self.thread.check()
         check_timeout(timeout_s)
         try:
@@ -432,7 +440,8 @@ class MemberTable:
                     self._changed.clear()
                     await self._changed.wait()
         except TimeoutError:
-            reason = f": {why}" if (why := self.why_missing()) else ""
+            why = self.why_missing()
+            reason = f": {why}" if why else ""
             raise RequestTimeout(f"{error_text} within {timeout_s:g} s{reason}") from None
 
     def _snapshot(self) -> list[RegistryEvent]:
@@ -457,10 +466,13 @@ class MemberTable:
         return [RegistryEvent(kind=kind, node=info, agent=node.agent(one, info.last_heartbeat)) for one in agents]
 
     def _emit_agents(self, node: ListedNode, kind: RegistryEventKind, agents: Sequence[AgentRecord]) -> None:
-        if agents:
-            self._emit(*(self._agent_events(node, kind, agents) if self._events.is_watched else ()))
+        if not agents:
+            return
+        events = self._agent_events(node, kind, agents) if self._events.is_watched else []
+        self._emit(*events)
 
     def _emit(self, *events: RegistryEvent) -> None:
+        """Wake the calls that wait, even without events, and give the events to the watchers."""
         self._changed.set()
         for event in events:
             self._events.emit(event)

@@ -48,7 +48,7 @@ class Registry:
     ) -> None:
         """``shared_id(agent_id, node_id)`` is called when that node has an agent with the id of an agent here.
 
-        ``connection_to`` is that of the ``Transports``. ``why_not_dialled`` explains why a peer has no way to this
+        ``connection_to`` is that of the ``Transports``. ``why_not_dialled`` explains why a peer cannot dial this
         node.
         """
         self.table = MemberTable(last_heard_ms, wall_ms, shared_id, connection_to, why_not_dialled)
@@ -230,8 +230,10 @@ class Registry:
         try:
             found = self.table.index.capable(capability, self._why_idle)
         except UnknownAgent as error:
-            raise (UnknownAgent(f"{error}; {why}") if (why := self.table.why_missing()) else error) from None
-        return [one for one in found if self.home_of(one[0]) == one[1]] or found
+            if why := self.table.why_missing():
+                raise UnknownAgent(f"{error}; {why}") from None
+            raise
+        return [entry for entry in found if self.home_of(entry[0]) == entry[1]] or found
 
     def is_offered(self, name: str | tuple[str, str]) -> bool:
         """Whether any agent has this capability, or is in this queue (group, name)."""

@@ -1,1 +1,23 @@
-"""The control thread of a real node: admission, introductions and heartbeats."""
+"""The control thread of a real node: admission, handshakes and heartbeats.
+
+A node whose event loop is busy must not look dead. So everything that keeps a node in the mesh runs on a thread of its
+own, with its own sockets: the *control plane*. The decisions are made by the state machines of
+``zmesh.registry.protocol``; this package does their I/O. The event loop calls ``ControlPlane``, and gets the notices of
+``zmesh.registry.control_events`` back.
+
+A *handshake* is the first exchange of certificates between two nodes, on the introduction port. Messages to users call
+it an introduction. The *CURVE handshake* is ZeroMQ's own, at the start of every connection.
+
+- ``thread``: ``ControlPlane``, the loop of the thread, and the detectors of a stalled thread or event loop; start here
+- ``context``: what the parts below share
+- ``admission``: which keys may connect, and reports of clients that may not
+- ``handshake``: both sides of the handshake, and the enrolment of a new machine
+- ``membership``: drives the membership protocol
+- ``member_events``: turns its changes into notices for the event loop
+- ``rulings``: stores and applies revocations, roles and the policy
+- ``connections``: the poll loop, routes, outgoing connections and port probes
+- ``one_way``: reports peers that reach this node, but cannot be dialled
+- ``nat_traversal``: finds out whether this node can be dialled, and gets it relays if not
+- ``dial_back``: answers peers that ask the same about themselves
+- ``dial_probes``: checks whether a node answers at all its ports
+"""

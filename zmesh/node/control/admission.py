@@ -1,7 +1,7 @@
 """Decides who may connect to this node, and reports clients that may not.
 
 ZeroMQ asks the ``ZapHandler`` (ZeroMQ RFC 27) about every new connection. It looks in the ``AllowList`` of nodes with a
-verified certificate, which came from a membership view or an introduction. ``ListenerMonitor`` reports connections that
+verified certificate, which came from a membership view or a handshake. ``ListenerMonitor`` reports connections that
 fail before that.
 """
 
@@ -49,9 +49,10 @@ class AdmittedNode(Struct, frozen=True):
 
 
 class AllowList:
-    """The admitted nodes with their one key each. Only this list decides who may connect.
+    """The admitted nodes, with one key each. Only this list decides who may connect.
 
-    For the control thread only.
+    A node is admitted when its certificate has been verified, in a handshake or in a view. It is *forgotten* some time
+    after it has died or left, and *expelled* at once when it is revoked. For the control thread only.
     """
 
     def __init__(self) -> None:
@@ -151,13 +152,13 @@ class AllowList:
 REQUEST_FRAMES: Final = 9  # routing id, delimiter, version, request id, domain, address, identity, mechanism, CURVE key
 KEY_BYTES: Final = 32
 
-# A client that ZAP tells to try again only does so when its handshake times out, 3 s later (tested with libzmq 4.3.5).
+# A client that ZAP tells to try again only does so after 3 s, when its CURVE handshake times out (libzmq 4.3.5).
 # An unknown node may be admitted in a moment. Therefore its request is held, and answered before that time.
-HOLD_S: Final = 1.0  # the request waits for this time, and until the next review
-CONTROL_HOLD_S: Final = 10.0  # the same at the control port, whose handshakes may take 12 s
+HOLD_S: Final = 1.0  # the request waits for this time, and until the next ``reconcile``
+CONTROL_HOLD_S: Final = 10.0  # the same at the control port, whose CURVE handshakes may take 12 s
 MAX_HELD: Final = 1024
 # How much later than its neighbours a node may learn of another one. This is the longest wait of joins for a common
-# view, plus two stewards that do nothing, plus the introduction that follows if that is not enough.
+# view, plus two leaders that do nothing, plus the handshake that follows if that is not enough.
 STRANGER_GRACE_S: Final = 10.0
 MAX_STRANGERS: Final = 1024
 MAX_ADDRESSES: Final = 1024
@@ -421,7 +422,7 @@ class ListenerMonitor:
                 shut_down(descriptor, address)
 
     def reconcile(self) -> None:
-        """Report unfinished handshakes from addresses from which no node was ever admitted.
+        """Report unfinished CURVE handshakes from addresses from which no node was ever admitted.
 
         Members leave handshakes unfinished too. They hang up at once when they probe a port, so that the address cannot
         be read. On a busy machine, their handshake may take longer than libzmq allows. And they may look for the node

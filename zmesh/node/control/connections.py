@@ -45,13 +45,15 @@ from zmesh.transport.zeromq import (
     needs_files,
 )
 
+# -- the poll loop -----------------------------------------------------------------------------------------------------
+
 # The poll watches the descriptors of the sockets. A ``zmq.Poller`` would check every socket each time: a node has
 # about thirty, of which usually one is ready. A ZeroMQ descriptor only reports once that the socket's state may have
 # changed. Therefore a watched socket is checked when its descriptor reports, after its callback, and when the watch
 # begins. While it is watched, only its callback may use it.
 
 WAKE_BYTES: Final = 4096
-MAX_READY: Final = 256  # descriptors handled in one turn
+MAX_READY: Final = 256  # descriptors handled in one tick
 IN: Final = int(zmq.POLLIN)
 IN_OR_OUT: Final = int(zmq.POLLIN | zmq.POLLOUT)
 
@@ -189,12 +191,14 @@ def receive_frames(source: zmq.Socket[bytes]) -> list[zmq.Frame]:
     return frames
 
 
+# -- outgoing connections ----------------------------------------------------------------------------------------------
+
 # With ``IMMEDIATE`` set, ZeroMQ queues no frames for a peer without a connection. Otherwise they would reach the next
 # process that takes the port. Frames that cannot be sent yet wait in ``ControlLinks`` until the connection is up, the
 # newest of each kind.
 
 RECONNECT_MS = 50  # short at first, so that a restarted node is reached before it is missed
-RECONNECT_MAX_MS = 1000  # the link to a dead node is closed, so this does not go on for long
+RECONNECT_MAX_MS = 1000  # the link to a dead node is closed, so this does not continue for long
 CONNECT_TIMEOUT_S = 3.0
 GOODBYE_LINGER_MS = 500
 SEND_QUEUE = 10_000  # frames; this is minutes of heartbeats, so no healthy connection reaches it
@@ -271,7 +275,7 @@ class ControlLinks:
         return link.route if link is not None and link.is_connected else None
 
     def is_shaking_hands(self, node_id: str) -> bool:
-        """Whether the node's machine has accepted our first connection, and its handshake is still under way."""
+        """Whether the node's machine has accepted our first connection, and its CURVE handshake is still running."""
         link = self.open_links.get(node_id)
         return link is not None and link.is_accepted and not link.is_connected
 
@@ -305,7 +309,7 @@ class ControlLinks:
         return any(link.waiting for link in self.open_links.values())
 
     def drop_waiting(self) -> None:
-        """Drop the waiting frames, which are pointless before a goodbye."""
+        """Drop the waiting frames, which are pointless when this node leaves."""
         for link in self.open_links.values():
             self.unsent += len(link.waiting)
             link.waiting.clear()
@@ -330,7 +334,7 @@ class ControlLinks:
             self.close(node_id, GOODBYE_LINGER_MS if flush else 0)
 
     def reconcile(self) -> bool:
-        """Report connections that have been down for ``CONNECT_TIMEOUT_S``. Call this each second until all are up.
+        """Report connections that have been down for ``CONNECT_TIMEOUT_S``. Call this once per second until all are up.
 
         Returns whether they are.
         """
@@ -407,6 +411,8 @@ def report_no_more_files(incidents: IncidentLog, own: str, peer: str, error: NoM
     incidents.report(IncidentKind.NO_MORE_FILES, source=own, reason=f"no connection to {peer} can be made now: {error}")
 
 
+# -- host names --------------------------------------------------------------------------------------------------------
+
 # Host names are resolved on separate threads. libzmq would resolve them in its I/O thread, and delay every connection.
 
 MAX_LOOKUPS = 64  # at once; a name server that does not answer holds each for about 10 s
@@ -450,6 +456,8 @@ class Resolver:
             self._slots.release()
 
 
+# -- routes ------------------------------------------------------------------------------------------------------------
+
 IDLE_S: Final = 30.0  # idle time after which a connection is closed; neighbours send every second
 MAX_WAITING: Final = 64  # frames for one node
 MAX_WAITERS: Final = 256  # nodes with waiting frames
@@ -470,7 +478,7 @@ class PeerRoutes:
     one, we *guess* that one, and introduce ourselves only if no connection can be made there.
 
     In a mesh of up to ``near_size`` members, routes to all members are found at once, so that no message has to wait.
-    In a larger mesh this would take n introductions for each node, so a route is found when there is a message to send.
+    In a larger mesh this would take n handshakes for each node, so a route is found when there is a message to send.
     """
 
     def __init__(
@@ -493,19 +501,19 @@ class PeerRoutes:
         self._introduce = introduce
         self._incarnation_of = incarnation_of
         self._found: dict[str, Contact] = {}  # for each node, the contact for which its route was found
-        self._met: set[str] = set()  # nodes that know us from an introduction
+        self._met: set[str] = set()  # nodes that know us from a handshake
         self._handshakes: dict[str, _Handshake] = {}  # the last one requested, by node
         self._waiting: dict[str, dict[str, bytes]] = {}
         self._sent_at: dict[str, float] = {}
         self._answering: dict[tuple[str, tuple[str, ...]], str] = {}  # by machine and hosts: where a node answered last
         self._guessed: dict[str, Contact] = {}  # nodes whose route is a guess
         self._rivals: set[str] = set()  # route keys of nodes that use a member's name: see ``key_of``
-        self._path = DIRECT  # with this node's part of every way
+        self._path = DIRECT  # with this node's part of every path
 
     def key_of(self, contact: Contact) -> str:
         """The key of a node's route: its name, or name and incarnation if another start of it is the member.
 
-        Otherwise a node with a copy of a member's keys would be asked in its place whether the member is alive.
+        Otherwise a node with a copy of a member's keys would be asked whether the member is alive.
         """
         incarnation = self._incarnation_of(contact.node_id)
         if incarnation is None or incarnation == contact.incarnation:
@@ -538,7 +546,7 @@ class PeerRoutes:
             self._request_handshake(to)
 
     def greeted_by(self, contact: Contact, *, is_in_burst: bool = False) -> None:
-        """Note that a node has introduced itself. It knows us then, so a guess of its route spares an introduction."""
+        """Handle a node's handshake with us. It knows us then, so a guess of its route spares a second handshake."""
         if is_in_burst and _has_one_address(contact) and len(self._answering) < MAX_MACHINES:
             self._answering.setdefault((contact.machine, contact.hosts), contact.hosts[0])
         if self._found.get(contact.node_id) != contact and self._guess(contact):
@@ -555,7 +563,7 @@ class PeerRoutes:
         return True
 
     def try_relay(self, to: Contact, host: str, port: int, path: NetworkPath) -> None:
-        """Replace a relayed route from an earlier contact. The introduction that is under way may correct it."""
+        """Replace a relayed route from an earlier contact. The handshake that is running may correct it."""
         before = self.open_links.route_of(to.node_id)
         admitted = self.allowed.by_name(to.node_id)
         if before is not None and before.path.relay and admitted is not None and self._found.get(to.node_id) != to:
@@ -567,15 +575,12 @@ class PeerRoutes:
             self.find_again(contact)
 
     def find_if_cheap(self, to: Contact) -> None:
-        """Note the contact of a member in a wide mesh.
-
-        Find a route only if that is free, or if there was one before.
-        """
+        """Find a route to a member of a wide mesh only if that needs no handshake, or if there was one before."""
         if _has_one_address(to) or self.open_links.route_of(to.node_id) is not None:
             self.find(to, is_member=True)
 
     def met(self, contact: Contact, route: ControlAddress) -> None:
-        """Use the route from an introduction. A direct one wins over a relay; else a connection that is up stays."""
+        """Use the route from a handshake. A direct one wins over a relay; else a connection that is up stays."""
         key = self.key_of(contact)
         self._met.add(key)
         self._guessed.pop(key, None)
@@ -583,13 +588,17 @@ class PeerRoutes:
             if len(self._answering) >= MAX_MACHINES:
                 self._answering.clear()
             self._answering[contact.machine, contact.hosts] = route.host
-        current = self.open_links.connected_route(key) if self._found.get(key) == contact else None
-        if self._found.get(key) == contact and (known := self.open_links.route_of(key)) is not None:
-            if known.path.relay and not route.path.relay:
-                current = None
-            elif route.path.relay and not known.path.relay:
-                current = known
-        self._use(contact, route if current is None or current.curve_public != route.curve_public else current)
+        kept = self._route_to_keep(key, route) if self._found.get(key) == contact else None
+        self._use(contact, route if kept is None or kept.curve_public != route.curve_public else kept)
+
+    def _route_to_keep(self, key: str, new: ControlAddress) -> ControlAddress | None:
+        """The present route, if it should stay in use instead of the new one."""
+        known = self.open_links.route_of(key)
+        if known is not None and known.path.relay and not new.path.relay:
+            return None
+        if known is not None and new.path.relay and not known.path.relay:
+            return known
+        return self.open_links.connected_route(key)
 
     def reconnect(self, *, is_hidden: bool) -> list[str]:
         """Replace all connections, because this node's network has changed. Returns the nodes that have a route."""
@@ -607,7 +616,7 @@ class PeerRoutes:
         return replace(route, path=replace(self._path, relay=route.path.relay, proxy=route.path.proxy))
 
     def find_again(self, contact: Contact) -> None:
-        """Look for another route, because the connection broke or cannot be established.
+        """Search for another route, because the connection broke or cannot be established.
 
         The old route stays in use meanwhile.
         """
@@ -631,7 +640,7 @@ class PeerRoutes:
 
     def settled(self, node_id: str) -> None:
         """Forget the rivals for this name, since it is now decided which node has it."""
-        for key in [key for key in self._rivals if key.rpartition("#")[0] == node_id] if self._rivals else ():
+        for key in [key for key in self._rivals if key.rpartition("#")[0] == node_id]:
             self._rivals.discard(key)
             self.forget(key)
 
@@ -669,7 +678,8 @@ class PeerRoutes:
         key = self.key_of(contact)
         if key != contact.node_id:
             self._rivals.add(key)
-        self._found[key], route = contact, self._with_own_path(route)
+        route = self._with_own_path(route)
+        self._found[key] = contact
         if self.open_links.route_of(key) != route:
             self.open_links.set_route(key, route)
         for kind, frame in self._waiting.pop(key, {}).items():
@@ -681,6 +691,8 @@ def _has_one_address(contact: Contact) -> bool:
     """Whether the contact itself gives the route: one host, which is an IP address and not a name."""
     return len(contact.hosts) == 1 and is_literal(contact.hosts[0])
 
+
+# -- port probes -------------------------------------------------------------------------------------------------------
 
 MAX_PROBES: Final = 64  # at once; beyond this, a machine counts as not answering
 

@@ -1,6 +1,6 @@
-"""Tells other nodes whether they can be dialled, and looks for direct ways to those that are relayed.
+"""Answers whether other nodes can be dialled, and searches for direct paths to those that are relayed.
 
-For the control thread. docs/design/21-relays.md explains it, and ``own_reach.py`` has the side that asks.
+For the control thread. docs/design/21-relays.md explains it, and ``nat_traversal.py`` has the side that asks.
 """
 
 from __future__ import annotations
@@ -22,13 +22,19 @@ from zmesh.node.control.one_way import MAX_UNREACHED
 from zmesh.registry.protocol.handshake import MAX_DETAIL, MAX_HINTS, DialBack, HandshakeRequest, RelayQuestion
 from zmesh.transport.relay.thread import RelayThread
 
-DIRECT_RETRY: Final = Backoff(1.0, 10.0)  # for a direct way to a node that is reached through a relay
-CONNECT_S: Final = 2.5  # for a connection of such a look: nobody waits for it, and a first packet may be lost
+# between two searches for a direct path to a node that is reached through a relay
+DIRECT_RETRY: Final = Backoff(1.0, 10.0)
+CONNECT_S: Final = 2.5  # for a connection of such a search: nobody waits for it, and a first packet may be lost
 BUSY_TIMES: Final = 3  # then it is no busy node, but a proxy that accepts every connection
 
 
 class DialBackService:
-    """Dials other nodes to see whether that works."""
+    """Dials other nodes to see whether that works.
+
+    A node cannot find out by itself whether it is behind a NAT or a firewall, so it asks a peer to dial it back. This
+    class answers such questions: with the cause of a failure, and with relays that both nodes may use. It also retries
+    the direct addresses of relayed nodes, so that a relay is used no longer than needed.
+    """
 
     def __init__(
         self,
@@ -79,7 +85,7 @@ class DialBackService:
             reply(DialBack(offers_relay=offers))
 
     def why_not_dialled(self, contact: Contact) -> str:
-        """Cause and remedy, if this node has no way to one that lists relays, or has asked to be dialled; else ""."""
+        """Cause and remedy, if this node has no path to one that lists relays, or has asked to be dialled; else ""."""
         incarnation, failure = self._failures.get(contact.node_id, (0, ""))
         own = self._membership.record
         first = contact.introduction_port
@@ -122,7 +128,7 @@ class DialBackService:
                 yield members[node_id].contact
 
     def find_direct_path(self, contact: Contact) -> None:
-        """Look for a direct way to a node that lists relays."""
+        """Search for a direct path to a node that lists relays."""
         self._direct_checks[contact.node_id] = self._clock() + CONNECT_S, 0
         self._checks.check(contact, max(CONNECT_S, self._settings.probe_wait_s), partial(self._use, contact))
 

@@ -1,7 +1,7 @@
 """Checks whether a node can be dialled directly: for one that asks, and for one that is reached through a relay.
 
 An open port is not enough, since another machine may have the same private address. So the node must answer an
-introduction there, and then its other three ports must be open too.
+handshake there, and then its other three ports must be open too.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from zmesh.registry.protocol.messages import ProbeOutcome
 from zmesh.transport.interfaces import ControlAddress, endpoint_of
 
 MAX_CHECKS: Final = 16  # at the same time
-LATE_GRACE_S: Final = 0.02  # after a deadline: this thread may have stood still, and not read the answers
-SHOWN: Final = 3  # addresses in a sentence
+LATE_GRACE_S: Final = 0.02  # after a deadline: this thread may have been stalled, and not read the answers
+SHOWN: Final = 3  # addresses in one message
 
 Address = tuple[str, int]
 
@@ -51,7 +51,11 @@ class _DialCheck(Struct, eq=False):
 
 
 class DirectChecks:
-    """The running checks, at most one for each node. For the control thread only."""
+    """The running checks, at most one for each node. For the control thread only.
+
+    A check tries all addresses of the node at once. At each it probes the first port, makes a handshake, and probes the
+    other three ports. The first address that passes all steps ends the check.
+    """
 
     def __init__(self, context: ControlContext, request: Callable[[], HandshakeRequest]) -> None:
         self._reactor = context.reactor
@@ -72,13 +76,14 @@ class DirectChecks:
         if earlier is None and len(self._checks) >= MAX_CHECKS:
             return False
         callbacks = [done]
-        if earlier is not None:  # it may have begun before the way was there
+        if earlier is not None:  # it may have begun before the path existed
             callbacks = [*earlier.callbacks[-MAX_CHECKS:], done]
             self._close(earlier)
         check = self._checks[contact.node_id] = _DialCheck(contact, wait_s, self._clock() + wait_s, callbacks)
         is_local = contact.machine == self._request().contact.machine
         addresses = addresses_of(contact)
-        for host, port in [each for each in addresses if is_local or not is_loopback(each[0])] or addresses:
+        usable = [(host, port) for host, port in addresses if is_local or not is_loopback(host)]
+        for host, port in usable or addresses:
             if is_literal(host):
                 self._probe(check, (host, port), 0)
             else:
@@ -105,7 +110,8 @@ class DirectChecks:
     def _expect(self, check: _DialCheck, address: Address, error: str, wait_s: float) -> None:
         check.pending.add(address)
         check.errors[address] = error
-        check.is_late, check.deadline = False, max(check.deadline, self._clock() + wait_s)
+        check.is_late = False
+        check.deadline = max(check.deadline, self._clock() + wait_s)
 
     def _look_up(self, check: _DialCheck, address: Address) -> None:
         def looked_up(found: tuple[str, ...], error: str) -> None:
@@ -150,7 +156,8 @@ class DirectChecks:
         except ProtocolViolation:
             answer = None
         if isinstance(answer, Welcome) and answer.contact.node_id == check.contact.node_id:
-            check.deadline = 0.0 if check.pending == {address} else check.deadline
+            if check.pending == {address}:
+                check.deadline = 0.0  # nothing else is awaited, so the next probe sets the deadline
             self._probe(check, address, 1)
         elif isinstance(answer, Rejection) and answer.code != "self":
             self._fail(check, address, f"the introduction is refused ({answer.code})")

@@ -1,4 +1,4 @@
-"""Introductions and enrolments over ZeroMQ, by which nodes meet that do not know each other's keys.
+"""Handshakes and enrolments over ZeroMQ, by which nodes meet that do not know each other's keys.
 
 ``HandshakeServer`` answers on this node's introduction port. ``HandshakeClient`` connects to those of other nodes, as
 decided by the protocol core (``zmesh/registry/protocol/handshake.py``). With ``enrol``, a new machine asks the
@@ -118,7 +118,11 @@ class _WaitingRequest(Struct, frozen=True):
 
 
 class HandshakeServer:
-    """Answers requests on the introduction port. It keeps no data about clients after the answer."""
+    """Answers requests on the introduction port: handshakes, enrolments and renewals of certificates.
+
+    Anybody who knows the mesh's gate key can connect to this port, so nothing is trusted until the request's
+    certificate or invitation has been verified. The server keeps no data about a client after the answer.
+    """
 
     def __init__(
         self,
@@ -229,8 +233,10 @@ class HandshakeServer:
             verified = self._verifier.verify(request.certificate, self._now_ms(), key)
         except CertificateRefused as refusal:
             rejection = self._reject(str(refusal.reason_code), str(refusal), source)
-            is_able = bool(request.rulings)  # earlier versions cannot read rulings
-            return replace(rejection, rulings=self._rulings.evidence_against(request.certificate) if is_able else ())
+            reads_rulings = bool(request.rulings)  # earlier versions cannot read rulings
+            return replace(
+                rejection, rulings=self._rulings.evidence_against(request.certificate) if reads_rulings else ()
+            )
         if request.contact.node_id != verified.name:
             return self._reject("wrong_name", f"the certificate is for {verified.name}", source)
         answer = self._accept(verified, request)
@@ -344,6 +350,9 @@ class HandshakeServer:
         return Rejection(code, detail)
 
 
+# -- the dialling side -------------------------------------------------------------------------------------------------
+
+
 class _Dealer(Struct):
     socket: zmq.Socket[bytes]
     monitor: SocketMonitor
@@ -351,7 +360,7 @@ class _Dealer(Struct):
     is_answering: bool = False  # it is connected, and may turn out to be a node of this mesh
     is_connected: bool = False  # by its first TCP connection: the request is sent only once
     is_broken: bool = False  # that connection has ended
-    has_spoken: bool = False  # the handshake has begun: it has succeeded, or failed with a reason
+    has_spoken: bool = False  # the CURVE handshake has begun: it has succeeded, or failed with a reason
 
 
 class _Dial(Struct):
@@ -362,7 +371,7 @@ class _Dial(Struct):
 
 
 class DialFailure(enum.Enum):
-    """The reasons why a handshake failed."""
+    """The reasons why a CURVE handshake failed."""
 
     SILENT = "something listens there and has not answered: a busy node, perhaps"
     HUNG_UP = "the connection was closed"  # by a node of another mesh, by one that has just stopped, or by a proxy
@@ -384,7 +393,7 @@ class HandshakeSockets:
 
         ``on_answer(dial, address, frame)`` gets the answer.
 
-        ``on_failure`` is called for each failed handshake. The dial stays open, and ZeroMQ may retry.
+        ``on_failure`` is called for each failed CURVE handshake. The dial stays open, and ZeroMQ may retry.
         ``on_unresolved(dial, reason)`` is called if the host's name has no address.
         """
         self._context = context.zmq_context
@@ -400,7 +409,7 @@ class HandshakeSockets:
         self.opened = 0
 
     def answering(self, is_overdue: Callable[[int], bool]) -> set[str]:
-        """The addresses at which a handshake or an answer is under way, and not overdue. Safe on any thread."""
+        """The addresses at which a CURVE handshake or an answer is pending, and not overdue. Safe on any thread."""
         dials = [dial for number, dial in list(self._dials.items()) if not is_overdue(number)]
         return {endpoint(*dealer.address) for dial in dials for dealer in dial.dealers if dealer.is_answering}
 
@@ -512,7 +521,7 @@ def _failure_of(event: MonitorEvent) -> DialFailure:
 
 
 LOOPBACK = "127.0.0.1"
-FAILURES_REPORTED = 3  # failed handshakes of one dial; fewer may come from a node that was just stopped
+FAILURES_REPORTED = 3  # failed CURVE handshakes of one dial; fewer may come from a node that was just stopped
 _WHY = {
     "duplicate_name": "a running node of the mesh has this name already: choose another",
     "superseded": "a node of this name that was started later is in the mesh. If it still runs, choose another name "
@@ -526,7 +535,12 @@ MAX_ASKED_AGAIN = 64
 
 
 class HandshakeClient:
-    """Introduces this node to others, and handles their introductions. For the control thread only."""
+    """Makes this node's handshakes with others. For the control thread only.
+
+    The ``Dialler`` decides which addresses to dial and when, and ``HandshakeSockets`` connects to them. This class
+    verifies each answer, and passes the node and the route at which it answered to the ``MembershipDriver``. It also
+    decides about the requests that the ``HandshakeServer`` has verified (``accept``).
+    """
 
     def __init__(
         self,
@@ -540,7 +554,7 @@ class HandshakeClient:
     ) -> None:
         """``is_informed`` means that this machine knows all revocations, because it was not offline.
 
-        ``find_direct_path`` searches a direct way to a node that is dialled through its relays.
+        ``find_direct_path`` searches a direct path to a node that is dialled through its relays.
         """
         self._relays = relays
         self._welcomed = welcomed
@@ -585,7 +599,7 @@ class HandshakeClient:
         self._do(self._dialler.handle_timeout(self._clock(), connected))
 
     def _add_rulings_from(self, node_id: str) -> None:
-        """Note that this node has all rulings that the other node has."""
+        """Record that this node has all rulings that the other node has."""
         if self._admission_delay.add_rulings_from(self._clock(), node_id):
             self._retry_held()
 
@@ -653,7 +667,7 @@ class HandshakeClient:
         return Rejection(refusal, why, ended_in)
 
     def ask_again(self) -> None:
-        """Repeat the refused introductions, because this node has a greater incarnation now."""
+        """Repeat the refused handshakes, because this node has a greater incarnation now."""
         addresses = self._to_ask_again
         self._to_ask_again = {}
         for host, port in addresses:
@@ -670,7 +684,7 @@ class HandshakeClient:
             members.rulings.digest,
         )
 
-    # -- answers -----------------------------------------------------------------------------------------------------
+    # -- answers -------------------------------------------------------------------------------------------------------
 
     def _on_answer(self, dial: int, address: tuple[str, int], frame: bytes) -> None:
         if not self._dialler.is_open(dial):
@@ -694,9 +708,9 @@ class HandshakeClient:
             self._refuse(dial, address, IncidentKind.MALFORMED_FRAME, "it is not an answer to an introduction")
 
     def _on_superseded(self, dial: int, address: tuple[str, int], answer: Rejection) -> None:
-        """Handle a peer that remembers a later start of our name.
+        """Handle a peer that knows a higher incarnation of this node's name.
 
-        If that start has ended, this node takes a greater incarnation. Otherwise another node with our name is running.
+        If that incarnation has ended, this node takes a greater one. Otherwise another node with our name is running.
         """
         if answer.incarnation and self._membership.superseded(answer.incarnation):
             if len(self._to_ask_again) < MAX_ASKED_AGAIN:
@@ -721,9 +735,8 @@ class HandshakeClient:
             self._refuse(dial, address, IncidentKind.REFUSED_CERTIFICATE, reason)
         elif refused == "self":
             self._do(self._dialler.rejected(self._clock(), dial, "self", OWN_ADDRESS))
-        elif (
-            refused and self._membership.machine.ended_in(contact) == contact.incarnation
-        ):  # its goodbye overtook its welcome
+        elif refused and self._membership.machine.ended_in(contact) == contact.incarnation:
+            # Its ``Left`` has overtaken its welcome.
             self._do(self._dialler.rejected(self._clock(), dial, "", f"{contact.node_id} has left the mesh"))
         elif refused:
             self._refuse(dial, address, IncidentKind(refused), f"{contact.node_id}: {_WHY[refused]}", refused)
@@ -756,7 +769,7 @@ class HandshakeClient:
                 self._incidents.report(IncidentKind.FOREIGN_MESH, source=where, reason=reason)
         self._dialler.explain(dial, failure.value)
 
-    # -- effects -----------------------------------------------------------------------------------------------------
+    # -- effects -------------------------------------------------------------------------------------------------------
 
     def _do(self, effects: list[DialEffect]) -> None:
         for effect in effects:
@@ -772,15 +785,16 @@ class HandshakeClient:
                     self._membership.handshake_failed(node_id, reason)
                 case SeedUnanswered(host, port, reason):
                     where = endpoint(host, port)
-                    if self._foreign.pop(where, "") is not None:
+                    if where in self._foreign:  # just reported as another mesh
+                        del self._foreign[where]
+                    else:
                         reason = f"{where}: {reason}; it is tried again"
                         self._incidents.report(IncidentKind.SEED_UNANSWERED, source=where, reason=reason)
 
     def _succeed(self, contact: Contact, host: str, port: int) -> None:
         verified, certificate = self._proved[contact.node_id]
         self.completed += 1
-        # The control port is the one after the introduction port, at the address that answered (specification, section
-        # 1).
+        # The control port is the one after the introduction port, at the address that answered (docs/spec/02).
         route = ControlAddress(host, port + 1, verified.curve_public, self._relays.path_to(host))
         self._membership.introduced(verified, certificate, contact, route)
 

@@ -111,14 +111,7 @@ class MemberNotices:
             member.announced = member.record
             self._send_notice(kind, member.announced, reason)
         elif member.announced is not None and route != member.route:
-            where = (
-                "at no address"
-                if route is None
-                else f"through {route.path.relay}"
-                if route.path.relay
-                else f"at {route.host}"
-            )
-            self._send_notice(MemberEventKind.CHANGED, member.announced, f"reached {where} now")
+            self._send_notice(MemberEventKind.CHANGED, member.announced, f"reached {_describe(route)} now")
 
     def _record_change(self, member: _KnownMember | None, kind: MemberEventKind, alive: Alive, reason: str) -> None:
         if member is None:
@@ -150,6 +143,14 @@ class MemberNotices:
                 path=route.path if route is not None else DIRECT,
             )
         )
+
+
+def _describe(route: ControlAddress | None) -> str:
+    if route is None:
+        return "at no address"
+    if route.path.relay:
+        return f"through {route.path.relay}"
+    return f"at {route.host}"
 
 
 def _need_not_wait(member: _KnownMember, route: ControlAddress | None) -> bool:

@@ -67,10 +67,10 @@ from zmesh.security.rulings_file import Rulings
 from zmesh.transport.interfaces import ControlAddress, NetworkPath
 from zmesh.transport.zeromq import has_input
 
-FRAMES_PER_TICK: Final = 1000  # after so many frames, timers get their turn
+FRAMES_PER_TICK: Final = 1000  # after this many frames, the timers are checked
 DRAIN_S: Final = 0.5  # after a node is cut off: by then, all that it had sent has been read and dropped
 CONTACT_INTERVAL_S: Final = 10.0  # how often contact with other nodes is recorded
-LOST_AT_ONCE: Final = 8  # one that answers is enough
+LOST_AT_ONCE: Final = 8  # lost members that are dialled after a change of the network; one that answers is enough
 
 
 class MembershipListener(Protocol):
@@ -173,7 +173,7 @@ class MembershipDriver:
         self.allowed.when_expelled(self._expelled)
         self.allowed.when_admitted(self._admitted)
 
-    # -- queries -----------------------------------------------------------------------------------------------------
+    # -- queries -------------------------------------------------------------------------------------------------------
 
     @property
     def view(self) -> View:
@@ -200,9 +200,10 @@ class MembershipDriver:
 
     def awaited(self) -> set[str]:
         """See ``ControlPlaneApi.awaited``. Safe on any thread."""
-        return self._notices.awaited().union(
-            self.machine.hosts(), self._join_batcher.held() if len(self.view) == 1 else ()
-        )
+        awaited = self._notices.awaited().union(self.machine.hosts())
+        if len(self.view) == 1:
+            awaited.update(self._join_batcher.held())
+        return awaited
 
     def records(self) -> Iterator[NodeRecord]:
         """The records of the other members, as far as they have arrived."""
@@ -213,7 +214,7 @@ class MembershipDriver:
         record = self._notices.record_of(node_id) if self.record.via else None
         return record is not None and record.relay_part == RelayPart.UNKNOWN
 
-    # -- messages from members ---------------------------------------------------------------------------------------
+    # -- messages from members -----------------------------------------------------------------------------------------
 
     def handle_frames(self) -> None:
         """Receive the waiting frames of members."""
@@ -273,7 +274,7 @@ class MembershipDriver:
             if is_held:
                 self._do(self.machine.expect(self._clock(), alive))
             return is_held
-        if alive is not None or isinstance(message, Proposal):  # it has a view, or says goodbye
+        if alive is not None or isinstance(message, Proposal):  # it has a view, or leaves
             self._join_batcher.forget(sender)
         return False
 
@@ -288,7 +289,7 @@ class MembershipDriver:
         if node_id is not None:
             self._do(self.machine.disconnected(self._clock(), node_id))
 
-    # -- time --------------------------------------------------------------------------------------------------------
+    # -- time ----------------------------------------------------------------------------------------------------------
 
     def next_deadline(self) -> float | None:
         """When ``handle_timeout`` is due, by this object's clock; None after ``leave``."""
@@ -308,14 +309,17 @@ class MembershipDriver:
         self._probes.handle_timeout()
         for node_id in [node_id for node_id, at in self._returning.items() if at <= now]:
             del self._returning[node_id], self.plane_state.expelled[node_id]
-        if self._join_batcher.due <= now and (requests := self._join_batcher.release(now)):
-            self._do(self.machine.admit(self._clock(), requests))
-        if (due := self.machine.next_deadline()) is not None and due <= now:
+        if self._join_batcher.due <= now:
+            requests = self._join_batcher.release(now)
+            if requests:
+                self._do(self.machine.admit(self._clock(), requests))
+        due = self.machine.next_deadline()
+        if due is not None and due <= now:
             self._report_data_traffic()
             self._do(self.machine.handle_timeout(self._clock()))
 
     def _report_data_traffic(self) -> None:
-        """Tell the protocol which nodes the data plane has heard, before it suspects any."""
+        """Report to the protocol which nodes the data plane has heard, before it suspects any."""
         plane_state = self.plane_state
         members = self.machine.view.members
         self.machine.report(plane_state.own_loads)
@@ -335,7 +339,8 @@ class MembershipDriver:
             self._record_contact(now)
         was_small = self._was_small
         self._was_small = view.is_small_mesh
-        for alive in self._notices.without_route() if was_small or view.is_small_mesh else ():
+        unrouted = self._notices.without_route() if was_small or view.is_small_mesh else ()
+        for alive in unrouted:
             if view.is_small_mesh:
                 self.needs_reconcile = True
                 self._routes.find(alive.contact, is_member=True)
@@ -358,7 +363,7 @@ class MembershipDriver:
             self.rulings.note_members(view.members.values() if view.digest != self._recorded_view else ())
             self._recorded_view = view.digest
 
-    # -- introductions, and events of this node ----------------------------------------------------------------------
+    # -- handshakes, and events of this node ---------------------------------------------------------------------------
 
     def greeted_by(self, contact: Contact) -> None:
         """Handle a node that has introduced itself to us and was accepted."""
@@ -385,7 +390,7 @@ class MembershipDriver:
         self._meet(contact)
 
     def try_relays(self, contact: Contact, paths: Sequence[tuple[str, int, NetworkPath]]) -> None:
-        """Let a member that was relayed before not wait for an introduction, which takes many round trips."""
+        """Route a member that was relayed before through a relay at once: a handshake takes many round trips."""
         member = self.view.members.get(contact.node_id)
         own = self.record.node_id
         current = self._links.connected_route(contact.node_id)
@@ -402,7 +407,7 @@ class MembershipDriver:
         tried = self._routes.failed(node_id)
         self._notices.unreachable(node_id)
         member = self.machine.view.members.get(node_id)
-        # A node that is taken for dead goes on greeting this one, which may have stood still at the first failure.
+        # A node that is taken for dead keeps greeting this one, which may have been stalled at the first failure.
         is_current = member.contact == tried if member else self._links.connected_route(node_id) is None
         if tried is None or not is_current or reason not in (NO_ANSWER, OWN_ADDRESS):
             return
@@ -421,7 +426,7 @@ class MembershipDriver:
         self._one_way.report(contact)
 
     def reconnect(self, *, is_hidden: bool) -> None:
-        """Replace all connections after a change of this node's network, and look for lost members at once."""
+        """Replace all connections after a change of this node's network, and dial lost members at once."""
         state = self.machine.state
         for node_id in self._routes.reconnect(is_hidden=is_hidden):
             self._notices.settle(node_id)
@@ -432,7 +437,7 @@ class MembershipDriver:
             self._listener.start_handshake(alive.contact)
 
     def superseded(self, above: int) -> bool:
-        """Handle a refused introduction: the mesh remembers a later start of this node, with the incarnation ``above``.
+        """Handle a refused handshake: the mesh remembers the incarnation ``above`` of this node's name.
 
         Returns whether this node takes a greater one.
         """
@@ -441,7 +446,7 @@ class MembershipDriver:
 
     def disconnected(self, node_id: str) -> None:
         """Handle a connection of either plane that broke or could not be established."""
-        is_slow = self._links.is_shaking_hands(node_id)  # an introduction would only add to its work
+        is_slow = self._links.is_shaking_hands(node_id)  # a handshake would only add to its work
         if not is_slow:
             self._routes.connection_failed(node_id)
         member = self.machine.view.members.get(node_id)
@@ -452,8 +457,9 @@ class MembershipDriver:
         self._do(self.machine.disconnected(self._clock(), node_id))
 
     def find(self, node_id: str) -> None:
-        """Find a route to a member, because a message is waiting for it. A notice tells when there is one."""
-        if node_id != self.record.node_id and (member := self.machine.view.members.get(node_id)):
+        """Find a route to a member, because a message is waiting for it. A notice reports the route."""
+        member = self.machine.view.members.get(node_id)
+        if member is not None and node_id != self.record.node_id:
             self._routes.find(member.contact, is_member=True)
             self._notices.settle(node_id)
 
@@ -471,7 +477,7 @@ class MembershipDriver:
         certificate = record.certificate
         self._do(self.machine.restate(self._clock(), contact=contact, record=data, certificate=certificate))
 
-    # -- the authority's rulings -------------------------------------------------------------------------------------
+    # -- the authority's rulings ---------------------------------------------------------------------------------------
 
     def refresh_rulings(self) -> None:
         """Announce rulings that another process of this machine has stored."""
@@ -479,7 +485,7 @@ class MembershipDriver:
             self._do(self.machine.ruled(self._clock(), new_rulings))
 
     def learn_rulings(self, rulings: Iterable[bytes]) -> None:
-        """Merge rulings that a node sent in an introduction."""
+        """Merge rulings that a node sent in a handshake."""
         if new_rulings := self.rulings.merge(rulings):
             self._do(self.machine.ruled(self._clock(), new_rulings))
 
@@ -492,7 +498,7 @@ class MembershipDriver:
             self._returning[node.node_id] = self._clock() + DRAIN_S
 
     def _expelled(self, node: AdmittedNode, reason: str) -> None:
-        """Cut off a revoked node. The ruling, which may still be on its way there, tells it why."""
+        """Cut off a revoked node. The ruling, which may still be in transit, gives it the reason."""
         node_id = node.node_id
         self.plane_state.expelled[node_id] = None
         self._returning.pop(node_id, None)
@@ -507,7 +513,7 @@ class MembershipDriver:
         self._incidents.report(IncidentKind.REVOKED, source=node_id, reason=reason)
 
     def leave(self) -> None:
-        """Say goodbye to the mesh."""
+        """Announce that this node leaves."""
         self._record_contact(self._clock())  # otherwise the next program would wait as if this machine had been offline
         self._do(self.machine.leave(self._clock()))
 
@@ -519,9 +525,10 @@ class MembershipDriver:
         self._do(self.machine.port_probed(self._clock(), node_id, outcome))
 
     def _incarnation_of(self, node_id: str) -> int | None:
-        return member.incarnation if (member := self.machine.view.members.get(node_id)) else None
+        member = self.machine.view.members.get(node_id)
+        return member.incarnation if member is not None else None
 
-    # -- effects -----------------------------------------------------------------------------------------------------
+    # -- effects -------------------------------------------------------------------------------------------------------
 
     def _do(self, effects: Sequence[MembershipEffect]) -> None:
         members = self.machine.view.members
@@ -642,7 +649,7 @@ class Outgoing:
         self._newcomers[node_id] = self._clock() + (NEWCOMER_S if wait_s is None else wait_s)
 
     def knows_us(self, node_id: str) -> None:
-        """Note that a node has sent us a message, or is gone."""
+        """Record that a node has sent us a message, or is gone."""
         self._newcomers.pop(node_id, None)
 
     def _encode(self, message: MembershipMessage) -> bytes:

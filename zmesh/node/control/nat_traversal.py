@@ -1,6 +1,6 @@
 """Finds out whether peers can dial this node, and carries out the decisions of ``RelaySelector``.
 
-For the control thread. docs/design/21-relays.md explains it, and ``peer_reach.py`` has the peers' side.
+For the control thread. docs/design/21-relays.md explains it, and ``dial_back.py`` has the peers' side.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ from zmesh.registry.protocol.relay_selection import (
 )
 from zmesh.transport.relay.thread import RelayThread, TunnelState
 
-BEHIND_NAT_S: Final = 0.1  # of silence after an introduction, if the peer has seen an address that this node lacks
+BEHIND_NAT_S: Final = 0.1  # of silence after a handshake, if the peer has seen an address that this node lacks
 SILENT_S: Final = 0.5  # the same otherwise
-QUESTION_S: Final = 10.0  # for an answer, which may include an introduction
+QUESTION_S: Final = 10.0  # for an answer, which may include a handshake
 UNCONNECTED_S: Final = 2.0  # for the connection
-NO_ROUTE_S: Final = 0.1  # between two looks whether a node that is to be asked has answered an introduction
+NO_ROUTE_S: Final = 0.1  # between two checks whether a node that is to be asked has answered a handshake
 SPREAD_S: Final = 0.02  # for each member of a wide mesh: all of them ask a new relay
 MOVED_S: Final = 30.0  # after a change of the addresses, in which a NAT is taken to be new
 MAX_WATCHED: Final = 64
@@ -57,7 +57,12 @@ class _Question(Struct):
 
 
 class NatTraversal:
-    """Sees to it that peers have a way to this node."""
+    """Makes sure that peers have a path to this node.
+
+    A peer that this node can dial, but never hears from, may be unable to dial back. This class watches for such peers,
+    and reports them to the ``RelaySelector``. It carries out the selector's effects: it asks peers to dial back or to
+    relay, opens and closes tunnels on the relay thread, and reports peers that have no path at all.
+    """
 
     def __init__(
         self,
@@ -81,7 +86,8 @@ class NatTraversal:
         self._dials = HandshakeSockets(context, handshakes.request, self._answered, self._failed, self._failed)
         self._numbers = itertools.count(1)
         self._questions: list[_Question] = []
-        self._watched: dict[str, tuple[float, int, Contact]] = {}  # when to look whether it was heard since that time
+        # by peer: when to check whether it was heard, and since which time
+        self._watched: dict[str, tuple[float, int, Contact]] = {}
         self._unheard: dict[str, tuple[int, Contact]] = {}  # those of them that were not, and are no members here
         # A node that joins from behind a NAT, and announces no other address, need not wait until dialling it fails.
         self._preferred_relay = ""  # the peer that is then asked to relay
@@ -89,11 +95,11 @@ class NatTraversal:
         self._known_relays: set[str] = set()  # that relay for other members, and were asked or are about to be
 
     def awaited(self) -> set[str]:
-        """The relays whose first line may be there in a moment. Safe on any thread."""
+        """The relays whose first tunnel may be up in a moment. Safe on any thread."""
         return self._selector.awaited(self._clock())
 
     def welcomed(self, welcome: Welcome) -> None:
-        """Handle a node that has answered an introduction. It should be heard soon, unless it has nothing to say."""
+        """Handle a node that has answered a handshake. It should be heard soon, unless it has nothing to say."""
         contact = welcome.contact
         own = self._membership.record
         view = self._membership.view
@@ -121,7 +127,7 @@ class NatTraversal:
             if relay is None:
                 continue
             if relay.contact.machine == own.machine:
-                # A server's firewall or mapping often has only the ports of its first node, and a client is in a hurry.
+                # A server's firewall or mapping often has only the ports of its first node, and a client cannot wait.
                 if own.client and record.machine != own.machine:
                     self._do(self._selector.follow(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
@@ -147,7 +153,9 @@ class NatTraversal:
             self._moved_until = self._clock() + MOVED_S
         for question in self._questions[:]:
             self._end(question, None)
-        self._do([*([Reconnect()] if has_moved else []), *self._selector.reset(self._clock())])
+        effects: list[RelayEffect] = [Reconnect()] if has_moved else []
+        effects += self._selector.reset(self._clock())
+        self._do(effects)
 
     def ask_to_dial(self, node_id: str, done: Callable[[DialBack | None], None]) -> None:
         """Ask a member to dial this node now. ``done`` gets None if it does not answer, or cannot by its version."""
@@ -230,7 +238,9 @@ class NatTraversal:
 
     def _send(self, question: _Question) -> None:
         if (route := self._links.route_of(question.contact.node_id)) is not None:
-            question.dial, question.since, question.is_direct = next(self._numbers), self._clock(), not route.path.relay
+            question.dial = next(self._numbers)
+            question.since = self._clock()
+            question.is_direct = not route.path.relay
             self._dials.open(question.dial, route.host, route.port - 1, route.path, question.kind)
 
     def _answered(self, dial: int, _address: tuple[str, int], frame: bytes) -> None:
@@ -239,8 +249,10 @@ class NatTraversal:
         except ProtocolViolation:
             answer = None
         for question in [each for each in self._questions if each.dial == dial]:
-            is_welcome = isinstance(answer, Welcome) and answer.contact.node_id == question.contact.node_id
-            self._end(question, answer if is_welcome and isinstance(answer, Welcome) else None)
+            if isinstance(answer, Welcome) and answer.contact.node_id == question.contact.node_id:
+                self._end(question, answer)
+            else:
+                self._end(question, None)
 
     def _failed(self, dial: int, *_why: object) -> None:
         for question in [each for each in self._questions if each.dial == dial]:
@@ -288,7 +300,7 @@ class NatTraversal:
             "HOST:PORT if they are forwarded"
         )
         if answer is None:
-            # In a crowd, a node is silent for other reasons, and an earlier version cannot say which.
+            # In a burst of joins, a node is silent for other reasons, and an earlier version cannot say which.
             if (
                 self._membership.view.is_small_mesh
                 and len(self._membership.view) > 1

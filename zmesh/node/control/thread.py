@@ -1,7 +1,7 @@
 """The control plane: a thread with its own sockets, so that busy handlers do not make a node look dead.
 
 The rest of the process uses ``ControlPlane``, whose methods are safe in any thread. ``ControlLoop`` runs on the control
-thread: it polls the sockets, and drives the members, the introductions and the admission of connections.
+thread: it polls the sockets, and drives the membership, the handshakes and the admission of connections.
 """
 
 from __future__ import annotations
@@ -58,7 +58,11 @@ JOIN_TIMEOUT_S: Final = 10.0
 
 
 class ControlPlane:
-    """Create it before any CURVE socket is bound, because its ZAP handler admits the connections."""
+    """The handle by which the rest of the process uses the control thread. Its methods are safe in any thread.
+
+    Commands are queued for the thread, and return at once. Queries read values that the thread replaces atomically.
+    Create it before any CURVE socket is bound, because its ZAP handler admits the connections.
+    """
 
     def __init__(
         self,
@@ -138,7 +142,7 @@ class ControlPlane:
         self._thread = thread
 
     def stop(self, *, goodbye: bool) -> None:
-        """End the thread and close its sockets. With ``goodbye``, tell the other nodes first. Blocks for a moment."""
+        """End the thread and close its sockets. With ``goodbye``, notify the other nodes first. Blocks for a moment."""
         if self._thread is None:
             self.zap.socket.close(0)
             return
@@ -162,18 +166,18 @@ class ControlPlane:
         self.call(lambda loop: loop.forget(addresses))
 
     def refresh_rulings(self) -> None:
-        """Announce rulings that another part of this process has stored, without waiting for the next review."""
+        """Announce rulings that another part of this process has stored, without waiting for the next ``reconcile``."""
         self.call(lambda loop: loop.membership.refresh_rulings())
 
     def rulings_digest(self, node_id: str) -> int:
         """See ``zmesh.node.environment.ControlPlaneApi``."""
         if self.loop is None:
             return 0
-        members = self.loop.membership
+        membership = self.loop.membership
         return (
-            members.enforcer.applied_digest
+            membership.enforcer.applied_digest
             if node_id == self._identity.node_id
-            else members.machine.rulings_of(node_id)
+            else membership.machine.rulings_of(node_id)
         )
 
     def find(self, node_id: str) -> None:
@@ -257,15 +261,18 @@ class ControlPlane:
         )
 
     def call(self, action: Callable[[ControlLoop], None]) -> None:
+        """Run ``action`` on the control thread. Does nothing before ``start``."""
         loop = self.loop
         if loop is not None:
             loop.call(lambda: action(loop))
 
 
+# -- stall detection ---------------------------------------------------------------------------------------------------
+
 STALL_S: Final = 3.0  # after so much silence, other nodes have begun to suspect this one
 
-MIN_CPU_SHARE: Final = 0.05  # the smallest share of a processor that a computing thread gets, even on a busy machine
-MEASURE_S: Final = STALL_S * MIN_CPU_SHARE  # between two readings of the processor time, which ask each thread
+MIN_CPU_SHARE: Final = 0.05  # the smallest share of a CPU that a computing thread gets, even on a busy machine
+MEASURE_S: Final = STALL_S * MIN_CPU_SHARE  # between two readings of the CPU time, which ask each thread
 
 
 class ControlStallDetector:
@@ -282,13 +289,14 @@ class ControlStallDetector:
         self._began = self._measured_at = self._used_s = 0.0
 
     def begin(self) -> None:
-        """Mark the start of one turn of the thread."""
+        """Mark the start of one iteration of the thread's loop."""
         self._began = time.monotonic()
         if self._began - self._measured_at > MEASURE_S:
-            self._measured_at, self._used_s = self._began, _time_of_others()
+            self._measured_at = self._began
+            self._used_s = _time_of_others()
 
     def end(self, waited_s: float) -> None:
-        """Mark the end of the turn. It should have taken ``waited_s`` seconds, and little more."""
+        """Mark the end of the iteration. It should have taken ``waited_s`` seconds, and little more."""
         late_s = time.monotonic() - self._began - waited_s
         if late_s < STALL_S:
             return
@@ -298,15 +306,16 @@ class ControlStallDetector:
             self._incidents.report(IncidentKind.STOOD_STILL, source=self._node_id, reason=reason)
             return
         line = _present_line(self._loop_thread)
+        called_at = f", called at {line}" if line else ""
         reason = (
             f"Python's interpreter stood still for {late_s:.0f} s, and {others}: a function in C has kept the "
-            f"interpreter's lock{line and f', called at {line}'}. Run such work in a process pool "
+            f"interpreter's lock{called_at}. Run such work in a process pool "
             "(concurrent.futures.ProcessPoolExecutor); a thread does not help"
         )
         self._incidents.report(IncidentKind.STOOD_STILL, source=line or self._node_id, reason=reason)
 
 
-BLOCKED_CHECKS: Final = 3  # without a turn of the event loop, after which it is reported
+BLOCKED_CHECKS: Final = 3  # idle checks without a tick of the event loop, after which the loop is reported
 FREE_S: Final = 30  # without such a block, after which the problem is over: nobody can ask a node while it is blocked
 STANDARD_LIBRARY: Final = str(Path(threading.__file__).parent)
 
@@ -334,7 +343,7 @@ class BlockedLoopDetector:
         self._free_s: dict[str, float] = {}  # by line: the time since it blocked
 
     def check(self) -> None:
-        """Compare the loop's turns with those at the last call. Call this at each pulse."""
+        """Compare the loop's ticks with those at the last call. Call this at each idle check."""
         ticks = self._plane_state.loop_ticks
         self._still_checks = self._still_checks + 1 if ticks == self._ticks else 0
         self._ticks = ticks
@@ -382,12 +391,13 @@ def _handler_line(thread: int) -> str:
     frame = sys._current_frames().get(thread)
     inner = None
     while frame is not None and frame.f_code.co_filename != mailbox.__file__:
-        frame, inner = frame.f_back, frame
+        inner = frame
+        frame = frame.f_back
     return _shown(inner) if frame is not None and inner is not None else ""
 
 
 def _time_of_others() -> float:
-    """The processor time used by the other threads of this process, in seconds."""
+    """The CPU time used by the other threads of this process, in seconds."""
     return time.process_time() - time.thread_time()
 
 
@@ -403,14 +413,22 @@ def _shown(frame: FrameType) -> str:
     return f"{frame.f_code.co_filename}:{frame.f_lineno} ({frame.f_code.co_name})"
 
 
-GOODBYE_S: Final = 0.5  # how long goodbyes wait for connections that are not established yet
-AFTER_ERROR_S: Final = 0.02  # what has failed may be due again at once, and must not keep a processor busy
+# -- the thread --------------------------------------------------------------------------------------------------------
+
+GOODBYE_S: Final = 0.5  # how long a graceful shutdown waits for connections that are not established yet
+AFTER_ERROR_S: Final = 0.02  # what has failed may be due again at once, and must not keep a CPU busy
 RECONCILE_INTERVAL_S: Final = 1.0  # for unknown clients, and for connections that are not established
-EARLY_SHARE: Final = 0.11  # of a pulse: so much earlier or later it is done with a heartbeat, which saves a wake-up
+# of the idle interval: the idle check moves by this much to coincide with a heartbeat, which saves a wake-up
+EARLY_SHARE: Final = 0.11
 
 
 class ControlLoop:
-    """Owns the control thread's sockets. Only ``call`` and the counters may be used from other threads."""
+    """The control thread's loop. It creates the parts of the control plane, and owns their sockets.
+
+    Each iteration handles the timers that are due, and then polls until the next deadline. An error in one callback is
+    reported, and the loop continues: without heartbeats the node would be dead to all others. Only ``call`` and the
+    counters may be used from other threads.
+    """
 
     _process_clear_at: ClassVar[float] = 0.0  # the nodes of a process share the caches and the heap
 
@@ -506,12 +524,12 @@ class ControlLoop:
             incidents, plane_state, threading.get_ident(), timings.least_wait_s, self._idle_interval_s
         )
         self._reconcile_at = self._idle_check_at = 0.0
-        self._needs_reconcile = True  # since the last review: anything but heartbeats that change nothing
+        self._needs_reconcile = True  # since the last ``_reconcile``: anything but heartbeats that change nothing
         self._clear_at = time.monotonic() + RETURN_S
         self._ends_at = float("inf")
         self._is_graceful = False
 
-    # -- ``MembershipListener`` --------------------------------------------------------------------------------------
+    # -- ``MembershipListener`` ----------------------------------------------------------------------------------------
 
     def notify(self, notice: ControlNotice) -> None:
         self._notify(notice)
@@ -531,7 +549,7 @@ class ControlLoop:
     def why_not_dialled(self, contact: Contact) -> str:
         return self.dial_back.why_not_dialled(contact)
 
-    # -- relays ------------------------------------------------------------------------------------------------------
+    # -- relays --------------------------------------------------------------------------------------------------------
 
     def _attach_relays(self, record: NodeRecord) -> None:
         tls_offset = record.tls_port - record.introduction_port if record.tls_port else 0
@@ -553,7 +571,7 @@ class ControlLoop:
             self.call(partial(self.membership.find, node_id))
         return route
 
-    # -- the loop ----------------------------------------------------------------------------------------------------
+    # -- the loop ------------------------------------------------------------------------------------------------------
 
     def run(self) -> None:
         """Run the control thread until ``stop``, or until ZeroMQ's context is terminated."""
@@ -579,7 +597,7 @@ class ControlLoop:
         self._reactor.call(action)
 
     def stop(self, goodbye: bool) -> None:
-        """Make ``run`` return. With ``goodbye``, tell the other nodes first."""
+        """Make ``run`` return. With ``goodbye``, notify the other nodes first."""
         self._ends_at = time.monotonic()
         if goodbye:
             self._is_graceful = True
@@ -644,30 +662,30 @@ class ControlLoop:
     def _wait(self) -> float:
         """Handle input until something may be due. Returns the time for which it has meant to wait.
 
-        Heartbeats that change nothing are the only input at rest, so they get the shortest way.
+        Heartbeats that change nothing are the only input of an idle node, so this loop handles them itself.
         """
-        members = self.membership
+        membership = self.membership
         began = time.monotonic()
-        heartbeats = [members.handle_frames]
+        heartbeats = [membership.handle_frames]
         due = earliest(
-            members.own_deadline(),
+            membership.own_deadline(),
             self.handshakes.next_deadline(),
             self.server.next_deadline(),
             self._checks.next_deadline(),
             self.nat_traversal.next_deadline(),
-            self._reconcile_at if self._needs_reconcile or members.needs_reconcile else None,
+            self._reconcile_at if self._needs_reconcile or membership.needs_reconcile else None,
             self._idle_check_at + self._idle_interval_s * EARLY_SHARE,
             self._ends_at,
         )
         while True:
-            beat_at = members.machine.next_deadline()
+            beat_at = membership.machine.next_deadline()
             until = due if beat_at is None or due < beat_at else beat_at
             actions = self._reactor.wait(max(0.0, until - time.monotonic()))
             if actions and actions != heartbeats:
                 self._needs_reconcile = True
             for action in actions:
                 self._guarded(action)
-            if actions != heartbeats or members.needs_reconcile or time.monotonic() >= until:
+            if actions != heartbeats or membership.needs_reconcile or time.monotonic() >= until:
                 return max(0.0, until - began)
 
     def _handle_timeouts(self) -> None:
@@ -685,10 +703,14 @@ class ControlLoop:
             self.server.handle_timeout()
         self._checks.handle_timeout()
         self.nat_traversal.handle_timeout()
-        is_idle_check = now >= self._idle_check_at + self._idle_interval_s * (-EARLY_SHARE if is_awake else EARLY_SHARE)
+        slack_s = self._idle_interval_s * EARLY_SHARE
+        idle_check_at = self._idle_check_at - slack_s if is_awake else self._idle_check_at + slack_s
+        is_idle_check = now >= idle_check_at
         if is_idle_check:
             self._idle_check_at = now + self._idle_interval_s
-        if now >= self._reconcile_at if self._needs_reconcile or self.membership.needs_reconcile else is_idle_check:
+        is_busy = self._needs_reconcile or self.membership.needs_reconcile
+        is_reconcile_due = now >= self._reconcile_at if is_busy else is_idle_check
+        if is_reconcile_due:
             self._reconcile(now)
         if is_idle_check:
             self._blocked_loop_detector.check()
@@ -696,7 +718,7 @@ class ControlLoop:
                 self._clear_caches()
 
     def _reconcile(self, now: float) -> None:
-        """Runs once a second while something happens or is open, and else at each pulse."""
+        """Runs once per second while something happens or is pending, and else at each idle check."""
         self._reconcile_at = now + RECONCILE_INTERVAL_S
         is_hidden = False
         if self.membership.next_deadline() is not None:

@@ -1,6 +1,14 @@
-"""Finds addresses at which nodes may answer: by mDNS, in a Consul, an etcd or the DNS, and from the configuration.
+"""Discovery: finds addresses at which other nodes may answer.
 
-A found address proves nothing; only an introduction proves which node is there. All ways have the same interface:
-``start``, ``stop`` and ``state``, and callbacks, ``found`` for each address and ``failed`` for a message to the user.
-If one of them fails, the others go on. ``Discovery`` in ``search.py`` runs those that a node uses.
+A node needs the address of only one member, which then names all others. Addresses come from several *methods*: mDNS, a
+DNS name, a Consul, an etcd, and the bootstrap addresses of the configuration. A found address proves nothing; only a
+handshake proves which node answers. All methods have ``start``, ``stop`` and ``state``, and two callbacks: ``found``
+for each address, and ``failed`` for a message to the user. If one method fails, the others continue.
+
+- ``service``: ``Discovery``, which runs the configured methods and dials a few of the nodes that they find
+- ``addresses``: this machine's own addresses, announcements, and bootstrap addresses
+- ``mdns``: multicast DNS, on the local network
+- ``dns``: the SRV or address records of a name
+- ``catalogs``: servers that list nodes, and etcd as one of them
+- ``consul``: Consul as such a server
 """

@@ -37,7 +37,8 @@ ROUTABLE_IPV4, ROUTABLE_IPV6, SELF_ASSIGNED_IPV4, LINK_LOCAL_IPV6, LOOPBACK = ra
 
 _WATCH_INTERVAL_S = 1.0  # a laptop that has changed its network is away for so long; a reading takes about 0.2 ms
 _SETTLE_SHARE = 0.1  # of that interval: a link and its addresses change one after the other
-_QUIET_INTERVALS = 120  # between two readings without a notice: a sandbox may accept the question and never answer
+# between two readings without a notification: a sandbox may accept the subscription and never notify
+_QUIET_INTERVALS = 120
 MAX_KNOWN = 1024  # announcements of one kind that are stored
 OF_CONTAINERS = ("docker", "br-", "veth", "virbr", "cni", "cali", "podman", "lxc", "kube-")  # names of interfaces
 MAX_HOST_LENGTH = 255
@@ -65,7 +66,8 @@ def advertised_hosts(listen_host: str, advertise: Sequence[str] = ()) -> tuple[s
     These are the hosts in ``advertise``, if the user has configured any. Otherwise it is the listening address, or, if
     that is a wildcard, the usable addresses of its family, as many as an announcement holds.
     """
-    if len(given := tuple(dict.fromkeys(advertise))) > MAX_HOSTS:
+    given = tuple(dict.fromkeys(advertise))
+    if len(given) > MAX_HOSTS:
         raise ConfigurationError(f"advertise has {len(given)} hosts, and a node can announce {MAX_HOSTS}: name fewer")
     if given:
         return given
@@ -116,7 +118,8 @@ class OwnAddresses(Struct, frozen=True):
     @property
     def local_address(self) -> tuple[str, int]:
         """Where other programs of this machine reach the node."""
-        return "127.0.0.1" if self.listen_host in WILDCARDS else self.listen_host, self.listen_port
+        host = "127.0.0.1" if self.listen_host in WILDCARDS else self.listen_host
+        return host, self.listen_port
 
     def hosts(self) -> tuple[str, ...]:
         """The hosts of the node's record, best first."""
@@ -133,9 +136,8 @@ class OwnAddresses(Struct, frozen=True):
         given = [(host, port or self.listen_port) for host, port in self.advertise]
         inside = [(host, self.listen_port) for host in self.on_link() if not is_loopback(host)]
         first = {(host, self.port) for host in self.hosts()}
-        return tuple(each for each in dict.fromkeys((self.local_address, *given, *inside)) if each not in first)[
-            :MAX_HOSTS
-        ]
+        unique = dict.fromkeys((self.local_address, *given, *inside))
+        return tuple(each for each in unique if each not in first)[:MAX_HOSTS]
 
     def on_link(self) -> tuple[str, ...]:
         """The hosts at which machines of the same network reach the ``listen_port``."""
@@ -171,7 +173,7 @@ def machine_id() -> str:
 
     It is a hash of the kernel's boot id and the network namespace. So containers have different ones, it changes at
     reboot, and tells nothing about the machine. Where these cannot be read, the host's name and its first network
-    card stand in for them.
+    card are used instead.
     """
     return _MACHINE_ID
 
@@ -221,7 +223,9 @@ def _interface_addresses(*, are_connected: bool = False) -> dict[str, str]:
     """
     addresses = {}
     for host, name in list_addresses(are_connected=are_connected):
-        addresses[f"{host}%{name}" if ":" in host and ipaddress.ip_address(host).is_link_local else host] = name
+        needs_zone = ":" in host and ipaddress.ip_address(host).is_link_local
+        address = f"{host}%{name}" if needs_zone else host
+        addresses[address] = name
     return addresses
 
 
@@ -235,6 +239,7 @@ def _rank(host: str) -> int:
 
 
 def read_machine_id() -> str:
+    """Compute the value of ``machine_id``."""
     try:
         seed = boot_identity() or os.fsencode(socket.gethostname()) + first_card()
     except OSError:
@@ -243,6 +248,9 @@ def read_machine_id() -> str:
 
 
 _MACHINE_ID = read_machine_id()
+
+
+# -- announcements -----------------------------------------------------------------------------------------------------
 
 
 class DiscoveredNode(Struct, frozen=True):
@@ -307,7 +315,7 @@ class AnnouncementTracker:
         return len(self._known)
 
     def consider(self, name: str, seen: Announcement) -> None:
-        """Handle an announcement that is there now."""
+        """Handle a current announcement."""
         hosts = reachable_hosts(seen.hosts, seen.machine)
         if (seen.mesh_id, seen.node_id) == (self._mesh_id, self._node_id) or not hosts or not seen.port:
             return
@@ -349,8 +357,10 @@ def instance_label(mesh_id: str, node_id: str) -> str:
     return f"{_NOT_IN_LABEL.sub('-', node_id)[: _LABEL_BYTES - len(unique) - 1]}-{unique}"
 
 
+# -- bootstrap addresses -----------------------------------------------------------------------------------------------
+
 RESOLVE_TIMEOUT_S = 10.0
-RETRY = Backoff(2.0, 30.0)  # after a failed look-up
+RETRY = Backoff(2.0, 30.0)  # after a failed lookup
 REFRESH_S = 60.0  # after a successful one, since names rarely change their addresses
 
 
@@ -359,8 +369,8 @@ class BootstrapDiscovery:
 
     So a laptop that was started without a network finds its mesh later. ``found`` is called once for each address. When
     its name resolves to something else, ``gone`` is called with the old result, and ``found`` with the new one.
-    ``failed`` is called once when a name stops resolving. All are called on the event loop. A slow look-up does not
-    delay other addresses. Raises ``ConfigurationError`` for text that is not an address.
+    ``failed`` is called once when a name stops resolving. All are called on the event loop. A slow lookup does not
+    delay other addresses. Raises ``ConfigurationError`` for a string that is not an address.
     """
 
     def __init__(

@@ -41,7 +41,7 @@ LEASE_S: Final = 15.0
 RENEW_S: Final = 5.0  # so that two renewals may fail
 ANSWER_S: Final = 5.0  # for each request to a server
 RETRY: Final = Backoff(1.0, 8.0)  # after a failure
-MAX_UNLISTED: Final = 3  # entries in a row that no listing has shown, before the user is told
+MAX_UNLISTED: Final = 3  # entries in a row that no listing has shown, before that is reported
 WITHDRAW_TIMEOUT_S: Final = 2.0  # to remove the entry when the node leaves
 
 Listing = Mapping[str, Announcement]  # by the name of the entry
@@ -106,7 +106,7 @@ class CatalogDiscovery:
         self._is_stale = asyncio.Event()  # set when this node's announcement has changed
         self._errors: dict[str, str] = {}  # by operation: why it fails
         self._works: set[str] = set()  # the operations that succeeded last time
-        self._is_reported = False  # whether the user knows of the trouble, until everything works again
+        self._is_reported = False  # whether the failure was reported; reset when everything works again
         self._unlisted = 0  # entries that were written since a listing has had this node
         self._tasks = tasks
         self._listings_task: asyncio.Task[None] | None = None
@@ -224,7 +224,8 @@ class CatalogDiscovery:
     def _record_success(self, what: str) -> None:
         self._errors.pop(what, None)
         self._works.add(what)
-        if len(self._works) > (self._describe is not None):  # listings, and this node's entry if it has one
+        operations = 1 if self._describe is None else 2  # listings, and this node's entry if it has one
+        if len(self._works) >= operations:
             self._is_reported = False
 
     def _record_failure(self, what: str, error: NetworkError) -> None:
@@ -252,7 +253,7 @@ class EtcdCatalog:
         self._lease = 0
 
     async def register(self, own: Announcement) -> None:
-        # The previous lease ends without the key.
+        # The key moves to the new lease, so the old lease can expire unnoticed.
         self._lease = (await self._client.grant_lease(LEASE_S, self._answer_s)).ID
         key = PREFIX + f"{own.mesh_id}/{own.node_id}".encode()
         request = PutRequest(key, msgspec.json.encode(own), self._lease)
@@ -268,14 +269,16 @@ class EtcdCatalog:
     async def listings(self) -> AsyncGenerator[Listing, None]:
         """See ``ServiceCatalog``.
 
-        Reads everything again after a broken connection, since the server may have lost its data.
-
-        Its revisions may then start again from 1.
+        Reads everything again after a broken connection, since the server may have lost its data. Its revisions may
+        then start again from 1.
         """
         request = RangeRequest(PREFIX, end_of(PREFIX))
         while True:
             found = await self._client.ask("/v3/kv/range", request, RangeResponse, self._answer_s)
-            listing = {item.key.decode(errors="replace"): seen for item in found.kvs if (seen := _announced(item))}
+            listing = {}
+            for item in found.kvs:
+                if seen := _announced(item):
+                    listing[item.key.decode(errors="replace")] = seen
             yield listing
             endpoint = self._client.endpoint
             try:

@@ -24,7 +24,7 @@ from zmesh.registry.discovery.catalogs import ANSWER_S, LEASE_S, Listing
 logger = logging.getLogger("zmesh.discovery")
 
 SERVICE: Final = "zmesh"
-DEREGISTER_AFTER: Final = "1m"  # the least that Consul accepts; until then, killed nodes are listed as critical
+DEREGISTER_AFTER: Final = "1m"  # the minimum that Consul accepts; until then, killed nodes are listed as critical
 MAX_META_CHARACTERS: Final = 512
 MAX_DIGITS: Final = 20  # of an index
 MAX_ANSWER_BYTES: Final = 64 * 1024 * 1024  # enough for 50,000 nodes
@@ -49,7 +49,7 @@ class _Instance(msgspec.Struct):
 
 
 class ConsulCatalog:
-    """See ``Catalog``."""
+    """Implements ``ServiceCatalog`` with the HTTP API of a Consul agent."""
 
     advice_if_hidden = f"{PERMISSION}, and see that the agent's own checks pass"
 
@@ -57,9 +57,8 @@ class ConsulCatalog:
         """Without a token in the address, the one in ``CONSUL_HTTP_TOKEN`` is used, as by Consul's own tools."""
         self._url = address.url
         self._answer_s = max(ANSWER_S, least_wait_s)
-        token = (
-            address.token or os.environ.get("CONSUL_HTTP_TOKEN", "")
-        ).strip()  # a token from a file ends with a line end
+        token = address.token or os.environ.get("CONSUL_HTTP_TOKEN", "")
+        token = token.strip()  # a token from a file ends with a newline
         self._headers = {"X-Consul-Token": token} if token else {}
         self._session: aiohttp.ClientSession | None = None
         self._id = ""
@@ -169,13 +168,13 @@ def failure_of(url: str, status: int, data: bytes) -> NetworkError:
 
 
 def index_after(before: int, header: str) -> int:
-    """The index for the next query: 0, which requests everything, if the server has started to count anew."""
+    """The index for the next query: 0, which requests everything, if the server has restarted its count."""
     index = int(header) if header.isascii() and header.isdigit() and len(header) <= MAX_DIGITS else 0
     return index if index >= before else 0
 
 
 def meta_of(own: Announcement) -> dict[str, str]:
-    """Encode an announcement as short texts."""
+    """Encode an announcement as short strings."""
     hosts = list(own.hosts)
     while len(" ".join(hosts)) > MAX_META_CHARACTERS:
         hosts.pop()

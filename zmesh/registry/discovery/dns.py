@@ -30,9 +30,9 @@ logger = logging.getLogger("zmesh.discovery")
 SERVICE: Final = "_zmesh._tcp."
 ANSWER_S: Final = 5.0  # for each query, with all its attempts
 SERVICE_ANSWER_S: Final = 2.0  # for SRV records, since some servers that do not support them never answer
-HEAD_START_S: Final = 1.0  # of a name server on the next one, which may know fewer names
+HEAD_START_S: Final = 1.0  # of a name server over the next one, which may know fewer names
 RETRY: Final = Backoff(1.0, 30.0)  # after a failure
-REFRESH_S: Final = 5.0  # at least between two successful look-ups ...
+REFRESH_S: Final = 5.0  # at least between two successful lookups ...
 REFRESH_MAX_S: Final = 30.0  # ... and at most, whatever lifetime the records have
 
 Records = tuple[frozenset[DiscoveredNode], float]  # the nodes' addresses, and for how many seconds they are valid
@@ -46,7 +46,7 @@ class DnsDiscovery:
     """Looks a name up regularly, and reports the addresses of nodes.
 
     ``found`` is called for each address, ``gone`` when the name no longer has it, and ``failed`` with a message for the
-    user when the look-up fails. The addresses found before stay valid then.
+    user when the lookup fails. The addresses found before stay valid then.
     """
 
     def __init__(
@@ -83,11 +83,11 @@ class DnsDiscovery:
         return f"{len(self._known)} address{'' if len(self._known) == 1 else 'es'}"
 
     async def start(self) -> None:
-        """Start the look-ups, without waiting."""
+        """Start the lookups, without waiting."""
         self._tasks.supervise(f"look-ups of {self._name}", self._refresh_loop)
 
     async def stop(self) -> None:
-        """Stop the look-ups. Idempotent."""
+        """Stop the lookups. Idempotent."""
         self._is_stopped = True
         await self._tasks.close()
 
@@ -95,7 +95,7 @@ class DnsDiscovery:
         """Nothing to do: a node has no entry of its own in the DNS."""
 
     async def wait_for_listing(self) -> bool:
-        """Wait until the first look-up ends. Returns whether there are several addresses, since one may be our own."""
+        """Wait until the first lookup ends. Returns whether there are several addresses, since one may be our own."""
         await self._has_answered.wait()
         return len(self._known) > 1
 
@@ -148,7 +148,7 @@ class DnsDiscovery:
         return services
 
     async def _resolver(self) -> dns.asyncresolver.Resolver:
-        """Created for each look-up, because the system's settings change with the network."""
+        """Created for each lookup, because the system's settings change with the network."""
         if self._address.server is None:
             try:
                 return dns.asyncresolver.Resolver()
@@ -207,10 +207,10 @@ async def ask_servers(
     Each server gets a head start on the next. So one that is down costs that much, and not the whole ``timeout_s``.
     """
     queries: list[asyncio.Task[dns.resolver.Answer]] = []
-    for node, server in enumerate(resolver.nameservers):
+    for position, server in enumerate(resolver.nameservers):
         single = copy.copy(resolver)
         single.nameservers = [server]
-        queries.append(asyncio.create_task(_ask_one(single, name, kind, timeout_s, node * HEAD_START_S)))
+        queries.append(asyncio.create_task(_ask_one(single, name, kind, timeout_s, position * HEAD_START_S)))
     failure = PeerError("this machine names no DNS server")
     try:
         for answer in asyncio.as_completed(queries):
@@ -242,6 +242,6 @@ async def _ask_one(
 
 
 def _seconds(answer: dns.resolver.Answer) -> float:
-    """How long the answer is valid, within the limits for the time between look-ups."""
+    """How long the answer is valid, within the limits for the time between lookups."""
     lifetime = answer.rrset.ttl if answer.rrset is not None else 0
     return min(max(lifetime, REFRESH_S), REFRESH_MAX_S)

@@ -11,7 +11,7 @@ join, or 0).
 
 A node announces itself when it starts and when its announcement or a network link has changed, but never without a
 reason (RFC 6762, section 8.3). Nodes that were cut off at that time are found by queries. A node queries the service
-when it starts and when its links change, and then again after pauses that double, up to an hour (section 5.2). So if a
+when it starts and when its links change, and then again with exponential backoff, up to an hour (section 5.2). So if a
 link was broken for ten minutes, its nodes find each other at most ten minutes after it is back.
 """
 
@@ -246,7 +246,7 @@ class MdnsDiscovery:
         self._announcing = asyncio.ensure_future(repetitions)  # it is a task of zeroconf already
 
     def _restart_queries(self, pause_s: float) -> None:
-        """Query other nodes, after this pause and then after growing ones."""
+        """Query other nodes, after this pause and then with exponential backoff."""
         if self._query_task is not None:
             self._query_task.cancel()
         self._query_task = self._tasks.supervise("mDNS queries", lambda: self._query_loop(pause_s))
@@ -267,7 +267,7 @@ class MdnsDiscovery:
         """Zeroconf calls this on the event loop, with keyword arguments."""
         if state_change.name == "Removed":
             self._announcements.forget(name)
-        elif name not in self._resolving:  # a running look-up will see this change
+        elif name not in self._resolving:  # a running lookup will see this change
             self._resolving.add(name)
             self._tasks.spawn(self._resolve(zeroconf, name), "mDNS look-up")
 

@@ -1,4 +1,4 @@
-"""Runs all ways in which one node looks for others."""
+"""Runs the discovery methods of a node, and dials the nodes that they find."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ Addresses = Sequence[tuple[str, int]]
 
 
 class DiscoveryMethod(Protocol):
-    """A way to find nodes: a Consul, an etcd, or a DNS name."""
+    """A discovery method: a Consul, an etcd, or a DNS name."""
 
     @property
     def state(self) -> str:
-        """The state in one line, for the user. It begins with "failed" while the way does not work."""
+        """The state in one line, for the user. It begins with "failed" while the method does not work."""
 
     async def start(self) -> None:
         """Start looking for nodes."""
@@ -67,7 +67,7 @@ MDNS_DELAY_S: Final = 0.5
 class Candidates:
     """The nodes that were found. Dials a few of those that are not members: one that answers knows the others.
 
-    If each node dialled all that it finds, a hundred nodes that start together would make ten thousand introductions.
+    If each node dialled all that it finds, a hundred nodes that start together would make ten thousand handshakes.
     """
 
     def __init__(
@@ -89,7 +89,7 @@ class Candidates:
         self._changed.set()
 
     def remove(self, node: DiscoveredNode) -> None:
-        """Stop dialling a node that is gone, since it would take the place of others."""
+        """Stop dialling a node that is gone, since only a limited number are dialled."""
         self._listed.pop(node, None)
         if node in self._dialled:
             del self._dialled[node]
@@ -125,9 +125,11 @@ def _addresses(node: DiscoveredNode) -> Addresses:
 
 
 class Discovery:
-    """Looks for nodes in all configured ways, and dials those that it finds. If one way fails, the others go on.
+    """Searches for nodes by all configured methods, and dials those that it finds.
 
-    It also watches this machine's addresses, which change when a laptop changes networks.
+    Each method reports addresses to ``Candidates``, which decides which of them to dial. If one method fails, that is
+    reported as an incident, and the others continue. This class also watches the machine's addresses, which change when
+    a laptop changes networks, and then updates the node's announcements.
     """
 
     def __init__(
@@ -175,7 +177,7 @@ class Discovery:
         self._methods = {without_secrets(address): self._make_method(address, registers) for address in discover}
 
     def _failed(self, method_name: str, reason: str) -> None:
-        """The problem ends when ``states`` no longer shows it. A way calls this only with news, so each is told."""
+        """Report each new failure of a method. The problem ends when ``states`` no longer shows it."""
         self._incidents.end(IncidentKind.DISCOVERY_FAILED, source=method_name)
         self._incidents.begin(IncidentKind.DISCOVERY_FAILED, source=method_name, reason=reason)
 
@@ -199,8 +201,10 @@ class Discovery:
         )
 
     def _make_method(self, address: str, registers: bool) -> DiscoveryMethod:
-        """Create a way. Its module is imported here, because it needs packages that may be missing."""
-        name, parsed, tasks = without_secrets(address), parse_discovery_address(address), Tasks(self._incidents)
+        """Create a method. Its module is imported here, because it needs packages that may be missing."""
+        name = without_secrets(address)
+        parsed = parse_discovery_address(address)
+        tasks = Tasks(self._incidents)
 
         def failed(reason: str) -> None:
             self._failed(name, reason)
@@ -260,7 +264,7 @@ class Discovery:
         await asyncio.gather(*stopping)
 
     async def wait_for_listing(self) -> bool:
-        """Wait until a way has found other nodes, or all have answered or failed. Returns whether there are others."""
+        """Wait until a method has found other nodes, or all have answered or failed. Returns whether there are any."""
         waits = [asyncio.ensure_future(method.wait_for_listing()) for method in self._methods.values()]
         try:
             for found in asyncio.as_completed(waits):

@@ -1,8 +1,8 @@
-"""Encoding of the control plane's messages (records, membership, introductions) and of broadcast trees.
+"""Encoding of the control plane's messages: records, membership and handshakes.
 
-The messages, with their fields and limits, are defined where they are used: ``registry/protocol/messages.py``,
-``registry/protocol/handshake.py`` and ``messaging/protocol/plumtree.py``. This module has the versions, the limits on
-sizes, and the checks that involve several fields. The specifications have golden vectors: docs/spec/02, 06 and 08.
+The messages, with their fields and limits, are defined in ``messages.py``, ``handshake.py`` and
+``zmesh/base/records.py``. This module has the versions, the limits on sizes, and the checks that involve several
+fields. The specifications have golden vectors: docs/spec/02 and 06.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ def _known_alive(raw: msgspec.Raw) -> Alive:
     return remembered_alive(data) if len(data) <= MAX_REMEMBERED_BYTES else _decode_alive(data)
 
 
-# -- introductions: docs/spec/02-control-plane.md, section 2 -----------------------------------------------------------
+# -- handshakes: docs/spec/02-control-plane.md, section 2 --------------------------------------------------------------
 
 _introductions = _FrameCodec[HandshakeMessage](HANDSHAKE_VERSION, MAX_INTRODUCTION_BYTES, HandshakeMessage)
 
@@ -155,12 +155,12 @@ _answers = _FrameCodec[HandshakeMessage](HANDSHAKE_VERSION, MAX_ANSWER_BYTES, Ha
 
 
 def encode_handshake(message: HandshakeMessage) -> bytes:
-    """Encode an introduction message as a frame. Raises ``MessageTooLarge`` above ``MAX_INTRODUCTION_BYTES``."""
+    """Encode a handshake message as a frame. Raises ``MessageTooLarge`` above ``MAX_INTRODUCTION_BYTES``."""
     return _introductions.encode(message)
 
 
 def encode_answer(message: HandshakeMessage) -> bytes:
-    """Encode the answer to an introduction. Raises ``MessageTooLarge`` above ``MAX_ANSWER_BYTES``."""
+    """Encode the answer to a handshake. Raises ``MessageTooLarge`` above ``MAX_ANSWER_BYTES``."""
     return _answers.encode(message)
 
 
@@ -170,5 +170,5 @@ def decode_answer(data: bytes) -> HandshakeMessage:
 
 
 def decode_handshake(data: bytes) -> HandshakeMessage:
-    """Decode an introduction message. Raises only ``ProtocolViolation``."""
+    """Decode a handshake message. Raises only ``ProtocolViolation``."""
     return _introductions.decode(data)

@@ -18,7 +18,7 @@ from zmesh.registry.protocol.view import MembershipState
 from zmesh.registry.protocol.view_change import Proposals
 
 WINDOW: Final = 20  # heartbeats over which losses are counted
-MIN_WINDOW: Final = 10  # fewer heartbeats do not allow a judgement
+MIN_WINDOW: Final = 10  # with fewer heartbeats, losses are not measured
 RECENT: Final = 8  # heartbeats; if two of them are lost, the detector waits longer
 LOSSY_SHARE: Final = 0.5  # at or above this share of lost heartbeats, the neighbour is accused as lossy
 NONE_YET: Final = -3  # no heartbeat follows this number: those that ask for an answer have -1
@@ -51,9 +51,9 @@ class Neighbour:
         self.heard_at = now
         self.older_heard_at = -FOREVER  # when a process of its name with a lower incarnation last spoke
         self.is_suspect = False  # silent for ``suspect_after_s``, and asked for an answer
-        self.is_reported = False  # the process was told that the neighbour is suspected
+        self.is_reported = False  # the suspicion was reported to the process
         self.is_accused = False
-        self.has_left = False  # it has said goodbye: messages that arrive now were sent before that
+        self.has_left = False  # it has announced that it leaves: messages that arrive now were sent before that
         self.is_disconnected = False  # a connection with it has closed, and no message has arrived since
         self.ask_at = FOREVER  # when to probe its port again
         self.is_lossy = False
@@ -108,11 +108,18 @@ class Neighbour:
 
 SOUND_SHARE: Final = 0.25  # at or below this share of lost heartbeats, the accusation of being lossy is withdrawn
 MAX_LOCAL_HEALTH: Final = 4
-MIN_FOR_MAJORITY: Final = 4  # with fewer neighbours, a silent majority does not mean that this node's own line is down
+# with fewer neighbours, a silent majority does not mean that this node's own network is down
+MIN_FOR_MAJORITY: Final = 4
 
 
 class FailureDetector:
-    """Watches all neighbours, and accuses those that fail."""
+    """Watches all neighbours, and accuses those that fail.
+
+    A neighbour that is silent for ``suspect_after_s`` becomes a *suspect*: it is asked for an answer, and its port is
+    probed. The probe decides when it is accused: at once if the port refuses, after ``frozen_after_s`` if it accepts,
+    and else after ``accuse_after_s``. An accusation is only a proposal: the view leaders decide. It is withdrawn if the
+    neighbour is heard again.
+    """
 
     def __init__(self, state: MembershipState, proposals: Proposals) -> None:
         self.state = state
@@ -120,6 +127,7 @@ class FailureDetector:
         self._neighbours: dict[str, Neighbour] = {}
         self.timings = self._current_timings()
         self.contacts: tuple[Contact, ...] = ()  # of all neighbours
+        # Lifeguard's local health multiplier: 0 is healthy, and each point makes the timeouts a quarter longer.
         self.local_health = 0
         self.steady_since = FOREVER  # since when most neighbours have been heard
         self.due = FOREVER
@@ -170,7 +178,7 @@ class FailureDetector:
     # -- signs of life -------------------------------------------------------------------------------------------------
 
     def heard(self, neighbour: Neighbour) -> None:
-        """Note a message from the neighbour."""
+        """Record a message from the neighbour."""
         if neighbour.has_left:
             return
         neighbour.heard_at = self.state.now
@@ -185,7 +193,7 @@ class FailureDetector:
             self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
 
     def heard_on_data_plane(self, node_id: str) -> None:
-        """Note data-plane traffic from the neighbour, which may have been read long after it was sent.
+        """Record data-plane traffic from the neighbour, which may have been read long after it was sent.
 
         So after a connection has closed, it counts only if a probe shows that the process still runs. Even then the
         process is asked again, as it may have been about to end.
@@ -203,7 +211,7 @@ class FailureDetector:
         neighbour.is_disconnected, neighbour.ask_at, neighbour.probe = closed
 
     def _clear(self, neighbour: Neighbour, member: Alive, reason: str) -> None:
-        """Report that the member is no longer suspected, if the process was told that it is."""
+        """Report that the member is no longer suspected, if the suspicion was reported."""
         if neighbour.is_reported:
             neighbour.is_reported = False
             self.state.effects.append(NotifyMember(MemberEventKind.RECOVERED, member, reason))
@@ -217,7 +225,7 @@ class FailureDetector:
             self.ask(neighbour)
 
     def record_leave(self, left: Left) -> None:
-        """Note the neighbour's goodbye, so that it is not accused of being silent."""
+        """Record that the neighbour leaves, so that it is not accused of being silent."""
         neighbour = self._neighbours.get(left.node_id)
         if neighbour is not None and neighbour.alive.incarnation == left.incarnation:
             neighbour.is_accused = neighbour.has_left = True
@@ -247,7 +255,7 @@ class FailureDetector:
         state.effects.append(ProbePort(neighbour.alive.contact))
 
     def shorten_timeout(self, node_id: str) -> None:
-        """Give a neighbour less time, because a steward asks about it and this node does not hear it either."""
+        """Give a neighbour less time, because a leader asks about it and this node does not hear it either."""
         neighbour = self._neighbours.get(node_id)
         if neighbour is not None and not neighbour.is_accused:
             if not neighbour.is_suspect:
@@ -260,7 +268,7 @@ class FailureDetector:
                 )
             self.due = now
 
-    # -- time --------------------------------------------------------------------------------------------------------
+    # -- time ----------------------------------------------------------------------------------------------------------
 
     def handle_timeout(self) -> None:
         """Suspect and accuse neighbours that have been silent for too long."""
@@ -271,7 +279,7 @@ class FailureDetector:
         self.due = self._next_due(silent)
 
     def after_heartbeat(self) -> None:
-        """Once per own heartbeat: reduce the self-doubt if all neighbours are heard, and check for losses."""
+        """Once per own heartbeat: reduce ``local_health`` if all neighbours are heard, and check for losses."""
         quiet_due = self._quiet_due()
         silent = self._count_silent() if quiet_due is None else 0
         if silent == 0 and self.local_health:
@@ -280,9 +288,8 @@ class FailureDetector:
             self.steady_since = FOREVER
         elif self.steady_since == FOREVER:
             self.steady_since = self.state.now
-        if (
-            not self.state.view.is_small_mesh
-        ):  # in a near view one accuser may be enough, and losses do not justify that
+        # In a small view one accuser may be enough for a removal, and losses do not justify that.
+        if not self.state.view.is_small_mesh:
             self.check_losses()
         self.due = self._next_due(silent) if quiet_due is None else quiet_due
 
@@ -293,7 +300,9 @@ class FailureDetector:
     def _quiet_due(self) -> float | None:
         """The next deadline in the usual case that no neighbour is silent or suspected; else None."""
         heard_at = [
-            w.heard_at for w in self._neighbours.values() if not (w.is_suspect or w.is_accused or w.is_disconnected)
+            each.heard_at
+            for each in self._neighbours.values()
+            if not (each.is_suspect or each.is_accused or each.is_disconnected)
         ]
         if not heard_at or len(heard_at) < len(self._neighbours):
             return None
@@ -305,6 +314,7 @@ class FailureDetector:
         return sum(1 for neighbour in self._neighbours.values() if neighbour.heard_at < before)
 
     def _timeout_factor(self, silent: int) -> float:
+        """The factor for the timeouts, which grows with the signs that this node itself is at fault."""
         factor = 1.0 + 0.25 * self.local_health
         if len(self._neighbours) >= MIN_FOR_MAJORITY and 2 * silent > len(self._neighbours):
             factor *= 2.0
@@ -370,9 +380,10 @@ class FailureDetector:
         neighbour.reset_loss_count()
 
     def check_losses(self) -> None:
+        """Accuse the neighbours that lose too many heartbeats, and withdraw that when they recover."""
         lossy = [neighbour for neighbour in self._neighbours.values() if neighbour.lost_share >= LOSSY_SHARE]
-        if 2 * len(lossy) > len(self._neighbours) >= MIN_FOR_MAJORITY:
-            return  # most neighbours lose heartbeats, so the cause is this node's own line
+        if len(self._neighbours) >= MIN_FOR_MAJORITY and 2 * len(lossy) > len(self._neighbours):
+            return  # most neighbours lose heartbeats, so the cause is this node's own network
         for neighbour in self._neighbours.values():
             if neighbour.is_lossy and neighbour.lost_share <= SOUND_SHARE:
                 neighbour.is_lossy = neighbour.is_accused = False

@@ -1,6 +1,8 @@
-"""Introductions between nodes that do not know each other's keys: the messages, and the dialling side.
+"""The handshake of two nodes that do not know each other's keys yet: its messages, and the dialling side.
 
-The rules are in docs/spec/02-control-plane.md, section 3.
+The dialler sends its certificate and contact to the other node's introduction port. That node answers with its own, or
+with a rejection. Afterwards each accepts connections with the other's key. The rules are in
+docs/spec/02-control-plane.md, section 3.
 """
 
 from __future__ import annotations
@@ -37,12 +39,12 @@ if TYPE_CHECKING:
 RulingList = Annotated[tuple[RulingData, ...], Meta(max_length=MAX_RULINGS)]
 
 
-MAX_DETAIL: Final = 1024  # of a sentence for users
+MAX_DETAIL: Final = 1024  # characters of an explanation for users
 MAX_HINTS: Final = 4
 
 
 class RelayQuestion(enum.IntEnum):
-    """A question that comes with an introduction (docs/spec/16-relays.md)."""
+    """A question that comes with a handshake (docs/spec/16-relays.md)."""
 
     NOTHING = 0
     DIAL_BACK = 1  # can you dial me?
@@ -68,7 +70,7 @@ class HandshakeRequest(Struct, array_like=True, frozen=True, tag=16):
     certificate: CertificateChain
     contact: Contact
     rulings: Unsigned = 0  # digest of the rulings that the dialler knows
-    question: Count = 0  # an ``RelayQuestion``
+    question: Count = 0  # a ``RelayQuestion``
 
 
 class Welcome(Struct, array_like=True, frozen=True, tag=17):
@@ -125,7 +127,7 @@ HandshakeMessage = HandshakeRequest | Welcome | Rejection | Enrol | SealedEnrolm
 
 
 class OpenDial(Struct, frozen=True):
-    """Connect to this introduction port, and send an ``HandshakeRequest``."""
+    """Connect to this introduction port, and send a ``HandshakeRequest``."""
 
     dial: int
     host: str
@@ -184,7 +186,7 @@ class AdmissionDelay:
         return now < self.until and not (self._rulings_from.keys() - {node_id})
 
     def add_rulings_from(self, now: float, node_id: str) -> bool:
-        """Note that this node's rulings are all known here. Returns whether waiting nodes may now be admitted."""
+        """Record that this node's rulings are all known here. Returns whether waiting nodes may now be admitted."""
         is_new = now < self.until and node_id not in self._rulings_from
         if is_new:
             self._rulings_from[node_id] = None
@@ -192,9 +194,8 @@ class AdmissionDelay:
 
 
 DIAL_TIMEOUT_S = 4.0  # connecting and the handshake may take 3 s each at worst; together they rarely take 10 ms
-SLOW_DIAL_TIMEOUTS = (
-    5  # a dial that is connected stays open for so many: a new one would be last in a busy node's queue
-)
+# A dial that is connected stays open for this many timeouts: a new one would be last in a busy node's queue.
+SLOW_DIAL_TIMEOUTS = 5
 MAX_DIALS = 64  # open at once; others wait, so that a flood of addresses uses no more sockets
 MAX_SEEDS = 256
 NO_ANSWER = "no answer"
@@ -298,7 +299,7 @@ class Dialler:
         """Process a refusal or a failure. The code "self" means that the address is this node's own.
 
         If a seed refuses for a reason that will pass (a wrong clock, an expired certificate, a name still in use), it
-        is dialled until it accepts, without growing pauses.
+        is dialled until it accepts, without backoff.
         """
         self._begin(now)
         target = self._of_dial.get(dial)
@@ -355,7 +356,7 @@ class Dialler:
                 target.is_waiting = True
         return self._end()
 
-    # -- steps -------------------------------------------------------------------------------------------------------
+    # -- steps ---------------------------------------------------------------------------------------------------------
 
     def _begin(self, now: float) -> None:
         check(now >= self._now, f"time went back from {self._now} to {now}")

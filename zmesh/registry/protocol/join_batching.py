@@ -1,8 +1,9 @@
-"""Holds back requests to join while more newcomers are on their way, so that one view admits them all.
+"""Holds back requests to join while more newcomers are arriving, so that one view admits them all.
 
-Stewards collect joins too, but see only those that were proposed. The node that newcomers turn to also sees those that
-it has not answered yet. If it is slow, they would trickle into the mesh, and each view costs all members work, which on
-a shared machine slows it further (docs/design/03-membership.md). ``DialOrder`` says who speaks first after that view.
+Leaders collect joins too, but see only those that were proposed. The node that newcomers dial also sees those that it
+has not answered yet. If it is slow, they would trickle into the mesh, and each view costs all members work, which on a
+shared machine slows it further (docs/design/03-membership.md). ``DialOrder`` decides which of two new neighbours
+connects first.
 """
 
 from __future__ import annotations
@@ -16,16 +17,21 @@ from zmesh.registry.protocol.messages import MembershipMessage
 from zmesh.registry.protocol.view import MAX_MEMBERS
 from zmesh.registry.protocol.view_change import BURST_SIZE
 
-CHECK_INTERVAL_S: Final = 0.1  # between two looks whether all have arrived
-QUIET_EACH_S: Final = 0.005  # for each request that waits: the larger the crowd, the likelier is a straggler
+CHECK_INTERVAL_S: Final = 0.1  # between two checks whether all have arrived
+QUIET_EACH_S: Final = 0.005  # for each request that waits: the larger the burst, the likelier is a straggler
 MAX_QUIET_S: Final = 2.0
-FEW_MISSING_S: Final = 1.0  # without an arrival, while only a few are on their way: they may never come
+FEW_MISSING_S: Final = 1.0  # without an arrival, while only a few are missing: they may never come
 MANY_MISSING_S: Final = 8.0  # the same while many are
 MAX_WAIT_S: Final = 30.0  # of one request's wait, however many keep coming
 
 
 class JoinBatcher:
-    """The newcomers at this node. Times are in seconds."""
+    """Collects the requests to join that arrive at this node in a burst, and releases them as one batch.
+
+    A node is *expected* from its handshake until it asks to join. While more than ``BURST_SIZE`` nodes are expected,
+    requests are held. They are released when no new one has arrived for a while, and after ``MAX_WAIT_S`` at the
+    latest. Times are in seconds.
+    """
 
     def __init__(self, in_progress: Callable[[], int], timeout_scale: float = 1.0) -> None:
         """``in_progress`` counts the records that are being fetched, and the connections at the introduction port.
@@ -61,7 +67,7 @@ class JoinBatcher:
         is_held = self.is_active and len(self._waiting) < MAX_MEMBERS
         is_new = self._expected.pop(node_id, None) is not None
         if not is_held or not (is_new or node_id in self._waiting):
-            return False  # one that asks again has waited for an earlier crowd
+            return False  # one that asks again has waited for an earlier batch
         if not self._waiting:
             self._first_at = now
             self.due = now + CHECK_INTERVAL_S
@@ -80,7 +86,8 @@ class JoinBatcher:
         missing = len(self._expected) + self._in_progress()
         quiet_s = min(QUIET_EACH_S * len(self._waiting), MAX_QUIET_S)
         if missing:
-            quiet_s = max(quiet_s, (MANY_MISSING_S if missing > BURST_SIZE else FEW_MISSING_S) * self._timeout_scale)
+            missing_s = MANY_MISSING_S if missing > BURST_SIZE else FEW_MISSING_S
+            quiet_s = max(quiet_s, missing_s * self._timeout_scale)
         if self._waiting and now < min(self._last_at + quiet_s, self._first_at + MAX_WAIT_S * self._timeout_scale):
             self.due = now + CHECK_INTERVAL_S
             return {}
@@ -103,7 +110,7 @@ PER_FELLOW_S: Final = 0.02  # for each of them to get that view
 
 
 class DialOrder:
-    """Decides how long this node leaves the first word to a new member, which may have no view yet.
+    """Decides how long this node waits for a new member to connect first: the member may have no view yet.
 
     The node that has just joined begins. Each of two may take the other for that one, if their views grew in steps.
     So the one that started later begins in any case.
@@ -115,7 +122,7 @@ class DialOrder:
         self._started_together: int | None = None  # counted when needed
 
     def follow(self, members: Mapping[str, Alive]) -> None:
-        """Note the present view. A node that comes from one of at most half its size has just joined."""
+        """Process the present view. A node that comes from one of at most half its size has just joined."""
         if members is not self._members:
             self._has_joined = len(members) >= 2 * len(self._members)
             self._members = members
@@ -127,5 +134,5 @@ class DialOrder:
             return NEWCOMER_S
         if self._started_together is None:
             started = (alive.incarnation for alive in self._members.values())
-            self._started_together = sum(abs(at_ms - own.incarnation) < TOGETHER_MS for at_ms in started) - 1
+            self._started_together = sum(1 for at_ms in started if abs(at_ms - own.incarnation) < TOGETHER_MS) - 1
         return min(PER_FELLOW_S * self._started_together, NEWCOMER_S)

@@ -1,8 +1,8 @@
-"""The membership protocol of one node, without input or output. Its rules: docs/spec/06-membership.md.
+"""The membership protocol of one node, without I/O. Its rules: docs/spec/06-membership.md.
 
 ``Membership`` takes messages and events, each with the time, which must never go back, and returns effects. The driver
-must carry them out in order. Most messages are heartbeats without news: ``receive`` handles them first, and changes
-nothing but the ``Neighbour`` that sent them.
+must carry them out in order. Most messages are heartbeats that report no change: ``receive`` handles them first, and
+changes nothing but the ``Neighbour`` that sent them.
 """
 
 from __future__ import annotations
@@ -50,7 +50,14 @@ GREET_INTERVAL_S: Final = 1.0  # two members whose views differ for a while must
 
 
 class Membership:
-    """The membership of a mesh, as one node sees it."""
+    """The membership of a mesh, as one node sees it.
+
+    This class only dispatches. Its parts share one ``MembershipState``, and append their effects to it.
+    ``FailureDetector`` accuses silent neighbours, ``Proposals`` sends accusations and joins to the view leaders, and
+    ``ViewLeader`` decides about those that this node receives. ``ViewMerger`` checks the views of other nodes, and
+    ``_install`` makes all parts follow a new one. Every input runs between ``begin`` and ``_end``, which returns the
+    effects.
+    """
 
     # The parts. Tests replace them, to show that each rule is needed.
     state_type: ClassVar[type[MembershipState]] = MembershipState
@@ -93,7 +100,7 @@ class Membership:
         self.excused_at = -FOREVER
         self.left = False
 
-    # -- queries -----------------------------------------------------------------------------------------------------
+    # -- queries -------------------------------------------------------------------------------------------------------
 
     @property
     def view(self) -> View:
@@ -114,7 +121,7 @@ class Membership:
         return self._self_state.is_out
 
     def hosts(self) -> list[str]:
-        """The nodes that this one, which is alone, has asked to let it in. Safe on any thread."""
+        """The nodes that this one, which is alone, has asked for admission. Safe on any thread."""
         seeds = list(self._self_state.seeds) if len(self.state.view) == 1 else []
         return [name for name in seeds if name not in self.state.gone]
 
@@ -152,13 +159,13 @@ class Membership:
         """When to call ``handle_timeout``; None after ``leave``."""
         return None if self.left else self._due
 
-    # -- inputs ------------------------------------------------------------------------------------------------------
+    # -- inputs --------------------------------------------------------------------------------------------------------
 
     def receive(self, now: float, sender: str, message: MembershipMessage) -> Sequence[MembershipEffect]:
         """Process a message. ``sender`` is the name that the connection has authenticated."""
         if sender in self.state.excluded:
             return ()
-        if type(message) is Heartbeat:
+        if type(message) is Heartbeat:  # the fast path: nearly all messages are heartbeats that change nothing
             neighbour = self._detector.get(sender)
             if (
                 neighbour is not None
@@ -222,14 +229,14 @@ class Membership:
         return self._end()
 
     def disconnected(self, now: float, node_id: str) -> Sequence[MembershipEffect]:
-        """Note that a connection with that node has closed. The node may be gone, so it is asked at once."""
+        """Process a closed connection with that node. The node may be gone, so it is asked at once."""
         self.begin(now)
         if not self.left:
             self._detector.connection_closed(node_id)
         return self._end()
 
     def heard(self, now: float, node_ids: Iterable[str]) -> Sequence[MembershipEffect]:
-        """Note data-plane traffic from these nodes, which shows that they live."""
+        """Process data-plane traffic from these nodes, which shows that they live."""
         self.begin(now)
         if not self.left:
             for node_id in node_ids:
@@ -237,7 +244,7 @@ class Membership:
         return self._end()
 
     def refused(self, now: float, above: int) -> Sequence[MembershipEffect]:
-        """Process a refused introduction: this node's name ended in the incarnation ``above``."""
+        """Process a refused handshake: this node's name ended in the incarnation ``above``."""
         self.begin(now)
         if not self.left:
             self._self_state.bumper.refused(above)
@@ -285,7 +292,7 @@ class Membership:
         self._heartbeats.loads = loads
 
     def leave(self, now: float) -> Sequence[MembershipEffect]:
-        """Say goodbye to the mesh. No effects follow."""
+        """Announce that this node leaves. No effects follow."""
         self.begin(now)
         state = self.state
         if not self.left:
@@ -309,7 +316,7 @@ class Membership:
         self._detector.follow()
         self._due = min(self._due, self._detector.due)
 
-    # -- messages: docs/spec/06-membership.md, section 3 ------------------------------------------------------------
+    # -- messages: docs/spec/06-membership.md, section 3 ---------------------------------------------------------------
 
     def _record_sign_of_life(self, sender: str, message: MembershipMessage) -> None:
         neighbour: Neighbour | None = self._detector.get(sender)
@@ -373,7 +380,7 @@ class Membership:
             self.exchange.process_digest(member.node_id, hello.digest)
 
     def _on_proposal(self, sender: str, message: Proposal) -> None:
-        """The sender need not be a member here: a joiner may be a steward before it has received the view."""
+        """The sender need not be a member here: a joiner may be a leader before it has received the view."""
         for statement in message.statements:
             if isinstance(statement, Left) and self.state.verifies(statement):
                 self._detector.record_leave(statement)
@@ -394,7 +401,7 @@ class Membership:
             state.send(sender, Refutation(message.node_id, message.incarnation, message.life, message.reason))
 
     def _can_refute(self, node_id: str, reason: AccusationReason) -> bool:
-        """Whether this node, as an observer, can refute that charge. If not, it investigates."""
+        """Whether this node, as an observer, can refute an accusation with that reason. If not, it investigates."""
         neighbour = self._detector.get(node_id)
         if neighbour is None:
             return False
@@ -476,9 +483,10 @@ class Membership:
         RulingUpdate: _on_ruling_update,
     }
 
-    # -- before and after every input --------------------------------------------------------------------------------
+    # -- before and after every input ----------------------------------------------------------------------------------
 
     def begin(self, now: float) -> None:
+        """Start an input. If the input is late, this process did not run, and that time is nobody's silence."""
         state = self.state
         if now < state.now:  # checked first: formatting two floats costs more than most inputs
             check(False, f"time went back from {state.now} to {now}")
@@ -508,7 +516,7 @@ class Membership:
             self._heartbeats.beat()
 
     def _do_rare(self) -> None:
-        """Do the work that is seldom due."""
+        """Do the work that is rarely due."""
         now = self.state.now
         if self._proposals.due <= now:
             self._proposals.handle_timeout()
@@ -523,6 +531,7 @@ class Membership:
             self.records.handle_timeout()
 
     def _install(self, put: list[Alive], drop: list[Departure], source: str, body: ViewUpdate | None = None) -> None:
+        """Switch to the next view, and spread it. ``source`` is the node that sent it, or "" if this one made it."""
         state = self.state
         before = self.state.view
         update = state.install(put, drop, body)
@@ -536,7 +545,8 @@ class Membership:
         own = state.member(state.own.node_id)
         if own is not None:
             self._self_state.seen_in_view(own)
-        self._self_state.many_removed(sum(isinstance(gone, Removal) for gone in drop), len(before))
+        removed = sum(1 for gone in drop if isinstance(gone, Removal))
+        self._self_state.many_removed(removed, len(before))
 
 
 MAX_TRACKED: Final = 1024
@@ -594,7 +604,7 @@ class ViewMerger:
         return put, refuted
 
     def select_departures(self, sender: str, body: ViewUpdate, put: list[Alive]) -> list[Departure]:
-        """The new and proved departures. If one is unproved, that node itself is told, and may refute it."""
+        """The new and proved departures. An unproved one is sent to the node that it names, which may refute it."""
         returning = {alive.node_id: alive for alive in put}
         state = self.state
         drop: list[Departure] = []
@@ -620,7 +630,7 @@ class ViewMerger:
         if len(state.view) == 1:
             state.record_unverified(gone)  # a joining node cannot check it, and trusts the member that admits it
         elif is_answer:
-            state.send(gone.node_id, ViewUpdate(0, 0, (), (gone,)))  # this node has proposed that one: tell it
+            state.send(gone.node_id, ViewUpdate(0, 0, (), (gone,)))  # this node has proposed that one, so notify it
 
     @staticmethod
     def _has_returned(returning: dict[str, Alive], gone: Departure) -> bool:
@@ -628,7 +638,7 @@ class ViewMerger:
         return alive is not None and outlives(alive, gone)
 
     def _believes(self, gone: Departure) -> bool:
-        """Whether a departure counts. In a near view, where one accuser is enough, this node's own observation wins."""
+        """Whether a departure counts. In a small view, where one accuser suffices, this node's own observation wins."""
         if not self.state.is_proved(gone):
             return False
         is_weak = isinstance(gone, Removal) and self.state.view.is_small_mesh

@@ -1,6 +1,6 @@
-"""The messages, statements and effects of the membership protocol.
+"""The messages and effects of the membership protocol.
 
-Statements and messages are sent in the form defined here: as MessagePack arrays of their tag and fields, in this order
+Messages are sent in the form defined here: as MessagePack arrays of their tag and fields, in this order
 (docs/spec/06-membership.md). A new field goes last and has a default, so that messages of older nodes remain valid. The
 limits in the annotations are checked when a message is decoded (``zmesh/registry/protocol/codec.py``), not when it is
 created.
@@ -89,14 +89,14 @@ class Hello(Struct, array_like=True, frozen=True, tag=34):
 
 
 class Proposal(Struct, array_like=True, frozen=True, tag=35):
-    """Asks a steward to put these statements into the next view."""
+    """Asks a view leader to put these statements into the next view."""
 
-    rank: Annotated[int, Meta(ge=0, le=8)]  # how many other stewards should act first
+    rank: Annotated[int, Meta(ge=0, le=8)]  # how many other leaders should act first
     statements: Annotated[tuple[Statement, ...], Meta(max_length=MAX_STATEMENTS)]
 
 
 class SuspectQuery(Struct, array_like=True, frozen=True, tag=36):
-    """A steward's question to the observers of an accused node, and to the node itself: do you hear it?"""
+    """A leader's question to the observers of an accused node, and to the node itself: do you hear it?"""
 
     node_id: Name
     incarnation: Count
@@ -105,7 +105,7 @@ class SuspectQuery(Struct, array_like=True, frozen=True, tag=36):
 
 
 class Refutation(Struct, array_like=True, frozen=True, tag=37):
-    """Refutes a charge to a steward: the sender hears that node, or is it. An observer that does not, accuses it."""
+    """Refutes an accusation: the sender hears that node, or is that node. An observer that does not, accuses it."""
 
     node_id: Name
     incarnation: Count
@@ -239,7 +239,8 @@ class ReportIncident(Struct, frozen=True, kw_only=True):
 class BumpIncarnation(Struct, frozen=True):
     """Request a higher incarnation, because the mesh remembers that this node's name ended in ``above``.
 
-    That is not below the node's own. The driver chooses a higher one, stores it, and then calls ``restate`` with it.
+    ``above`` is not below the node's own incarnation. The driver chooses a higher one, stores it, and then calls
+    ``restate`` with it.
     """
 
     above: int

@@ -1,7 +1,8 @@
 """How a node that cannot be dialled chooses the members that relay for it (docs/spec/16-relays.md).
 
-A peer that is silent, although it can be dialled, is asked to dial back. If it cannot, it *complains*, and names the
-relays that it can reach. This node then keeps a line to one that serves each complainer, and to one in reserve.
+A peer that is silent, although it can be dialled, is asked to dial back. If that fails, the peer names the relays that
+it can reach. This node then keeps a *tunnel*, a standing connection, to a relay for each such peer, and to one in
+reserve.
 """
 
 from __future__ import annotations
@@ -18,13 +19,15 @@ from zmesh.registry.protocol.handshake import DialBack, RelayQuestion
 
 TARGET_TUNNELS: Final = 2  # one in use, and one for the moment at which that relay dies
 MAX_QUESTIONS: Final = 4  # at the same time
-MAX_REMEMBERED: Final = 256  # peers that were asked, and complaints
+MAX_REMEMBERED: Final = 256  # peers that were asked, and failed dial-backs
 ASK_AGAIN: Final = Backoff(1.0, 30.0)  # a peer that is still silent
-ASK_UNSERVED: Final = Backoff(1.0, 2.0)  # a complainer, while this node has no line: it may know a relay by now
-DOWN_S: Final = 1.0  # between two requests to a relay whose line is down: it may have restarted
-FAILED_S: Final = 3.0  # after so long without a line, a relay that answers otherwise is of no use
-IDLE_S: Final = 5.0  # without calls, after which the complainers are asked whether they still need a relay
-STALE_S: Final = 60.0  # without any line, after which a node that is not alone withdraws its relays
+# a peer whose dial-back has failed, while this node has no tunnel: it may know a relay by now
+ASK_UNSERVED: Final = Backoff(1.0, 2.0)
+DOWN_S: Final = 1.0  # between two requests to a relay whose tunnel is down: it may have restarted
+FAILED_S: Final = 3.0  # after so long without a tunnel, a relay that answers otherwise is of no use
+# without calls, after which the peers that could not dial back are asked whether they still need a relay
+IDLE_S: Final = 5.0
+STALE_S: Final = 60.0  # without any tunnel, after which a node that is not alone withdraws its relays
 
 
 class AskDialBack(Struct, frozen=True):
@@ -35,14 +38,14 @@ class AskDialBack(Struct, frozen=True):
 
 
 class OpenTunnel(Struct, frozen=True):
-    """Open a line to this relay, in place of any other to it."""
+    """Open a tunnel to this relay, in place of any other to it."""
 
     relay: str
     offset: int
 
 
 class CloseTunnel(Struct, frozen=True):
-    """Close the line to this relay."""
+    """Close the tunnel to this relay."""
 
     relay: str
 
@@ -58,11 +61,11 @@ class AnnounceRelays(Struct, frozen=True):
 
 
 class PeerCannotDial(Struct, frozen=True):
-    """A peer has no way to this node. ``answer`` is None if it is of a version without relays."""
+    """A peer cannot reach this node. ``answer`` is None if it runs a version without relays."""
 
     node_id: str
     answer: DialBack | None
-    failure: str = ""  # why there is no line to a relay that it can reach
+    failure: str = ""  # why there is no tunnel to a relay that it can reach
     relay: RelayAddress | None = None  # that relay
 
 
@@ -73,7 +76,7 @@ class _Relay(Struct):
     contact: Contact
     offset: int
     since: float  # of ``is_up`` and ``is_busy`` as they are
-    serial: int = 0  # 0: it has had no line yet
+    serial: int = 0  # 0: it has had no tunnel yet
     is_up: bool = False
     is_busy: bool = False
     failure: str = ""
@@ -81,6 +84,8 @@ class _Relay(Struct):
 
 
 class _FailedDialBack(Struct, frozen=True):
+    """A peer's latest answer that it cannot dial this node."""
+
     contact: Contact
     answer: DialBack
     at: float
@@ -92,7 +97,11 @@ class _FailedDialBack(Struct, frozen=True):
 
 
 class RelaySelector:
-    """Decides whom to ask, and which lines to keep. Inputs take the time and return effects, in order."""
+    """Decides which peers to ask for a dial-back, and which tunnels to keep.
+
+    Inputs take the time, and return effects in order. ``NatTraversal`` carries them out. The relays whose tunnels are
+    up are announced in the node's record, and given up when no peer needs them any more.
+    """
 
     def __init__(self, node_id: str, timeout_scale: float = 1.0) -> None:
         self._node_id = node_id
@@ -115,7 +124,7 @@ class RelaySelector:
         return bool(self._relays) and len(self._up()) < TARGET_TUNNELS
 
     def awaited(self, now: float) -> set[str]:
-        """The relays whose first line may be there in a moment. Safe on any thread."""
+        """The relays whose first tunnel may be up in a moment. Safe on any thread."""
         relays = list(self._relays.items()) if not self.via else []
         return {node_id for node_id, relay in relays if not relay.serial and now - relay.since < FAILED_S}
 
@@ -126,7 +135,7 @@ class RelaySelector:
         return self._take()
 
     def follow(self, now: float, relay: Contact) -> list[RelayEffect]:
-        """Use this relay without waiting for a complaint, since one is sure to come."""
+        """Use this relay without waiting for a dial-back, which is sure to fail."""
         if not self._relays:
             self._ask(now, relay, RelayQuestion.RELAY)
         return self._take()
@@ -187,7 +196,7 @@ class RelaySelector:
         return self._take()
 
     def reset(self, now: float) -> list[RelayEffect]:
-        """Process a change of this node's network or incarnation: its lines and all earlier answers are void."""
+        """Process a change of this node's network or incarnation: its tunnels and all earlier answers are void."""
         self._asked.clear()
         self._open.clear()
         for node_id, relay in self._relays.items():
@@ -198,17 +207,18 @@ class RelaySelector:
         return self._take()
 
     def reconcile(self, now: float, members: Collection[str], candidates: Iterable[Contact]) -> list[RelayEffect]:
-        """Call this each second. ``members`` is empty if this node is alone; ``candidates`` offer to relay."""
+        """Call this once per second. ``members`` is empty if this node is alone; ``candidates`` offer to relay."""
         up = self._up()
         for node_id, relay in list(self._relays.items()):
             if not relay.is_up and len(up) >= TARGET_TUNNELS and not self._is_needed(node_id):
                 self._drop(node_id)
             elif not relay.is_up and relay.ask_at <= now and node_id not in self._open:
                 relay.ask_at = now + DOWN_S * self._timeout_scale
-                self._open[node_id] = ask = AskDialBack(relay.contact, RelayQuestion.RELAY)
+                ask = AskDialBack(relay.contact, RelayQuestion.RELAY)
+                self._open[node_id] = ask
                 self._effects.append(ask)
         if self.wants_reserve:
-            # Without a line this node soon has no members, but those that have offered lately may still be there.
+            # Without a tunnel this node soon has no members, but those that have offered lately may still be up.
             lately = [each for each in self._failures.values() if now - each.at < STALE_S * self._timeout_scale]
             offered = [each.contact for each in lately if each.answer.offers_relay and not up]
             for contact in itertools.chain(candidates, offered):
@@ -240,7 +250,8 @@ class RelaySelector:
         times = 1 if now > ask_at + ASK_AGAIN.longest_s else times + 1
         backoff = ASK_UNSERVED if contact.node_id in self._failures and not self._up() else ASK_AGAIN
         self._asked[key] = now + backoff.pause_s(times) * self._timeout_scale, times
-        self._open[contact.node_id] = ask = AskDialBack(contact, question)
+        ask = AskDialBack(contact, question)
+        self._open[contact.node_id] = ask
         self._effects.append(ask)
         return True
 
@@ -272,7 +283,7 @@ class RelaySelector:
             self._announce()
 
     def _announce(self) -> None:
-        """Without any line, the last relays stay listed: they are the most likely way once the network is back."""
+        """Without any tunnel, the last relays stay listed: they are the most likely path once the network is back."""
         tunnels = [
             RelayAddress(name, relay.offset, relay.serial) for name, relay in self._relays.items() if relay.is_up
         ]
@@ -290,7 +301,7 @@ class RelaySelector:
         return any(contact.node_id == node_id for each in unserved for contact in each.relays)
 
     def _serve(self, now: float) -> None:
-        """Find a relay for each recent complaint that has none, or say why there is none."""
+        """Find a relay for each recently failed dial-back that has none, or report why there is none."""
         wait_s = FAILED_S * self._timeout_scale
         for node_id, failed in self._failures.items():
             if self._is_served(failed) or now - failed.at > 3 * wait_s:  # if it still matters, it is renewed
@@ -310,7 +321,7 @@ class RelaySelector:
                 self._effects.append(PeerCannotDial(node_id, failed.answer))
 
     def _drop_unused(self, now: float, members: Collection[str]) -> None:
-        """Callers leave a relay by themselves when they find a direct way. Then nothing keeps it but complaints."""
+        """Callers leave a relay by themselves when they find a direct path. Then only failed dial-backs keep it."""
         relays: Sequence[_Relay] = list(self._relays.values())
         wait_s = (IDLE_S if self._up() else STALE_S) * self._timeout_scale
         if any(relay.is_busy or now - relay.since < wait_s for relay in relays):

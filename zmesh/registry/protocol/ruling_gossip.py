@@ -1,9 +1,10 @@
 """How the authority's rulings reach every member, and how revoked members are excluded.
 
-A node forwards new rulings at once, to all neighbours or along the rings, like a view. Each heartbeat has a digest of
-all rulings that its sender knows, so two nodes that were separated detect the difference, and exchange their rulings. A
-node that learns of a member's revocation removes the member from its view, sends nothing to it, and ignores its
-messages. All nodes that know the ruling have the same view again, without any agreement.
+A *ruling* is a signed entry of the mesh's revocation list. A node forwards new rulings at once, to all neighbours or
+along the rings, like a view. Each heartbeat has a digest of all rulings that its sender knows, so two nodes that were
+separated detect the difference, and exchange their rulings. A node that learns of a member's revocation removes the
+member from its view, sends nothing to it, and ignores its messages. All nodes that know the ruling have the same view
+again, without any agreement.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ class RulingExchange:
         self._detector = detector
         self._keeper = keeper
         self.digests: dict[str, int] = {}  # by neighbour that supports rulings: its digest
-        # by neighbour: the time of the last exchange, and the pause after it
+        # by neighbour: the time of the last exchange, and the backoff after it
         self._exchanged: dict[str, tuple[float, float]] = {}
         self._has_reported_own = False
 
@@ -104,17 +105,17 @@ class RulingExchange:
         self._exchanged[sender] = self.state.now, EXCHANGE.longer(wait_s)
         return True
 
-    def received(self, sender: str, news: RulingUpdate) -> None:
+    def received(self, sender: str, update: RulingUpdate) -> None:
         """Process rulings from a neighbour."""
-        if news.digest:
-            self.digests[sender] = news.digest
-        self.spread(self._keeper.merge(news.rulings), sender)
-        if news.wants_answer and news.digest != self._keeper.digest:
+        if update.digest:
+            self.digests[sender] = update.digest
+        self.spread(self._keeper.merge(update.rulings), sender)
+        if update.wants_answer and update.digest != self._keeper.digest:
             self.state.send(sender, RulingUpdate(self._keeper.digest, self._keeper.data()))
 
-    def spread(self, news: tuple[bytes, ...], source: str = "") -> None:
+    def spread(self, rulings: tuple[bytes, ...], source: str = "") -> None:
         """Forward new rulings, and apply them. Revoked nodes get them too, so that they can tell their users why."""
-        if not news:
+        if not rulings:
             return
         for neighbour in self._detector:
             neighbour.rulings = -1
@@ -123,7 +124,7 @@ class RulingExchange:
         audience = state.view.ring_neighbours(own_id) if source else state.view.neighbours(own_id)
         for node_id in audience:
             if node_id != source and self.digests.get(node_id):
-                state.send(node_id, RulingUpdate(self._keeper.digest, news))
+                state.send(node_id, RulingUpdate(self._keeper.digest, rulings))
         self._apply_revocations()
         state.effects.append(RulingsChanged())
 

@@ -41,7 +41,7 @@ class IncarnationBumper:
     def process_departure(self, gone: Departure) -> bool:
         """Process a departure of this node's name. Returns whether it concerns more than a life of this incarnation."""
         state = self.state
-        lowest = state.own.incarnation + (0 if isinstance(gone, Left) else 1)
+        lowest = state.own.incarnation if isinstance(gone, Left) else state.own.incarnation + 1
         if gone.incarnation < lowest:
             return False
         if state.is_proved(gone):
@@ -55,15 +55,16 @@ class IncarnationBumper:
 
         It is believed only while this node is alone, and has next to nothing to lose.
         """
-        if len(self.state.view) == 1 and self._unproved < MAX_UNPROVED:
-            self._unproved += self.request_incarnation(above)
+        is_believed = len(self.state.view) == 1 and self._unproved < MAX_UNPROVED
+        if is_believed and self.request_incarnation(above):
+            self._unproved += 1
 
     def has_asked_above(self, incarnation: int) -> bool:
         """Whether this node has requested an incarnation above this one."""
         return incarnation <= self._asked
 
     def request_incarnation(self, above: int) -> bool:
-        """Request a number once, since the driver may need a moment. Returns whether it was requested now."""
+        """Request an incarnation once, since the driver may need a moment. Returns whether it was requested now."""
         is_new = max(self._asked + 1, self.state.own.incarnation) <= above <= MAX_INCARNATION
         if is_new:
             self._asked = above
@@ -74,15 +75,22 @@ class IncarnationBumper:
 MAX_SEEDS: Final = 16  # nodes that are asked for admission
 # of the members: if so many are removed, the network was partitioned, and others may have removed this node
 CUT_SHARE: Final = 0.2
-MIN_STEADY_S: Final = 5.0  # of contact with most neighbours: then this node's own line did not cause the removal
+MIN_STEADY_S: Final = 5.0  # of contact with most neighbours: then this node's own network did not cause the removal
 CONTACT_GAP_S: Final = 3.0  # without a message from the others: contact was lost
-FIRST_WAITS_S: Final = (3.0, 5.0)  # of contact, before a node that was cut off returns: its line may fail again at once
+# of contact, before a node that was cut off returns: its network may fail again at once
+FIRST_WAITS_S: Final = (3.0, 5.0)
 CUT_S: Final = 60.0  # after which a partition is over, or no longer new
 MAX_WAIT_FACTOR: Final = 4  # times ``steady_s``, for a node that is removed repeatedly
 
 
 class SelfState:
-    """Joins the mesh, refutes this node's removal, returns after it, and looks for lost members."""
+    """This node's own standing in the mesh: it joins, refutes its removal, and returns after it.
+
+    A node that is alone sends ``Hello`` to its *seeds* until a view contains it. A node that learns of its own removal
+    is *out*. It waits, the longer the more often that has happened, and then states a new life, which voids the
+    accusations. From time to time a node also greets a member that was removed, so that the sides of a partition merge
+    again.
+    """
 
     bumper_type: ClassVar[type[IncarnationBumper]] = IncarnationBumper
 
@@ -112,7 +120,7 @@ class SelfState:
     def meet(self, contact: Contact, *, is_in_burst: bool = False) -> None:
         """Ask an introduced node for admission or, if this node has a view already, to merge the two views.
 
-        One of a crowd that has turned to this node is not asked: each would make a view of its own, with this node.
+        A node that arrives in a burst of joins is not asked: each of them would make a view of its own, with this node.
         """
         state = self.state
         is_stranger = contact.node_id not in state.view.members
@@ -129,7 +137,7 @@ class SelfState:
         self._hello_at = self.state.now
         self._update_due()
 
-    # -- statements of others about this node ------------------------------------------------------------------------
+    # -- statements of others about this node --------------------------------------------------------------------------
 
     def removed(self, gone: Departure, informer: str) -> None:
         """Process another node's report that this one has left or was removed."""
@@ -213,7 +221,8 @@ class SelfState:
         """Whether many members were removed lately, in one view or, as with a bridge between the sides, in several."""
         state = self.state
         ends = [state.gone_at[node_id] for node_id, gone in state.gone.items() if isinstance(gone, Removal)]
-        return sum(state.now - at < CUT_S for at in ends) >= max(2, CUT_SHARE * len(state.view))
+        recent = sum(1 for at in ends if state.now - at < CUT_S)
+        return recent >= max(2, CUT_SHARE * len(state.view))
 
     def _record_contact(self) -> None:
         now = self.state.now
@@ -221,7 +230,7 @@ class SelfState:
             self._return_at = now + self._wait_s  # contact must last for the whole wait
         self._contact_at = now
 
-    # -- time --------------------------------------------------------------------------------------------------------
+    # -- time ----------------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Start looking for other nodes."""
@@ -238,11 +247,11 @@ class SelfState:
         if self._return_at <= now:
             self._return()
         if self._hello_at <= now:
-            self._hello_at = now + settings.hello_interval_s if self._request_admission() else FOREVER
+            should_repeat = self._request_admission()
+            self._hello_at = now + settings.hello_interval_s if should_repeat else FOREVER
         if self._reunion_at <= now:
-            pause = (
-                1.0 if self.state.view.is_small_mesh else 0.5
-            )  # in a large mesh, news of the contact must spread as well
+            # More often in a wide mesh, where the merged view needs time to spread as well.
+            pause = 1.0 if self.state.view.is_small_mesh else 0.5
             self._reunion_at = now + settings.reunion_interval_s * pause * self.state.random.uniform(0.75, 1.25)
             self._probe_lost_member()
         self._update_due()
@@ -253,7 +262,8 @@ class SelfState:
         if self.state.now - self._contact_at > CONTACT_GAP_S:
             self._return_at = self.state.now + self._wait_s
         elif end is not None:
-            self._returns, self._returned_at = self._returns + 1, self.state.now
+            self._returns += 1
+            self._returned_at = self.state.now
             state = self.state
             state.own = signed(replace(state.own, life=max(end.life, state.own.life) + 1), state.signer)
             self._hello_at = state.now
@@ -265,12 +275,8 @@ class SelfState:
         is_alone = len(state.view) == 1
         if self._end is not None:
             state.send(self._informer, hello)
-            state.send(
-                state.random.choice(
-                    [name for name in (*state.view.members, *state.lost) if name != state.own.node_id] or [""]
-                ),
-                hello,
-            )
+            others = [name for name in (*state.view.members, *state.lost) if name != state.own.node_id]
+            state.send(state.random.choice(others or [""]), hello)
         if is_alone:
             # Drop seeds whose incarnation has ended.
             self.seeds = {name: contact for name, contact in self.seeds.items() if not state.refuses(contact)}
@@ -314,12 +320,12 @@ class HeartbeatSender:
         self._rulings = rulings
         self._number = 0
         self._accused_until = -FOREVER
-        self._refutations: dict[str, Refutation] = {}  # by steward, while this node is accused
+        self._refutations: dict[str, Refutation] = {}  # by leader, while this node is accused
         self.loads: tuple[tuple[int, int], ...] = ()
         self.due = FOREVER
 
     def answer_accusation(self, leader: str, refutation: Refutation) -> None:
-        """Answer a steward that asks whether this node lives: refute the charge, and send extra heartbeats."""
+        """Answer a leader that asks whether this node lives: refute the accusation, and send extra heartbeats."""
         self._refutations[leader] = refutation
         self._accused_until = self.state.now + ACCUSED_S
         self.due = self.state.now

@@ -58,12 +58,12 @@ RINGS = 4
 LEADERS = 3  # asked at the same time
 DIGEST_MASK = (1 << 64) - 1
 
-_Ring = list[tuple[int, str]]
+_Ring = list[tuple[int, str]]  # (position, name), sorted
 
 
 @lru_cache(maxsize=65536)
 def places(node_id: str) -> tuple[int, ...]:
-    """A name's place on each ring. Rings are ordered by place, and the first member follows the last."""
+    """A name's position on each ring. Rings are ordered by position, and the first member follows the last."""
     digest = hashlib.blake2b(node_id.encode(), digest_size=8 * RINGS).digest()
     return tuple(int.from_bytes(digest[8 * i : 8 * i + 8], "big") for i in range(RINGS))
 
@@ -94,26 +94,25 @@ class View:
         """The nodes that watch this one and that it watches, in an order that depends only on the view."""
         found = self._neighbours.get(node_id)
         if found is None:
-            found = self._neighbours[node_id] = (
-                self._everyone_but(node_id) if self.is_small_mesh else self.ring_neighbours(node_id)
-            )
+            found = self._everyone_but(node_id) if self.is_small_mesh else self.ring_neighbours(node_id)
+            self._neighbours[node_id] = found
         return found
 
     def ring_neighbours(self, node_id: str) -> tuple[str, ...]:
-        """The nodes next to it on the rings, to which it forwards news. In a wide view these are its neighbours."""
+        """The nodes next to it on the rings, to which it forwards changes. In a wide view these are its neighbours."""
         found = self._ring_neighbours.get(node_id)
         if found is None:
             found = self._ring_neighbours[node_id] = self._find_ring_neighbours(node_id)
         return found
 
     def leaders(self, attempt: int = 0) -> tuple[str, ...]:
-        """The nodes that create the next view. Each attempt has others, and so has each view."""
+        """The view leaders, which create the next view. Each attempt has others, and so has each view."""
         return self._pick_leaders(self.digest, attempt)
 
     def registrars(self) -> tuple[str, ...]:
-        """The stewards that are asked first about statements of life. In a wide view they depend only on the names.
+        """The leaders that are asked first about statements of life. In a wide view they depend only on the names.
 
-        When many members change their records, each view would otherwise have other stewards, and all who have missed
+        When many members change their records, each view would otherwise have other leaders, and all who have missed
         it would connect to these.
         """
         if not self._registrars:
@@ -123,6 +122,7 @@ class View:
 
     def _pick_leaders(self, seed: int, attempt: int) -> tuple[str, ...]:
         ring = self._rings[0]
+        # Fibonacci hashing: the product with 2**64 / golden ratio spreads similar seeds over the ring.
         start = bisect_left(ring, ((seed * 0x9E3779B97F4A7C15) & DIGEST_MASK, "")) + LEADERS * attempt
         count = min(LEADERS, len(ring))
         return tuple(ring[(start + i) % len(ring)][1] for i in range(count))
@@ -135,8 +135,11 @@ class View:
         for ring, position in zip(self._rings, places(node_id), strict=True):
             at = bisect_left(ring, (position, node_id))
             is_on_ring = at < len(ring) and ring[at][1] == node_id
-            names[ring[(at + is_on_ring) % len(ring)][1]] = None
-            names[ring[at - 1][1]] = None
+            after = at + 1 if is_on_ring else at
+            _, successor = ring[after % len(ring)]
+            _, predecessor = ring[at - 1]
+            names[successor] = None
+            names[predecessor] = None
         names.pop(node_id, None)
         return tuple(names)
 
@@ -189,11 +192,13 @@ def _make(view: View | None, put: list[Alive], drop: list[str], digest: int, nea
 def _changed_ring(ring: _Ring, number: int, fresh: list[str], drop: list[str]) -> _Ring:
     """Return the changed ring. Sorting takes nearly linear time, because only the end of the list is unsorted."""
     dropped = frozenset(drop)
-    kept = [position for position in ring if position[1] not in dropped] if dropped else list(ring)
+    kept = [entry for entry in ring if entry[1] not in dropped] if dropped else list(ring)
     kept.extend((places(node_id)[number], node_id) for node_id in fresh)
     kept.sort()
     return kept
 
+
+# -- the shared state --------------------------------------------------------------------------------------------------
 
 MAX_MEMBERS = 16_384  # limits what malicious members can make this node store
 MAX_STRANGERS = 1024  # as ``MAX_EXPECTED``
@@ -205,7 +210,11 @@ RECENT_S: Final = 10.0  # each view within this time makes changes wait longer
 
 
 class MembershipState:
-    """One node's knowledge of the membership, and the present input's effects. All parts of the protocol share it."""
+    """One node's knowledge of the membership, which all parts of the protocol share.
+
+    It has the present view, the last few views, the nodes that are gone, and the effects of the input that is being
+    processed. ``install`` switches to the next view.
+    """
 
     def __init__(
         self,
@@ -233,13 +242,13 @@ class MembershipState:
         self.now = float("-inf")
         self.effects: list[MembershipEffect] = []
         self.revocation_of = revocation_of
-        self.is_excused: Callable[[str], bool] = lambda node_id: False  # it has no way to this node, so it is silent
+        self.is_excused: Callable[[str], bool] = lambda node_id: False  # it cannot dial this node, so it is silent
         self._store = store
         self._history: dict[int, View] = {}
         self._left_at: dict[int, float] = {}  # when each view in ``_history`` was replaced
         self._bodies: dict[int, ViewUpdate] = {}
 
-    # -- queries -----------------------------------------------------------------------------------------------------
+    # -- queries -------------------------------------------------------------------------------------------------------
 
     def member(self, node_id: str) -> Alive | None:
         return self.view.members.get(node_id)
@@ -332,7 +341,7 @@ class MembershipState:
         name = statement.accuser if isinstance(statement, Accusation) else statement.node_id
         return self.view.members.get(name)
 
-    # -- the difference between views --------------------------------------------------------------------------------
+    # -- the difference between views ----------------------------------------------------------------------------------
 
     def body_from(self, digest: int) -> ViewUpdate:
         """The update for a node with that view."""
@@ -430,7 +439,7 @@ class MembershipState:
             return MemberEventKind.RESTARTED
         return MemberEventKind.CHANGED if before.version != after.version else None
 
-    # -- effects -----------------------------------------------------------------------------------------------------
+    # -- effects -------------------------------------------------------------------------------------------------------
 
     def contact_of(self, node_id: str) -> Contact | None:
         """A lost member that was met again may have other addresses now."""
@@ -463,7 +472,8 @@ class MembershipState:
 FOREVER: Final = float("inf")
 HASH_BYTES: Final = 16
 MAX_ASKED: Final = 64  # records requested at once, which limits the memory that they need
-MAX_WAITING: Final = 16  # members that wait here for a record that is on its way; others are told that it is missing
+# members that wait here for a record that is being fetched; others get the answer that it is missing
+MAX_WAITING: Final = 16
 ANSWER_BYTES: Final = 1024 * 1024  # an answer is sent when it reaches this size; a single record may be larger
 REQUEST_TIMEOUT: Final = Backoff(2.0, 32.0)  # for an answer
 PRUNE_SLACK: Final = 64
@@ -517,7 +527,7 @@ class RecordStore:
         if record:
             self.records[self.state.own.node_id] = (record_hash_of(record), record)
 
-    # -- the view changed --------------------------------------------------------------------------------------------
+    # -- the view changed ----------------------------------------------------------------------------------------------
 
     def follow(self, put: Iterable[Alive], drop: Iterable[Departure], source: str) -> None:
         """Process a change of the view, received from ``source`` ("" if this node made it)."""
@@ -568,7 +578,7 @@ class RecordStore:
         if len(self.records) > sum(map(len, known)) + PRUNE_SLACK:
             self.records = {name: kept for name, kept in self.records.items() if any(name in some for some in known)}
 
-    # -- asking ------------------------------------------------------------------------------------------------------
+    # -- asking --------------------------------------------------------------------------------------------------------
 
     def flush(self) -> None:
         """Request wanted records, up to ``MAX_ASKED`` at once, with one message to each node that is asked."""
@@ -617,10 +627,10 @@ class RecordStore:
     def _update_due(self) -> None:
         self.due = min((self.wants[node_id].deadline for node_id in self._asked), default=FOREVER)
 
-    # -- messages ----------------------------------------------------------------------------------------------------
+    # -- messages ------------------------------------------------------------------------------------------------------
 
     def on_request(self, sender: str, request: RecordRequest) -> None:
-        """Send the requested records that are here now, and those on their way later. Report the others as missing."""
+        """Send the requested records that are here now, and those being fetched later. Report the others as missing."""
         answer: list[tuple[str, bytes]] = []
         size = 0
         for node_id, record_hash in request.requested:
@@ -642,7 +652,7 @@ class RecordStore:
 
     @staticmethod
     def may_wait(sender: str, want: MissingRecord) -> bool:
-        """Whether the sender may wait for a record that is on its way: two nodes must not wait for each other."""
+        """Whether the sender may wait for a record that is being fetched: two nodes must not wait for each other."""
         return sender != want.asked and len(want.waiting) < MAX_WAITING
 
     def on_records(self, message: Records) -> None:
@@ -726,7 +736,7 @@ class ViewExchange:
             self._pull(sender, digest)
 
     def handle_stale_view(self, sender: str, digest: int) -> None:
-        """A requested view has nothing new, so its node lags in a view that this one never had. Tell it of this one.
+        """A requested view has nothing new, so its node lags in a view that this one never had. Announce ours.
 
         In a wide view its own neighbours may be unable to: it admits no connection from members that it does not know.
         """
@@ -748,7 +758,12 @@ class ViewExchange:
         if state.contact_of(sender) is None:
             return  # it cannot be asked, so there is no answer to wait for
         is_alone = len(state.view) == 1  # its request to join gets no other answer than this one
-        retry_s = PULL_RETRY_S if self._pulled == digest else 0.0 if is_alone else PULL_RETRY_S / 4
+        if self._pulled == digest:
+            retry_s = PULL_RETRY_S
+        elif is_alone:
+            retry_s = 0.0
+        else:
+            retry_s = PULL_RETRY_S / 4
         if self._pulled is not None and state.now - self._pulled_at < retry_s * state.settings.timeout_scale:
             return
         self._pulled = digest

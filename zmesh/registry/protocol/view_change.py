@@ -1,8 +1,8 @@
-"""Making the next view: members propose changes, and the stewards of the present view combine them.
+"""Making the next view: members propose changes, and the *view leaders* of the present view combine them.
 
-``Proposals`` sends this node's proposed changes to the stewards. ``ViewLeader`` does a steward's work: it collects
+``Proposals`` sends this node's proposed changes to the leaders. ``ViewLeader`` does a leader's work: it collects
 statements, asks the other observers and the accused node, waits a moment so that several changes go into one view, and
-decides. Any node may be a steward of a view, by its place on a ring. It need not be trusted, because the evidence is
+decides. Any node may be a leader of a view, by its position on a ring. It need not be trusted, because the evidence is
 sent with its decision. Asking the other observers and the accused node serves as an indirect probe.
 """
 
@@ -40,7 +40,7 @@ class Suspect(Struct):
     is_refuted: bool = False
 
     def count(self, reason: AccusationReason) -> int:
-        """The number of accusations with this charge."""
+        """The number of accusations with this reason."""
         return sum(1 for a in self.accusations.values() if a.reason is reason)
 
     @property
@@ -57,22 +57,27 @@ class NameConflict(Struct):
 
 
 FOREVER: Final = float("inf")
-LAST_RANK: Final = 4  # of nodes that are informed as a precaution: they act if no steward does
+LAST_RANK: Final = 4  # of nodes that are informed as a precaution: they act if no leader does
 # of ``ask_wait_s``: how long to wait after all observers have answered that the node has ended
 ENDED_SHARE: Final = 0.15
 SILENT_SHARE: Final = 0.6  # the same after they have answered that it is silent: the accused may still answer
 BURST_SIZE: Final = 4  # joins; a larger number waits until no further one arrives, and goes into one view
-NEWCOMER_WAIT_S: Final = 0.01  # to collect joins and goodbyes in a near view; short, as a short program waits for it
+NEWCOMER_WAIT_S: Final = 0.01  # to collect joins and leaves in a small view; short, as a short program waits for it
 MAX_LIST: Final = 16_384
 COOLING: Final = Backoff(5.0, 80.0)  # how long a refuted accuser is ignored about that node
 MAX_COOLING: Final = 4096
 
 
 class ViewLeader:
-    """Collects the changes for the next view, and decides about them when it is due."""
+    """Collects the changes for the next view, and decides about them when that is due.
+
+    Every node has one, because any node may be a leader. A proposal goes to three leaders, each with another *rank*. A
+    leader decides ``takeover_s`` later for each rank, so normally only the first one makes a view. The others get that
+    view in time, and find nothing left to do.
+    """
 
     def __init__(self, state: MembershipState, can_refute: Callable[[str, AccusationReason], bool]) -> None:
-        """``can_refute`` tells whether this node itself hears a neighbour, which refutes that charge."""
+        """``can_refute`` returns whether this node's own observation of a neighbour refutes an accusation."""
         self.state = state
         self._can_refute = can_refute
         self.alive: dict[str, Alive] = {}
@@ -85,7 +90,7 @@ class ViewLeader:
         self._last_join_at = -FOREVER
         self.due = FOREVER
 
-    # -- statements --------------------------------------------------------------------------------------------------
+    # -- statements ----------------------------------------------------------------------------------------------------
 
     def take(self, sender: str, rank: int, statements: tuple[Statement, ...] | list[Statement]) -> None:
         """Process a proposal. Each statement is checked by itself, whoever forwarded it."""
@@ -110,10 +115,9 @@ class ViewLeader:
         if conflict is not None and sender == refutation.node_id:
             self._resolve_conflict(conflict, refutation.incarnation)
         suspect = self.suspects.get(refutation.node_id)
-        if suspect is None or (suspect.alive.incarnation, suspect.alive.life) != (
-            refutation.incarnation,
-            refutation.life,
-        ):
+        if suspect is None:
+            return
+        if (suspect.alive.incarnation, suspect.alive.life) != (refutation.incarnation, refutation.life):
             return
         if sender == refutation.node_id:
             suspect.is_refuted = True
@@ -127,16 +131,16 @@ class ViewLeader:
         self._plan()
 
     def view_changed(self) -> None:
-        """Continue after a change of the view: keep unfinished work, as far as this node is still a steward.
+        """Continue after a change of the view: keep unfinished work, as far as this node is still a leader.
 
-        A node that is no longer a steward keeps joins and goodbyes, but is the last to act on them.
+        A node that is no longer a leader keeps joins and leaves, but is the last to act on them.
         """
         state = self.state
         self.alive = {node_id: alive for node_id, alive in self.alive.items() if state.is_new(alive)}
         self.left = {node_id: left for node_id, left in self.left.items() if self._is_member(left)}
         self.conflicts = {node_id: conflict for node_id, conflict in self.conflicts.items() if node_id in self.alive}
         is_leader = state.view.is_small_mesh or state.own.node_id in state.view.leaders()
-        self.suspects = {node_id: t for node_id, t in self.suspects.items() if is_leader and self._is_open(t)}
+        self.suspects = {node_id: each for node_id, each in self.suspects.items() if is_leader and self._is_open(each)}
         is_registrar = bool(self.alive) and state.own.node_id in state.view.registrars()
         has_work = bool(self.suspects or self.left) or state.view.is_small_mesh
         self._rank = self._asked_rank if is_registrar or (is_leader and has_work) else LAST_RANK
@@ -146,7 +150,7 @@ class ViewLeader:
     def restart(self) -> None:
         """Forget accusations after this process did not run for a while: they may be outdated.
 
-        Joins and goodbyes are kept: otherwise a steward that is always late would never admit a node.
+        Joins and leaves are kept: otherwise a leader that is always late would never admit a node.
         """
         self.suspects.clear()
         for node_id in self.conflicts:
@@ -207,7 +211,7 @@ class ViewLeader:
         if newcomer is not None and newcomer.incarnation == left.incarnation and self.state.verifies(left, newcomer):
             del self.alive[left.node_id]
             self.conflicts.pop(left.node_id, None)
-            self.state.record_unverified(left)  # another steward may have admitted it already, or be about to
+            self.state.record_unverified(left)  # another leader may have admitted it already, or be about to
         is_new = member is not None and member.incarnation == left.incarnation and left.node_id not in self.left
         if is_new and self.state.verifies(left):
             self.left[left.node_id] = left
@@ -249,7 +253,7 @@ class ViewLeader:
                 state.send(observer, ask)
         state.send(alive.node_id, ask)
 
-    # -- when to decide ----------------------------------------------------------------------------------------------
+    # -- when to decide ------------------------------------------------------------------------------------------------
 
     def _plan(self) -> None:
         self.due = min(self._changes_due(), self.silent_due(), self._lossy_due())
@@ -297,15 +301,15 @@ class ViewLeader:
         hold_s = self.state.settings.lossy_hold_s
         return min(max(opened) + hold_s, min(opened) + 2 * hold_s) if opened else FOREVER
 
-    # -- the decision ------------------------------------------------------------------------------------------------
+    # -- the decision --------------------------------------------------------------------------------------------------
 
     def decide(self) -> tuple[list[Alive], list[Departure]]:
         """The changes that are due: statements for the next view, and departures."""
         state = self.state
         is_lossy_due = self._lossy_due() <= state.now
-        decided = {node_id: t for node_id, t in self.suspects.items() if is_lossy_due or not t.is_lossy}
+        decided = {node_id: each for node_id, each in self.suspects.items() if is_lossy_due or not each.is_lossy}
         dropped: dict[str, Departure] = {
-            node_id: self._removal(t) for node_id, t in decided.items() if self._is_convicted(t)
+            node_id: self._removal(each) for node_id, each in decided.items() if self._is_convicted(each)
         }
         dropped.update({left.node_id: left for left in self.left.values() if self._is_member(left)})
         now = state.now
@@ -317,9 +321,9 @@ class ViewLeader:
             put.append(state.own)  # the record of its earlier statement is gone, and a newcomer would wait for it
         self._cool_down(decided, dropped)
         self.alive = {node_id: a for node_id, a in self.alive.items() if node_id in waiting}
-        self.conflicts = {node_id: r for node_id, r in self.conflicts.items() if node_id in waiting}
+        self.conflicts = {node_id: each for node_id, each in self.conflicts.items() if node_id in waiting}
         self.left.clear()
-        self.suspects = {node_id: t for node_id, t in self.suspects.items() if node_id not in decided}
+        self.suspects = {node_id: each for node_id, each in self.suspects.items() if node_id not in decided}
         self._first_at = now if self.alive else FOREVER
         self._plan()
         return put, list(dropped.values())
@@ -353,7 +357,7 @@ class ViewLeader:
         return member is not None and member.incarnation == left.incarnation
 
     def _cool_down(self, decided: dict[str, Suspect], dropped: dict[str, Departure]) -> None:
-        """Ignore lone accusers of nodes that others hear for a while, so that liars cannot keep stewards busy."""
+        """Ignore lone accusers of nodes that others hear for a while, so that liars cannot keep leaders busy."""
         now = self.state.now
         for node_id, suspect in decided.items():
             quorum = self.state.quorum(node_id)
@@ -366,6 +370,8 @@ class ViewLeader:
                     self._cooling[(accuser, node_id)] = (now + cooling_s, cooling_s)
 
 
+# -- proposing changes -------------------------------------------------------------------------------------------------
+
 MAX_ATTEMPTS: Final = 1000
 MAX_OPEN: Final = 16_384
 
@@ -376,17 +382,17 @@ class _OpenProposal(Struct):
     statement: Statement
     attempt: int
     retry_at: float
-    asked: tuple[str, ...] = ()  # the stewards that got it last
+    asked: tuple[str, ...] = ()  # the leaders that got it last
 
 
 class Proposals:
-    """This node's proposals for the next view. Each is sent to stewards until a view contains it."""
+    """This node's proposals for the next view. Each is sent to leaders until a view contains it."""
 
     def __init__(self, state: MembershipState, leader: ViewLeader) -> None:
         self.state = state
         self._leader = leader
         self._open: dict[_Key, _OpenProposal] = {}
-        self._outgoing: dict[tuple[str, int], list[Statement]] = {}  # by steward and turn; sent by ``flush``
+        self._outgoing: dict[tuple[str, int], list[Statement]] = {}  # by leader and rank; sent by ``flush``
         self.due = FOREVER
 
     def accuse(self, alive: Alive, reason: AccusationReason) -> None:
@@ -396,7 +402,7 @@ class Proposals:
         self._add(("accusation", alive.node_id), signed(accusation, state.signer))
 
     def withdraw_newcomer(self, left: Left) -> None:
-        """Tell the stewards to which a joining node was proposed that it has left again."""
+        """Notify the leaders to which a joining node was proposed that it has left again."""
         entry = self._open.get(("alive", left.node_id))
         if entry is None or not isinstance(entry.statement, Alive) or not self.state.verifies(left, entry.statement):
             return
@@ -406,13 +412,13 @@ class Proposals:
             self._outgoing.setdefault((leader, rank), []).append(left)
 
     def withdraw(self, node_id: str) -> None:
-        """Tell the stewards to which a neighbour was accused that it was heard."""
+        """Notify the leaders to which a neighbour was accused that it was heard."""
         entry = self._open.pop(("accusation", node_id), None)
         if entry is None or not isinstance(entry.statement, Accusation):
             return
         state = self.state
-        said = entry.statement
-        refutation = Refutation(said.node_id, said.incarnation, said.life, said.reason)
+        accusation = entry.statement
+        refutation = Refutation(accusation.node_id, accusation.incarnation, accusation.life, accusation.reason)
         for leader in self._leaders(entry):
             if leader == state.own.node_id:
                 self._leader.refute(leader, refutation)
@@ -426,7 +432,7 @@ class Proposals:
             self._add(("alive", alive.node_id), alive)
 
     def view_changed(self) -> None:
-        """Process a change of the view: forget the proposals that it contains, and send the rest to its stewards."""
+        """Process a change of the view: forget the proposals that it contains, and send the rest to its leaders."""
         for key, entry in list(self._open.items()):
             if self._is_done(entry.statement):
                 del self._open[key]
@@ -449,7 +455,7 @@ class Proposals:
             state.send(node_id, Hello(state.own, state.view.digest, len(state.view)))
 
     def handle_timeout(self) -> None:
-        """Send proposals to the next stewards if the last ones have not acted."""
+        """Send proposals to the next leaders if the last ones have not acted."""
         now = self.state.now
         for key, entry in list(self._open.items()):
             if self._is_done(entry.statement):
@@ -460,7 +466,7 @@ class Proposals:
         self._update_due()
 
     def flush(self) -> None:
-        """Send the proposals collected during the present input, one message for each steward."""
+        """Send the proposals collected during the present input, one message for each leader."""
         if not self._outgoing:
             return
         outgoing = self._outgoing
