@@ -33,7 +33,7 @@ def test_those_that_have_it_are_named_with_what_keeps_them_from_work() -> None:
     )
 
 
-def test_a_crowd_is_counted() -> None:
+def test_many_idle_agents_are_counted_and_not_named() -> None:
     directory = AgentIndex()
     for agent_id in range(NAMED_IDLERS + 3):
         directory.add("a", AgentRecord(agent_id, ("work",), healthy=False))

@@ -21,7 +21,7 @@ from zmesh.registry.registry import Registry, RegistryView
 from zmesh.testing.environment import make_record
 
 NAMES = ("a", "b", "c")  # a is this node
-TURNS = 4  # of the loop, within which a task that has what it waited for goes on
+TICKS = 4  # of the loop, within which a task that has what it waited for continues
 PATIENCE_S = 30.0
 
 agent_records = st.lists(
@@ -83,7 +83,7 @@ def listed(of: Registry | RegistryView) -> tuple[list[Any], list[Any]]:
 
 
 class Reader:
-    """A watcher that reads when it is told to, and folds what it reads."""
+    """A watcher that reads on demand, and folds what it reads."""
 
     def __init__(self, registry: Registry) -> None:
         self.view = RegistryView()
@@ -92,15 +92,16 @@ class Reader:
         self._reading: asyncio.Task[RegistryEvent] | None = None
 
     async def read(self, most: int) -> None:
-        """The next events, as far as they are there; who has read all of them knows what is listed."""
+        """The next events, as far as they have arrived; all of them together give what is listed."""
         for _ in range(most):
             self._reading = self._reading or asyncio.create_task(anext(self._watch))
-            for _ in range(TURNS):
+            for _ in range(TICKS):
                 await asyncio.sleep(0)
             if not self._reading.done():
                 assert listed(self.view) == listed(self._registry)
                 return
-            reading, self._reading = self._reading, None
+            reading = self._reading
+            self._reading = None
             self.view.apply(reading.result())
 
     async def read_to_the_end(self) -> None:
@@ -111,8 +112,9 @@ class Reader:
 
 
 async def play(steps: list[tuple[Any, ...]]) -> None:
-    """Watchers begin in the middle of changes; at the end each has been told of everything."""
-    registry, readers = new_registry(), []
+    """Watchers begin in the middle of changes; at the end each has got every event."""
+    registry = new_registry()
+    readers = []
     for step in steps:
         match step:
             case ("watch",):
@@ -139,13 +141,14 @@ def test_the_fold_of_the_events_is_what_the_registry_lists(steps: list[tuple[Any
 
 
 @pytest.mark.parametrize("kind", [Kind.NODE_FORGOTTEN, Kind.AGENT_CHANGED, Kind.NODE_CHANGED])
-def test_the_fold_notices_an_event_that_is_not_told(kind: Kind, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_fold_notices_a_missing_event(kind: Kind, monkeypatch: pytest.MonkeyPatch) -> None:
     """Else the property would hold of any registry."""
     emit = EventStream.emit
     monkeypatch.setattr(
         EventStream, "emit", lambda stream, event: emit(stream, event) if event.kind is not kind else None
     )
-    well, unwell = replace(make_record("b", 1, "h"), agents=(AgentRecord(7),)), AgentRecord(7, healthy=False)
+    well = replace(make_record("b", 1, "h"), agents=(AgentRecord(7),))
+    unwell = AgentRecord(7, healthy=False)
     steps: list[tuple[Any, ...]] = [
         ("watch",),
         ("apply", well, MemberEventKind.JOINED, "h1"),
@@ -163,7 +166,8 @@ def test_a_change_of_agents_alone_is_no_change_of_their_node() -> None:
         watch = registry.watch()
         await anext(watch)
         well = replace(make_record("b", 1, "h"), agents=(AgentRecord(7),))
-        unwell, out = replace(well, agents=(AgentRecord(7, healthy=False),)), replace(well, maintenance=True)
+        unwell = replace(well, agents=(AgentRecord(7, healthy=False),))
+        out = replace(well, maintenance=True)
         change(registry, ("apply", well, MemberEventKind.JOINED, "h1"))
         for record in (unwell, well, out):
             change(registry, ("apply", record, MemberEventKind.CHANGED, "h1"))
@@ -194,7 +198,7 @@ def test_the_snapshot_is_of_when_the_iteration_begins() -> None:
     asyncio.run(main())
 
 
-def test_the_snapshot_tells_nodes_that_left_from_those_that_died() -> None:
+def test_the_snapshot_distinguishes_nodes_that_left_from_those_that_died() -> None:
     async def main() -> None:
         registry = new_registry()
         for name, kind in (("b", MemberEventKind.LEFT), ("c", MemberEventKind.DIED)):
@@ -209,13 +213,14 @@ def test_the_snapshot_tells_nodes_that_left_from_those_that_died() -> None:
     asyncio.run(main())
 
 
-def test_one_that_is_too_slow_gets_what_it_had_room_for_and_then_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_watcher_gets_what_fitted_into_its_queue_and_then_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also where it reads on and there is room again: what was missed is a gap for ever. Nobody else notices."""
     monkeypatch.setattr("zmesh.registry.event_stream.WATCHER_QUEUE_EVENTS", 5)
 
     async def main() -> None:
         registry = new_registry()
-        slow, fast = registry.watch(), Reader(registry)
+        slow = registry.watch()
+        fast = Reader(registry)
         await anext(slow)
         await fast.read(2)
         for number in range(7):

@@ -1,4 +1,4 @@
-"""Whoever waits for an agent in a mesh without other nodes is told so, soon and at the end."""
+"""A wait for an agent in a mesh without other nodes says so: soon in the log, and at the end in its error."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def alone() -> Registry:
     return Registry(lambda node_id: None, lambda: 0)
 
 
-def test_it_is_logged_before_the_time_is_over(
+def test_a_lonely_wait_is_logged_before_its_timeout(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("zmesh.registry.registry.SILENCE_S", 0.0)
@@ -35,7 +35,7 @@ def test_it_is_logged_before_the_time_is_over(
     assert caplog.messages == [expected]
 
 
-def test_errors_say_that_nobody_else_is_there() -> None:
+def test_errors_say_that_no_other_node_was_found() -> None:
     async def wait() -> None:
         registry = alone()
         with pytest.raises(RequestTimeout, match=r"within 0\.001 s: no other node of the mesh has been found"):
@@ -46,7 +46,7 @@ def test_errors_say_that_nobody_else_is_there() -> None:
     asyncio.run(wait())
 
 
-def test_errors_say_why_a_peer_has_no_way_to_this_node() -> None:
+def test_errors_say_why_a_peer_cannot_dial_this_node() -> None:
     registry = Registry(lambda node_id: None, lambda: 0, why_not_dialled=lambda: "server cannot dial back")
     with pytest.raises(UnknownAgent, match=r"known: none; server cannot dial back$"):
         registry.capable("echo")
@@ -54,7 +54,8 @@ def test_errors_say_why_a_peer_has_no_way_to_this_node() -> None:
 
 def test_what_no_agent_can_match_is_refused_at_once() -> None:
     async def ask() -> None:
-        registry, echo = alone(), Capability("echo")
+        registry = alone()
+        echo = Capability("echo")
         wrong: list[Any] = [echo, 5]
         for name in wrong:
             with pytest.raises(UsageError, match="by their names"):
@@ -96,9 +97,10 @@ def test_a_new_node_waits_for_others_as_long_as_they_may_come(
     asyncio.run(wait())
 
 
-def test_one_that_leaves_meanwhile_is_not_waited_for() -> None:
+def test_a_node_that_leaves_meanwhile_is_not_waited_for() -> None:
     async def wait() -> None:
-        now, running = 0.0, {"worker"}
+        now = 0.0
+        running = {"worker"}
         new_registry()  # this node is in it
         peers = InitialSync(alone(), lambda: (len(running) - 1, bool(running)), set, lambda: now)
         assert not peers.are_met()
@@ -109,9 +111,10 @@ def test_one_that_leaves_meanwhile_is_not_waited_for() -> None:
     asyncio.run(wait())
 
 
-def test_news_of_a_node_that_never_comes_are_not_waited_for_for_ever() -> None:
+def test_the_initial_sync_does_not_wait_for_ever_for_a_node_that_never_comes() -> None:
     async def wait() -> None:
-        now, awaited = 0.0, {"b"}
+        now = 0.0
+        awaited = {"b"}
         peers = InitialSync(alone(), lambda: (-1, True), lambda: awaited, lambda: now)
         assert peers.are_met()
         now = 1.0
@@ -125,7 +128,7 @@ def test_news_of_a_node_that_never_comes_are_not_waited_for_for_ever() -> None:
 
 
 @simulated
-async def test_a_program_is_told_whether_the_expected_nodes_have_answered(mesh) -> None:
+async def test_a_program_learns_whether_the_expected_nodes_have_answered(mesh) -> None:
     async with mesh.network("a") as a:
         addresses = a.info().addresses
         async with mesh.network("b", bootstrap=addresses) as b:

@@ -47,8 +47,8 @@ from zmesh.testing.world import Checker, Host, MachineProcess, World
 
 FRAME: Final = 3  # the version, the array, the kind
 WIDE: Final = 9  # a digest, or a time in milliseconds
-NARROW: Final = 1  # a life, a charge, a count
-BYTES: Final = 2  # before a string of bytes, or a longer text
+NARROW: Final = 1  # a life, a reason, a count
+BYTES: Final = 2  # before a string of bytes, or a longer string
 ARRAY: Final = 1
 STATEMENT: Final = 2  # an array and its kind
 PORT: Final = 3
@@ -153,13 +153,13 @@ class MembershipMesh:
         self.seeds: dict[str, tuple[str, ...]] = {}
         self.store = ViewStore(settings.near_size, remembered=256)
         self.dark: set[str] = set()  # hosts without power, whose kernel answers nobody
-        self.certificate = b""  # everybody's: the notary of a simulation needs none
+        self.certificate = b""  # everybody's: the signer of a simulation needs none
         self.certificate_of: Callable[[str], bytes] = lambda node_id: self.certificate
         self.rulings_of: Callable[[Host], RulingKeeper | None] = lambda host: None
         self.record_of: Callable[[str], bytes] = lambda node_id: b"the record of " + node_id.encode()
         self.verify_s = 0.0  # what checking one statement of life costs a process; 0.0: nothing
         self.size_of: Callable[[Any], int] = frame_bytes
-        self.told: list[tuple[float, str, NotifyMember]] = []  # true time, who was told, what
+        self.told: list[tuple[float, str, NotifyMember]] = []  # true time, the node that reported, what
         self.reports: list[tuple[str, ReportIncident]] = []
 
     def add(self, name: str, seeds: Sequence[str] = (), *, identity: str | None = None) -> Host:
@@ -227,11 +227,12 @@ class MembershipProcess(MachineProcess):
         self.incarnation = host.new_incarnation()
         contact = Contact(self.node_id, self.incarnation, (host.address,), MESH_PORT, "")
         own = Alive(contact, 0, 1, b"", mesh.certificate_of(self.node_id))
-        signer, record = mesh.signer(self.node_id), mesh.record_of(self.node_id)
+        signer = mesh.signer(self.node_id)
+        record = mesh.record_of(self.node_id)
         self.rulings = mesh.rulings_of(host)
         chance = host.random("membership")
         super().__init__(host, mesh.machine_class(own, mesh.settings, signer, chance, mesh.store, record, self.rulings))
-        self.records: dict[str, bytes] = {}  # as told of, by node
+        self.records: dict[str, bytes] = {}  # as reported, by node
         self._seeds = tuple(seeds)
         self._placed: tuple[tuple[Contact, ...], int, list[str]] = ((), 0, [])
         self._address_of = mesh.world.network.at_address
@@ -280,7 +281,7 @@ class MembershipProcess(MachineProcess):
         return host is not None and host.identity == contact.node_id
 
     def _places(self, contacts: tuple[Contact, ...]) -> list[str]:
-        """The addresses of the nodes that are there, cached until the contacts change or a host moves."""
+        """The addresses of the nodes that are up, cached until the contacts change or a host moves."""
         if contacts is not self._placed[0] or self.mesh.world.network.moves != self._placed[1]:
             addresses = [contact.hosts[0] for contact in contacts if self._is_there(contact)]
             self._placed = (contacts, self.mesh.world.network.moves, addresses)
@@ -297,7 +298,7 @@ class MembershipProcess(MachineProcess):
         self.perform_all(self.machine.restate(now, record=record))
 
     def move(self, now: float, address: str) -> None:
-        """Tell the others this node's new address."""
+        """Announce this node's new address."""
         contact = replace(self.machine.own.contact, hosts=(address,))
         self.perform_all(self.machine.restate(now, contact=contact))
 
@@ -317,11 +318,12 @@ class MembershipProcess(MachineProcess):
         return f"misses {missing[:5]}, has {extra[:5]}, other incarnations of {other[:5]}"
 
     def _may_meet(self, other: MembershipProcess) -> bool:
-        """Whether an introduction may begin."""
+        """Whether a handshake may begin."""
         return True
 
     def _meet(self, other: Membership) -> None:
-        own, now = self.machine.own.contact, self.host.now
+        own = self.machine.own.contact
+        now = self.host.now
         refusal = other.refuses(own)
         if not refusal:
             self.perform_all(self.machine.meet(now, other.own.contact))
@@ -347,9 +349,9 @@ GRACE_S = 12.0  # after a fault, and the time that a removal takes at most
 
 
 class FalseRemovals(Checker):
-    """No node is removed unless it, or the way to the node that removes it, had a fault lately.
+    """No node is removed unless it, or the path to the node that removes it, had a fault lately.
 
-    A removal is judged when it is first told anywhere: it may come late to nodes that were cut off themselves.
+    A removal is checked when it is first reported anywhere: it may come late to nodes that were cut off themselves.
     """
 
     def __init__(self, world: World) -> None:

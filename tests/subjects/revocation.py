@@ -1,7 +1,7 @@
 """Revoked nodes in the simulator: everybody hears of it, and whoever has heard of it has nothing to do with them.
 
-The authority is on the first node. A revoked node goes on as if nothing had happened: whoever has stolen it has changed
-its program so that it heeds no rulings.
+The authority is on the first node. A revoked node continues as if nothing had happened: whoever has stolen it has
+changed its program so that it heeds no rulings.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class JudgedProcess(MembershipProcess):
 
     def receive(self, now: float, sender: str, message: Any) -> None:
         if sender in self._never_admitted:
-            return  # its connection is refused: no door has opened for it since this process began
+            return  # its connection is refused: it has not been admitted since this process began
         is_revoked = self._knows_revoked(sender)
         effects = self.machine.receive(now, sender, message)
         if effects and is_revoked:
@@ -97,7 +97,7 @@ class JudgedProcess(MembershipProcess):
             self.perform(effect)
 
     def perform(self, effect: MembershipEffect) -> None:
-        if isinstance(effect, SendToNode) and not isinstance(effect.message, RulingUpdate):  # which tell it why
+        if isinstance(effect, SendToNode) and not isinstance(effect.message, RulingUpdate):  # which give it the reason
             self._judge("writes to", effect.to.node_id)
         elif isinstance(effect, SendToAll):
             for to in effect.to:
@@ -119,10 +119,11 @@ class JudgedProcess(MembershipProcess):
         return bool(self.rulings.revocation_of(name.encode()))
 
     def _may_meet(self, other: MembershipProcess) -> bool:
-        """Both tell which rulings they know, and admit each other if none speaks against it."""
+        """Both exchange their rulings, and admit each other if none speaks against it."""
         assert isinstance(other, JudgedProcess)
         self.hear(self.host.now, other.node_id, other.rulings.data())
-        known, name = self.rulings.data(), self.node_id
+        known = self.rulings.data()
+        name = self.node_id
         other.host.call(lambda now: other.hear(now, name, known))
         return not any(
             one.rulings.revocation_of(two.node_id.encode()) or one._admission_delay.must_wait(one.host.now, two.node_id)
@@ -130,7 +131,7 @@ class JudgedProcess(MembershipProcess):
         )
 
     def hear(self, now: float, source: str, rulings: tuple[bytes, ...]) -> None:
-        """Another node, or a command on this one, tells all that it knows."""
+        """Another node, or a command on this one, sends all rulings that it knows."""
         news = self.rulings.merge(rulings)
         if news:
             self.perform_all(self.machine.ruled(now, news))
@@ -157,12 +158,12 @@ class RevocationMesh(MembershipMesh):
         return (Stolen if host.name in self.revoked else SimulatedRulings)(stored)
 
     def rule(self, authority: str, name: str, standing: Standing = Standing.REVOKED) -> None:
-        """Have the node with the authority rule on another. If it is down, it tells the others when it starts."""
+        """Have the node with the authority rule on another. If it is down, it notifies the others when it starts."""
         host = self.world.hosts[authority]
         process = host.process
         self._numbers[name] = self._numbers.get(name, 0) + 1
         ruling = f"{self._numbers[name]} {int(standing)} {name}".encode()
-        self._stored.setdefault(authority, {})[ruling] = None  # before anybody is told
+        self._stored.setdefault(authority, {})[ruling] = None  # before anybody is notified
         if standing is Standing.REVOKED:
             self.revoked[name] = None
             thief = self.world.hosts[name].process

@@ -1,6 +1,6 @@
 """A node in a process of its own, till stdin ends; then it prints its incidents.
 
-Arguments: HOME MESH NAME OWN_PORT OTHER_PORT. It has the timings of the preset lan, so it would soon doubt others.
+Arguments: HOME MESH NAME OWN_PORT OTHER_PORT. It has the timings of the preset lan, so it would soon suspect others.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from tests.node.control.mesh import Node, has_judged_all, wait_for
+from tests.node.control.mesh import Node, has_reported_all, wait_for
 from zmesh.base.config import PRESETS
 from zmesh.base.model import now_ms
 from zmesh.security import Keystore
@@ -19,7 +19,7 @@ def main(home: str, mesh: str, name: str, own_port: str, port: str) -> None:
     with Node(claim.identity, port=int(own_port), timings=PRESETS["lan"].timings) as node:
         node.plane.dial([("127.0.0.1", int(port))], True)
         sys.stdin.read()
-        wait_for(lambda: has_judged_all(node), "nobody is under suspicion as a stranger")
+        wait_for(lambda: has_reported_all(node), "nobody is under suspicion as a stranger")
         for incident in node.incidents():
             print(incident.kind, incident.source, incident.reason)
     claim.release()

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 PATIENCE_S = 60.0  # only a test that has failed waits this long
 PATIENT = PRESETS["patient"].timings
 EAGER = replace(PATIENT, redial_interval_s=0.05)  # for tests in which a node has to dial again
-# For tests in which a stopped process is given up. A node that stands still for a moment is not suspected.
+# For tests in which a stopped process is given up. A node that is stalled for a moment is not suspected.
 GIVING_UP = replace(PRESETS["lan"].timings, suspect_after_s=5.0, dead_after_s=6.0)
 UNKNOWN_NAME = "no.such.host.invalid"
 ROOT = Path(__file__).parents[3]
@@ -142,9 +142,9 @@ class Mesh:
 
 
 class Node:
-    """A control plane with its context, and what it has told.
+    """A control plane with its context, and the notices that it has sent.
 
-    Its ports stay the test's after it has stopped, because others go on dialling them.
+    Its ports stay the test's after it has stopped, because others keep dialling them.
     """
 
     def __init__(
@@ -261,8 +261,8 @@ def wait_until_connected(node: Node, *others: Node) -> None:
         wait_for(lambda o=other: o.plane.loop.links.connected_route(node.name), f"{other.name} is connected")
 
 
-def has_judged_all(node: Node) -> bool:
-    """Whether nobody is left of whom the node may yet report that it came and was not let in."""
+def has_reported_all(node: Node) -> bool:
+    """Whether the node has no pending report about a client that it has refused."""
     loop = node.plane.loop
     assert loop is not None
     is_quiet = not any(listener.unfinished for listener in loop.listeners)

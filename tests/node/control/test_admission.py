@@ -1,4 +1,4 @@
-"""Whoever is no member is refused, counted and told of once, and no member is disturbed by it."""
+"""A client that is no member is refused, counted and reported once, and no member is disturbed by it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.node.control.mesh import (
     PATIENT,
     Mesh,
     Node,
-    has_judged_all,
+    has_reported_all,
     wait_for,
     wait_until_all_see_all,
     wait_until_heard,
@@ -26,7 +26,6 @@ from tests.node.control.mesh import (
 from zmesh.base.model import now_ms
 from zmesh.base.records import Alive, contact_of
 from zmesh.node.control import admission
-from zmesh.node.control import membership as members
 from zmesh.node.control.admission import addresses_beside
 from zmesh.node.control.connections import client_socket
 from zmesh.registry.protocol.codec import CONTROL_VERSION, decode_handshake, encode_handshake, encode_membership
@@ -74,7 +73,7 @@ def client(identity: Identity | NodeKeys, server_key: bytes, port: int) -> Itera
 
 
 def hello_of(identity: Identity, node: Node) -> HandshakeRequest:
-    nobodys = node_port()  # the node is said to be there, and is not
+    nobodys = node_port()  # the node is announced there, and is not
     contact = replace(contact_of(node.record), node_id=identity.node_id, incarnation=1, introduction_port=nobodys)
     return HandshakeRequest((CONTROL_VERSION,), identity.mesh_id, identity.certificate, contact)
 
@@ -91,7 +90,7 @@ def rejection_of(hello: HandshakeRequest, identity: Identity, node: Node) -> str
     return answer.code
 
 
-# -- strangers -------------------------------------------------------------------------------------------------------
+# -- strangers ---------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("offset", range(4))
@@ -161,7 +160,7 @@ def hang_up_in_mid_handshake(port: int, source: str) -> None:
         assert read(connection)
 
 
-def test_only_those_who_hang_up_where_no_node_is_are_told_of(
+def test_hang_ups_are_reported_only_from_addresses_without_a_node(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nodes hang up on all but the first connection that they try at once, and when they end."""
@@ -195,7 +194,7 @@ def short_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_who_says_nothing_is_told_of_where_no_node_has_been(
+def test_a_silent_client_is_reported_if_no_node_was_at_its_address(
     short_handshakes: None, pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Between nodes, on a busy machine, a handshake may take longer than it is granted: that is forgiven."""
@@ -205,13 +204,13 @@ def test_who_says_nothing_is_told_of_where_no_node_has_been(
     say_nothing(*(("127.0.0.1", port) for port in ports), *(("127.0.0.9", port) for port in ports))
     wait_for(lambda: a.plane.statistics().incidents.get("silent_connection", 0) >= 4, "all four are counted")
     wait_for(lambda: a.incidents("silent_connection"), "the stranger is told of")
-    wait_for(lambda: has_judged_all(a), "where b is they have been judged too")
+    wait_for(lambda: has_reported_all(a), "where b is they have been judged too")
     assert a.plane.statistics().incidents == {"silent_connection": 4}
     assert [incident.source for incident in a.incidents()] == ["127.0.0.9"]
 
 
 @pytest.mark.slow
-def test_members_would_be_told_of_where_nobody_remembers_who_was_let_in(
+def test_without_the_list_of_admitted_addresses_members_would_be_reported(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The ablation."""
@@ -240,7 +239,7 @@ def test_an_unknown_key_is_refused_on_the_members_ports(
             assert len(a.incidents()) == 1
 
 
-def test_a_node_of_a_foreign_mesh_is_told_so(pair: tuple[Node, Node], tmp_path: Path) -> None:
+def test_a_node_of_a_foreign_mesh_gets_that_reason(pair: tuple[Node, Node], tmp_path: Path) -> None:
     a, _ = pair
     with Node(Mesh(tmp_path / "other", "other").identity("x")) as foreign:
         foreign.dial(a)
@@ -249,7 +248,7 @@ def test_a_node_of_a_foreign_mesh_is_told_so(pair: tuple[Node, Node], tmp_path: 
 
 
 @pytest.mark.slow
-def test_a_foreign_mesh_is_refused_and_both_are_told_once(
+def test_a_foreign_mesh_is_refused_and_both_sides_report_it_once(
     pair: tuple[Node, Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "QUIET_S", DIAL_TIMEOUT_S / 2)  # it is counted twice when its first dial is over
@@ -268,10 +267,10 @@ def test_a_foreign_mesh_is_refused_and_both_are_told_once(
     assert foreign.kinds("a") == []
 
 
-# -- certificates ----------------------------------------------------------------------------------------------------
+# -- certificates ------------------------------------------------------------------------------------------------------
 
 
-def test_a_good_hello_is_welcome_and_proves_the_other_side(pair: tuple[Node, Node], mesh: Mesh) -> None:
+def test_a_valid_request_is_welcomed_with_the_other_sides_certificate(pair: tuple[Node, Node], mesh: Mesh) -> None:
     a, _ = pair
     identity = mesh.identity("x")
     answer = answer_to(hello_of(identity, a), identity, a)
@@ -300,7 +299,7 @@ def test_bad_certificates_are_refused(pair: tuple[Node, Node], mesh: Mesh, tmp_p
     assert len(a.incidents()) == 1  # all from one address
 
 
-def test_who_was_let_in_is_known_by_the_address_that_the_listener_sees(mesh: Mesh) -> None:
+def test_an_admitted_client_is_known_by_the_address_that_the_listener_sees(mesh: Mesh) -> None:
     """Else each further connection that its node tries and drops is reported as an attack."""
     with Node(mesh.identity("a"), host="*") as a:  # for both families: libzmq writes ::ffff:127.0.0.1 there
         identity = mesh.identity("x")
@@ -317,7 +316,7 @@ def test_all_addresses_of_this_machine_vouch_for_each_other() -> None:
     assert addresses_beside("192.0.2.77") == ("192.0.2.77",)
 
 
-def test_malformed_introductions_are_dropped(pair: tuple[Node, Node], mesh: Mesh) -> None:
+def test_malformed_handshakes_are_dropped(pair: tuple[Node, Node], mesh: Mesh) -> None:
     a, _ = pair
     identity = mesh.identity("x")
     with client(identity, identity.gate_public, a.port) as dealer:
@@ -338,14 +337,14 @@ def test_malformed_introductions_are_dropped(pair: tuple[Node, Node], mesh: Mesh
     assert counts["malformed_frame"] + counts["wrong_version"] == 8
 
 
-def test_a_certificate_that_runs_out_ends_the_membership(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_certificate_that_expires_ends_the_membership(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     with Node(mesh.identity("a")) as a:
         identity = mesh.identity("x", issued_ms=now_ms() - YEAR_MS + HOUR_MS)
         assert isinstance(answer_to(hello_of(identity, a), identity, a), Welcome)
         with client(identity, a.identity.curve_public, a.port + 1) as dealer:
             dealer.send(encode_membership(Heartbeat(1, 1, 0)))
             wait_for(lambda: a.plane.statistics().frames_received, "its frames are read")
-            for holder in (members, a.plane.zap):
+            for holder in (membership, a.plane.zap):
                 monkeypatch.setattr(holder, "now_ms", lambda: now_ms() + HOUR_MS + 1000)
 
             def beat() -> bool:
@@ -385,7 +384,7 @@ def test_a_renewed_certificate_counts_from_when_its_node_shows_it(mesh: Mesh) ->
         assert a.incidents() + b.incidents() == []
 
 
-# -- members that break the rules ------------------------------------------------------------------------------------
+# -- members that break the rules --------------------------------------------------------------------------------------
 
 
 def test_a_member_that_sends_nonsense_is_reported_by_name(pair: tuple[Node, Node], mesh: Mesh) -> None:
@@ -409,7 +408,8 @@ def test_a_member_cannot_give_another_ones_key_a_name_of_its_own(pair: tuple[Nod
     answer_to(hello_of(x, a), x, a)
     above = decode_chain(x.certificate)
     since_ms = above[0].certificate.not_before_ms
-    key, signing_public = z85_decode(b.identity.curve_public), signing_public_of(x.signing_seed)
+    key = z85_decode(b.identity.curve_public)
+    signing_public = signing_public_of(x.signing_seed)
     link = Certificate(x.mesh_id, "x/2", 7, key, signing_public, "x", since_ms, since_ms + 86_400_000)
     contact = replace(contact_of(b.record), node_id="x/2")
     alive = Alive(contact, 0, 1, bytes(16), encode_chain([sign(link, x.signing_seed), *above]))

@@ -1,4 +1,4 @@
-"""Routes to nodes: which cost nothing, which must be looked for, and what is sent over them to newcomers."""
+"""Routes to nodes: which cost nothing, which need a handshake, and what is sent over them to newcomers."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.node.control.mesh import Mesh, no_more_files
 from zmesh.base.incidents import Incident, IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.base.records import AccusationReason, Alive, Contact
-from zmesh.node.control import membership as members
+from zmesh.node.control import membership
 from zmesh.node.control.admission import AllowList
 from zmesh.node.control.connections import ControlLinks, PeerRoutes, Reactor
 from zmesh.node.control.membership import NEWCOMER_S, Outgoing
@@ -46,7 +46,7 @@ PATIENCE_S = 2.0
 
 @dataclass
 class Looking:
-    """Ways of node ``a``, which lets ``b`` in, and whom it has introduced itself to."""
+    """The routes of node ``a``, which admits ``b``, and the handshakes that it has started."""
 
     links: ControlLinks
     allowed: AllowList
@@ -67,8 +67,11 @@ class Looking:
 @pytest.fixture
 def looking(tmp_path: Path) -> Iterator[Looking]:
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    reactor, mesh, allowed = Reactor(), Mesh(tmp_path, "lab"), AllowList()
-    a, b = mesh.identity("a"), mesh.identity("b")
+    reactor = Reactor()
+    mesh = Mesh(tmp_path, "lab")
+    allowed = AllowList()
+    a = mesh.identity("a")
+    b = mesh.identity("b")
     allowed.admit(Verifier(a.mesh_id, a.authority_public).verify(b.certificate, now_ms()), b.certificate)
     incidents: list[Incident] = []
     yield Looking(
@@ -80,14 +83,14 @@ def looking(tmp_path: Path) -> Iterator[Looking]:
     context.term()
 
 
-def test_the_statement_of_one_address_is_a_way_and_costs_nothing(looking: Looking) -> None:
+def test_a_single_stated_address_is_a_route_without_a_handshake(looking: Looking) -> None:
     looking.routes.find_if_cheap(PLAIN)
     route = looking.links.route_of("b")
     assert route is not None
     assert (route.host, route.port, looking.met) == ("127.0.0.1", 7651, [])
 
 
-def test_several_addresses_are_looked_for_on_need_alone(looking: Looking) -> None:
+def test_several_addresses_are_dialled_only_on_demand(looking: Looking) -> None:
     looking.routes.find_if_cheap(SEVERAL)
     assert (looking.met, looking.links.route_of("b")) == ([], None)
     looking.routes.find(SEVERAL, is_member=True)
@@ -98,7 +101,7 @@ def test_several_addresses_are_looked_for_on_need_alone(looking: Looking) -> Non
     assert looking.met == [SEVERAL] * 2
 
 
-def test_one_that_had_a_way_and_states_others_is_looked_for_at_once(looking: Looking) -> None:
+def test_a_node_with_a_route_that_states_other_addresses_is_dialled_at_once(looking: Looking) -> None:
     looking.reached_at("127.0.0.1")
     looking.routes.find_if_cheap(SEVERAL)
     assert looking.met == []
@@ -107,14 +110,14 @@ def test_one_that_had_a_way_and_states_others_is_looked_for_at_once(looking: Loo
     assert looking.met == [moved]
 
 
-def test_an_earlier_start_of_a_node_is_not_looked_for_in_the_place_of_the_later_one(looking: Looking) -> None:
+def test_an_earlier_incarnation_is_not_dialled_instead_of_the_later_one(looking: Looking) -> None:
     restarted = replace(SEVERAL, incarnation=SEVERAL.incarnation + 1, introduction_port=7660)
     looking.routes.find(restarted, is_member=False)
     looking.routes.find(SEVERAL, is_member=False)
     assert looking.met == [restarted]
 
 
-def test_a_connection_that_closes_is_a_reason_to_look_where_there_was_a_way(looking: Looking) -> None:
+def test_a_closed_connection_starts_a_new_search_if_there_was_a_route(looking: Looking) -> None:
     looking.routes.find_again(SEVERAL)
     assert looking.met == [], "it was the node that connected, to somebody who has nothing to send to it"
     looking.reached_at("127.0.0.1")
@@ -146,8 +149,8 @@ def test_what_waits_for_a_connection_is_sent_by_the_next_one(looking: Looking) -
     looking.links.close_all(flush=False)
 
 
-def test_a_rival_has_a_way_of_its_own_until_it_is_settled_whose_name_it_is(looking: Looking) -> None:
-    """Else it would be asked, in the member's place, whether the member lives."""
+def test_a_rival_has_its_own_route_until_the_name_is_decided(looking: Looking) -> None:
+    """Else it would be asked instead of the member whether the member lives."""
     looking.reached_at("127.0.0.1")
     looking.incarnations["b"] = SEVERAL.incarnation
     rival = replace(SEVERAL, incarnation=SEVERAL.incarnation + 1)
@@ -188,7 +191,7 @@ IS_SAID_ONCE: list[MembershipMessage] = [
 
 @dataclass
 class Sending:
-    """What node ``a`` says to ``b``, of which it knows the way."""
+    """What node ``a`` sends to ``b``, to which it has a route."""
 
     outgoing: Outgoing
     links: ControlLinks
@@ -206,8 +209,11 @@ class Sending:
 @pytest.fixture
 def sending(tmp_path: Path) -> Iterator[Sending]:
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-    reactor, mesh, allowed = Reactor(), Mesh(tmp_path, "lab"), AllowList()
-    a, b = mesh.identity("a"), mesh.identity("b")
+    reactor = Reactor()
+    mesh = Mesh(tmp_path, "lab")
+    allowed = AllowList()
+    a = mesh.identity("a")
+    b = mesh.identity("b")
     allowed.admit(Verifier(a.mesh_id, a.authority_public).verify(b.certificate, now_ms()), b.certificate)
     links = ControlLinks(context, a, reactor, time.monotonic, lambda node_id: None, IncidentLog(lambda notice: None))
     routes = PeerRoutes(links, allowed, lambda: found.now, 2.0, lambda contact: None, lambda node_id: None)
@@ -219,12 +225,12 @@ def sending(tmp_path: Path) -> Iterator[Sending]:
     context.term()
 
 
-def test_who_is_no_newcomer_is_told_everything(sending: Sending) -> None:
+def test_an_established_member_gets_every_message(sending: Sending) -> None:
     assert sending.said(*COMES_AGAIN, *IS_SAID_ONCE) == [*COMES_AGAIN, *IS_SAID_ONCE]
 
 
 @pytest.mark.parametrize("message", COMES_AGAIN, ids=lambda message: type(message).__name__)
-def test_what_comes_again_is_not_said_to_a_newcomer(sending: Sending, message: MembershipMessage) -> None:
+def test_repeated_messages_are_not_sent_to_a_newcomer(sending: Sending, message: MembershipMessage) -> None:
     """It has no view yet: it would not let us in, and each attempt costs both a handshake."""
     sending.outgoing.joined("b")
     assert sending.said(message) == []
@@ -232,14 +238,14 @@ def test_what_comes_again_is_not_said_to_a_newcomer(sending: Sending, message: M
     assert sending.said(message) == []
 
 
-def test_what_is_said_once_waits_for_a_newcomer(sending: Sending) -> None:
+def test_other_messages_wait_for_a_newcomer(sending: Sending) -> None:
     """The view that it has pulled above all."""
     sending.outgoing.joined("b")
     assert sending.said(*IS_SAID_ONCE) == IS_SAID_ONCE
 
 
 @pytest.mark.parametrize("message", COMES_AGAIN, ids=lambda message: type(message).__name__)
-def test_it_is_a_newcomer_until_it_speaks_or_for_three_seconds(sending: Sending, message: MembershipMessage) -> None:
+def test_a_node_is_a_newcomer_until_it_sends_or_its_time_is_over(sending: Sending, message: MembershipMessage) -> None:
     sending.outgoing.joined("b")
     sending.outgoing.joined("c")
     sending.outgoing.knows_us("c")
@@ -256,6 +262,6 @@ def test_newcomers_are_written_to_in_vain_where_the_rule_is_off(
     sending: Sending, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The ablation."""
-    monkeypatch.setattr(members, "NEWCOMER_S", 0.0)
+    monkeypatch.setattr(membership, "NEWCOMER_S", 0.0)
     sending.outgoing.joined("b")
     assert sending.said(*COMES_AGAIN) == COMES_AGAIN

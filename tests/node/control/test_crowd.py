@@ -1,4 +1,4 @@
-"""Which requests to join wait for others, and for how long; and who speaks first afterwards."""
+"""Which requests to join wait for others, and for how long; and which node connects first afterwards."""
 
 from __future__ import annotations
 
@@ -23,52 +23,52 @@ REQUEST = ViewRequest(0)
 NAMES = [f"n{number}" for number in range(20)]
 
 
-def crowd_of(names: list[str], at_the_door: int = 0) -> JoinBatcher:
-    crowd = JoinBatcher(lambda: at_the_door)
+def batcher_of(names: list[str], open_handshakes: int = 0) -> JoinBatcher:
+    batcher = JoinBatcher(lambda: open_handshakes)
     for name in names:
-        crowd.introduced(0.0, name)
-    return crowd
+        batcher.introduced(0.0, name)
+    return batcher
 
 
 def test_a_few_newcomers_never_wait_however_many_strangers_connect() -> None:
-    crowd = crowd_of(NAMES[:BURST_SIZE], at_the_door=1000)
-    assert not any(crowd.holds(0.0, name, REQUEST) for name in NAMES[:BURST_SIZE])
-    assert crowd.due == inf
+    batcher = batcher_of(NAMES[:BURST_SIZE], open_handshakes=1000)
+    assert not any(batcher.holds(0.0, name, REQUEST) for name in NAMES[:BURST_SIZE])
+    assert batcher.due == inf
 
 
 def test_many_wait_for_each_other_however_slowly_they_come() -> None:
-    crowd = crowd_of(NAMES)
+    batcher = batcher_of(NAMES)
     for number, name in enumerate(NAMES):
         now = number * FEW_MISSING_S * 0.9
-        assert (crowd.release(now) if number else {}, crowd.holds(now, name, REQUEST)) == ({}, True)
-    assert list(crowd.release(now + 2 * CHECK_INTERVAL_S)) == NAMES
-    assert crowd.due == inf
+        assert (batcher.release(now) if number else {}, batcher.holds(now, name, REQUEST)) == ({}, True)
+    assert list(batcher.release(now + 2 * CHECK_INTERVAL_S)) == NAMES
+    assert batcher.due == inf
 
 
 def test_nobody_waits_long_for_those_that_never_come() -> None:
     for asking, wait_s in ((NAMES[1:], FEW_MISSING_S), (NAMES[:1], MANY_MISSING_S)):
-        crowd = crowd_of(NAMES)
-        assert all(crowd.holds(0.0, name, REQUEST) for name in asking)
-        assert (crowd.release(wait_s - CHECK_INTERVAL_S), list(crowd.release(wait_s))) == ({}, asking)
+        batcher = batcher_of(NAMES)
+        assert all(batcher.holds(0.0, name, REQUEST) for name in asking)
+        assert (batcher.release(wait_s - CHECK_INTERVAL_S), list(batcher.release(wait_s))) == ({}, asking)
 
 
-def test_a_crowd_that_keeps_coming_is_let_in_in_parts() -> None:
-    crowd = crowd_of(NAMES, at_the_door=100)
-    crowd.holds(0.0, "n0", REQUEST)
-    crowd.holds(MAX_WAIT_S, "n1", REQUEST)
-    assert list(crowd.release(MAX_WAIT_S)) == ["n0", "n1"]
+def test_an_endless_burst_is_admitted_in_batches() -> None:
+    batcher = batcher_of(NAMES, open_handshakes=100)
+    batcher.holds(0.0, "n0", REQUEST)
+    batcher.holds(MAX_WAIT_S, "n1", REQUEST)
+    assert list(batcher.release(MAX_WAIT_S)) == ["n0", "n1"]
     for name in NAMES[2:]:
-        crowd.introduced(MAX_WAIT_S, name)
-    assert not crowd.holds(MAX_WAIT_S, "n0", REQUEST), "it has waited once"
+        batcher.introduced(MAX_WAIT_S, name)
+    assert not batcher.holds(MAX_WAIT_S, "n0", REQUEST), "it has waited once"
 
 
-def test_a_newcomer_that_says_goodbye_is_not_proposed_afterwards() -> None:
-    crowd = crowd_of(NAMES)
+def test_a_newcomer_that_leaves_is_not_proposed_afterwards() -> None:
+    batcher = batcher_of(NAMES)
     for name in NAMES:
-        crowd.holds(0.0, name, REQUEST)
-    crowd.forget("n0")
-    assert crowd.held() == NAMES[1:]
-    assert list(crowd.release(MAX_WAIT_S)) == NAMES[1:]
+        batcher.holds(0.0, name, REQUEST)
+    batcher.forget("n0")
+    assert batcher.held() == NAMES[1:]
+    assert list(batcher.release(MAX_WAIT_S)) == NAMES[1:]
 
 
 def begins(own: str, before: list[str], after: list[str], new: str) -> bool:
@@ -82,15 +82,15 @@ def begins(own: str, before: list[str], after: list[str], new: str) -> bool:
 
 
 @pytest.mark.parametrize("own_view", [["n0"], ["n0", "n1"]])
-def test_a_node_that_was_alone_or_in_a_small_view_of_its_own_speaks_first(own_view: list[str]) -> None:
+def test_a_node_that_was_alone_or_in_a_small_view_of_its_own_connects_first(own_view: list[str]) -> None:
     assert begins("n0", own_view, NAMES, "n5")
 
 
-def test_a_member_leaves_the_first_word_to_a_newcomer() -> None:
+def test_a_member_lets_a_newcomer_connect_first() -> None:
     assert not begins("n0", NAMES[:9], NAMES[:10], "n9")
 
 
-def test_of_two_that_take_each_other_for_newcomers_one_speaks_first() -> None:
+def test_of_two_that_take_each_other_for_newcomers_one_connects_first() -> None:
     before = NAMES[:8]
     assert not begins("n8", [*before, "n8"], NAMES[:10], "n9")
     assert begins("n9", [*before, "n9"], NAMES[:10], "n8")

@@ -10,8 +10,10 @@ from zmesh.transport.interfaces import SharedPlaneState
 
 @in_loop
 async def test_code_that_blocks_the_loop_is_a_problem_until_the_loop_has_been_free_for_long():
-    log, state = IncidentLog(lambda _: None), SharedPlaneState()
-    begun, release = threading.Event(), threading.Event()
+    log = IncidentLog(lambda _: None)
+    state = SharedPlaneState()
+    begun = threading.Event()
+    release = threading.Event()
 
     def wait_for_a_slow_service():
         begun.set()

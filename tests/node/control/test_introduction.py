@@ -30,7 +30,7 @@ from tests.transport.ends import StoppedClock, until
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.errors import InvitationError
-from zmesh.node.control import handshake as introduction
+from zmesh.node.control import handshake
 from zmesh.node.control.connections import Resolver
 from zmesh.node.control.handshake import enrol, renew
 from zmesh.node.environment import CertificateIssuer
@@ -66,7 +66,7 @@ def test_a_machine_that_asks_twice_uses_its_invitation_once(mesh: Mesh, founder:
     assert [enrol(invitation, name, keys[name], PATIENCE_S).name for name in "xyxz"] == list("xyxz")
 
 
-def test_the_enrolled_can_join_at_once(mesh: Mesh, founder: Node, tmp_path: Path) -> None:
+def test_an_enrolled_machine_can_join_at_once(mesh: Mesh, founder: Node, tmp_path: Path) -> None:
     invitation = invitation_to(mesh, f"tcp://127.0.0.1:{founder.port}")
     enrolled = enrol(invitation, "laptop", NodeKeys.generate(), PATIENCE_S)
     assert enrolled.name == "laptop"
@@ -88,7 +88,7 @@ def test_addresses_are_asked_in_parallel(mesh: Mesh, founder: Node, monkeypatch:
         assert enrol(invitation, "laptop", NodeKeys.generate(), PATIENCE_S).name == "laptop"
 
 
-def test_an_invitation_is_good_for_one(mesh: Mesh, founder: Node) -> None:
+def test_an_invitation_admits_one_machine(mesh: Mesh, founder: Node) -> None:
     invitation = invitation_to(mesh, f"tcp://127.0.0.1:{founder.port}")
     enrol(invitation, "laptop", NodeKeys.generate(), PATIENCE_S)
     with pytest.raises(InvitationError, match="used"):
@@ -99,8 +99,8 @@ def test_an_invitation_is_good_for_one(mesh: Mesh, founder: Node) -> None:
 def let_time_run_out_at_the_first_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     answers: list[bytes] = []
     clock = SimpleNamespace(monotonic=lambda: time.monotonic() + len(answers) * PATIENCE_S)
-    monkeypatch.setattr(introduction, "decode_answer", lambda frame: answers.append(frame) or decode_answer(frame))
-    monkeypatch.setattr(introduction, "time", clock)
+    monkeypatch.setattr(handshake, "decode_answer", lambda frame: answers.append(frame) or decode_answer(frame))
+    monkeypatch.setattr(handshake, "time", clock)
 
 
 def test_a_member_without_the_authority_cannot_enrol_and_the_founder_beside_it_does(
@@ -114,7 +114,7 @@ def test_a_member_without_the_authority_cannot_enrol_and_the_founder_beside_it_d
             enrol(invitation_to(mesh, addresses[0]), "tablet", NodeKeys.generate(), PATIENCE_S)
 
 
-def test_nobody_there_is_said_with_the_addresses(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_enrolment_names_the_addresses(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     resolve = Resolver.resolve
 
     def resolve_in_time(resolver: Resolver, host: str, answer: Callable[[tuple[str, ...], str], None]) -> None:
@@ -152,7 +152,7 @@ def test_an_abandoned_enrolment_ends_soon(mesh: Mesh) -> None:
 
 
 def test_another_mesh_does_not_answer(mesh: Mesh, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(introduction, "PROBE_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr(handshake, "PROBE_TIMEOUT_S", PATIENCE_S)
     other = Mesh(tmp_path / "other", "other")
     with Node(other.identity("x"), authority=other.authority) as stranger:
         with pytest.raises(InvitationError, match="no node of this mesh"):
@@ -167,7 +167,8 @@ class Member:
     """The running node of an enrolled machine, as far as its certificate is concerned."""
 
     def __init__(self, mesh: Mesh, founder: Node, home: Path, days_old: int, port_forwards=None) -> None:
-        keys, issued_ms = NodeKeys.generate(), now_ms() - days_old * DAY_MS
+        keys = NodeKeys.generate()
+        issued_ms = now_ms() - days_old * DAY_MS
         invitation = parse_join_string(
             mesh.authority.create_invitation(issued_ms, HOUR_MS, [f"tcp://127.0.0.1:{free_port()}"])
         )
@@ -188,14 +189,14 @@ class Member:
         )
 
     def days_left(self) -> int:
-        """After a review of its certificate."""
+        """After a check of its certificate."""
         asyncio.run(self.renewal.renew_if_due())
         self.claim.release()
         return round((self.claim.identity.period_ms[1] - now_ms()) / DAY_MS)
 
 
 @pytest.mark.parametrize(("days_old", "days_left"), [(10, 355), (200, 365), (364, 365)])
-def test_a_member_is_certified_anew_once_half_of_its_certificates_life_is_over(
+def test_a_certificate_is_renewed_after_half_of_its_lifetime(
     mesh: Mesh, founder: Node, tmp_path: Path, days_old: int, days_left: int
 ) -> None:
     member = Member(mesh, founder, tmp_path / "laptop", days_old)
@@ -203,7 +204,7 @@ def test_a_member_is_certified_anew_once_half_of_its_certificates_life_is_over(
     assert member.incidents == []
 
 
-def test_a_holder_that_cannot_be_dialled_renews_through_its_relay(mesh: Mesh, tmp_path: Path) -> None:
+def test_an_issuer_that_cannot_be_dialled_renews_through_its_relay(mesh: Mesh, tmp_path: Path) -> None:
     with (
         Node(mesh.identity("a"), authority=mesh.authority, hosts=("127.0.0.2",), machine="a") as hidden,
         Node(mesh.identity("server"), machine="server") as server,
@@ -219,7 +220,8 @@ async def test_a_node_is_not_warned_before_it_could_meet_whoever_renews_its_cert
     mesh: Mesh, founder: Node, tmp_path: Path
 ) -> None:
     member = Member(mesh, founder, tmp_path / "laptop", days_old=360)
-    member.has_met_founder, before = False, member.claim.identity
+    member.has_met_founder = False
+    before = member.claim.identity
     with closing(StoppedClock()) as clock:
         running = asyncio.create_task(member.renewal.run())
         await clock.advance(INVALID_INTERVAL_S / 2)
@@ -232,7 +234,7 @@ async def test_a_node_is_not_warned_before_it_could_meet_whoever_renews_its_cert
     assert member.incidents == []
 
 
-def test_one_whose_certificate_has_ended_needs_an_invitation(mesh: Mesh, founder: Node, tmp_path: Path) -> None:
+def test_a_machine_with_an_expired_certificate_needs_an_invitation(mesh: Mesh, founder: Node, tmp_path: Path) -> None:
     machine = StoredNode("laptop", NodeKeys.generate(), b"")
     chain = mesh.authority.issue(
         "laptop", machine.keys.curve_public, machine.keys.signing_public, now_ms() - 366 * DAY_MS

@@ -66,7 +66,7 @@ def test_all_know_all_by_their_records_and_a_killed_one_is_dead_for_all(wide: li
     assert [node.kinds(other.name) for node in rest for other in rest if "died" in node.kinds(other.name)] == []
 
 
-def test_a_large_record_reaches_all_and_a_goodbye_too(wide: list[Node]) -> None:
+def test_a_large_record_and_a_leave_reach_all_members(wide: list[Node]) -> None:
     agents = tuple(AgentRecord(number, (), {"of": "x" * 4096}) for number in range(250))
     wide[5].plane.update_record(agents=agents)
     rest = [node for node in wide if node is not wide[5]]
@@ -78,8 +78,8 @@ def test_a_large_record_reaches_all_and_a_goodbye_too(wide: list[Node]) -> None:
         assert "died" not in node.kinds("n5")
 
 
-def test_a_goodbye_reaches_a_steward_that_there_is_no_connection_to(wide: list[Node]) -> None:
-    """Who leaves tells its neighbours as well, but those act 4 s later at the soonest."""
+def test_a_leave_reaches_a_leader_without_an_open_connection(wide: list[Node]) -> None:
+    """A leaving node notifies its neighbours as well, but those act 4 s later at the soonest."""
     view = members_of(wide[0]).view
     by_name = {node.name: node for node in wide}
     pairs = [(node.name, leader) for node in wide for leader in view.leaders() if leader != node.name]
@@ -91,17 +91,17 @@ def test_a_goodbye_reaches_a_steward_that_there_is_no_connection_to(wide: list[N
     wait_for(closed.is_set, "the connection is closed")
     heard = by_name[leader].plane.last_heard_ms(leaver) or 0
     by_name[leaver].stop(goodbye=True)
-    wait_for(lambda: (by_name[leader].plane.last_heard_ms(leaver) or 0) > heard, "the steward is told")
+    wait_for(lambda: (by_name[leader].plane.last_heard_ms(leaver) or 0) > heard, "the leader is notified")
 
 
-def test_of_those_that_others_watch_it_is_known_when_a_neighbour_confirmed_them(wide: list[Node]) -> None:
+def test_a_member_that_others_watch_counts_as_heard_when_a_neighbour_confirms_the_view(wide: list[Node]) -> None:
     """When a node was last heard does not stand still because somebody else hears it."""
     view = members_of(wide[0]).view
     unwatched = [name for name in view.members if name != "n0" and name not in view.neighbours("n0")]
     assert unwatched
     heard = {name: wide[0].plane.last_heard_ms(name) or 0 for name in unwatched}
     for name in unwatched:
-        wait_for(lambda n=name: (wide[0].plane.last_heard_ms(n) or 0) > heard[n] + 1000, "it goes on")
+        wait_for(lambda n=name: (wide[0].plane.last_heard_ms(n) or 0) > heard[n] + 1000, "it advances")
     wide[1].stop(goodbye=True)
     wait_for(lambda: wide[0].kinds("n1")[-1] == "left", "n1 has left")
     last = wide[0].plane.last_heard_ms("n1")
@@ -148,12 +148,12 @@ def wide_from_the_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
     view.places.cache_clear()
 
 
-def test_in_a_wide_mesh_a_node_introduces_itself_to_few_and_to_others_on_need(wide_from_the_start: list[Node]) -> None:
+def test_in_a_wide_mesh_a_node_makes_few_handshakes_and_others_on_demand(wide_from_the_start: list[Node]) -> None:
     nodes = wide_from_the_start
     wait_until_all_see_all(*nodes)
     assert (
         routes_known(nodes) < 16 * 15
-    )  # two neighbours each, and the stewards of the first views: more, where joins are slow
+    )  # two neighbours each, and the leaders of the first views: more, where joins are slow
     pairs = ((node, other) for node in nodes for other in nodes if other is not node)
     asker, away = next((node, other) for node, other in pairs if not node.last(other.name).host)
     asker.plane.find(away.name)
@@ -168,7 +168,7 @@ def eager_routes(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-def test_without_the_rule_every_node_finds_the_way_to_all(eager_routes: None, wide_from_the_start: list[Node]) -> None:
+def test_without_the_rule_every_node_finds_routes_to_all(eager_routes: None, wide_from_the_start: list[Node]) -> None:
     nodes = wide_from_the_start[:12]
     wait_until_all_see_all(*nodes)
     wait_for(lambda: routes_known(nodes) == 12 * 11, "all know the way to all")
@@ -190,7 +190,7 @@ def test_two_meshes_become_one_when_one_node_is_pointed_at_the_other(tmp_path: P
 # -- port probes -------------------------------------------------------------------------------------------------------
 
 
-class Door:
+class Prober:
     """Port probes on a reactor of their own, and their outcomes."""
 
     def __init__(self, wait_s: float = 5.0) -> None:
@@ -217,18 +217,19 @@ class Door:
 @pytest.mark.parametrize("host", ["127.0.0.1", "::1"])
 def test_a_port_that_is_listened_on_is_open_and_another_refused(host: str) -> None:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with Door() as door, closing(socket.socket(family)) as server:
+    with Prober() as prober, closing(socket.socket(family)) as server:
         server.bind((host, 0))
         port = server.getsockname()[1]
-        door.probes.probe("a", ControlAddress(host, port, b""))
-        assert door.answers == [], "never from within the call"
-        door.run()
+        prober.probes.probe("a", ControlAddress(host, port, b""))
+        assert prober.answers == [], "never from within the call"
+        prober.run()
         server.listen()
-        door.probes.probe("a", ControlAddress(host, port, b""))
-        door.answers, before = [], door.answers
-        door.run()
-        assert (before, door.answers) == ([("a", ProbeOutcome.REFUSED)], [("a", ProbeOutcome.OPEN)])
-        assert door.probes.next_deadline() is None
+        prober.probes.probe("a", ControlAddress(host, port, b""))
+        before = prober.answers
+        prober.answers = []
+        prober.run()
+        assert (before, prober.answers) == ([("a", ProbeOutcome.REFUSED)], [("a", ProbeOutcome.OPEN)])
+        assert prober.probes.next_deadline() is None
 
 
 @pytest.fixture
@@ -238,24 +239,24 @@ def deaf() -> Iterator[ControlAddress]:
 
 
 def test_a_probe_that_nobody_answers_is_given_up_in_time_and_one_is_enough(deaf: ControlAddress) -> None:
-    with Door() as door:
-        door.probes.probe("a", deaf)
-        door.probes.probe("a", deaf)
-        assert door.probes.next_deadline() == 5.0
-        door.probes.handle_timeout()
-        assert door.answers == []
-        door.now = 5.0
-        door.probes.handle_timeout()
-        assert door.answers == [("a", ProbeOutcome.SILENT)]
+    with Prober() as prober:
+        prober.probes.probe("a", deaf)
+        prober.probes.probe("a", deaf)
+        assert prober.probes.next_deadline() == 5.0
+        prober.probes.handle_timeout()
+        assert prober.answers == []
+        prober.now = 5.0
+        prober.probes.handle_timeout()
+        assert prober.answers == [("a", ProbeOutcome.SILENT)]
 
 
 def test_the_number_of_probes_is_limited(deaf: ControlAddress) -> None:
-    with Door() as door:
+    with Prober() as prober:
         for number in range(MAX_PROBES + 10):
-            door.probes.probe(f"n{number}", deaf)
-        door.now = 5.0
-        door.probes.handle_timeout()
-        assert door.answers == [(f"n{number}", ProbeOutcome.SILENT) for number in range(MAX_PROBES)]
+            prober.probes.probe(f"n{number}", deaf)
+        prober.now = 5.0
+        prober.probes.handle_timeout()
+        assert prober.answers == [(f"n{number}", ProbeOutcome.SILENT) for number in range(MAX_PROBES)]
 
 
 def test_what_a_revoked_node_has_sent_is_dropped_though_its_name_is_given_again(tmp_path: Path) -> None:
@@ -264,7 +265,8 @@ def test_what_a_revoked_node_has_sent_is_dropped_though_its_name_is_given_again(
     with Node(mesh.identity("a")) as a, Node(mesh.identity("b")) as b:
         b.dial(a)
         wait_until_all_see_all(a, b)
-        members, again = loop_of(a).membership, b.identity
+        members = loop_of(a).membership
+        again = b.identity
         verified = Verifier(again.mesh_id, again.authority_public).verify(again.certificate, now_ms())
         heard: list[bool] = []
 

@@ -71,7 +71,7 @@ def meet(told: Told) -> None:
     told.member_notices.settle("b")
 
 
-def test_a_member_is_told_of_when_its_record_and_a_way_to_it_are_here(told: Told) -> None:
+def test_a_member_is_reported_when_its_record_and_a_route_are_known(told: Told) -> None:
     told.member_notices.member(Kind.JOINED, alive(RECORD), "")
     told.member_notices.member(Kind.SUSPECTED, alive(RECORD), "silent")
     told.member_notices.record(alive(RECORD), data(RECORD))
@@ -82,7 +82,7 @@ def test_a_member_is_told_of_when_its_record_and_a_way_to_it_are_here(told: Told
     assert list(told.member_notices.without_route()) == []
 
 
-def test_who_goes_before_it_was_told_of_was_never_there(told: Told) -> None:
+def test_a_member_that_goes_before_it_was_reported_is_never_reported(told: Told) -> None:
     told.member_notices.member(Kind.JOINED, alive(RECORD), "")
     told.member_notices.member(Kind.DIED, alive(RECORD), "silent")
     told.member_notices.record(alive(RECORD), data(RECORD))
@@ -90,8 +90,9 @@ def test_who_goes_before_it_was_told_of_was_never_there(told: Told) -> None:
     assert told.notices == []
 
 
-def test_what_became_of_it_is_told_in_order_and_with_the_record_of_the_time(told: Told) -> None:
-    changed, again = replace(RECORD, version=2, maintenance=True), replace(RECORD, incarnation=6)
+def test_changes_are_reported_in_order_with_the_record_of_the_time(told: Told) -> None:
+    changed = replace(RECORD, version=2, maintenance=True)
+    again = replace(RECORD, incarnation=6)
     meet(told)
     for kind, record in ((Kind.JOINED, RECORD), (Kind.CHANGED, changed), (Kind.RESTARTED, again)):
         told.member_notices.member(kind, alive(record, record.version), "")
@@ -103,11 +104,12 @@ def test_what_became_of_it_is_told_in_order_and_with_the_record_of_the_time(told
     assert [n.event.record for n in told.notices] == [RECORD, changed, again, again, again, again]
 
 
-def test_a_restart_is_told_even_if_it_changes_before_its_record_is_here(told: Told) -> None:
+def test_a_restart_is_reported_even_if_the_node_changes_before_its_record_arrives(told: Told) -> None:
     meet(told)
     told.member_notices.member(Kind.JOINED, alive(RECORD), "")
     told.member_notices.record(alive(RECORD), data(RECORD))
-    again, changed = replace(RECORD, incarnation=6), replace(RECORD, incarnation=6, version=2)
+    again = replace(RECORD, incarnation=6)
+    changed = replace(RECORD, incarnation=6, version=2)
     told.member_notices.member(Kind.RESTARTED, alive(again), "")
     told.member_notices.member(Kind.CHANGED, alive(changed, 2), "")
     told.member_notices.record(alive(changed, 2), data(changed))
@@ -116,7 +118,9 @@ def test_a_restart_is_told_even_if_it_changes_before_its_record_is_here(told: To
 
 
 @pytest.mark.parametrize(("kind", "incarnation"), [(Kind.CHANGED, 5), (Kind.RESTARTED, 6)])
-def test_a_new_relay_of_the_same_start_is_told_before_its_record(told: Told, kind: Kind, incarnation: int) -> None:
+def test_a_new_relay_of_the_same_incarnation_is_reported_before_its_record(
+    told: Told, kind: Kind, incarnation: int
+) -> None:
     meet(told)
     told.member_notices.member(Kind.JOINED, alive(RECORD), "")
     told.member_notices.record(alive(RECORD), data(RECORD))
@@ -155,7 +159,7 @@ def test_a_record_that_is_not_of_the_node_that_states_it_is_refused(told: Told, 
     assert told.notices == []
 
 
-def test_in_a_wide_mesh_a_member_is_told_of_without_a_way_and_once_there_is_one_again(told: Told) -> None:
+def test_in_a_wide_mesh_a_member_is_reported_without_a_route_and_again_with_one(told: Told) -> None:
     told.is_wide = True
     told.member_notices.member(Kind.JOINED, alive(RECORD), "")
     assert told.notices == []
@@ -169,7 +173,7 @@ def test_in_a_wide_mesh_a_member_is_told_of_without_a_way_and_once_there_is_one_
     assert [(n.event.kind, n.host) for n in told.notices[1:]] == [(Kind.SUSPECTED, ""), (Kind.CHANGED, "127.0.0.1")]
 
 
-def test_who_connects_is_told_of_a_way_although_the_suspicion_had_it(told: Told) -> None:
+def test_a_route_is_reported_again_although_a_suspicion_included_it(told: Told) -> None:
     told.is_wide = True
     told.member_notices.member(Kind.JOINED, alive(RECORD), "")
     told.member_notices.record(alive(RECORD), data(RECORD))
@@ -179,7 +183,7 @@ def test_who_connects_is_told_of_a_way_although_the_suspicion_had_it(told: Told)
     assert told.kinds == [Kind.JOINED, Kind.SUSPECTED, Kind.CHANGED]
 
 
-def test_who_waits_for_a_way_when_the_mesh_becomes_wide_is_told_of_without(told: Told) -> None:
+def test_a_member_that_waits_for_a_route_is_reported_when_the_mesh_becomes_wide(told: Told) -> None:
     told.member_notices.member(Kind.JOINED, alive(RECORD), "")
     told.member_notices.record(alive(RECORD), data(RECORD))
     assert told.notices == []

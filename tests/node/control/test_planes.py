@@ -66,7 +66,9 @@ def test_a_member_with_time_left_asks_nobody(keystore: Keystore, tmp_path: Path)
     assert take(keystore, tmp_path / "home", f"tcp://127.0.0.1:{free_port()}") == ends
 
 
-def test_who_is_no_member_does_not_start(keystore: Keystore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_machine_that_is_no_member_does_not_start(
+    keystore: Keystore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(planes, "ENROL_TIMEOUT_S", 0.1)
     with pytest.raises(InvitationError, match="this machine was not let in"):
         take(keystore, tmp_path / "home", f"tcp://127.0.0.1:{free_port()}")
@@ -82,7 +84,8 @@ def test_a_server_that_does_not_know_its_public_address_is_asked_at_the_bootstra
         membership.release()
         assert membership.identity.mesh_id == keystore.authority().mesh_id
         assert f"127.0.0.1:{node.port}" in membership.addresses, "which are stored for the other programs here"
-        invitation, spare = parse_join_string(join), [f"127.0.0.1:{node.port}"]
+        invitation = parse_join_string(join)
+        spare = [f"127.0.0.1:{node.port}"]
         with pytest.raises(InvitationError, match="was not let in within"):  # the refusal there has not ended it
             enrol(invitation, "b", NodeKeys.generate(), SPARE_AFTER_S + 0.3, spare=spare)
 
@@ -103,7 +106,7 @@ def test_a_machine_whose_clock_is_wrong_is_a_member_once_that_is_set(
     assert (membership.identity.node_id, membership.identity.mesh_id) == ("laptop", keystore.authority().mesh_id)
 
 
-async def next_review(timers: StoppedClock) -> None:
+async def next_check(timers: StoppedClock) -> None:
     await timers.advance(INVALID_INTERVAL_S)
     await until(lambda: timers.has_timers, "the review has ended")
 
@@ -123,9 +126,9 @@ async def test_a_founder_that_started_with_a_wrong_clock_is_right_soon_after_it_
     )
     with closing(StoppedClock()) as timers:
         running = asyncio.create_task(renewal.run())
-        await next_review(timers)
+        await next_check(timers)
         clock[0] = now_ms()
-        await next_review(timers)
+        await next_check(timers)
         assert renewed.is_set()
         running.cancel()
     verifier_of(claim.identity).verify(claim.identity.certificate, now_ms())
@@ -148,10 +151,10 @@ async def test_a_certificate_that_has_ended_is_replaced_soon(keystore: Keystore,
     )
     with closing(StoppedClock()) as timers:
         running = asyncio.create_task(renewal.run())
-        await next_review(timers)
+        await next_check(timers)
         assert not renewed.is_set()
         joined(keystore, home, "laptop", ends + DAY_MS)
-        await next_review(timers)
+        await next_check(timers)
         assert renewed.is_set()
         running.cancel()
     membership.release()
@@ -181,7 +184,7 @@ def test_each_start_of_a_node_is_numbered_above_the_last_whatever_the_clock_says
 
 
 @pytest.mark.parametrize("client", [False, True])
-def test_a_node_that_runs_can_take_a_later_number_than_others_remember(keystore: Keystore, client: bool) -> None:
+def test_a_running_node_can_take_a_higher_incarnation_than_others_remember(keystore: Keystore, client: bool) -> None:
     at_ms = now_ms()
     keystore.claim("desk", client=False, now_ms=at_ms).release()
     claim = keystore.claim("desk", client=client, now_ms=at_ms + 1)
@@ -195,7 +198,7 @@ def test_a_node_that_runs_can_take_a_later_number_than_others_remember(keystore:
     again.release()
 
 
-def test_who_founds_a_mesh_though_it_was_told_of_nodes_is_warned(
+def test_a_node_that_founds_a_mesh_although_it_was_given_addresses_is_warned(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     take_identity(NetworkConfig(home=tmp_path / "alone")).claim.release()
@@ -210,7 +213,7 @@ class Running:
     def __init__(self, keystore: Keystore, node_id: str | None = None, *, client: bool = False) -> None:
         self.now = NOW
         self.claim: IdentityLock = keystore.claim(node_id, client=client, now_ms=NOW)
-        self.shown: list[bytes] = []  # the certificates that the mesh was told of
+        self.shown: list[bytes] = []  # the certificates that were announced to the mesh
         self.incidents: list[Incident] = []
         self._renewal = CertificateRenewal(
             keystore,
@@ -301,7 +304,7 @@ def test_a_client_renews_its_short_certificate(start: Callable[..., Running], la
     assert (node.good_until, node.incidents) == (3 * DAY_MS + HOUR_MS, [])
 
 
-def test_what_only_the_authority_can_renew_is_foretold_in_stages(
+def test_an_expiry_that_only_the_authority_can_prevent_is_announced_in_stages(
     start: Callable[..., Running], laptop: Keystore
 ) -> None:
     node = start(laptop)
@@ -335,7 +338,7 @@ def test_a_running_node_takes_up_what_a_new_enrolment_brought(
     assert len(node.incidents) == 1
 
 
-def test_a_renewal_that_fails_is_told_once_and_tried_again(
+def test_a_failed_renewal_is_reported_once_and_retried(
     start: Callable[..., Running], founder: Keystore, tmp_path: Path
 ) -> None:
     node = start(founder)
@@ -353,7 +356,7 @@ def test_a_renewal_that_fails_is_told_once_and_tried_again(
     assert node.good_until == 341 * DAY_MS + YEAR_MS
 
 
-def test_a_node_lists_its_neighbours_without_waiting_for_another_process(keystore: Keystore, tmp_path: Path) -> None:
+def test_a_node_lists_the_local_nodes_without_waiting_for_another_process(keystore: Keystore, tmp_path: Path) -> None:
     home = next(path for path in tmp_path.rglob("mesh.msgpack")).parents[1]
     credentials = take_identity(NetworkConfig(home=home, node_id="first"))
     guard = FileLock(credentials.directory.parent / GUARD)

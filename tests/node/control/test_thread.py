@@ -92,7 +92,7 @@ def test_a_killed_node_is_noticed_before_its_silence_says_so(pair: tuple[Node, N
     wait_for(lambda: a.kinds("b") == ["joined", "suspected", "died"], "b is dead", EAGER.suspect_after_s - 1)
 
 
-def test_a_goodbye_is_no_death(pair: tuple[Node, Node]) -> None:
+def test_a_graceful_leave_is_no_death(pair: tuple[Node, Node]) -> None:
     a, b = pair
     b.stop(goodbye=True)
     wait_for(lambda: a.kinds("b") == ["joined", "left"], "b has left")
@@ -108,7 +108,7 @@ def test_a_restarted_node_is_known_by_its_new_incarnation(pair: tuple[Node, Node
         wait_for(lambda: again.kinds("a") == ["joined"], "b knows a")
 
 
-def test_a_restarted_node_is_found_again_without_looking_for_anybody(pair: tuple[Node, Node]) -> None:
+def test_a_restarted_node_is_found_again_without_dialling_anybody(pair: tuple[Node, Node]) -> None:
     a, b = pair
     b.stop(goodbye=False)
     wait_for(lambda: "died" in a.kinds("b"), "b is dead")
@@ -118,7 +118,7 @@ def test_a_restarted_node_is_found_again_without_looking_for_anybody(pair: tuple
 
 
 @pytest.mark.parametrize("goodbye", [False, True])
-def test_a_start_that_is_not_above_the_last_takes_a_later_number(pair: tuple[Node, Node], goodbye: bool) -> None:
+def test_an_incarnation_that_is_not_above_the_last_is_bumped(pair: tuple[Node, Node], goodbye: bool) -> None:
     """A node's directory keeps its last incarnation, so that this takes a lost directory and a clock set back."""
     a, b = pair
     b.stop(goodbye=goodbye)
@@ -132,7 +132,7 @@ def test_a_start_that_is_not_above_the_last_takes_a_later_number(pair: tuple[Nod
         assert a.plane.statistics().members == 2
 
 
-def test_who_takes_no_later_number_is_kept_out_and_told_so(
+def test_a_node_that_does_not_bump_its_incarnation_is_refused_and_reports_it(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(IncarnationBumper, "request_incarnation", lambda succession, above: False)
@@ -156,9 +156,10 @@ def _web(connection: socket.socket) -> None:
 
 
 @pytest.mark.slow
-def test_a_seed_is_dialled_until_it_is_there_and_again_after_it_was_gone(mesh: Mesh) -> None:
+def test_a_seed_is_dialled_until_it_is_up_and_again_after_it_was_gone(mesh: Mesh) -> None:
     with Node(mesh.identity("a"), timings=EAGER) as a:
-        identity, port = mesh.identity("b"), node_port()
+        identity = mesh.identity("b")
+        port = node_port()
         a.plane.dial([("127.0.0.1", port)], True)
         wait_for(lambda: a.incidents("seed_unanswered"), "the seed is reported")
         with Node(identity, port=port, timings=EAGER) as first:
@@ -190,7 +191,7 @@ def test_a_node_behind_a_firewall_is_named_with_its_ports(mesh: Mesh) -> None:
         assert f"b reaches this node, but does not answer at 127.0.0.2: open its ports {b.port} to" in incident.reason
 
 
-def test_a_node_that_has_just_said_goodbye_has_no_firewall(mesh: Mesh) -> None:
+def test_a_node_that_has_just_left_is_not_blamed_for_a_firewall(mesh: Mesh) -> None:
     """It was heard a moment ago, and its next start cannot be dialled until that has a relay."""
     with Node(mesh.identity("a")) as a, Node(mesh.identity("b")) as b:
         b.dial(a)
@@ -210,12 +211,12 @@ def test_a_firewall_is_named_also_after_its_node_was_taken_for_dead(
 ) -> None:
     handshake_failed = MembershipDriver.handshake_failed
 
-    def after_a_standstill(members: MembershipDriver, node_id: str, reason: str) -> None:
+    def after_a_stall(members: MembershipDriver, node_id: str, reason: str) -> None:
         if node_id in members.machine.view.members:
             members.heard_ms.clear()
         handshake_failed(members, node_id, reason)
 
-    monkeypatch.setattr(MembershipDriver, "handshake_failed", after_a_standstill)
+    monkeypatch.setattr(MembershipDriver, "handshake_failed", after_a_stall)
     hasty = replace(PATIENT, suspect_after_s=0.5, dead_after_s=0.75)  # b greets it once a second
     with Node(mesh.identity("a"), timings=hasty) as a, Node(mesh.identity("b"), hosts=("127.0.0.2",)) as b:
         b.dial(a)
@@ -240,7 +241,8 @@ def test_a_node_that_was_killed_and_is_back_at_other_ports_has_no_firewall(
             b.dial(a)
             wait_until_all_see_all(a, b)
             wait_until_connected(b, a)
-            connected_at, dials = time.monotonic(), a.plane.statistics().dials_opened
+            connected_at = time.monotonic()
+            dials = a.plane.statistics().dials_opened
             wait_for(lambda: time.monotonic() > connected_at + EAGER.redial_interval_s, "a may look for b again")
             b.stop(goodbye=False)
         wait_for(lambda: a.plane.statistics().dials_opened > dials, "a looks for b")
@@ -257,15 +259,15 @@ def _compute() -> None:
     sum(range(30_000_000))  # one call into C, which keeps the interpreter's lock
 
 
-def _stand_still() -> None:
-    ctypes.PyDLL(None).usleep(600_000)  # keeps it too, and uses no processor: as if the process were stopped
+def _stall() -> None:
+    ctypes.PyDLL(None).usleep(600_000)  # keeps it too, and uses no CPU: as if the process were stopped
 
 
 @pytest.mark.parametrize(
     ("act", "says"),
-    [(_compute, r"called at .*test_thread\.py:\d+ \(_compute\).*process pool"), (_stand_still, "was stopped")],
+    [(_compute, r"called at .*test_thread\.py:\d+ \(_compute\).*process pool"), (_stall, "was stopped")],
 )
-def test_a_node_that_stood_still_says_why(
+def test_a_stalled_node_reports_the_cause(
     mesh: Mesh, act: Callable[[], None], says: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(control, "STALL_S", 0.2)
@@ -278,7 +280,7 @@ def test_a_node_that_stood_still_says_why(
         wait_for(is_said, "it is said", seen=a.incidents)  # a busy machine may stop it for another reason first
 
 
-def test_a_node_goes_on_after_a_watched_socket_was_closed(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_continues_after_a_watched_socket_was_closed(mesh: Mesh, monkeypatch: pytest.MonkeyPatch) -> None:
     reactor = Reactor()
 
     def close_without_unwatching(_loop: control.ControlLoop) -> None:
@@ -317,7 +319,7 @@ def test_a_node_that_may_open_no_more_files_says_so_and_connects_later(mesh: Mes
     ("listener", "says"),
     [pytest.param(_silent, "has not answered: a busy node", marks=pytest.mark.slow), (_web, "not a node of this mesh")],
 )
-def test_what_is_said_of_a_seed_is_what_it_did(
+def test_the_report_about_a_seed_says_how_it_failed(
     mesh: Mesh, listener: Callable[[socket.socket], None], says: str
 ) -> None:
     dials_once = replace(PATIENT, redial_interval_s=600.0, redial_interval_max_s=600.0)
@@ -348,7 +350,7 @@ def test_unreachable_addresses_cost_nothing_and_names_are_looked_up(
         b.plane.dial([*deaf, (UNKNOWN_NAME, a.port), ("localhost", a.port)], True)
         wait_until_all_see_all(a, b)
         assert a.last("b").host == "127.0.0.1"
-        wait_for(lambda: threads_named("zmesh-resolve") == [], "no lookup goes on")
+        wait_for(lambda: threads_named("zmesh-resolve") == [], "no lookup is running")
 
 
 def threads_named(prefix: str) -> list[str]:
@@ -389,7 +391,7 @@ def test_ipv6_and_every_interface(mesh: Mesh) -> None:
         assert c.last("b").host == "::1"
 
 
-def test_the_moved_are_followed(pair: tuple[Node, Node]) -> None:
+def test_a_node_that_moves_is_followed(pair: tuple[Node, Node]) -> None:
     a, b = pair
     b.plane.update_record(hosts=("127.0.0.2", "127.0.0.1"))  # bound to 127.0.0.1: only that will answer
     wait_for(lambda: a.last("b").event.record.hosts == ("127.0.0.2", "127.0.0.1"), "the new hosts")
@@ -397,7 +399,7 @@ def test_the_moved_are_followed(pair: tuple[Node, Node]) -> None:
     assert set(a.kinds("b")[1:]) == {"changed"}
 
 
-def test_a_second_node_of_the_same_name_is_told_so(pair: tuple[Node, Node], mesh: Mesh) -> None:
+def test_a_second_node_of_the_same_name_gets_that_reason(pair: tuple[Node, Node], mesh: Mesh) -> None:
     a, b = pair
     with Node(b.identity, incarnation=b.record.incarnation - 1000, timings=EAGER) as older:
         older.dial(a, persistent=False)  # it asks again all the same
@@ -407,7 +409,7 @@ def test_a_second_node_of_the_same_name_is_told_so(pair: tuple[Node, Node], mesh
         assert a.kinds("b") == ["joined"]
         assert not [notice for notice in older.notices if isinstance(notice, IncarnationNotice)]  # b lives
         b.stop(goodbye=False)
-        wait_for(lambda: older.kinds("a") == ["joined"], "with b gone, the other one is let in")
+        wait_for(lambda: older.kinds("a") == ["joined"], "with b gone, the other one is admitted")
 
 
 def wait_until_counted(node: Node, kind: str, count: int) -> None:
@@ -424,7 +426,7 @@ def three(mesh: Mesh) -> Iterator[tuple[Node, Node, Node]]:
 
 
 def test_a_copy_of_a_running_node_is_refused_however_often_it_asks(three: tuple[Node, Node, Node]) -> None:
-    """It has the same keys and a later start. Who is asked is the node that runs, and that may be a steward itself."""
+    """It has the same keys and a later start. The running node is asked, and may be a leader itself."""
     a, b, c = three
     for number in range(1, 3):
         with Node(b.identity, incarnation=b.record.incarnation + number, timings=EAGER) as copy:
@@ -437,7 +439,7 @@ def test_a_copy_of_a_running_node_is_refused_however_often_it_asks(three: tuple[
 
 
 @pytest.mark.slow
-def test_without_a_name_of_its_own_a_copy_takes_the_place_of_the_node(
+def test_without_a_route_key_of_its_own_a_copy_replaces_the_node(
     three: tuple[Node, Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(PeerRoutes, "key_of", lambda routes, contact: contact.node_id)

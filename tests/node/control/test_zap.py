@@ -34,7 +34,9 @@ from zmesh.security.crypto.keys import z85_decode, z85_encode
 from zmesh.transport.zeromq import OK, REFUSED, RETRY, ZAP_DOMAINS, ZAP_ENDPOINT, MonitorEvent, has_input
 
 INTRODUCTION, CONTROL, DATA, PUBLISH = ZAP_DOMAINS
-HERE, ELSEWHERE = "192.0.2.1", "192.0.2.2"  # only named in requests
+# only named in requests
+HERE = "192.0.2.1"
+ELSEWHERE = "192.0.2.2"
 
 
 class Gate:
@@ -44,8 +46,11 @@ class Gate:
         self.mesh = Mesh(home, "lab")
         own = self.mesh.identity("a")
         self.verifier = Verifier(own.mesh_id, own.authority_public)
-        self.now, self.now_ms, self.incidents = 0.0, now_ms(), []
-        self.context, self.allowed = zmq.Context(), AllowList()
+        self.now = 0.0
+        self.now_ms = now_ms()
+        self.incidents = []
+        self.context = zmq.Context()
+        self.allowed = AllowList()
         self.log = IncidentLog(self.incidents.append)
         self.zap = ZapHandler(self.context, self.allowed, self.log, lambda: self.now_ms, lambda: self.now, **waits)
         self._keys = {}
@@ -107,7 +112,8 @@ def statement(name, certificate):
 
 
 def test_a_node_with_a_new_key_cannot_use_its_old_one(gate):
-    old, new = gate.admit("b"), gate.admit("b", key_number(1))
+    old = gate.admit("b")
+    new = gate.admit("b", key_number(1))
     assert (gate.ask(old), gate.ask(new)) == ([], [(OK, "b")])
     assert (gate.allowed.names_of([old, new]), len(gate.allowed.all())) == (["b"], 1)
 
@@ -133,7 +139,8 @@ def test_only_a_node_that_was_admitted_is_expelled_and_only_once(gate):
 def test_a_statement_admits_its_node_whenever_it_has_another_valid_certificate(gate):
     admitted = []
     gate.allowed.when_admitted(lambda node: admitted.append(node.certificate))
-    (_, first), (verified, second) = gate.certified("b", issued_ms=now_ms() - 1000), gate.certified("b")
+    (_, first) = gate.certified("b", issued_ms=now_ms() - 1000)
+    (verified, second) = gate.certified("b")
     for certificate in (first, first, second):
         gate.allowed.admit_by_statement(statement("b", certificate), gate.verifier, now_ms())
     with pytest.raises(CertificateRefused, match="expired"):
@@ -161,7 +168,8 @@ def test_a_machine_cannot_certify_the_key_of_another_machine(gate, holder, name,
 
 
 def test_any_key_may_introduce_itself_and_only_admitted_keys_may_use_the_other_ports(gate):
-    known, unknown = gate.admit("b"), key_number(1)
+    known = gate.admit("b")
+    unknown = key_number(1)
     for key in (known, unknown):
         assert gate.ask(key, domain=INTRODUCTION) == [(OK, key.decode())]
     for domain in (CONTROL, DATA, PUBLISH):
@@ -203,14 +211,15 @@ def test_a_certificate_opens_connections_until_it_expires(gate):
 
 
 def test_the_request_of_an_unknown_key_is_held_until_the_key_is_admitted_or_the_time_is_over(gate):
-    coming, unknown = gate.certified("b"), key_number(1)
+    coming = gate.certified("b")
+    unknown = key_number(1)
     assert gate.ask(coming[0].curve_public) + gate.ask(unknown) + gate.reconcile(HOLD_S - 0.01) == []
     gate.allowed.admit(*coming)
     assert gate.answers() == [(OK, "b")]
     assert (gate.reconcile(HOLD_S), gate.reconcile(2 * HOLD_S)) == ([(RETRY, "")], [])
 
 
-def test_a_held_request_is_not_let_in_by_an_expired_certificate(gate):
+def test_a_held_request_is_not_admitted_by_an_expired_certificate(gate):
     coming = gate.certified("b")
     gate.ask(coming[0].curve_public)
     gate.now_ms = coming[0].not_after_ms + 1
@@ -220,7 +229,8 @@ def test_a_held_request_is_not_let_in_by_an_expired_certificate(gate):
 
 def test_a_request_that_arrives_while_a_held_one_is_answered_is_answered_too(gate):
     """ZeroMQ's descriptor reports a request only once, and sending an answer may use that report up."""
-    known, coming = gate.admit("b"), gate.certified("c")
+    known = gate.admit("b")
+    coming = gate.certified("c")
     with closing(Reactor()) as reactor:
         reactor.watch(gate.zap.socket, gate.zap.handle)
         gate.ask(coming[0].curve_public)
@@ -233,7 +243,8 @@ def test_a_request_that_arrives_while_a_held_one_is_answered_is_answered_too(gat
 
 
 def test_a_key_is_reported_if_it_is_still_unknown_a_while_after_its_first_request(gate):
-    coming, unknown = gate.certified("b"), key_number(1)
+    coming = gate.certified("b")
+    unknown = key_number(1)
     gate.ask(coming[0].curve_public)
     gate.ask(unknown, address=f"::ffff:{ELSEWHERE}")
     gate.reconcile(STRANGER_GRACE_S - 0.01)
@@ -245,7 +256,7 @@ def test_a_key_is_reported_if_it_is_still_unknown_a_while_after_its_first_reques
     assert gate.zap.strangers == {}
 
 
-def test_a_patient_node_waits_longer_before_it_reports_a_key(tmp_path):
+def test_a_node_with_longer_timeouts_waits_longer_before_it_reports_a_key(tmp_path):
     with closing(Gate(tmp_path, least_wait_s=3 * STRANGER_GRACE_S)) as gate:
         gate.ask(key_number(1))
         gate.reconcile(3 * STRANGER_GRACE_S - 0.01)
@@ -254,7 +265,7 @@ def test_a_patient_node_waits_longer_before_it_reports_a_key(tmp_path):
         assert [incident.kind for incident in gate.incidents] == ["refused_key"]
 
 
-def test_an_expelled_key_is_turned_away_at_once_and_is_no_stranger(gate):
+def test_an_expelled_key_is_refused_at_once_and_is_no_stranger(gate):
     key = gate.admit("b")
     gate.allowed.expel("b", "revoked")
     assert (gate.ask(key), gate.zap.strangers) == ([(RETRY, "")], {})
@@ -274,7 +285,8 @@ def test_only_so_many_requests_and_strangers_are_remembered(gate):
 
 def test_the_addresses_of_a_key_are_known_until_they_are_taken(gate):
     """The connections of a revoked node are found by them."""
-    key, other = gate.admit("b"), gate.admit("c")
+    key = gate.admit("b")
+    other = gate.admit("c")
     for address in (HERE, f"::ffff:{ELSEWHERE}"):
         gate.ask(key, address=address)
     gate.ask(other)
@@ -290,7 +302,8 @@ def test_the_address_that_was_not_admitted_for_longest_is_forgotten(gate):
 
 # -- connections that fail before ZAP is asked -------------------------------------------------------------------------
 
-FAILED_PROTOCOL, NO_DETAIL = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL, zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+FAILED_PROTOCOL = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+NO_DETAIL = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
 SILENCE = (NO_DETAIL, errno.EAGAIN)
 
 
@@ -298,7 +311,11 @@ class Port:
     """A ``ListenerMonitor`` with real connections, and the events that libzmq would report for them."""
 
     def __init__(self):
-        self.now, self.incidents, self.admitted, self.closed, self._events = 0.0, [], set(), [], []
+        self.now = 0.0
+        self.incidents = []
+        self.admitted = set()
+        self.closed = []
+        self._events = []
         self.log = IncidentLog(self.incidents.append)
         self._sockets = [socket.create_server(("127.0.0.1", 0))]
         number = self._sockets[0].getsockname()[1]
@@ -307,7 +324,8 @@ class Port:
         )
 
     def events(self):
-        events, self._events = self._events, []
+        events = self._events
+        self._events = []
         return [MonitorEvent(*event) for event in events]
 
     def happen(self, *events):
@@ -366,7 +384,7 @@ def test_a_client_that_cannot_be_a_node_is_reported_at_once(port, events, kind):
     ],
 )
 def test_an_unfinished_handshake_is_reported_later_and_only_if_no_node_is_at_its_address(port, event, kind):
-    """A member may be busy, hang up on all but one of its connections, or look for who had the port before."""
+    """A member may be busy, hang up on all but one of its connections, or dial the node that had the port before."""
     for source in ("127.0.0.1", "127.0.0.8", "127.0.0.9"):
         port.visit(source, event)
     assert port.reported(QUIET_S - 0.01) == []

@@ -9,7 +9,8 @@ LIMIT_S = 300.0
 
 def run_virtually(main, getaddrinfo=None):
     """Run a coroutine. ``getaddrinfo`` is the resolver of its loop."""
-    now, failures = 0.0, []
+    now = 0.0
+    failures = []
     loop = VirtualLoop(lambda: now, lambda message, error: failures.append((message, error)))
     loop.getaddrinfo = getaddrinfo
     task = loop.create_task(main)

@@ -99,7 +99,9 @@ class ConsulServer(_Process):
             self._binary = installed_consul()
         except ServerMissing as error:
             pytest.skip(f"needs a Consul, such as that of conda-forge: {error}")
-        self._home, self._options, self._port = home, options, free_port(5)
+        self._home = home
+        self._options = options
+        self._port = free_port(5)
 
     @property
     def address(self) -> str:
@@ -130,7 +132,8 @@ class ConsulServer(_Process):
 
 async def administer_consul(server: ConsulServer, path: str, question: dict[str, Any]) -> None:
     """What an operator does with ``consul acl``. The agent needs a moment before it knows its own first token."""
-    url, headers = server.address.replace("consul:", "http:") + f"/v1/{path}", {"X-Consul-Token": "root"}
+    url = server.address.replace("consul:", "http:") + f"/v1/{path}"
+    headers = {"X-Consul-Token": "root"}
     async with aiohttp.ClientSession() as session, asyncio.timeout(PATIENCE_S):
         while True:
             async with session.put(url, json=question, headers=headers) as answer:
@@ -155,7 +158,10 @@ class Dnsmasq(_Process):
 
     def __init__(self, home: Path, *records: str) -> None:
         super().__init__()
-        self._command, self._home, self.records, self.port = dnsmasq_command(), home, records, free_port()
+        self._command = dnsmasq_command()
+        self._home = home
+        self.records = records
+        self.port = free_port()
 
     def address(self, name: str) -> str:
         """For ``NetworkConfig.discover``."""

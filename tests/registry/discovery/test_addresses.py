@@ -357,7 +357,7 @@ def test_no_address_is_a_state_of_its_own() -> None:
     _run([], scenario)
 
 
-def test_text_that_is_no_address_is_refused_at_once() -> None:
+def test_a_string_that_is_no_address_is_refused_at_once() -> None:
     with pytest.raises(ConfigurationError, match="udp://"):
         BootstrapDiscovery(["udp://10.0.0.5"], Tasks(IncidentLog(print)), found=print, failed=print)
 

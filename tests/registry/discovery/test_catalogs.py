@@ -1,4 +1,4 @@
-"""Nodes that find each other in a Consul or an etcd, on real servers; and how a Consul answers that is not well."""
+"""Nodes that find each other in a Consul or an etcd, on real servers; and how a failing Consul answers."""
 
 from __future__ import annotations
 
@@ -55,13 +55,13 @@ async def test_nodes_find_each_other_and_leave_nothing_behind(server: CatalogSer
 
 @pytest.mark.system
 @in_loop
-async def test_what_a_node_says_anew_is_read_by_others(server: CatalogServer) -> None:
+async def test_a_changed_announcement_is_read_by_others(server: CatalogServer) -> None:
     async with Member("a", server.address) as a, Member("b", server.address, mesh_id="0f" * 16) as b:
         await until(lambda: b.nearby, "the node of another mesh is seen")
         await a.sees()
         await b.sees()
         await a.discovery.update_pairing_port(7654)
-        await until(lambda: b.nearby[-1].pairing_port == 7654, "its door is open")
+        await until(lambda: b.nearby[-1].pairing_port == 7654, "its pairing port is open")
         seen = b.nearby[-1]
         assert (seen.node_id, seen.mesh_id, seen.hosts, seen.is_alone) == ("a", MESH, ("127.0.0.1",), True)
 
@@ -113,7 +113,7 @@ async def test_a_server_that_starts_later_is_found(tmp_path: Path) -> None:
 
 @pytest.mark.system
 @in_loop
-async def test_who_only_looks_is_not_listed(server: CatalogServer) -> None:
+async def test_a_node_that_does_not_register_is_not_listed(server: CatalogServer) -> None:
     async with Member("a", server.address) as a, Member("client", server.address, registers=False) as client:
         await client.sees(a)
         async with Member("b", server.address) as b:
@@ -146,13 +146,14 @@ async def test_an_etcd_with_users_and_one_with_tls(tmp_path: Path, monkeypatch: 
 async def test_a_node_that_leaves_while_it_registers_leaves_no_entry(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    is_written, ask_for_bytes = asyncio.Event(), EtcdClient.ask_for_bytes
+    is_written = asyncio.Event()
+    ask_for_bytes = EtcdClient.ask_for_bytes
 
     async def ask_slowly(self: EtcdClient, path: str, question: bytes, timeout_s: float) -> bytes:
         data = await ask_for_bytes(self, path, question, timeout_s)
         if path == "/v3/kv/put":
             is_written.set()
-            for _ in range(10):  # etcd has done it, and the answer is on its way
+            for _ in range(10):  # etcd has done it, and the answer is in transit
                 await asyncio.sleep(0)
         return data
 
@@ -165,7 +166,7 @@ async def test_a_node_that_leaves_while_it_registers_leaves_no_entry(
 
 @pytest.mark.system
 @in_loop
-async def test_an_entry_that_somebody_has_deleted_is_written_anew(tmp_path: Path) -> None:
+async def test_a_deleted_entry_is_written_again(tmp_path: Path) -> None:
     with EtcdServer(tmp_path) as etcd:
         async with Member("a", etcd.address) as a, Member("b", etcd.address) as b:
             await a.sees(b)
@@ -239,7 +240,9 @@ async def test_a_consul_that_wants_a_token_gets_it_and_nobody_else_sees_it(
 @pytest.mark.system
 @in_loop
 async def test_a_consul_with_tls_has_to_be_trusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    authority, port, both = founded(tmp_path / "keys").authority().web_authority(), free_port(), tmp_path / "consul.pem"
+    authority = founded(tmp_path / "keys").authority().web_authority()
+    port = free_port()
+    both = tmp_path / "consul.pem"
     both.write_bytes(authority.issue(["127.0.0.1"]))
     (tmp_path / "authority.pem").write_bytes(authority.certificate())
     options = f'ports {{ https = {port} }}, cert_file = "{both}", key_file = "{both}"'
@@ -255,11 +258,11 @@ async def test_a_consul_with_tls_has_to_be_trusted(tmp_path: Path, monkeypatch: 
             await until(lambda: a.state == "registered, 0 other nodes listed", "it is registered")
 
 
-class ConsulStandIn:
+class FakeConsul:
     """Not a Consul: it answers as one does that is not well, which a real one cannot be made to do."""
 
     def __init__(self) -> None:
-        self.indexes: list[str] = []  # that each question for news had
+        self.indexes: list[str] = []  # that each blocking query had
         self.renewal = (200, "")
         self.answer: Callable[[], Awaitable[web.Response]] = self.nothing
         self._runner = web.AppRunner(self._application())
@@ -300,38 +303,38 @@ class ConsulStandIn:
 
 
 @in_loop
-async def test_indexes_that_begin_anew_are_followed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_indexes_that_restart_are_followed(monkeypatch: pytest.MonkeyPatch) -> None:
     """https://developer.hashicorp.com/consul/api-docs/features/blocking says what a client has to do."""
     monkeypatch.setattr(consul, "PAUSE_S", 0.0)
     told = iter(["7", "9", "3", "4", "", "5", "6" * 5000])
 
-    async with ConsulStandIn() as stand_in:
+    async with FakeConsul() as fake:
 
         async def answer() -> web.Response:
             index = next(told, None)
             if index is None:
-                return await stand_in.silence()
+                return await fake.silence()
             return web.json_response([], headers={"X-Consul-Index": index})
 
-        stand_in.answer = answer
-        async with Member("a", stand_in.address):
-            await until(lambda: len(stand_in.indexes) == 8, "all answers were read")
-        assert stand_in.indexes == ["0", "7", "9", "0", "4", "0", "5", "0"]
+        fake.answer = answer
+        async with Member("a", fake.address):
+            await until(lambda: len(fake.indexes) == 8, "all answers were read")
+        assert fake.indexes == ["0", "7", "9", "0", "4", "0", "5", "0"]
 
 
 @in_loop
 async def test_each_version_of_consul_says_in_its_own_words_that_it_has_lost_an_entry() -> None:
     own = Announcement(node_id="a", mesh_id=MESH, hosts=("127.0.0.1",), port=7650)
-    async with ConsulStandIn() as stand_in:
-        catalog = ConsulCatalog(ConsulAddress(stand_in.address.replace("consul:", "http:")))
+    async with FakeConsul() as fake:
+        catalog = ConsulCatalog(ConsulAddress(fake.address.replace("consul:", "http:")))
         await catalog.register(own)
         assert await catalog.renew()
-        for stand_in.renewal in (
+        for fake.renewal in (
             (500, 'CheckID "service:a" does not have associated TTL'),
             (404, 'Unknown check ID "service:a". Ensure that the check ID is passed, not the check name.'),
         ):
             assert not await catalog.renew()
-        stand_in.renewal = (500, "No cluster leader")
+        fake.renewal = (500, "No cluster leader")
         with pytest.raises(PeerError, match="No cluster leader"):
             await catalog.renew()
         await catalog.close()
@@ -350,16 +353,17 @@ async def test_each_version_of_consul_says_in_its_own_words_that_it_has_lost_an_
     ],
 )
 @in_loop
-async def test_a_consul_that_is_not_well_is_told_and_asked_again(status: int, text: str, told: str) -> None:
+async def test_a_failing_consul_is_reported_and_asked_again(status: int, text: str, told: str) -> None:
     async def answer() -> web.Response:
         return web.Response(status=status, text=" " * (consul.MAX_ANSWER_BYTES + 1) if text == "endless" else text)
 
-    async with ConsulStandIn() as stand_in:
-        well, stand_in.answer = stand_in.answer, answer if status else stand_in.silence
-        async with Member("a", stand_in.address, least_wait_s=PATIENCE_S if status else 0.0) as a:
+    async with FakeConsul() as fake:
+        well = fake.answer
+        fake.answer = answer if status else fake.silence
+        async with Member("a", fake.address, least_wait_s=PATIENCE_S if status else 0.0) as a:
             await until(lambda: a.failed, "the trouble is reported")
             assert told in a.failed[0]
-            stand_in.answer = well
+            fake.answer = well
             await until(lambda: a.state == "registered, 0 other nodes listed", "it is well again")
 
 
@@ -368,9 +372,9 @@ async def test_a_consul_that_says_that_it_hides_all_nodes_gets_the_missing_rule_
     async def hidden() -> web.Response:
         return web.json_response([], headers={"X-Consul-Index": "1", "X-Consul-Results-Filtered-By-ACLs": "true"})
 
-    async with ConsulStandIn() as stand_in:
-        stand_in.answer = hidden
-        async with Member("a", stand_in.address, registers=False) as a:
+    async with FakeConsul() as fake:
+        fake.answer = hidden
+        async with Member("a", fake.address, registers=False) as a:
             await until(lambda: a.failed, "the trouble is reported")
             assert "node_prefix" in a.failed[0]
 
@@ -382,7 +386,7 @@ async def test_a_node_that_never_sees_its_own_entry_says_so() -> None:
             await a.discovery.update_pairing_port(0)  # instead of waiting for the next renewal
             await asyncio.sleep(0)
 
-    async with ConsulStandIn() as stand_in, Member("a", stand_in.address) as a:
+    async with FakeConsul() as fake, Member("a", fake.address) as a:
         await asyncio.wait_for(renewed_until_told(), PATIENCE_S)
         assert "does not list it" in a.failed[0]
         assert "node_prefix" in a.state

@@ -1,4 +1,4 @@
-"""When the ways of discovery start."""
+"""When the discovery methods start."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ def test_mdns_that_starts_late_announces_what_has_changed_meanwhile(monkeypatch)
 
 
 def test_mdns_announces_the_inner_port_and_a_catalog_the_mapped_one(monkeypatch):
-    made, catalog = create_autospec(mdns.MdnsDiscovery), create_autospec(catalogs.CatalogDiscovery)
+    made = create_autospec(mdns.MdnsDiscovery)
+    catalog = create_autospec(catalogs.CatalogDiscovery)
     monkeypatch.setattr(mdns, "MdnsDiscovery", made)
     monkeypatch.setattr(catalogs, "CatalogDiscovery", catalog)
     monkeypatch.setattr(catalogs, "EtcdCatalog", Mock())

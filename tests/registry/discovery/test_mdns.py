@@ -22,7 +22,8 @@ from zmesh.registry.discovery.addresses import MAX_KNOWN, Announcement, Announce
 from zmesh.registry.discovery.mdns import SERVICE_TYPE, MdnsDiscovery
 
 # All processes of this machine hear each other's announcements, also those of tests that run at the same time.
-MESH, OTHER_MESH = secrets.token_hex(16), secrets.token_hex(16)
+MESH = secrets.token_hex(16)
+OTHER_MESH = secrets.token_hex(16)
 PATIENCE_S = 60.0
 LoopFactory = Callable[[], asyncio.AbstractEventLoop]
 
@@ -85,7 +86,7 @@ def test_two_nodes_of_one_machine_find_each_other(loop_factory: LoopFactory) -> 
     _run(main(), loop_factory)
 
 
-def test_a_node_of_another_mesh_is_nearby_and_its_door_opens_and_closes() -> None:
+def test_a_node_of_another_mesh_is_nearby_and_its_pairing_port_opens_and_closes() -> None:
     async def main() -> None:
         async with Node("first") as first, Node("other", mesh_id=OTHER_MESH, incarnation=7) as other:
             seen = await asyncio.wait_for(first.nearby.get(), PATIENCE_S)
@@ -109,20 +110,20 @@ def test_a_node_of_another_mesh_is_nearby_and_its_door_opens_and_closes() -> Non
 
 def test_an_announcement_is_not_repeated_once_it_has_changed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each is sent three times in half a second. Others would take a late one for the present state."""
-    doors: list[bytes] = []
+    pairing_ports: list[bytes] = []
     send = Zeroconf.async_send
 
     def noting(self: Zeroconf, packet: DNSOutgoing, *arguments: Any, **options: Any) -> None:
         if any(isinstance(record, DNSService) and record.ttl for record, _ in packet.answers):
-            doors.extend(re.findall(rb"door=(\d+)", b"".join(packet.packets())))
+            pairing_ports.extend(re.findall(rb"door=(\d+)", b"".join(packet.packets())))
         send(self, packet, *arguments, **options)
 
     async def main() -> None:
         async with Node("first") as first:
-            await until(lambda: doors, "it is announced")
+            await until(lambda: pairing_ports, "it is announced")
             await first.discovery.update_pairing_port(7654)
-            await until(lambda: doors.count(b"7654") >= 3, "the change is announced")
-            assert doors == sorted(doors)
+            await until(lambda: pairing_ports.count(b"7654") >= 3, "the change is announced")
+            assert pairing_ports == sorted(pairing_ports)
 
     monkeypatch.setattr(Zeroconf, "async_send", noting)
     _run(main())

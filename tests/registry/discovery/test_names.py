@@ -67,7 +67,7 @@ async def test_containers_come_and_go_and_no_answer_means_no_change(dns: Dnsmasq
 
 
 @in_loop
-async def test_a_misspelt_name_is_told(dns: Dnsmasq) -> None:
+async def test_a_misspelt_name_is_reported(dns: Dnsmasq) -> None:
     async with Member("a", dns.address("mehs.test")) as a:
         assert not await a.discovery.wait_for_listing()
         assert "mehs.test: the DNS has no such name: check its spelling" in a.failed[0]
@@ -89,6 +89,6 @@ async def test_the_second_name_server_is_asked_while_the_first_is_silent(dns: Dn
         silent.bind(("127.0.0.1", 0))
         resolver = Resolver(configure=False)
         resolver.nameservers = [Do53Nameserver("127.0.0.1", port) for port in (silent.getsockname()[1], dns.port)]
-        resolver.timeout = 2 * PATIENCE_S  # as long as the whole look-up, or longer
+        resolver.timeout = 2 * PATIENCE_S  # as long as the whole lookup, or longer
         answer = await ask_servers(resolver, "_zmesh._tcp.mesh.test", RdataType.SRV, PATIENCE_S)
     assert sorted(record.port for record in answer) == [7700, 7710]

@@ -1,4 +1,4 @@
-"""Whom a node dials of those that it finds."""
+"""Which of the nodes that it finds a node dials."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def dialling() -> AsyncIterator[Found]:
 
 
 @on_virtual_clock
-async def test_of_many_nodes_a_few_are_dialled_and_the_others_if_nobody_tells_of_them() -> None:
+async def test_of_many_nodes_a_few_are_dialled_and_the_others_if_they_do_not_become_members() -> None:
     async with dialling() as found:
         for node in LISTED:
             found.candidates.add(node)

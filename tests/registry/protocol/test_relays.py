@@ -28,15 +28,22 @@ class Laptop:
     """Drives a ``RelaySelector`` among peers that answer at once."""
 
     def __init__(self, *relaying):
-        self.choice, self.now = RelaySelector("laptop"), 0.0
+        self.selector = RelaySelector("laptop")
+        self.now = 0.0
         self.relaying = set(relaying)
-        self.reach_it, self.dead, self.closed, self.old = set(), set(), set(), set()
-        self.hints, self.members = {}, {"laptop", *relaying}
-        self.lines, self.is_busy, self.effects = set(), True, []
+        self.reach_it = set()
+        self.dead = set()
+        self.closed = set()
+        self.old = set()
+        self.hints = {}
+        self.members = {"laptop", *relaying}
+        self.tunnels = set()
+        self.is_busy = True
+        self.effects = []
 
     @property
     def relays(self):
-        return [via.relay for via in self.choice.via]
+        return [via.relay for via in self.selector.via]
 
     def told(self, kind):
         return [effect for effect in self.effects if isinstance(effect, kind)]
@@ -46,13 +53,15 @@ class Laptop:
         for effect in effects:
             match effect:
                 case AskDialBack(peer, _) if peer.node_id in self.dead:
-                    self.choice.unanswered(peer.node_id)
+                    self.selector.unanswered(peer.node_id)
                 case AskDialBack(peer, question):
-                    self.do(self.choice.answered(self.now, peer, self._answer(peer.node_id, question), is_direct=True))
+                    self.do(
+                        self.selector.answered(self.now, peer, self._answer(peer.node_id, question), is_direct=True)
+                    )
                 case OpenTunnel(relay, _):
-                    self.lines.add(relay)
+                    self.tunnels.add(relay)
                 case CloseTunnel(relay):
-                    self.lines.remove(relay)
+                    self.tunnels.remove(relay)
 
     def _answer(self, name, question):
         offers = name in self.relaying
@@ -65,20 +74,21 @@ class Laptop:
 
     def suspect_unreachable(self, *names):
         for name in names:
-            self.do(self.choice.suspect_unreachable(self.now, contact(name)))
+            self.do(self.selector.suspect_unreachable(self.now, contact(name)))
             self._report_lines()
 
     def _report_lines(self):
-        for name in sorted(self.lines):
+        for name in sorted(self.tunnels):
             is_up = name not in self.dead | self.closed
-            failure, is_busy = "" if is_up else "refused", is_up and self.is_busy
-            self.do(self.choice.tunnel_changed(self.now, name, is_up=is_up, is_busy=is_busy, failure=failure))
+            failure = "" if is_up else "refused"
+            is_busy = is_up and self.is_busy
+            self.do(self.selector.tunnel_changed(self.now, name, is_up=is_up, is_busy=is_busy, failure=failure))
 
     def wait(self, seconds):
         for _ in range(int(seconds)):
             self.now += 1
             self._report_lines()
-            self.do(self.choice.reconcile(self.now, self.members, map(contact, sorted(self.relaying & self.members))))
+            self.do(self.selector.reconcile(self.now, self.members, map(contact, sorted(self.relaying & self.members))))
             self._report_lines()
 
 
@@ -97,7 +107,7 @@ def test_few_questions_are_open_at_a_time():
     assert sum(len(choice.suspect_unreachable(0.0, contact(f"n{number}"))) for number in range(100)) == MAX_QUESTIONS
 
 
-def test_a_complainer_relays_and_a_second_member_is_kept_in_reserve():
+def test_a_peer_that_cannot_dial_back_relays_and_a_second_member_is_kept_in_reserve():
     laptop = Laptop("a", "b", "c")
     laptop.suspect_unreachable("a")
     assert laptop.relays == ["a"]
@@ -109,21 +119,21 @@ def test_a_complainer_relays_and_a_second_member_is_kept_in_reserve():
     assert len(laptop.told(Reconnect)) == 1, "one line has stood all the time, so the network is the same"
 
 
-def test_a_new_first_line_replaces_all_connections_and_makes_a_new_contact():
+def test_a_new_first_tunnel_replaces_all_connections_and_makes_a_new_contact():
     laptop = Laptop("server")
     laptop.suspect_unreachable("server")
-    before = laptop.choice.via
+    before = laptop.selector.via
     laptop.dead.add("server")
     laptop.wait(10 * STALE_S)
-    assert laptop.choice.via == before
+    assert laptop.selector.via == before
     laptop.dead.clear()
     laptop.wait(1)
     assert laptop.relays == ["server"]
-    assert laptop.choice.via != before
+    assert laptop.selector.via != before
     assert len(laptop.told(Reconnect)) == 2
 
 
-def test_a_complainer_that_does_not_relay_is_served_by_one_that_it_can_dial():
+def test_a_peer_that_does_not_relay_is_served_by_a_relay_that_it_can_dial():
     laptop = Laptop("near", "far")
     laptop.reach_it.add("far")
     laptop.suspect_unreachable("near")
@@ -133,25 +143,27 @@ def test_a_complainer_that_does_not_relay_is_served_by_one_that_it_can_dial():
     assert not laptop.told(PeerCannotDial)
 
 
-def test_a_node_without_a_line_learns_soon_of_a_relay_that_has_started():
+def test_a_node_without_a_tunnel_learns_soon_of_a_relay_that_has_started():
     laptop = Laptop()
     for _ in range(100):
         laptop.suspect_unreachable("declining")
         laptop.wait(1)
-    laptop.relaying, laptop.hints = {"new"}, {"declining": ["new"]}
+    laptop.relaying = {"new"}
+    laptop.hints = {"declining": ["new"]}
     laptop.wait(2)
     laptop.suspect_unreachable("declining")
     assert laptop.relays == ["new"]
 
 
-def test_a_node_whose_lines_have_all_ended_turns_to_a_complainer_that_is_no_member_any_more():
+def test_a_node_whose_tunnels_have_all_ended_asks_a_peer_that_is_no_member_any_more():
     laptop = Laptop("a", "b", "c")
     laptop.suspect_unreachable("a", "b")
     laptop.hints["c"] = ["a"]
     laptop.suspect_unreachable("c")
     laptop.wait(20)
     assert laptop.relays == ["a", "b"]
-    laptop.dead, laptop.members = {"a", "b"}, {"laptop"}
+    laptop.dead = {"a", "b"}
+    laptop.members = {"laptop"}
     laptop.wait(1)
     assert laptop.relays == ["c"]
 
@@ -159,12 +171,12 @@ def test_a_node_whose_lines_have_all_ended_turns_to_a_complainer_that_is_no_memb
 def test_a_revoked_relay_is_given_up_even_if_it_is_the_last():
     laptop = Laptop("server")
     laptop.suspect_unreachable("server")
-    laptop.do(laptop.choice.revoked("server"))
+    laptop.do(laptop.selector.revoked("server"))
     assert not laptop.relays
-    assert not laptop.lines
+    assert not laptop.tunnels
 
 
-def test_each_dead_end_is_told_with_its_cause():
+def test_each_dead_end_is_reported_with_its_cause():
     laptop = Laptop("closed")
     laptop.old.add("old")
     laptop.closed.add("closed")
@@ -177,30 +189,33 @@ def test_each_dead_end_is_told_with_its_cause():
     assert not laptop.relays
 
 
-def test_relays_are_given_up_only_when_nobody_calls_and_nobody_complains():
+def test_relays_are_dropped_only_when_nobody_calls_and_all_can_dial_back():
     for is_busy, is_reached in ((True, True), (False, False), (False, True)):
         laptop = Laptop("server")
         laptop.suspect_unreachable("server")
-        laptop.is_busy, laptop.reach_it = is_busy, {"server"} if is_reached else set()
+        laptop.is_busy = is_busy
+        laptop.reach_it = {"server"} if is_reached else set()
         laptop.wait(IDLE_S + 3)
-        assert bool(laptop.relays) == bool(laptop.lines) == (is_busy or not is_reached)
+        assert bool(laptop.relays) == bool(laptop.tunnels) == (is_busy or not is_reached)
 
 
-def test_whatever_happens_lines_are_limited_and_a_living_complainer_is_served_in_the_end():
+def test_tunnels_are_always_limited_and_a_living_peer_is_served_in_the_end():
     names = [f"n{number}" for number in range(8)]
     for seed in range(10):
-        dice, laptop = random.Random(seed), Laptop(*names)
+        dice = random.Random(seed)
+        laptop = Laptop(*names)
         for _ in range(60):
             laptop.dead = set(dice.sample(names, dice.randrange(8))) if dice.random() < 0.2 else laptop.dead
             laptop.hints[name := dice.choice(names)] = dice.sample(names, dice.randrange(3))
             laptop.is_busy = dice.random() < 0.7
             laptop.suspect_unreachable(name)
             if dice.random() < 0.1:
-                laptop.do(laptop.choice.reset(laptop.now))
+                laptop.do(laptop.selector.reset(laptop.now))
             laptop.wait(dice.randrange(3))
-            assert set(laptop.relays) <= laptop.lines, seed
-            assert len(laptop.lines) <= MAX_RELAYS, seed
-        laptop.dead, laptop.hints = set(names[1:]), {}
+            assert set(laptop.relays) <= laptop.tunnels, seed
+            assert len(laptop.tunnels) <= MAX_RELAYS, seed
+        laptop.dead = set(names[1:])
+        laptop.hints = {}
         for _ in range(35):
             laptop.wait(1)
             laptop.suspect_unreachable(names[0])

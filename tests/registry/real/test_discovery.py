@@ -38,7 +38,7 @@ async def test_two_nodes_that_know_a_catalog_find_each_other(
         async with zmesh.AgentNetwork(config(tmp_path / "a", "a", discover=server.address)) as a:
             await a.register_agent(7, ["echo"], lambda message: message.payload)
             await until(lambda: a.info().discovery[server.address].startswith("registered"), "a is listed")
-            # A way that does not answer disturbs no other.
+            # A method that does not answer disturbs no other.
             both = (f"dns://127.0.0.1:{free_port()}/silent.test", server.address)
             async with zmesh.AgentNetwork(config(tmp_path / "b", "b", discover=both)) as b:
                 agent = await b.register_agent()

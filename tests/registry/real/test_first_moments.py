@@ -1,4 +1,4 @@
-"""What a program asks for right after joining is not refused before the mesh has told who is there."""
+"""What a program asks for right after joining is not refused before the initial sync has ended."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ ABOUT_NODES: dict[str, Callable[[zmesh.AgentNetwork, zmesh.Agent], Awaitable[obj
 
 @pytest.mark.slow
 @in_loop
-async def test_the_first_call_waits_for_the_first_news(home: Path) -> None:
+async def test_the_first_call_waits_for_the_initial_sync(home: Path) -> None:
     async with Mesh(home) as mesh:
         worker = await mesh.node("worker")
         await worker.register_agent(AGENT, ["work"], handler=lambda message: b"done")
@@ -74,7 +74,8 @@ async def test_the_first_call_waits_for_the_first_news(home: Path) -> None:
 @in_loop
 async def test_what_is_published_first_is_heard(home: Path, is_broadcast: bool) -> None:
     async with Mesh(home) as mesh:
-        old, ear = await mesh.node("old"), Ear()
+        old = await mesh.node("old")
+        ear = Ear()
         await (await old.register_agent(AGENT, handler=ear)).join_group("chat")
         for number in range(3):
             async with zmesh.AgentNetwork(config(home, f"new-{number}")) as newcomer:
@@ -98,8 +99,8 @@ async def test_a_busy_node_of_the_same_machine_is_given_more_time(home: Path, mo
 
 @pytest.mark.parametrize("way", ["request", "group"])
 @in_loop
-async def test_who_gets_the_first_message_of_an_agent_may_answer_at_once(home: Path, way: str) -> None:
-    """Heartbeats tell of the agent later: here, long after the test."""
+async def test_the_receiver_of_an_agents_first_message_may_answer_at_once(home: Path, way: str) -> None:
+    """Heartbeats announce the agent later: here, long after the test."""
     seldom = zmesh.Timings(heartbeat_interval_s=30.0, suspect_after_s=60.0, dead_after_s=90.0)
     async with Mesh(home) as mesh:
         a = await mesh.node("a", timings=seldom)

@@ -1,4 +1,4 @@
-"""Agents that are not well, and nodes in maintenance, get no new work by capability, and everything else."""
+"""Unhealthy agents, and nodes in maintenance, get no new work by capability, and everything else."""
 
 from __future__ import annotations
 
@@ -74,7 +74,8 @@ async def two_workers(mesh: Mesh, health: zmesh.HealthCheck) -> tuple[zmesh.Agen
     a, b = await mesh.pair()
     await a.register_agent(1, ["work"], handler=lambda message: b"1", health=health)
     await b.register_agent(2, ["work"], handler=lambda message: b"2")
-    eight, nine = await a.register_agent(8), await b.register_agent(9)
+    eight = await a.register_agent(8)
+    nine = await b.register_agent(9)
     await asyncio.gather(a.registry.wait_for_agent(2, PATIENCE_S), b.registry.wait_for_agent(1, PATIENCE_S))
     return eight, nine
 
@@ -90,9 +91,7 @@ FAILURES = {
 @pytest.mark.sweep
 @pytest.mark.parametrize("failure", list(FAILURES))
 @in_loop
-async def test_an_agent_that_is_not_well_gets_no_work_until_it_is_well_again(
-    home: Path, loop: str, failure: str
-) -> None:
+async def test_an_unhealthy_agent_gets_no_work_until_it_is_healthy_again(home: Path, loop: str, failure: str) -> None:
     async with Mesh(home) as mesh:
         patient = Patient()
         askers = await two_workers(mesh, patient.often(timeout_s=0.5 if failure == "hangs" else PATIENCE_S))
@@ -112,7 +111,7 @@ async def test_an_agent_that_is_not_well_gets_no_work_until_it_is_well_again(
 
 
 @in_loop
-async def test_without_the_rule_an_agent_that_is_not_well_is_given_work(home: Path) -> None:
+async def test_without_the_rule_an_unhealthy_agent_is_given_work(home: Path) -> None:
     """The ablation of the rule that the test above is about: its check does not hold then."""
     with pytest.MonkeyPatch.context() as patch:
         for name in ("add", "change", "remove"):
@@ -154,7 +153,7 @@ async def test_a_plain_check_will_do_and_a_falsy_answer_is_no(home: Path) -> Non
 
 
 @in_loop
-async def test_health_is_told_once_for_each_change(home: Path) -> None:
+async def test_health_is_reported_once_for_each_change(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         told: list[tuple[Kind, bool, NodeStatus]] = []
@@ -175,7 +174,8 @@ async def test_health_is_told_once_for_each_change(home: Path) -> None:
         agent = await a.register_agent(1, ["work"], health=patient.often())
         await everywhere(mesh, 1, NodeStatus.INACTIVE)
         for outcome, status in ((True, NodeStatus.ACTIVE), (False, NodeStatus.INACTIVE), (True, NodeStatus.ACTIVE)):
-            patient.outcome, before = outcome, patient.asked
+            patient.outcome = outcome
+            before = patient.asked
             await everywhere(mesh, 1, status)
             await until(lambda before=before: patient.asked > before + 3, "it is asked again and again")
         await agent.close()
@@ -188,7 +188,7 @@ async def test_health_is_told_once_for_each_change(home: Path) -> None:
 
 
 @in_loop
-async def test_a_capability_whose_agents_are_all_unwell_is_waited_for(home: Path) -> None:
+async def test_a_capability_whose_agents_are_all_unhealthy_is_waited_for(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         patient = Patient(outcome=False)

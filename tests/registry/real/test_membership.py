@@ -1,4 +1,4 @@
-"""Who is there: agents and nodes come, go, restart and share names, and every node hears of it in order."""
+"""Agents and nodes come, go, restart and share names, and every node hears of it in order."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Watcher:
 
 
 @in_loop
-async def test_a_watch_begins_with_what_is_there_and_goes_on_in_order(home: Path) -> None:
+async def test_a_watch_begins_with_a_snapshot_and_continues_in_order(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         await agents(a, b)
@@ -189,7 +189,7 @@ async def test_an_agent_that_no_peer_would_accept_is_refused_and_leaves_nothing_
 
 
 @in_loop
-async def test_agents_with_a_capability_take_turns(home: Path) -> None:
+async def test_agents_with_a_capability_are_chosen_round_robin(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         asked: list[int] = []
@@ -214,7 +214,7 @@ async def test_agents_with_a_capability_take_turns(home: Path) -> None:
 
 @in_loop
 async def test_two_agents_with_one_id_on_two_nodes(home: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """It happens when a program is started twice. Messages go to the first, the operator is told."""
+    """It happens when a program is started twice. Messages go to the first, and an incident is reported."""
     async with Mesh(home) as mesh:
         a, b, c = [await mesh.node(name) for name in "abc"]
         heard: list[str] = []
@@ -223,7 +223,7 @@ async def test_two_agents_with_one_id_on_two_nodes(home: Path, caplog: pytest.Lo
         on_b = await b.register_agent(7, handler=lambda message: heard.append("b"))
         await until(lambda: len(c.registry.agents()) == 2, "both are known")
         told = "agent 7 is registered on node a, and later also on this node"
-        await until(lambda: told in caplog.text, "the operator is told")
+        await until(lambda: told in caplog.text, "and an incident is reported")
         one = await c.register_agent(1)
         for _ in range(3):
             await one.request(7, b"")
@@ -238,11 +238,11 @@ async def test_two_agents_with_one_id_on_two_nodes(home: Path, caplog: pytest.Lo
         assert heard[-1] == "b"
 
 
-# -- nodes that come and go ------------------------------------------------------------------------------------------
+# -- nodes that come and go --------------------------------------------------------------------------------------------
 
 
 @in_loop
-async def test_what_is_on_its_way_arrives_before_a_node_leaves(home: Path) -> None:
+async def test_messages_in_flight_arrive_before_a_node_leaves(home: Path) -> None:
     async with Mesh(home) as mesh:
         heard: list[bytes] = []
         a, b = await mesh.pair()
@@ -274,7 +274,7 @@ async def test_a_node_that_has_left_is_disconnected_and_its_agents_unknown(home:
 
 
 @in_loop
-async def test_a_node_that_comes_back_is_met_anew(home: Path, loop: str) -> None:
+async def test_a_node_that_comes_back_is_met_again(home: Path, loop: str) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         seven, _ = await agents(a, b, handler=lambda message: message.payload)
@@ -293,7 +293,7 @@ async def test_a_node_that_comes_back_is_met_anew(home: Path, loop: str) -> None
 
 
 @in_loop
-async def test_the_event_of_a_return_tells_the_new_incarnation(home: Path) -> None:
+async def test_the_event_of_a_return_has_the_new_incarnation(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         events: list[zmesh.RegistryEvent] = []
@@ -375,7 +375,8 @@ async def test_a_name_that_a_running_node_has_is_refused(home: Path) -> None:
 @in_loop
 async def test_without_a_name_nodes_are_numbered(home: Path) -> None:
     async with Mesh(home) as mesh:
-        first, second = await mesh.node(None), await mesh.node(None)
+        first = await mesh.node(None)
+        second = await mesh.node(None)
         assert second.node_id == f"{first.node_id}/2"
 
 
@@ -416,7 +417,7 @@ async def two_meshes(homes: Path, **settings: Any) -> AsyncIterator[tuple[zmesh.
 
 
 @in_loop
-async def test_a_program_that_is_told_of_another_mesh_learns_how_to_join_it(home: Path) -> None:
+async def test_a_program_with_the_address_of_another_mesh_learns_how_to_join_it(home: Path) -> None:
     async with two_meshes(home) as (there, here):
         address = there.info().addresses[0]
         with pytest.raises(zmesh.InvitationError, match=rf"zmesh-node --bootstrap {address}.*zmesh invite"):
@@ -428,7 +429,7 @@ async def test_a_program_that_is_told_of_another_mesh_learns_how_to_join_it(home
 
 
 @in_loop
-async def test_another_mesh_that_lets_machines_in_is_named(home: Path) -> None:
+async def test_another_mesh_that_admits_machines_is_named(home: Path) -> None:
     async with two_meshes(home) as (there, here):
         opened = asyncio.create_task(anext(aiter(there.join_requests())))
         base = node_of(there).record.introduction_port
@@ -446,7 +447,7 @@ async def test_another_mesh_that_lets_machines_in_is_named(home: Path) -> None:
 
 
 @in_loop
-async def test_a_node_that_may_ask_another_mesh_to_let_it_in_goes_on_alone(home: Path) -> None:
+async def test_a_node_that_may_ask_another_mesh_for_admission_continues_alone(home: Path) -> None:
     async with two_meshes(home) as (there, here):
         await here.join_network(there.info().addresses, allow_other_mesh=True)
         assert here.is_alone
@@ -497,16 +498,14 @@ async def told_by_one_that_is_turned_away(mesh: Mesh, homes: Path) -> list[str]:
 
 
 @in_loop
-async def test_where_somebody_answers_with_a_refusal_nobody_is_said_to_have_been_silent(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_refusal_is_not_reported_as_silence(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmesh.node.joining.JOIN_TIMEOUT_S", 0.01)
     async with Mesh(home) as mesh:
         assert "nobody_answered" not in await told_by_one_that_is_turned_away(mesh, home)
 
 
 @in_loop
-async def test_without_the_rule_it_is_said_all_the_same(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_without_the_rule_a_refusal_is_reported_as_silence(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmesh.node.joining.JOIN_TIMEOUT_S", 0.01)
     monkeypatch.setattr("zmesh.node.joining.PROOFS_OF_ANSWER", frozenset())
     async with Mesh(home) as mesh:
@@ -515,7 +514,7 @@ async def test_without_the_rule_it_is_said_all_the_same(home: Path, monkeypatch:
 
 @pytest.mark.usefixtures("no_name_is_known")
 @in_loop
-async def test_past_incidents_are_told_to_who_asks_later(home: Path) -> None:
+async def test_past_incidents_are_given_to_later_readers(home: Path) -> None:
     async with Mesh(home) as mesh:
         await mesh.node("first")
         a = await mesh.node("a", bootstrap=("tcp://no-such-host.invalid:7650",))

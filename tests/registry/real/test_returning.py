@@ -65,7 +65,7 @@ async def _remembered_with_a_later_start(mesh: Mesh) -> zmesh.AgentNetwork:
 
 
 @in_loop
-async def test_a_node_with_a_lost_number_is_let_in_at_once_and_whole(home: Path) -> None:
+async def test_a_node_with_a_lost_incarnation_is_admitted_at_once_and_works(home: Path) -> None:
     async with Mesh(home) as mesh:
         a = await _remembered_with_a_later_start(mesh)
         b = await mesh.node("b", by=a)
@@ -77,7 +77,7 @@ async def test_a_node_with_a_lost_number_is_let_in_at_once_and_whole(home: Path)
 
 
 @in_loop
-async def test_where_the_number_cannot_be_stored_the_node_stays_out_and_says_so(
+async def test_a_node_that_cannot_store_its_incarnation_stays_out_and_reports_it(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(credentials: KeystoreHome, above: int) -> int:
@@ -95,15 +95,15 @@ async def test_where_the_number_cannot_be_stored_the_node_stays_out_and_says_so(
 
 @pytest.mark.slow
 @in_loop
-async def test_a_member_that_takes_a_later_number_goes_on_whole(home: Path) -> None:
+async def test_a_member_that_bumps_its_incarnation_keeps_working(home: Path) -> None:
     """As one that was half a member does."""
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair(timings=USUAL_WAITS)  # a waits in vain for b to subscribe anew, before it broadcasts
+        a, b = await mesh.pair(timings=USUAL_WAITS)  # a waits in vain for b to subscribe again, before it broadcasts
         await _is_whole(a, b)
         node = node_of(b)
         before = b.info().incarnation
         node.bump_incarnation(before + DAY_MS)
-        node.bump_incarnation(before)  # an answer that was under way: old news
+        node.bump_incarnation(before)  # an answer that was in flight, and is outdated
         incarnation = b.info().incarnation
         assert incarnation > before + DAY_MS
         await until(lambda: a.registry.incarnation_of("b") == incarnation, "a knows the later start")
@@ -128,7 +128,7 @@ async def _on_two_machines(
 
 
 @in_loop
-async def test_who_said_goodbye_finds_the_mesh_again_by_what_it_remembers(home: Path, tmp_path: Path) -> None:
+async def test_a_node_that_has_left_finds_the_mesh_again_by_its_peer_cache(home: Path, tmp_path: Path) -> None:
     async with Mesh(home) as mesh:
         a, settings = await _on_two_machines(mesh, tmp_path / "other")
         async with zmesh.AgentNetwork(settings) as b:
@@ -139,7 +139,7 @@ async def test_who_said_goodbye_finds_the_mesh_again_by_what_it_remembers(home: 
 
 @pytest.mark.slow
 @in_loop
-async def test_without_asking_where_members_were_it_is_alone_and_says_so(
+async def test_without_the_peer_cache_a_node_is_alone_and_reports_it(
     home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("zmesh.node.peer_cache.DIALLED_AT_ONCE", 0)
@@ -152,8 +152,8 @@ async def test_without_asking_where_members_were_it_is_alone_and_says_so(
 
 
 @in_loop
-async def test_who_is_up_first_is_found_by_who_comes_later(home: Path, tmp_path: Path) -> None:
-    """Both have said goodbye; b, alone at first, asks again and again where a was, until a is there."""
+async def test_the_node_that_is_up_first_is_found_by_the_later_one(home: Path, tmp_path: Path) -> None:
+    """Both have left; b, alone at first, asks again and again where a was, until a is up."""
     async with Mesh(home) as mesh:
         listen = f"tcp://127.0.0.1:{node_port()}"
         a, settings = await _on_two_machines(mesh, tmp_path / "other", listen)

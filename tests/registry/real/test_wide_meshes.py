@@ -1,6 +1,6 @@
 """A mesh of more members than a node should be connected to: an idle node hears nobody, and all still works.
 
-The nodes here state two addresses, of which one answers, so that the way to each must be found.
+The nodes here state two addresses, of which one answers, so that the route to each must be found.
 """
 
 from __future__ import annotations
@@ -155,7 +155,7 @@ async def test_without_the_rule_an_idle_node_hears_all(home: Path, monkeypatch: 
 @pytest.mark.slow
 @pytest.mark.usefixtures("every_mesh_is_wide")
 @in_loop
-async def test_a_first_message_finds_its_way(home: Path, loop: str) -> None:
+async def test_a_first_message_finds_a_route(home: Path, loop: str) -> None:
     async with wide_mesh(home) as mesh:
         senders = [agent for agent in mesh.agents if agent.agent_id not in (0, 5)]
         receipts = await asyncio.gather(*(agent.send(5, b"%d" % agent.agent_id) for agent in senders))
@@ -171,7 +171,7 @@ async def test_a_first_message_finds_its_way(home: Path, loop: str) -> None:
 
 @pytest.mark.usefixtures("every_mesh_is_wide")
 @in_loop
-async def test_a_request_finds_its_way_and_its_answer_too(home: Path, loop: str) -> None:
+async def test_a_request_and_its_answer_find_a_route(home: Path, loop: str) -> None:
     async with wide_mesh(home, 5) as mesh:
         await mesh.nodes[4].register_agent(40, handler=lambda message: message.payload.upper())
         await mesh.nodes[2].registry.wait_for_agent(40, PATIENCE_S)
@@ -180,8 +180,8 @@ async def test_a_request_finds_its_way_and_its_answer_too(home: Path, loop: str)
 
 @pytest.mark.usefixtures("every_mesh_is_wide")
 @in_loop
-async def test_what_waits_for_a_way_that_nobody_finds_is_reported(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(BroadcastTrees, "turn_on", lambda self, positions: None)  # no link is there yet
+async def test_a_message_for_which_no_route_is_found_is_reported(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(BroadcastTrees, "turn_on", lambda self, positions: None)  # no link exists yet
     asked: list[str] = []
     monkeypatch.setattr(ControlPlane, "find", lambda plane, node_id: asked.append(node_id))  # and nothing comes of it
     set_peer = LinkTable.set_peer
@@ -201,7 +201,7 @@ async def test_what_waits_for_a_way_that_nobody_finds_is_reported(home: Path, mo
 
 @pytest.mark.usefixtures("every_mesh_is_wide")
 @in_loop
-async def test_who_is_in_a_group_hears_those_that_publish_and_nobody_else_does(home: Path, loop: str) -> None:
+async def test_only_members_of_a_group_hear_the_publishers(home: Path, loop: str) -> None:
     async with wide_mesh(home) as mesh:
         for agent in mesh.agents[:3]:
             await agent.join_group("lab")
@@ -269,13 +269,14 @@ async def test_a_group_hears_the_first_message_of_a_node_that_has_never_publishe
 
 @pytest.mark.usefixtures("every_mesh_is_wide")
 @in_loop
-async def test_a_publisher_is_told_not_to_wait_after_the_groups_are_confirmed(
+async def test_a_publisher_is_released_after_the_groups_are_confirmed(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with wide_mesh(home, 3) as mesh:
         await mesh.agents[1].join_group("lab")
         publisher = node_of(mesh.nodes[2]).agent_manager.groups.publisher
-        answer, asked = PublishedTopic.notify_subscribers, []
+        answer = PublishedTopic.notify_subscribers
+        asked = []
 
         def silently(topic: PublishedTopic, effects: tuple[PublisherEffect, ...]) -> None:
             asked.extend([topic] * len(effects))  # none, where it is the tick that calls
@@ -289,7 +290,7 @@ async def test_a_publisher_is_told_not_to_wait_after_the_groups_are_confirmed(
         assert not sending.done()
         monkeypatch.setattr(PublishedTopic, "notify_subscribers", answer)
         await sending
-        await until(lambda: mesh.ears[1].heard == [b"hello"], "once the group is confirmed all goes on")
+        await until(lambda: mesh.ears[1].heard == [b"hello"], "once the group is confirmed all continues")
         assert node_of(mesh.nodes[1]).agent_manager.groups.subscriptions.feed("n2", topic_of("lab"))
 
 

@@ -31,7 +31,8 @@ def heal_without_old_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     TCP tries one again only after as long as the cut has lasted. The simulator's does so at once.
     """
     opened_at: dict[SimulatedTransport, float] = {}
-    open_now, send = SimulatedTransport.open, SimulatedTransport.send
+    open_now = SimulatedTransport.open
+    send = SimulatedTransport.send
 
     def open_and_note(self: SimulatedTransport, address: PeerAddress) -> None:
         opened_at[self] = self.host.world.now
@@ -47,7 +48,7 @@ def heal_without_old_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     cut_and_heal(Work(names, names, 0.1), {"half": shapes_of(names)["half"]}, (), within_s=HEAL_S)
 
 
-def test_connections_are_made_anew_when_a_node_is_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connections_are_replaced_when_a_node_is_back(monkeypatch: pytest.MonkeyPatch) -> None:
     heal_without_old_connections(monkeypatch)
 
 

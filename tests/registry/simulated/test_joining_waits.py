@@ -7,15 +7,15 @@ import contextlib
 from collections.abc import AsyncIterator
 
 import pytest
+from tests.registry.real.test_initial_sync import AGENT, CALLS, WORK
 
 import zmesh
-from tests.registry.real.test_first_moments import AGENT, CALLS, WORK
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import PATIENCE_S, node_of, until
 from zmesh.testing import inspect_node
 
 SILENT = "tcp://late:7650"
-AT_ONCE_S = 0.5  # a node waits 2 s for the first news
+AT_ONCE_S = 0.5  # a node waits 2 s for the initial sync
 
 
 @simulated
@@ -29,7 +29,7 @@ async def test_a_node_that_is_alone_says_at_once_that_nobody_can_do_it(mesh: Sim
 
 
 @contextlib.asynccontextmanager
-async def before_the_first_news(mesh: SimulatedMesh) -> AsyncIterator[zmesh.AgentNetwork]:
+async def before_the_initial_sync(mesh: SimulatedMesh) -> AsyncIterator[zmesh.AgentNetwork]:
     """A node that waits for an address at which nobody answers. The block must not wait with it."""
     network = mesh.network("early")
     joining = asyncio.create_task(network.join_network([SILENT]))
@@ -41,8 +41,8 @@ async def before_the_first_news(mesh: SimulatedMesh) -> AsyncIterator[zmesh.Agen
 
 
 @simulated
-async def test_nobody_waits_for_the_first_news_beyond_the_timeout(mesh: SimulatedMesh) -> None:
-    async with before_the_first_news(mesh) as network:
+async def test_nobody_waits_for_the_initial_sync_beyond_the_timeout(mesh: SimulatedMesh) -> None:
+    async with before_the_initial_sync(mesh) as network:
         agent = await network.register_agent(7)
         for to in (AGENT, WORK):
             with pytest.raises(zmesh.UnknownAgent):
@@ -53,7 +53,7 @@ async def test_nobody_waits_for_the_first_news_beyond_the_timeout(mesh: Simulate
 
 @simulated
 async def test_an_agent_of_the_same_node_is_not_waited_for(mesh: SimulatedMesh) -> None:
-    async with before_the_first_news(mesh) as network:
+    async with before_the_initial_sync(mesh) as network:
         agent = await network.register_agent(7)
         await network.register_agent(AGENT, ["work"], handler=lambda message: b"done")
         assert (await agent.request(WORK)).payload == b"done"
@@ -61,7 +61,7 @@ async def test_an_agent_of_the_same_node_is_not_waited_for(mesh: SimulatedMesh) 
 
 @pytest.mark.parametrize(("preset", "waited_s"), [("lan", 3), ("patient", 30)])
 @simulated
-async def test_where_nobody_answers_at_all_it_says_so_and_goes_on_asking(
+async def test_a_node_that_gets_no_answer_reports_it_and_keeps_asking(
     mesh: SimulatedMesh, preset: str, waited_s: int
 ) -> None:
     early = mesh.network("early", preset=preset)

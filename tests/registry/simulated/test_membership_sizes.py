@@ -1,4 +1,4 @@
-"""The sizes that the simulator reckons are those of the frames that nodes send."""
+"""The sizes that the simulator computes are those of the frames that nodes send."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class Noting(MembershipSubject):
         self.mesh.size_of = size_of
 
 
-def test_reckoned_sizes_are_those_of_the_frames() -> None:
+def test_simulated_sizes_are_those_of_the_frames() -> None:
     assert run_trial(draw_scenario(MembershipSubject.settings, 0), Noting).failure == ""
     noted: dict[str, list[MembershipMessage]] = {
         **Noting.noted,
@@ -52,8 +52,8 @@ def test_a_heartbeat_has_the_27_bytes_of_the_specification_or_a_few_less() -> No
     assert abs(frame_bytes(heartbeat) - len(encode_membership(heartbeat))) <= 3
 
 
-def test_a_throttled_line_delays_heartbeats() -> None:
-    """Which it did not while they had no size: 27 bytes take longer at 20 bytes a second than nodes are patient."""
+def test_a_throttled_link_delays_heartbeats() -> None:
+    """Which it did not while they had no size: 27 bytes take longer at 20 bytes per second than the nodes' timeout."""
     world = World(1)
     mesh = MembershipMesh(world, MembershipSubject.timings)
     mesh.start_joined(["n0", "n1", "n2"])

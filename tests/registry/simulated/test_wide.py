@@ -37,7 +37,8 @@ class Mesh:
 
     async def main(self, place: Place, number: int, *, client: bool = False) -> None:
         heard: list[bytes] = []
-        self.heard[number], self.work[number] = heard, []
+        self.heard[number] = heard
+        self.work[number] = []
 
         def hear(message: AgentMessage) -> None:
             heard.append(message.payload)
@@ -257,7 +258,8 @@ def costs_of_a_join(count: int) -> tuple[float, float]:
 @pytest.mark.slow
 def test_a_join_costs_a_node_no_links_and_its_frames_grow_slower_than_the_mesh(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(PRESETS, "lan", Preset(membership=MembershipSettings(near_size=1)))
-    (frames, links), (more_frames, more_links) = costs_of_a_join(16), costs_of_a_join(32)
+    (frames, links) = costs_of_a_join(16)
+    (more_frames, more_links) = costs_of_a_join(32)
     assert links == more_links == 0
     assert more_frames < 2 * frames < 260
 

@@ -76,7 +76,7 @@ def test_a_host_named_twice_is_dialled_once() -> None:
     assert len(opened(dialler().dial_node(0.0, B, ("127.0.0.1", "10.0.0.1", "127.0.0.1")))) == 2
 
 
-def test_a_seed_takes_whoever_answers_and_rests_until_that_node_is_lost() -> None:
+def test_a_seed_accepts_any_node_and_is_idle_until_that_node_is_lost() -> None:
     machine = dialler()
     dial = opened(machine.dial_address(0.0, "seed", 7650, persistent=True))["seed"]
     assert machine.answered(0.1, dial, B, "10.0.0.3") == [CloseDial(dial), DialSucceeded(B, "10.0.0.3", 7650)]
@@ -94,7 +94,8 @@ def test_a_seed_takes_whoever_answers_and_rests_until_that_node_is_lost() -> Non
 def test_a_persistent_seed_backs_off_and_a_passing_one_is_forgotten() -> None:
     machine = dialler()
     machine.dial_address(0.0, "seed", 7650, persistent=True)
-    now, gaps = 0.0, []
+    now = 0.0
+    gaps = []
     for _ in range(8):
         deadline = machine.next_deadline()
         assert deadline is not None
@@ -130,9 +131,10 @@ def test_a_refused_seed_is_tried_again() -> None:
 
 
 @pytest.mark.parametrize("code", ["expired", "not_yet_valid", "duplicate_name", "superseded"])
-def test_who_is_refused_for_now_asks_again_soon_until_it_is_let_in(code: str) -> None:
-    """Whoever asked for the address does not do so again, and the pauses do not grow."""
-    machine, now = dialler(), 0.0
+def test_a_transient_refusal_is_retried_soon_until_the_node_is_admitted(code: str) -> None:
+    """The caller does not ask again for the address, and there is no backoff."""
+    machine = dialler()
+    now = 0.0
     effects = machine.dial_address(now, "seed", 7650, persistent=False)
     for _ in range(20):
         machine.rejected(now, opened(effects)["seed"], code, "not now")
@@ -145,7 +147,7 @@ def test_who_is_refused_for_now_asks_again_soon_until_it_is_let_in(code: str) ->
     assert machine.next_deadline() is None
 
 
-def test_a_flood_of_addresses_waits_its_turn() -> None:
+def test_a_flood_of_addresses_is_queued() -> None:
     machine = dialler()
     effects: list[DialEffect] = []
     for number in range(200):
@@ -173,8 +175,8 @@ def test_time_never_goes_back() -> None:
         machine.handle_timeout(4.0)
 
 
-def test_an_address_that_nobody_has_any_more_leaves_its_place_to_others() -> None:
-    """Containers that come and go would fill all places in time."""
+def test_a_forgotten_address_frees_its_slot() -> None:
+    """Containers that come and go would fill all slots in time."""
     machine = dialler()
     for number in range(MAX_SEEDS + 1):
         dials = opened(machine.dial_address(float(number), f"host-{number}", 7650, persistent=True))

@@ -1,4 +1,4 @@
-"""Small meshes in which everything is as in large ones: four members are near each other, more are not."""
+"""Small meshes in which everything is as in large ones: a view of more than four members is wide."""
 
 from __future__ import annotations
 
@@ -45,17 +45,17 @@ class Mesh(MembershipMesh):
         self.dark.add(name)
 
     def freeze(self, name: str, seconds: float) -> None:
-        """The whole machine stands still, its kernel too."""
+        """The whole machine is stalled, its kernel too."""
         self.dark.add(name)
         self.world.hosts[name].pause_for(seconds)
         self.world.after(seconds, self.dark.discard, name)
 
     def died(self) -> list[str]:
-        """Whose death has been told anywhere."""
+        """The nodes whose death has been reported anywhere."""
         return sorted({told.alive.node_id for _, _, told in self.told if told.kind is MemberEventKind.DIED})
 
     def suspected(self) -> list[str]:
-        """Who has been told as suspect anywhere."""
+        """The nodes that have been reported as suspects anywhere."""
         return sorted({told.alive.node_id for _, _, told in self.told if told.kind is MemberEventKind.SUSPECTED})
 
     def most_views(self, names: Iterable[str]) -> int:
@@ -63,7 +63,7 @@ class Mesh(MembershipMesh):
         return max(self.node(name).machine.views_installed for name in names)
 
     def accuse(self, liar: str, accused: Iterable[Alive]) -> None:
-        """Have a node accuse others, to the stewards in charge."""
+        """Have a node accuse others, to the leaders in charge."""
         node = self.node(liar)
         statements = tuple(
             signed(Accusation(liar, a.node_id, a.incarnation, a.life, AccusationReason.SILENT), self.signer(liar))

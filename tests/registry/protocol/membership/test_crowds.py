@@ -1,4 +1,4 @@
-"""What lets crowds start on slow machines: late nodes, strangers, newcomers. Rules of docs/spec/06-membership.md.
+"""Many starts at once on slow machines: late nodes, strangers, newcomers. Rules of docs/spec/06-membership.md.
 
 Each rule has its ablation beside it: the same check, with the rule switched off, must fail.
 """
@@ -66,7 +66,8 @@ def targets(effects: Sequence[MembershipEffect], kind: type[MembershipMessage]) 
 
 def run(machine: Membership, start: float, end: float) -> list[tuple[float, MembershipEffect]]:
     """All effects of a time in which the machine is called as often as it asks for, and hears nothing."""
-    effects, now = list[tuple[float, MembershipEffect]](), start
+    effects = list[tuple[float, MembershipEffect]]()
+    now = start
     while (due := machine.next_deadline()) is not None and due <= end:
         now = max(now, due)
         effects += [(now, effect) for effect in machine.handle_timeout(now)]
@@ -101,7 +102,7 @@ def test_a_delay_is_forgiven_once_and_not_with_each_message_that_was_waiting() -
 
 
 def has_removed_after_delay(kind: type[Membership], heard_at: float) -> bool:
-    """Whether a steward that does not run from 0 till 5 removes one whose accusers it hears then."""
+    """Whether a leader that does not run from 0 till 5 removes one whose accusers it hears then."""
     machine = late_machine(kind, members=40)
     view = machine.view
     name = next(n for n in view.members if n != "n0" and "n0" not in view.neighbours(n))
@@ -143,20 +144,20 @@ class _ForgetsAll(ViewLeader):
 
 
 class ForgetsAll(Membership):
-    """The ablation: a delay voids joins and goodbyes too, as it did once."""
+    """The ablation: a delay voids joins and leaves too, as it did once."""
 
     leader_type = _ForgetsAll
 
 
 def after_delay(kind: type[Membership], statement: Alive | Left) -> Membership:
-    """A steward that got this before it fell asleep, some time after it woke up."""
+    """A leader that got this before it fell asleep, some time after it woke up."""
     machine = late_machine(kind)
     machine.receive(0.01, "n1", Proposal(0, (statement,)))
     run(machine, LATE_AT, LATE_AT + 1.0)
     return machine
 
 
-def test_a_late_steward_keeps_joins_and_goodbyes() -> None:
+def test_a_late_leader_keeps_joins_and_leaves() -> None:
     """One that is always late would else never let anybody in."""
     left = signed(Left("n5", 1), SimulatedSigner(SEALS, "n5"))
     assert "new" in after_delay(Membership, alive("new")).view.members
@@ -177,7 +178,7 @@ class KeepsRivals(Membership):
     leader_type = _KeepsRivals
 
 
-def test_a_late_steward_asks_again_whether_a_name_is_taken() -> None:
+def test_a_late_leader_asks_again_whether_a_name_is_taken() -> None:
     """The running node of that name may have answered while nobody listened: two would have one name."""
     later = alive("n5", 2)
     machine = after_delay(Membership, later)
@@ -212,7 +213,7 @@ def test_a_strangers_heartbeat_leads_out_of_a_view_of_two() -> None:
 
 
 def test_a_view_of_two_lasts_where_strangers_are_not_heeded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The ablation: who is no member is told of its end, if it has one, and not asked for its view."""
+    """The ablation: a node that is no member is sent its departure, if it has one, and not asked for its view."""
 
     def heed_members_alone(self: Membership, sender: str, message: Heartbeat) -> None:
         if sender in self.state.view.members:
@@ -224,7 +225,7 @@ def test_a_view_of_two_lasts_where_strangers_are_not_heeded(monkeypatch: pytest.
 
 
 def test_the_view_of_one_that_was_only_introduced_is_pulled_too() -> None:
-    """Whoever ZAP lets in was introduced, or was a member: so it is known where each stranger is.
+    """Whoever ZAP admits was introduced, or was a member: so it is known where each stranger is.
 
     Seen to fail where ``Presence.meet`` does not remember the contact.
     """
@@ -233,18 +234,18 @@ def test_the_view_of_one_that_was_only_introduced_is_pulled_too() -> None:
     assert targets(newcomer.receive(0.2, "n7", Heartbeat(1, 1, 77)), ViewRequest) == ["n7"]
 
 
-def test_whoever_cannot_be_asked_does_not_keep_others_from_being_asked() -> None:
-    """A pull that goes nowhere would make the node wait for its answer. Seen to fail without the look-up."""
+def test_a_node_that_cannot_be_asked_does_not_delay_asking_others() -> None:
+    """A pull that goes nowhere would make the node wait for its answer. Seen to fail without the lookup."""
     newcomer = late_machine(members=2)
     assert sent(newcomer.receive(0.1, "a stranger", Heartbeat(1, 1, 77))) == []
     assert targets(newcomer.receive(0.11, "n1", Heartbeat(1, 1, 77)), ViewRequest) == ["n1"]
 
 
-# -- the member that proposed a newcomer (section 3, rule 2)
+# -- the member that proposed a newcomer (section 3, rule 2)------------------------------------------------------------
 # -----------------------------------------------------------------
 
 
-class LetIn:
+class Admission:
     """A newcomer, and n0 of a view of 20 that has asked for it and does not watch it."""
 
     def __init__(self) -> None:
@@ -258,19 +259,19 @@ class LetIn:
 
 
 def test_the_member_that_proposed_a_newcomer_brings_it_into_the_view() -> None:
-    let_in = LetIn()
-    assert set(targets(let_in.asked, Proposal)) == set(late_machine().view.registrars()) - {"n0"}
-    (hello,) = [e.message for e in let_in.told if isinstance(e, SendToNode) and e.to.node_id == "joiner"]
-    for pull in sent(let_in.newcomer.receive(0.2, "n0", hello)):
-        for body in sent(let_in.member.receive(0.2, "joiner", pull)):
-            let_in.newcomer.receive(0.2, "n0", body)
-    assert let_in.newcomer.view.digest == let_in.member.view.digest
+    admission = Admission()
+    assert set(targets(admission.asked, Proposal)) == set(late_machine().view.registrars()) - {"n0"}
+    (hello,) = [e.message for e in admission.told if isinstance(e, SendToNode) and e.to.node_id == "joiner"]
+    for pull in sent(admission.newcomer.receive(0.2, "n0", hello)):
+        for body in sent(admission.member.receive(0.2, "joiner", pull)):
+            admission.newcomer.receive(0.2, "n0", body)
+    assert admission.newcomer.view.digest == admission.member.view.digest
 
 
 def test_a_newcomer_learns_nothing_if_the_member_that_proposed_it_keeps_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     """The ablation. Its neighbours are strangers to it, whose hellos the runtime does not send at first."""
     monkeypatch.setattr(Proposals, "welcome", lambda self, node_id: None)
-    assert "joiner" not in targets(LetIn().told, Hello)
+    assert "joiner" not in targets(Admission().told, Hello)
 
 
 # -- whom to ask for a record (section 7, rules 2 and 4) ---------------------------------------------------------------
@@ -307,7 +308,7 @@ class _AsksTheOwnerNext(RecordStore):
 
 
 class AsksTheOwnerNext(Membership):
-    """The ablation: in a wide view, too, the node itself comes after who told of it."""
+    """The ablation: in a wide view, too, the node itself is asked after the node that sent the hash."""
 
     records_type = _AsksTheOwnerNext
 
@@ -326,13 +327,13 @@ def asked_in_turn(kind: type[Membership], others: int) -> list[str]:
 
 
 def test_a_wide_view_asks_a_neighbour_before_the_owner() -> None:
-    """Whose record has changed would else get a connection from everybody who was told by one that has it not yet."""
+    """Else a node whose record has changed would be dialled by all that got the hash from a node without the record."""
     assert asked_in_turn(Membership, 60) == ["neighbour", "neighbour"]
     assert asked_in_turn(AsksTheOwnerNext, 60)[0] == "owner"
     assert asked_in_turn(Membership, 5)[0] == "owner", "in a near view the node itself has it for certain"
 
 
-# -- a crowd becomes members in few views (section 3, rules 2 and 4) ---------------------------------------------------
+# -- a burst of joins needs few views (section 3, rules 2 and 4) -------------------------------------------------------
 
 
 def lone(name: str) -> Membership:
@@ -343,15 +344,17 @@ def lone(name: str) -> Membership:
 
 
 def test_a_newcomer_that_has_changed_while_it_waits_makes_no_view_of_its_own() -> None:
-    member, newcomer = late_machine(), lone("joiner")
+    member = late_machine()
+    newcomer = lone("joiner")
     newcomer.restate(0.05, record=b"with an agent")
     (pull,) = sent(newcomer.receive(0.1, "n0", Hello(member.own, member.view.digest, len(member.view))))
     assert targets(member.receive(0.1, "joiner", pull), ViewUpdate) == []
 
 
-def test_a_node_that_is_alone_asks_none_of_its_crowd_for_admission() -> None:
+def test_a_node_that_is_alone_asks_no_node_of_a_burst_for_admission() -> None:
     """Each would make a view of two, and this node would have to merge them one by one."""
-    seed, early = lone("seed"), lone("early")
+    seed = lone("seed")
+    early = lone("early")
     seed.meet(0.1, alive("early").contact)
     seed.meet(0.1, alive("host").contact)
     seed.meet(0.1, alive("late").contact, is_in_burst=True)
@@ -359,33 +362,36 @@ def test_a_node_that_is_alone_asks_none_of_its_crowd_for_admission() -> None:
     assert set(targets([effect for _, effect in run(seed, 0.1, 3.0)], Hello)) == {"host"}
 
 
-def test_a_crowd_that_was_held_back_is_proposed_at_once() -> None:
-    member, names = late_machine(), ("a", "b", "c")
+def test_a_batch_that_was_held_back_is_proposed_at_once() -> None:
+    member = late_machine()
+    names = ("a", "b", "c")
     requests = {name: Hello(alive(name), alive(name).token, 0) for name in names}
     proposals = [each for each in sent(member.admit(0.1, requests)) if isinstance(each, Proposal)]
     assert {tuple(statement.node_id for statement in each.statements) for each in proposals} == {names}
 
 
-def test_a_member_in_a_smaller_view_of_its_own_is_told_of_the_whole_one() -> None:
+def test_a_member_in_a_smaller_view_of_its_own_is_notified_of_the_whole_one() -> None:
     member = late_machine()
     (pull,) = [each for each in sent(member.receive(9.0, "n1", ViewNotice(77, 2))) if isinstance(each, ViewRequest)]
     assert pull.digest == member.view.digest
     assert targets(member.receive(9.1, "n1", ViewUpdate(0, 77, (member.own,), ())), ViewNotice) == ["n1"]
 
 
-def test_who_is_in_no_view_and_pulls_is_let_in_by_the_stewards() -> None:
-    """It was told of a view by a member that met it; it must not make a view of its own out of that."""
-    member, newcomer = late_machine(), lone("joiner")
+def test_a_node_in_no_view_that_pulls_is_admitted_by_the_leaders() -> None:
+    """A view was announced to it by a member that met it; it must not make a view of its own out of that."""
+    member = late_machine()
+    newcomer = lone("joiner")
     (pull,) = sent(newcomer.receive(0.1, "n0", Hello(member.own, member.view.digest, len(member.view))))
     answer = member.receive(0.1, "joiner", pull)
     assert targets(answer, ViewUpdate) == []
     assert set(targets(answer, Proposal)) == set(member.view.registrars()) - {"n0"}
 
 
-def test_who_is_in_no_view_and_is_given_one_makes_another(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_in_no_view_that_is_given_one_makes_another(monkeypatch: pytest.MonkeyPatch) -> None:
     """The ablation: the Body goes to it, and there is a third view, which all others will have to learn."""
     monkeypatch.setattr(Membership, "is_alone", lambda self, alive, digest: False)
-    member, newcomer = late_machine(), lone("joiner")
+    member = late_machine()
+    newcomer = lone("joiner")
     (pull,) = sent(newcomer.receive(0.1, "n0", Hello(member.own, member.view.digest, len(member.view))))
     (body,) = sent(member.receive(0.1, "joiner", pull))
     newcomer.receive(0.2, "n0", body)
@@ -398,7 +404,7 @@ def test_the_pull_of_a_member_that_has_not_got_its_view_is_answered() -> None:
 
 
 def decided_at(leader: Membership, sender: str) -> float:
-    """When a lone steward lets in a node that this member proposes."""
+    """When a lone leader admits a node that this member proposes."""
     leader.receive(0.1, sender, Proposal(0, (alive("joiner"),)))
     now = 0.1
     while "joiner" not in leader.view.members:
@@ -409,20 +415,21 @@ def decided_at(leader: Membership, sender: str) -> float:
     return now
 
 
-def test_a_steward_waits_for_the_view_of_the_proposing_member() -> None:
-    """A newcomer may be a steward of a view before it has it; alone, it would let others into a view of its own."""
+def test_a_leader_waits_for_the_view_of_the_proposing_member() -> None:
+    """A newcomer may be a leader of a view before it has it; alone, it would let others into a view of its own."""
     assert decided_at(lone("n0"), "n0") < SETTINGS.takeover_s
     assert decided_at(lone("n0"), "a member of the view to come") > LAST_RANK * SETTINGS.takeover_s
 
 
-def test_one_that_does_not_wait_lets_them_into_a_view_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_leader_that_does_not_wait_admits_them_to_a_view_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
     """The ablation."""
     monkeypatch.setattr(leaders, "LAST_RANK", 0)
     assert decided_at(lone("n0"), "a member of the view to come") < SETTINGS.takeover_s
 
 
-def test_once_that_view_is_here_it_goes_on_at_once() -> None:
-    member, leader = late_machine(), lone("n7")
+def test_the_leader_continues_as_soon_as_that_view_arrives() -> None:
+    member = late_machine()
+    leader = lone("n7")
     leader.receive(0.1, "n0", Proposal(0, (alive("joiner"),)))
     leader.receive(0.2, "n0", ViewUpdate(0, member.view.digest, tuple(member.view.members.values())))
     due = leader.next_deadline()
@@ -430,9 +437,10 @@ def test_once_that_view_is_here_it_goes_on_at_once() -> None:
     assert due < SETTINGS.takeover_s or "n7" not in leader.view.leaders()
 
 
-def test_a_crowd_does_not_wait_for_what_members_or_the_same_newcomers_say_again() -> None:
+def test_a_batch_does_not_wait_for_repeated_statements() -> None:
     """After a cut everybody states new lives for seconds; meanwhile those who come back would be left out."""
-    leader, newcomers = late_machine(members=40), [f"joiner{number}" for number in range(6)]
+    leader = late_machine(members=40)
+    newcomers = [f"joiner{number}" for number in range(6)]
     leader.receive(0.1, "n1", Proposal(0, tuple(map(alive, newcomers))))
     for number, name in enumerate(("n1", "n2", "n3", newcomers[0])):
         leader.receive(0.3 + number / 20, "n1", Proposal(0, (alive(name, life=1),)))
@@ -440,22 +448,23 @@ def test_a_crowd_does_not_wait_for_what_members_or_the_same_newcomers_say_again(
     assert set(newcomers) <= set(leader.view.members)
 
 
-def test_who_comes_to_a_small_mesh_does_not_wait_for_other_changes() -> None:
-    """Short programs come one after the other, and each would be let in a third of a second later."""
+def test_a_join_to_a_small_mesh_does_not_wait_for_other_changes() -> None:
+    """Short programs come one after the other, and each would be admitted a third of a second later."""
     leader = lone("n0")
     leader.state.installed_at.extend([0.0] * 8)
     assert decided_at(leader, "n0") - 0.1 <= leaders.NEWCOMER_WAIT_S
 
 
-def test_who_is_let_in_asks_for_the_view_at_once() -> None:
+def test_an_admitted_node_asks_for_the_view_at_once() -> None:
     """Though it has just asked the same member to let it in."""
-    newcomer, view = lone("joiner"), late_machine().view
+    newcomer = lone("joiner")
+    view = late_machine().view
     for now, digest in ((0.1, view.digest), (0.11, view.digest + 1)):
         answer = newcomer.receive(now, "n0", Hello(alive("n0"), digest, len(view)))
         assert targets(answer, ViewRequest) == ["n0"]
 
 
-def test_who_is_alone_does_not_look_for_those_that_have_left() -> None:
+def test_a_node_that_is_alone_does_not_greet_those_that_have_left() -> None:
     machine = lone("n0")
     for name in ("n1", "n2"):
         machine.meet(0.1, alive(name).contact)
@@ -474,7 +483,7 @@ def test_changes_wait_for_each_other_longer_in_a_larger_mesh() -> None:
 
 
 def told_of_a_near_view(source: str) -> set[str]:
-    """Whom n0 of a near view tells of a change that it was told of by ``source``, or has made."""
+    """The nodes to which n0 of a small view sends a change that it got from ``source``, or has made."""
     store = ViewStore(32)
     member = machine_in(view_of(32, store), store)
     state = member.state
@@ -483,15 +492,15 @@ def told_of_a_near_view(source: str) -> set[str]:
     return set(targets(state.effects, ViewUpdate))
 
 
-def test_who_was_told_of_a_near_view_tells_those_beside_it_alone() -> None:
+def test_a_received_small_view_is_forwarded_only_along_the_rings() -> None:
     assert len(told_of_a_near_view("")) == 31
     passed_on = told_of_a_near_view("n1")
     assert 2 <= len(passed_on) <= 8
     assert "n1" not in passed_on
 
 
-def test_everyone_would_tell_all(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The ablation: 32 times 31 messages for each of the first views of a crowd."""
+def test_without_the_rule_everyone_would_forward_to_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The ablation: 32 times 31 messages for each of the first views of a burst of joins."""
     monkeypatch.setattr(View, "ring_neighbours", View.neighbours)
     assert len(told_of_a_near_view("n1")) == 30
 
@@ -499,7 +508,7 @@ def test_everyone_would_tell_all(monkeypatch: pytest.MonkeyPatch) -> None:
 # -- records of newcomers (section 7, rule 3) --------------------------------------------------------------------------
 
 
-def test_who_lets_a_newcomer_in_fetches_its_record_before_a_view_has_it() -> None:
+def test_the_admitting_node_fetches_a_newcomers_record_before_a_view_has_it() -> None:
     pair = Pair(20)
     newcomer = stating("joiner", NEW)
     asked = pair.take("joiner", Hello(newcomer, 0, 0))
@@ -517,7 +526,7 @@ def test_without_the_rule_it_is_fetched_when_everybody_asks_for_it(monkeypatch: 
     assert told_records(pair.tell(stating("joiner", NEW))) == []
 
 
-def test_a_steward_fetches_a_record_from_the_proposing_member_and_gives_up_if_nobody_has_it() -> None:
+def test_a_leader_fetches_a_record_from_the_proposing_member_and_gives_up_if_nobody_has_it() -> None:
     pair = Pair(20)
     assert targets(pair.take("n3", Proposal(0, (stating("joiner", NEW),))), RecordRequest) == ["n3"]
     pair.take("n3", Records((("joiner", b""),)))
@@ -525,7 +534,7 @@ def test_a_steward_fetches_a_record_from_the_proposing_member_and_gives_up_if_no
     assert not pair.machine.records.wants.keys() & {"joiner"}
 
 
-def test_records_of_newcomers_are_kept_for_so_many(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_number_of_newcomers_records_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(records, "MAX_EXPECTED", 3)
     pair = Pair(20)
     for number in range(6):

@@ -61,7 +61,7 @@ def machine_in(view: View, store: ViewStore, name: str = "n0") -> Membership:
     return machine
 
 
-# -- views -----------------------------------------------------------------------------------------------------------
+# -- views -------------------------------------------------------------------------------------------------------------
 
 
 def test_the_digest_depends_on_the_members_and_not_on_how_they_came() -> None:
@@ -103,12 +103,12 @@ def test_observing_is_mutual_and_few_do_it() -> None:
         assert all(name in view.neighbours(other) for other in neighbours)
 
 
-def test_in_a_near_view_everyone_observes_everyone() -> None:
+def test_in_a_small_view_everyone_observes_everyone() -> None:
     view = view_of(4)
     assert all(sorted(view.neighbours(name)) == sorted(view.members.keys() - {name}) for name in view.members)
 
 
-def test_each_attempt_has_other_stewards_and_so_has_each_view() -> None:
+def test_each_attempt_has_other_leaders_and_so_has_each_view() -> None:
     store = ViewStore(4)
     view = view_of(60, store)
     asked = [name for attempt in range(20) for name in view.leaders(attempt)]
@@ -125,8 +125,9 @@ def test_of_two_statements_the_greater_incarnation_life_and_version_counts() -> 
     assert sorted(ordered, key=lambda a: a.order) == ordered
 
 
-def test_a_removal_ends_a_life_and_a_goodbye_an_incarnation() -> None:
-    removal, left = Removal("a", 5, 2, ()), Left("a", 5)
+def test_a_removal_ends_a_life_and_a_leave_an_incarnation() -> None:
+    removal = Removal("a", 5, 2, ())
+    left = Left("a", 5)
     assert not outlives(alive("a", 5, 2), removal)
     assert outlives(alive("a", 5, 3), removal)
     assert not outlives(alive("a", 5, 3), left)
@@ -178,7 +179,7 @@ def test_one_accuser_counts_once_however_often_it_says_so() -> None:
     assert accused.node_id in machine.view.members
 
 
-def test_a_goodbye_counts_only_from_the_node_itself() -> None:
+def test_a_leave_counts_only_from_the_node_itself() -> None:
     store = ViewStore(SETTINGS.near_size)
     machine = machine_in(view_of(20, store), store)
     forged = signed(Left("n5", 1), SimulatedSigner(SEALS, "n6"))
@@ -199,7 +200,7 @@ def test_a_hello_in_anothers_name_is_not_heeded() -> None:
 
 
 @pytest.mark.parametrize("has_left", [False, True])
-def test_a_later_start_is_taken_for_a_second_node_unless_the_first_said_goodbye(has_left: bool) -> None:
+def test_a_later_start_is_taken_for_a_second_node_unless_the_first_has_left(has_left: bool) -> None:
     store = ViewStore(SETTINGS.near_size)
     machine = machine_in(view_of(20, store), store)
     if has_left:
@@ -232,7 +233,7 @@ def test_two_whose_views_differ_do_not_greet_each_other_without_end() -> None:
     assert greetings(unrestrained, 500) == 500
 
 
-def test_who_asks_to_be_let_in_is_greeted_each_time() -> None:
+def test_each_request_for_admission_is_answered() -> None:
     store = ViewStore(SETTINGS.near_size)
     machine = machine_in(view_of(20, store), store)
     hello = Hello(machine.view.members["n5"], 5, 0)
@@ -245,7 +246,7 @@ def told(effects: Sequence[MembershipEffect]) -> list[tuple[str, str]]:
     return [(e.alive.node_id, e.kind.value) for e in effects if isinstance(e, NotifyMember)]
 
 
-def test_whoever_was_suspected_is_cleared_when_others_are_to_watch_it() -> None:
+def test_a_suspect_is_cleared_when_other_nodes_watch_it() -> None:
     """Else it would be suspected here for ever: no word of it comes any more."""
     store = ViewStore(SETTINGS.near_size)
     machine = machine_in(view_of(4, store), store)
@@ -259,7 +260,7 @@ def test_whoever_was_suspected_is_cleared_when_others_are_to_watch_it() -> None:
     assert sorted(cleared) == sorted({"n1", *unwatched}), "n1 has spoken"
 
 
-def test_whoever_was_suspected_is_cleared_when_it_states_that_it_lives() -> None:
+def test_a_suspect_is_cleared_when_it_states_a_new_life() -> None:
     store = ViewStore(SETTINGS.near_size)
     machine = machine_in(view_of(4, store), store)
     machine.disconnected(0.1, "n1")
@@ -282,7 +283,7 @@ def test_other_traffic_is_a_sign_of_life() -> None:
 
 @pytest.mark.parametrize("outcome", [None, *ProbeOutcome])
 def test_what_is_read_after_a_connection_closed_counts_only_if_the_kernel_says_so(outcome: ProbeOutcome | None) -> None:
-    """The process may have been killed with its last frames on the way."""
+    """The process may have been killed with its last frames in transit."""
     store = ViewStore(SETTINGS.near_size)
     machine = machine_in(view_of(4, store), store)
     machine.disconnected(0.1, "n1")
@@ -309,8 +310,8 @@ def test_a_process_that_is_still_ending_when_its_port_is_probed_is_asked_again()
     assert accusations(machine.handle_timeout(0.6)) == {"n1"}
 
 
-def test_who_has_said_goodbye_is_not_suspected_for_what_is_read_late() -> None:
-    """Its last frames are read after its goodbye, and then its port is closed."""
+def test_a_node_that_has_left_is_not_suspected_for_frames_that_are_read_late() -> None:
+    """Its last frames are read after its leave, and then its port is closed."""
     store = ViewStore(SETTINGS.near_size)
     machine = machine_in(view_of(4, store), store)
     machine.handle_timeout(0.1)
@@ -353,7 +354,7 @@ def accusations(effects: Sequence[MembershipEffect]) -> set[str]:
     return {s.node_id for proposal in sent for s in proposal.statements if isinstance(s, Accusation)}
 
 
-# -- a view that was there before: who came last has left again -------------------------------------------------------
+# -- a view that was there before: who came last has left again --------------------------------------------------------
 
 
 LEFT = signed(Left("late", 1), SimulatedSigner(SEALS, "late"))
@@ -375,7 +376,7 @@ def test_what_leads_back_to_an_earlier_view_is_taken_over() -> None:
     assert machine.view.digest == before
 
 
-def test_whoever_is_in_an_earlier_view_for_long_is_told_what_lies_between() -> None:
+def test_a_node_that_stays_in_an_earlier_view_gets_the_difference() -> None:
     """Each knows the digest of the other, so neither pulls."""
     store = ViewStore(SETTINGS.near_size)
     behind, ahead = (machine_in(view_of(20, store), store, name) for name in ("n0", "n1"))
@@ -411,7 +412,7 @@ def test_time_never_goes_back() -> None:
         machine.handle_timeout(1.0)
 
 
-def test_nothing_comes_out_after_a_goodbye() -> None:
+def test_no_effects_follow_a_leave() -> None:
     store = ViewStore(SETTINGS.near_size)
     machine = machine_in(view_of(20, store), store)
     said = machine.leave(0.1)
@@ -437,7 +438,7 @@ def test_losses_are_counted_over_the_last_twenty_heartbeats() -> None:
     assert neighbour.lost_share == 0.0
 
 
-def test_a_pause_of_the_sender_is_no_loss_and_few_heartbeats_tell_nothing() -> None:
+def test_a_pause_of_the_sender_is_no_loss_and_few_heartbeats_prove_nothing() -> None:
     neighbour = Neighbour(alive("a"), 0.0)
     neighbour.count(100)
     neighbour.count(105)
@@ -449,7 +450,7 @@ def test_a_pause_of_the_sender_is_no_loss_and_few_heartbeats_tell_nothing() -> N
 # -- settings ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_pace_must_leave_time_for_an_answer() -> None:
+def test_timings_must_leave_time_for_an_answer() -> None:
     with pytest.raises(ConfigurationError):
         HeartbeatTimings(1.0, 0.5, 2.0)
     with pytest.raises(ConfigurationError):
@@ -462,7 +463,7 @@ def test_presets_are_ordered_from_fast_to_patient() -> None:
 
 
 def test_what_a_node_said_of_itself_while_alone_is_in_the_views_that_follow() -> None:
-    """Nobody heard it then, and the hello that tells of it may be lost: a seed of a storm over agents found it."""
+    """Nobody heard it then, and the hello that carries it may be lost: a seed of a storm over agents found it."""
     machine = Membership(alive("n0"), SETTINGS, SimulatedSigner(SEALS, "n0"), random.Random(1), record=b"one")
     machine.handle_timeout(0.0)
     machine.restate(0.0, record=b"two")

@@ -41,7 +41,7 @@ def alive(name: str, record: bytes, version: int = 1) -> Alive:
 
 
 class Pair:
-    """A machine n0 in a view with some others, whose records it has, and what it is told by n1."""
+    """A machine n0 in a view with some others, whose records it has, and what n1 sends to it."""
 
     def __init__(self, others: int = 5, machine: type[Membership] = Membership) -> None:
         signer = SimulatedSigner(SEALS, "n0")
@@ -63,7 +63,8 @@ class Pair:
 
     def wait(self, seconds: float) -> list[MembershipEffect]:
         """Let time pass, deadline by deadline."""
-        end, effects = self.now + seconds, list[MembershipEffect]()
+        end = self.now + seconds
+        effects = list[MembershipEffect]()
         while (due := self.machine.next_deadline()) is not None and due <= end:
             self.now = max(self.now, due)
             effects += self.machine.handle_timeout(self.now)
@@ -84,7 +85,7 @@ def told(effects: Sequence[MembershipEffect]) -> list[tuple[str, bytes]]:
     return [(e.alive.node_id, e.record) for e in effects if isinstance(e, NotifyRecord)]
 
 
-def test_a_record_is_fetched_from_whoever_told_of_it_and_taken() -> None:
+def test_a_record_is_fetched_from_the_node_that_sent_its_hash() -> None:
     pair = Pair()
     assert fetches(pair.told) == []
     asked = pair.tell(alive("n2", NEW, 2))
@@ -95,7 +96,7 @@ def test_a_record_is_fetched_from_whoever_told_of_it_and_taken() -> None:
     assert fetches(pair.wait(60.0)) == []
 
 
-def test_records_told_of_at_once_are_asked_for_at_once_and_no_more_than_so_many() -> None:
+def test_records_announced_together_are_requested_together_up_to_a_limit() -> None:
     pair = Pair(others=31)
     asked = fetches(pair.tell(*(alive(f"n{number}", NEW, 2) for number in range(2, 32))))
     assert [(target, len(fetch.requested)) for target, fetch in asked] == [("n1", 30)]
@@ -106,7 +107,7 @@ def test_records_told_of_at_once_are_asked_for_at_once_and_no_more_than_so_many(
     assert [len(fetch.requested) for _, fetch in more] == [10]
 
 
-def test_who_has_it_not_is_not_waited_for() -> None:
+def test_a_node_that_lacks_the_record_is_not_waited_for() -> None:
     pair = Pair()
     pair.tell(alive("n2", NEW, 2))
     assert fetches(pair.take("n1", Records((("n2", b""),)))) == [("n2", RecordRequest((("n2", record_hash_of(NEW)),)))]
@@ -116,7 +117,7 @@ def test_who_has_it_not_is_not_waited_for() -> None:
     assert len(fetches(pair.wait(10.0))) == 1
 
 
-def test_without_an_answer_others_are_asked_ever_more_seldom() -> None:
+def test_without_an_answer_others_are_asked_with_backoff() -> None:
     pair = Pair()
     pair.tell(alive("n2", NEW, 2))
     first = fetches(pair.wait(100.0))
@@ -147,7 +148,7 @@ def test_a_liar_plants_a_record_where_hashes_are_not_checked() -> None:
     assert told(pair.take("n1", Records((("n2", b"forged"),)))) == [("n2", b"forged")]
 
 
-def test_a_newer_hash_takes_the_place_of_the_one_wanted() -> None:
+def test_a_newer_hash_replaces_the_requested_one() -> None:
     pair = Pair()
     pair.tell(alive("n2", NEW, 2))
     newest = alive("n2", b"newest", 3)
@@ -167,7 +168,7 @@ def test_what_is_wanted_here_too_is_passed_on_when_it_comes() -> None:
     assert passed == [(f"n{number}", Records((("n2", NEW),))) for number in range(3, 3 + MAX_WAITING)]
 
 
-def test_who_asks_is_given_what_is_here_and_told_what_is_not() -> None:
+def test_a_request_gets_the_present_records_and_empty_ones_for_the_rest() -> None:
     pair = Pair()
     own = ("n0", record_hash_of(b"own"))
     given = answers(pair.take("n1", RecordRequest((own, ("n2", b"h" * 16), ("nobody", b"h" * 16)))))
@@ -241,8 +242,10 @@ class Counted(Mesh):
 @pytest.mark.slow
 def test_records_cost_gossip_no_more_than_their_hashes() -> None:
     """10,000 agents with 4 KiB of metadata each, 250 a node, cost gossip what records of 16 bytes cost."""
-    agents, metadata = 10_000, 4096
-    small, large = Counted(16), Counted(agents // 40 * metadata)
+    agents = 10_000
+    metadata = 4096
+    small = Counted(16)
+    large = Counted(agents // 40 * metadata)
     for mesh in (small, large):
         assert all(len(node.records) == 39 for node in mesh.nodes())
     records = agents * metadata
@@ -253,7 +256,8 @@ def test_records_cost_gossip_no_more_than_their_hashes() -> None:
 
 
 def test_the_first_view_of_a_node_that_was_alone_names_its_present_record() -> None:
-    pair, newcomer = Pair(others=0), alive("n1", b"")
+    pair = Pair(others=0)
+    newcomer = alive("n1", b"")
     pair.machine.restate(pair.now, record=NEW)
     pair.take("n1", Hello(newcomer, newcomer.token, 0))
     pair.wait(0.02)

@@ -20,13 +20,13 @@ from zmesh.testing.world import World
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(12))
-def test_everybody_hears_who_is_revoked_and_has_nothing_to_do_with_it_then(seed: int) -> None:
+def test_every_member_learns_of_a_revocation_and_excludes_the_node(seed: int) -> None:
     assert run_trial(draw_scenario(RevocationSubject.settings, seed), RevocationSubject).failure == ""
 
 
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(4))
-def test_so_it_is_in_wide_meshes(seed: int) -> None:
+def test_revocations_spread_in_wide_meshes_too(seed: int) -> None:
     assert run_trial(draw_scenario(WideRevocationSubject.settings, seed), WideRevocationSubject).failure == ""
 
 
@@ -52,7 +52,7 @@ class NotAsking(RulingExchange):
 
 
 @pytest.mark.parametrize("exchange", [RulingExchange, NotAsking])
-def test_who_was_cut_off_hears_of_it_by_the_digests_in_heartbeats(exchange: type[RulingExchange]) -> None:
+def test_a_partitioned_node_learns_of_a_revocation_by_the_digests_in_heartbeats(exchange: type[RulingExchange]) -> None:
     class Machine(Membership):
         rulings_type = exchange
 
@@ -74,7 +74,7 @@ class Trusting(AdmissionDelay):
 
 
 @pytest.mark.parametrize("counsel", [AdmissionDelay, Trusting])
-def test_who_was_away_asks_a_third_node_before_it_talks_to_the_revoked_one(
+def test_a_returning_node_asks_a_third_node_before_it_admits_the_revoked_one(
     counsel: type[AdmissionDelay], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(revocation, "AdmissionDelay", counsel)
@@ -109,6 +109,7 @@ def test_a_revoked_node_is_not_answered(machine: type[Membership]) -> None:
     mesh = three(machine)
     mesh.rule("n0", "n2")
     mesh.world.run_for(1.0)
-    judge, thief = mesh.node("n1").machine, mesh.node("n2").machine
+    judge = mesh.node("n1").machine
+    thief = mesh.node("n2").machine
     answer = judge.receive(mesh.node("n1").host.now, "n2", ViewRequest(5, thief.own))
     assert bool(answer) is (machine is Listening)

@@ -48,13 +48,13 @@ Scenario = Callable[[type[Membership], MembershipSettings], str]
 
 
 def liars_evict_nobody(machine: type[Membership], settings: MembershipSettings) -> str:
-    """Four nodes accuse everybody. Neither one of the accused nor its observers can reach the stewards to deny it."""
+    """Four nodes accuse everybody. Neither one of the accused nor its observers can reach the leaders to deny it."""
     mesh = Mesh(150, machine=machine, settings=settings)
     view = mesh.view
     leaders = view.leaders()
-    near_stewards = {*leaders, *(name for leader in leaders for name in view.neighbours(leader))}
-    liars = [name for name in mesh.names if name not in near_stewards][:4]
-    victim = next(name for name in mesh.names if not {name, *view.neighbours(name)} & {*near_stewards, *liars})
+    around_leaders = {*leaders, *(name for leader in leaders for name in view.neighbours(leader))}
+    liars = [name for name in mesh.names if name not in around_leaders][:4]
+    victim = next(name for name in mesh.names if not {name, *view.neighbours(name)} & {*around_leaders, *liars})
     mesh.world.network.apply(Rule((victim, *view.neighbours(victim)), leaders, cut=True))
     for liar in liars:
         mesh.accuse(liar, view.members.values())
@@ -63,7 +63,7 @@ def liars_evict_nobody(machine: type[Membership], settings: MembershipSettings) 
 
 
 def few_deaf_observers_evict_nobody(machine: type[Membership], settings: MembershipSettings) -> str:
-    """A node that most observers hear, but two observers and the stewards do not."""
+    """A node that most observers hear, but two observers and the leaders do not."""
     mesh = Mesh(40, machine=machine, settings=settings)
     view = mesh.view
     name = next(
@@ -77,7 +77,7 @@ def few_deaf_observers_evict_nobody(machine: type[Membership], settings: Members
     return f"died: {mesh.died()}" if mesh.died() else ""
 
 
-def the_steward_hears_whom_no_observer_hears(machine: type[Membership], settings: MembershipSettings) -> str:
+def the_leader_hears_whom_no_observer_hears(machine: type[Membership], settings: MembershipSettings) -> str:
     """None of its observers hears it, but the rest of the mesh does."""
     mesh = Mesh(60, machine=machine, settings=settings)
     view = mesh.view
@@ -92,7 +92,7 @@ def the_steward_hears_whom_no_observer_hears(machine: type[Membership], settings
 
 
 def removed_in_error_it_comes_back(machine: type[Membership], settings: MembershipSettings) -> str:
-    """A machine that stood still for so long that it was removed, and goes on."""
+    """A machine that was stalled for so long that it was removed, and continues."""
     mesh = Mesh(20, machine=machine, settings=settings)
     mesh.freeze("n003", 6.0)
     mesh.world.run_for(5.0)
@@ -103,7 +103,7 @@ def removed_in_error_it_comes_back(machine: type[Membership], settings: Membersh
 
 
 def ones_own_pause_is_nobodys_silence(machine: type[Membership], settings: MembershipSettings) -> str:
-    """A process stops, and goes on: it suspects nobody."""
+    """A process stops, and continues: it suspects nobody."""
     mesh = Mesh(20, machine=machine, settings=settings)
     for name in mesh.names[:8]:
         mesh.world.hosts[name].pause_for(5.0)
@@ -181,7 +181,7 @@ SCENARIOS: dict[str, Scenario] = {
     for scenario in (
         liars_evict_nobody,
         few_deaf_observers_evict_nobody,
-        the_steward_hears_whom_no_observer_hears,
+        the_leader_hears_whom_no_observer_hears,
         removed_in_error_it_comes_back,
         ones_own_pause_is_nobodys_silence,
         stopped_processes_are_not_dead,
@@ -302,7 +302,7 @@ ALONE = replace(WIDE, quorum=1, agreement=0.0)
     [
         ("liars_evict_nobody", AnyoneAccuses, WIDE),
         ("few_deaf_observers_evict_nobody", Membership, ALONE),
-        ("the_steward_hears_whom_no_observer_hears", DeafToTheAccused, WIDE),
+        ("the_leader_hears_whom_no_observer_hears", DeafToTheAccused, WIDE),
         ("removed_in_error_it_comes_back", NoRefutation, WIDE),
         ("ones_own_pause_is_nobodys_silence", NoSelfDoubt, WIDE),
         ("stopped_processes_are_not_dead", NoKnock, WIDE),
@@ -330,7 +330,7 @@ def test_a_kill_is_known_to_all_within_a_second() -> None:
     assert mesh.died() == ["n004", "n011", "n025"]
 
 
-def test_each_side_of_a_cut_goes_on_and_they_find_each_other_again() -> None:
+def test_each_side_of_a_partition_continues_and_they_merge_again() -> None:
     mesh = Mesh(5, settings=NEAR)
     rules = between(("n000", "n001"), ("n002", "n003", "n004"))
     mesh.world.network.apply(*rules)
@@ -341,7 +341,7 @@ def test_each_side_of_a_cut_goes_on_and_they_find_each_other_again() -> None:
     mesh.world.converge(mesh.complaints, 8.0)
 
 
-def test_a_goodbye_is_no_death() -> None:
+def test_a_graceful_leave_is_no_death() -> None:
     mesh = Mesh(12)
     host = mesh.world.hosts["n003"]
     host.call(mesh.node("n003").leave)
@@ -351,7 +351,7 @@ def test_a_goodbye_is_no_death() -> None:
     assert {told.kind.value for _, _, told in mesh.told if told.alive.node_id == "n003"} == {"left"}
 
 
-def test_a_second_node_of_one_name_is_refused_and_both_are_told() -> None:
+def test_a_second_node_of_one_name_is_refused_and_both_report_it() -> None:
     mesh = Mesh(12)
     mesh.world.run_for(1.0)
     mesh.add("second", ("n000",), identity="n003").start()
@@ -378,7 +378,7 @@ def test_many_join_at_once_and_see_few_sizes() -> None:
     assert len(sizes) <= 8
 
 
-def test_a_new_record_is_told_to_all() -> None:
+def test_a_new_record_reaches_all() -> None:
     mesh = Mesh(20)
     mesh.world.hosts["n003"].call(mesh.node("n003").update, b"other")
     mesh.world.run_for(1.0)
@@ -389,7 +389,8 @@ def test_a_new_record_is_told_to_all() -> None:
 
 def test_a_node_that_moves_is_found_at_its_new_address() -> None:
     mesh = Mesh(20)
-    host, node = mesh.world.hosts["n003"], mesh.node("n003")
+    host = mesh.world.hosts["n003"]
+    node = mesh.node("n003")
     mesh.world.network.place(host, "elsewhere")
     host.call(node.move, "elsewhere")
     mesh.world.run_for(10.0)
@@ -398,7 +399,7 @@ def test_a_node_that_moves_is_found_at_its_new_address() -> None:
     assert mesh.complaints() == []
 
 
-def test_a_restarted_node_takes_the_place_of_the_one_before() -> None:
+def test_a_restarted_node_replaces_its_earlier_incarnation() -> None:
     mesh = Mesh(20)
     mesh.world.hosts["n003"].power_off()
     mesh.world.run_for(0.3)
@@ -410,7 +411,7 @@ def test_a_restarted_node_takes_the_place_of_the_one_before() -> None:
 
 
 @pytest.mark.slow
-def test_half_and_half_go_on_apart_and_agree_again() -> None:
+def test_two_halves_continue_apart_and_agree_again() -> None:
     mesh = Mesh(100)
     half = tuple(mesh.names[::2])
     rules = between(half, tuple(name for name in mesh.names if name not in half))
@@ -435,7 +436,7 @@ def test_two_meshes_of_which_two_nodes_are_introduced_become_one() -> None:
 
 
 @pytest.mark.parametrize("settings", [NEAR, WIDE])
-def test_a_node_that_leaves_while_it_is_let_in_is_not_taken_for_dead(settings: MembershipSettings) -> None:
+def test_a_node_that_leaves_while_it_is_admitted_is_not_taken_for_dead(settings: MembershipSettings) -> None:
     """Whatever it has sent by then: it leaves after 1 ms, 2 ms and so on."""
     mesh = Mesh(8, settings=settings)
     for number in range(1, 120, 3):
@@ -449,4 +450,4 @@ def test_a_node_that_leaves_while_it_is_let_in_is_not_taken_for_dead(settings: M
     assert mesh.died() == []
     assert len(mesh.view) == 8
     joined = {told.alive.node_id for _, _, told in mesh.told if told.kind is MemberEventKind.JOINED}
-    assert len(joined) > 5, "some of them were let in"
+    assert len(joined) > 5, "some of them were admitted"

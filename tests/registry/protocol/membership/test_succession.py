@@ -26,7 +26,7 @@ DAY_S = 86_400.0
 
 
 def _end(mesh: Mesh, name: str, *, goodbye: bool) -> None:
-    """The node says goodbye, or is killed, and the mesh notices."""
+    """The node leaves, or is killed, and the mesh notices."""
     host = mesh.world.hosts[name]
     if goodbye:
         host.call(mesh.node(name).leave)
@@ -75,12 +75,12 @@ def _comes_back(mesh: Mesh, seeds: list[str], *, goodbye: bool) -> str:
 
 
 def met_by_one_that_remembers(machine: type[Membership], settings: MembershipSettings) -> str:
-    """The introduction is refused, with the number to be exceeded."""
+    """The handshake is refused, with the number to be exceeded."""
     return _comes_back(Mesh(7, settings=settings, machine=machine), ["n000"], goodbye=False)
 
 
 def left_and_met_by_one_that_remembers(machine: type[Membership], settings: MembershipSettings) -> str:
-    """The same after a goodbye."""
+    """The same after a leave."""
     return _comes_back(Mesh(7, settings=settings, machine=machine), ["n000"], goodbye=True)
 
 
@@ -90,12 +90,12 @@ def met_by_one_that_does_not_remember(machine: type[Membership], settings: Membe
 
 
 def left_and_met_by_one_that_does_not_remember(machine: type[Membership], settings: MembershipSettings) -> str:
-    """The same after a goodbye."""
+    """The same after a leave."""
     return _comes_back(Mesh(7, settings=settings, machine=machine), ["x1"], goodbye=True)
 
 
 def an_earlier_copy_waits_until_the_node_has_ended(machine: type[Membership], settings: MembershipSettings) -> str:
-    """The node that runs stands still for so long that it cannot say that it lives, when the copy asks to be let in."""
+    """The node that runs is stalled for so long that it cannot say that it lives, when the copy asks to be admitted."""
     mesh = Mesh(7, settings=settings, machine=machine)
     name = mesh.names[-1]
     incarnation = mesh.node(name).incarnation
@@ -115,7 +115,7 @@ def an_earlier_copy_waits_until_the_node_has_ended(machine: type[Membership], se
 
 
 def ends_are_forgotten_though_many_join(machine: type[Membership], settings: MembershipSettings) -> str:
-    """A newcomer every few seconds, who is told of what has ended, and tells the next; those before it go."""
+    """A newcomer every few seconds, which learns of the departures, and passes them to the next; those before it go."""
     mesh = Mesh(3, settings=replace(settings, forget_after_s=20.0), machine=machine)
     _end(mesh, "n002", goodbye=True)
     names = ["n001", "n000"]
@@ -165,14 +165,14 @@ class StaysAsItIs(Membership):
     self_state_type = _StaysAsItIs
 
 
-class _TellsOfTheLiving(MembershipState):
+class _ReportsTheLiving(MembershipState):
     def ended_in(self, contact: Contact) -> int:
         member = self.member(contact.node_id)
         return member.incarnation if member is not None else super().ended_in(contact)
 
 
-class TellsOfTheLiving(Membership):
-    state_type = _TellsOfTheLiving
+class ReportsTheLiving(Membership):
+    state_type = _ReportsTheLiving
 
 
 class _PassesHearsayOn(MembershipState):
@@ -191,7 +191,7 @@ class PassesHearsayOn(Membership):
         ("left_and_met_by_one_that_remembers", StaysAsItIs),
         ("met_by_one_that_does_not_remember", StaysAsItIs),
         ("left_and_met_by_one_that_does_not_remember", StaysAsItIs),
-        ("an_earlier_copy_waits_until_the_node_has_ended", TellsOfTheLiving),
+        ("an_earlier_copy_waits_until_the_node_has_ended", ReportsTheLiving),
         ("ends_are_forgotten_though_many_join", PassesHearsayOn),
     ],
 )
@@ -240,15 +240,15 @@ def test_wide_meshes_agree_though_directories_are_lost(seed: int) -> None:
     assert run_trial(draw_scenario(WideLosingSubject.settings, seed), WideLosingSubject).failure == ""
 
 
-class Unmended(LosingSubject):
+class Unrepaired(LosingSubject):
     """Where nobody takes another number."""
 
     machine_class = StaysAsItIs
 
 
-def test_without_other_numbers_they_do_not_agree() -> None:
-    scenarios = (draw_scenario(Unmended.settings, seed) for seed in range(15))
-    assert any(run_trial(scenario, Unmended).failure for scenario in scenarios)
+def test_without_new_incarnations_they_do_not_agree() -> None:
+    scenarios = (draw_scenario(Unrepaired.settings, seed) for seed in range(15))
+    assert any(run_trial(scenario, Unrepaired).failure for scenario in scenarios)
 
 
 # -- the rules by themselves -------------------------------------------------------------------------------------------
@@ -282,7 +282,7 @@ def _told(machine: Membership, gone: Departure) -> list[int]:
     return _asked(machine.receive(1.0, "n1", ViewUpdate(0, 0, (), (gone,))))
 
 
-def test_a_goodbye_of_a_later_start_is_believed_for_the_nodes_own_signature() -> None:
+def test_a_leave_of_a_later_incarnation_is_believed_for_the_nodes_own_signature() -> None:
     assert _told(_machine(2), left(11)) == [11]
     assert _told(_machine(2), left(10)) == [10]
     assert _told(_machine(2), left(9)) == []
@@ -302,11 +302,11 @@ class BelievesAll(Membership):
     state_type = _BelievesAll
 
 
-def test_without_proofs_a_liar_would_make_a_member_begin_anew() -> None:
+def test_without_proofs_a_liar_would_make_a_member_bump_its_incarnation() -> None:
     assert _told(_machine(2, BelievesAll), Removal("n0", 11, 0, ())) == [11]
 
 
-def test_who_is_alone_believes_a_refusal_but_not_without_end() -> None:
+def test_a_node_that_is_alone_believes_a_limited_number_of_refusals() -> None:
     machine = _machine(0)
     asked = [number for above in range(20, 40) for number in _asked(machine.refused(1.0, above))]
     assert asked == list(range(20, 20 + MAX_UNPROVED))
@@ -337,7 +337,7 @@ def test_a_greater_incarnation_is_taken_and_a_lower_one_never() -> None:
         machine.restate(1.0, contact=replace(contact, incarnation=11))
 
 
-def test_the_number_is_told_of_a_name_that_has_ended_alone() -> None:
+def test_only_a_name_that_has_ended_gets_its_last_incarnation() -> None:
     machine = _machine(2)
     n2 = alive("n2", 5)
     assert machine.refuses(n2.contact) == "superseded"

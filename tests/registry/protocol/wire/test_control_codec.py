@@ -46,7 +46,8 @@ def frame(*fields: Any) -> bytes:
 
 @pytest.mark.parametrize("name", FRAMES)
 def test_cut_anywhere(name: str) -> None:
-    decode, data = decoder_of(name), FRAMES[name]
+    decode = decoder_of(name)
+    data = FRAMES[name]
     for length in range(len(data)):
         assert violation(decode, data[:length]) == ("wrong_version" if length == 0 else "malformed_frame")
 
@@ -64,7 +65,7 @@ def test_fields_that_a_later_version_appends_are_skipped(name: str) -> None:
     assert decode(frame(*fields, 17, {"new": [1, 2]})) == decode(FRAMES[name])
 
 
-def test_an_agent_of_a_node_that_knows_no_health_checks_is_well() -> None:
+def test_an_agent_of_a_node_that_knows_no_health_checks_is_healthy() -> None:
     fields = msgpack.unpackb(FRAMES[RECORD_NAME][1:])
     fields[10] = [agent[:3] for agent in fields[10]]
     assert [agent.healthy for agent in decode_record(frame(*fields)).agents] == [True, True]
@@ -94,7 +95,8 @@ def test_fields_that_a_later_version_appends_to_an_agent_are_skipped() -> None:
 
 @pytest.mark.parametrize("name", FRAMES)
 def test_every_bit_flipped(name: str) -> None:
-    decode, data = decoder_of(name), FRAMES[name]
+    decode = decoder_of(name)
+    data = FRAMES[name]
     for bit in range(8 * len(data)):
         flipped = bytearray(data)
         flipped[bit // 8] ^= 1 << bit % 8

@@ -43,7 +43,8 @@ def test_the_typed_codec_reads_and_makes_it(name: str) -> None:
 
 def test_what_the_codec_reads_is_what_the_page_means() -> None:
     desk = Contact("desk", 1_700_000_000_000, ("10.0.0.5", "fd00::2"), 7650, "m1")
-    hello, welcome = decode_handshake(FRAMES["introduction-request"]), decode_handshake(FRAMES["welcome"])
+    hello = decode_handshake(FRAMES["introduction-request"])
+    welcome = decode_handshake(FRAMES["welcome"])
     assert isinstance(hello, HandshakeRequest)
     assert isinstance(welcome, Welcome)
     assert hello.contact == welcome.contact == desk
