@@ -25,7 +25,7 @@ from tests.node.control.mesh import (
 )
 from zmesh.base.model import now_ms
 from zmesh.base.records import Alive, contact_of
-from zmesh.node.control import admission
+from zmesh.node.control import admission, membership
 from zmesh.node.control.admission import addresses_beside
 from zmesh.node.control.connections import client_socket
 from zmesh.registry.protocol.codec import CONTROL_VERSION, decode_handshake, encode_handshake, encode_membership

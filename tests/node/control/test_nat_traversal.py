@@ -34,8 +34,8 @@ class Tap:
     """A socket that records what is sent."""
 
     def __init__(self, connection, seen):
-        self.connection = (connection)
-        self.seen = (seen)
+        self.connection = connection
+        self.seen = seen
 
     def __getattr__(self, name):
         return getattr(self.connection, name)
@@ -66,8 +66,8 @@ def wait_for_finding(node, other, is_expected):
 
 
 def test_a_contact_carries_relays_and_addresses_as_names_that_no_name_server_is_asked_for():
-    hosts = (tuple(f"10.0.0.{n}" for n in range(16)))
-    via = ((RelayAddress("desk/a..b", 8, 3), RelayAddress("server", 7, 4)))
+    hosts = tuple(f"10.0.0.{n}" for n in range(16))
+    via = (RelayAddress("desk/a..b", 8, 3), RelayAddress("server", 7, 4))
     record = NodeRecord("laptop", 1, 1, b"", "m", hosts, 7650, 7651, 7652, 7653, via=via)
     assert len(contact_of(record).hosts) == 16
     assert relays_of(contact_of(record)) == list(via)
@@ -79,8 +79,8 @@ def test_a_contact_carries_relays_and_addresses_as_names_that_no_name_server_is_
 
 
 def test_nodes_that_can_dial_each_other_start_no_relay(start):
-    one = (start("one"))
-    other = (start("other"))
+    one = start("one")
+    other = start("other")
     other.dial(one)
     wait_until_all_see_all(one, other)
     wait_for_finding(other, one, lambda failure: failure == "")
@@ -89,14 +89,14 @@ def test_nodes_that_can_dial_each_other_start_no_relay(start):
 
 
 def test_two_hidden_nodes_meet_through_a_relay_that_sees_no_plain_text(start, monkeypatch):
-    seen = (bytearray())
-    join = (Pipes.join)
+    seen = bytearray()
+    join = Pipes.join
     monkeypatch.setattr(
         Pipes, "join", lambda pipes, one, other, *owners: join(pipes, Tap(one, seen), Tap(other, seen), *owners)
     )
-    server = (start("server"))
-    left = (start("left-laptop", hosts=NOWHERE))
-    right = (start("right-laptop", hosts=NOWHERE))
+    server = start("server")
+    left = start("left-laptop", hosts=NOWHERE)
+    right = start("right-laptop", hosts=NOWHERE)
     left.dial(server)
     right.dial(server)
     wait_until_all_see_all(server, left, right)
@@ -111,8 +111,8 @@ def test_two_hidden_nodes_meet_through_a_relay_that_sees_no_plain_text(start, mo
 
 
 def test_two_hidden_nodes_that_have_a_view_of_their_own_join_a_server(start):
-    server = (start("server"))
-    one = (*(start(name, hosts=(*NOWHERE, "127.0.0.3"), machine="m") for name in ("one", "other")))
+    server = start("server")
+    one, other = (start(name, hosts=(*NOWHERE, "127.0.0.3"), machine="m") for name in ("one", "other"))
     other.dial(one)
     wait_until_all_see_all(one, other)
     one.dial(server)
@@ -123,28 +123,28 @@ def test_two_hidden_nodes_that_have_a_view_of_their_own_join_a_server(start):
 
 def test_a_node_that_is_slow_to_answer_is_only_sent_to_a_relay_the_third_time(start, monkeypatch):
     # they do not meet: a question of their own would count too
-    server = (start("server"))
-    busy = (start("busy"))
+    server = start("server")
+    busy = start("busy")
 
     def too_slow(_checks, _contact, _wait_s, done):
         done(DialResult(None, "no answer", may_be_busy=True))
         return True
 
     monkeypatch.setattr(DirectChecks, "check", too_slow)
-    answers = (queue.SimpleQueue())
-    request = (replace(busy.plane.loop.handshakes.request(), question=RelayQuestion.DIAL_BACK))
+    answers = queue.SimpleQueue()
+    request = replace(busy.plane.loop.handshakes.request(), question=RelayQuestion.DIAL_BACK)
     server.plane.call(lambda loop: [loop.dial_back.answer(request, answers.put) for _ in range(3)])
     assert [answers.get(timeout=60).failure for _ in range(3)] == [None, None, "no answer"]
 
 
 def test_a_node_with_the_same_address_gets_time_to_find_a_relay_before_its_firewall_is_blamed(start, monkeypatch):
     """Many homes and containers have the same private addresses. So a handshake fails at once."""
-    blamed = ([])
-    handshake_failed = (MembershipDriver.handshake_failed)
+    blamed = []
+    handshake_failed = MembershipDriver.handshake_failed
 
     def while_it_is_heard(members, node_id, reason):
-        members.heard_ms[node_id] = (now_ms())
-        before = (problems(server).keys())
+        members.heard_ms[node_id] = now_ms()
+        before = problems(server).keys()
         handshake_failed(members, node_id, reason)
         if reason == OWN_ADDRESS:
             blamed.append("one_sided" in problems(server).keys() - before)
@@ -158,8 +158,8 @@ def test_a_node_with_the_same_address_gets_time_to_find_a_relay_before_its_firew
 
 
 def test_another_node_at_the_same_address_is_not_taken_for_the_one_that_asks(start):
-    server = (start("server"))
-    laptop = (start("laptop", hosts=NOWHERE))
+    server = start("server")
+    laptop = start("laptop", hosts=NOWHERE)
     start("twin", host=NOWHERE[0], hosts=NOWHERE, port=laptop.port)
     laptop.dial(server)
     wait_until_all_see_all(server, laptop)
@@ -169,8 +169,8 @@ def test_another_node_at_the_same_address_is_not_taken_for_the_one_that_asks(sta
 
 @pytest.mark.slow
 def test_a_node_that_declines_opens_no_port_and_both_sides_say_why(start):
-    server = (start("server", relay_part=RelayPart.DECLINES))
-    laptop = (start("laptop", hosts=NOWHERE))
+    server = start("server", relay_part=RelayPart.DECLINES)
+    laptop = start("laptop", hosts=NOWHERE)
     laptop.dial(server)
     wait_for(lambda: "--no-relay" in problems(laptop).get("not_dialled", ""), "the laptop says why")
     wait_for(lambda: "--no-relay" in problems(server).get("one_sided", ""), "the server says why")

@@ -7,9 +7,9 @@ import contextlib
 from collections.abc import AsyncIterator
 
 import pytest
-from tests.registry.real.test_initial_sync import AGENT, CALLS, WORK
 
 import zmesh
+from tests.registry.real.test_initial_sync import AGENT, CALLS, WORK
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import PATIENCE_S, node_of, until
 from zmesh.testing import inspect_node
