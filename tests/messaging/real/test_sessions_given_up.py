@@ -31,7 +31,7 @@ async def mute(mesh, node):
 
 
 async def renumber(mesh, node):
-    await node.call(node_of(node.network).renumber, node.network.info().incarnation + 1000)
+    await node.call(node_of(node.network).bump_incarnation, node.network.info().incarnation + 1000)
 
 
 class Listener:
