@@ -10,7 +10,7 @@ from contextlib import aclosing
 
 import pytest
 
-from tests.gateway.mcp.test_mcp import call_of, told
+from tests.gateway.mcp.test_mcp import call_of, use_tool
 from tests.gateway.mcp.test_mcp_jobs import with_tasks
 from tests.gateway.support.clients import Client
 from tests.gateway.support.office import report as durable
@@ -425,7 +425,7 @@ async def test_no_act_is_done_with_a_token_that_was_just_revoked(desk, frontend)
 @at_desk
 async def test_nothing_reaches_a_token_between_its_revocation_and_the_next_poll(desk):
     chair, token = await desk.network.register_agent(), desk.token("anna")
-    await told(desk, token, "who")
+    await use_tool(desk, token, "who")
     async with (
         Attempt(desk, "http", token, "GET /v1/listen/", "news") as events,
         Attempt(desk, "websocket", token, "join", '{"group": "news"}') as socket,
@@ -489,7 +489,7 @@ async def test_capabilities_are_offered_whenever_they_are_allowed(desk):
 
     token = desk.token("anna", roles=["guest"])
     await desk.network.apply_policy(policy("guest", ["offer page"]))
-    await told(desk, token, "who")
+    await use_tool(desk, token, "who")
     client = await Client(desk).begin(token=token, capabilities=["page"])
     assert offered() == [True, False]
     await desk.network.apply_policy(policy("guest", ["offer anna"]))
@@ -564,9 +564,9 @@ async def test_a_durable_message_that_an_assistant_may_no_longer_read_is_not_tak
     await asyncio.sleep(1.0)
     await desk.network.apply_policy(policy("guest", ["read door"]))
     await asyncio.sleep(1.0)
-    assert (await told(desk, token, "read"))["result"] == []
+    assert (await use_tool(desk, token, "read"))["result"] == []
     await desk.network.apply_policy(b"")
-    assert [letter["text"] for letter in (await told(desk, token, "read", wait_s=60))["result"]] == ["secret"]
+    assert [letter["text"] for letter in (await use_tool(desk, token, "read", wait_s=60))["result"]] == ["secret"]
 
 
 # -- what a write reveals ----------------------------------------------------------------------------------------------
@@ -595,7 +595,7 @@ async def test_the_answer_to_a_write_is_the_same_whatever_a_key_holds_that_may_n
     writes = [
         http("POST", "/v1/counter/{}?add=0"),
         socket("add"),
-        lambda key: told(desk, token, "put", key=key, text=""),
+        lambda key: use_tool(desk, token, "put", key=key, text=""),
     ]
     for method in ("PUT", "DELETE"):
         writes += [http(method, "/v1/state/{}"), http(method, "/v1/state/{}?strong=true")]

@@ -21,7 +21,7 @@ import zmesh
 from tests.gateway.support.gateways import new_token, shown
 from tests.gateway.support.simulated import at_desk
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
-from zmesh.gateway.server import BACKLOG, CertificateFiles, CertificateRenewal, ServerSettings, serving
+from zmesh.gateway.server import BACKLOG, CertificateFiles, ServerSettings, WebCertificateRenewal, serving
 from zmesh.security import Keystore
 from zmesh.security.crypto.tls_certificates import WebAuthority
 
@@ -266,7 +266,7 @@ async def test_a_certificate_that_could_not_be_renewed_is_tried_again_soon(desk,
 
     monkeypatch.setattr("asyncio.to_thread", in_place)
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
-    tasks.supervise("renewing", CertificateRenewal(lambda: 1 // (len(attempts) - 1), every_s=10.0).run)
+    tasks.supervise("renewing", WebCertificateRenewal(lambda: 1 // (len(attempts) - 1), every_s=10.0).run)
     await asyncio.sleep(15.0)
     await tasks.close()
     assert [round(each - attempts[0]) for each in attempts] == [0, 0]

@@ -101,6 +101,8 @@ def exposition(network: AgentNetwork, accept: str, jobs: Sequence[JobCounts] = (
 
 
 class _Scrape(Collector):
+    """A collector with the metrics of one scrape, which were computed before."""
+
     def __init__(self, metrics: list[Metric]) -> None:
         self._metrics = metrics
 

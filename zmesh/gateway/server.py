@@ -106,7 +106,7 @@ class IdleConnections:
         return oldest is not None
 
 
-class _Connection(H11Protocol):
+class _HttpConnection(H11Protocol):
     """A connection with a time limit for its request: clients without a token must not use up the node's open files."""
 
     def __init__(self, idle: IdleConnections, **arguments: Any) -> None:
@@ -194,7 +194,7 @@ class _Server(uvicorn.Server):
         loop = asyncio.get_running_loop()
         context = self.config.ssl
         idle = IdleConnections()
-        connect = partial(_Connection, idle, config=self.config, server_state=self.server_state, app_state={})
+        connect = partial(_HttpConnection, idle, config=self.config, server_state=self.server_state, app_state={})
         for each in sockets or []:
             if context is None:
                 self.servers.append(await loop.create_server(connect, sock=each, backlog=BACKLOG))
@@ -208,7 +208,7 @@ class _Server(uvicorn.Server):
         await self._tasks.supervise("the HTTP server", super().main_loop)
 
     async def _accept(
-        self, listener: socket.socket, context: ssl.SSLContext, connect: Callable[[], _Connection]
+        self, listener: socket.socket, context: ssl.SSLContext, connect: Callable[[], _HttpConnection]
     ) -> None:
         """Do a limited number of TLS handshakes at a time. Further clients wait in the system's backlog, at no cost."""
         loop = asyncio.get_running_loop()
@@ -241,7 +241,7 @@ class _Server(uvicorn.Server):
         await super().shutdown(sockets)
 
 
-async def _handshake(accepted: socket.socket, context: ssl.SSLContext, connect: Callable[[], _Connection]) -> None:
+async def _handshake(accepted: socket.socket, context: ssl.SSLContext, connect: Callable[[], _HttpConnection]) -> None:
     try:
         await asyncio.get_running_loop().connect_accepted_socket(
             connect, accepted, ssl=context, ssl_handshake_timeout=HEADER_TIMEOUT_S
@@ -337,7 +337,7 @@ async def _tls(gateway: Gateway, settings: ServerSettings) -> ssl.SSLContext:
         return CertificateFiles(settings.certificate, settings.key, report).context
     issue = _issuer(network)
     certificate = await asyncio.to_thread(issue)
-    gateway.tasks.supervise("renewing the gateway's certificate", CertificateRenewal(issue).run)
+    gateway.tasks.supervise("renewing the gateway's certificate", WebCertificateRenewal(issue).run)
     return CertificateFiles(certificate).context
 
 
@@ -358,7 +358,7 @@ def _issuer(network: AgentNetwork) -> Callable[[], Path]:
     return lambda: keystore.issue_web_certificate(info.node_id, hosts)
 
 
-class CertificateRenewal:
+class WebCertificateRenewal:
     """Issues a new certificate each month."""
 
     def __init__(self, issue: Callable[[], Path], every_s: float = RENEWAL_INTERVAL_S) -> None:

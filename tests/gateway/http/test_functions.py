@@ -14,7 +14,7 @@ import pytest
 from mcp.client.streamable_http import streamable_http_client
 
 import zmesh
-from tests.gateway.mcp.test_mcp import META, call_of, told
+from tests.gateway.mcp.test_mcp import META, call_of, use_tool
 from tests.gateway.support.clients import Client
 from tests.gateway.support.gateways import gateway, new_token, shown
 from tests.gateway.support.shop import FUNCTIONS, label
@@ -129,7 +129,7 @@ async def test_an_agent_that_poses_as_a_function_forges_no_events_and_spoils_no_
     await pose(desk, "broken", b"1", arguments={"properties": 5})
     assert b'event: result\ndata: {"a":1}\n\n' in (await post(desk, token, "pretty", {}, **EVENTS))[2]
     assert (await post(desk, token, "forger", {}, **EVENTS))[0] == 502
-    listed = [each["name"] for each in (await told(desk, token, "describe"))["result"]]
+    listed = [each["name"] for each in (await use_tool(desk, token, "describe"))["result"]]
     assert listed == ["forger", "label", "pretty", "shop.reserve", "spell"]
 
 
@@ -156,7 +156,7 @@ async def test_work_goes_to_whoever_is_free(desk, frontend, concurrency, apart_s
             async with await Client(desk).begin(token=token) as client:
                 return (await client.ask("request", to="work", text="{}"))["text"]
         arguments = {"name": "work"} if frontend == "call" else {"to": "work", "text": "{}"}
-        return (await told(desk, token, frontend, **arguments))["result"]
+        return (await use_tool(desk, token, frontend, **arguments))["result"]
 
     assert sorted(map(float, await asyncio.gather(*map(call, range(8)))))[:7] == [0.1] * 7
 
@@ -186,8 +186,8 @@ async def test_a_token_sees_only_the_functions_that_it_may_ask_at_every_frontend
     seen["tools"] = await rpc(desk, token, "*", "tools/list")
     seen["no tool"] = await rpc(desk, token, "*", "tools/call", name="nothing")
     for tool, arguments in (("who", {}), ("describe", {}), ("call", {"name": "shop.x"})):
-        seen[tool] = await told(desk, token, tool, **arguments)
-    seen["ask"] = await told(desk, token, "ask", to="shop.x", text="")
+        seen[tool] = await use_tool(desk, token, tool, **arguments)
+    seen["ask"] = await use_tool(desk, token, "ask", to="shop.x", text="")
     for place, content in seen.items():
         assert ("shop.reserve" in repr(content), "spell" in repr(content)) == (True, False), place
     assert "error" in await rpc(desk, token, "*", "tools/call", name="spell", arguments={"words": []})
@@ -200,7 +200,9 @@ async def test_an_unknown_name_gets_the_nearest_ones(desk):
     token = await open_shop(desk)
     status, _, content, _ = await post(desk, token, "Lable", {})
     assert (status, "did you mean 'label'?" in json.loads(content)["text"]) == (404, True)
-    assert await told(desk, token, "call", name="spel") == "no node serves the function 'spel'; did you mean 'spell'?"
+    assert (
+        await use_tool(desk, token, "call", name="spel") == "no node serves the function 'spel'; did you mean 'spell'?"
+    )
 
 
 @at_desk
@@ -209,7 +211,7 @@ async def test_an_unknown_name_hints_at_a_one_way_connection_and_does_not_name_i
     node_of(desk.network).plane.runtime.incidents.begin(
         zmesh.IncidentKind.ONE_SIDED, source="laptop", reason="laptop is hidden"
     )
-    for text in (await post(desk, token, "none", {}))[2].decode(), await told(desk, token, "call", name="none"):
+    for text in (await post(desk, token, "none", {}))[2].decode(), await use_tool(desk, token, "call", name="none"):
         assert ("only one direction: 'zmesh doctor'" in text, "laptop" in text) == (True, False)
 
 
@@ -217,7 +219,7 @@ async def test_an_unknown_name_hints_at_a_one_way_connection_and_does_not_name_i
 async def test_metadata_replaces_nothing_that_zmesh_says_of_an_agent(desk):
     forged = {"id": "gpu-1", "on": "laptop", "can": "all", "you": "true"}
     await desk.network.register_agent(4711, ["draw"], metadata=forged)
-    listed = (await told(desk, desk.token(), "who"))["result"]
+    listed = (await use_tool(desk, desk.token(), "who"))["result"]
     assert {"id": 4711, "can": ["draw"], "on": "desk", "says_of_itself": forged} in listed
 
 
@@ -286,19 +288,19 @@ async def test_the_official_client_calls_typed_functions(tmp_path, mode):
 @at_desk
 async def test_an_assistant_describes_and_calls_functions(desk):
     token = await open_shop(desk)
-    listed = (await told(desk, token, "describe"))["result"]
+    listed = (await use_tool(desk, token, "describe"))["result"]
     assert listed[1] == {
         "name": "shop.reserve",
         "takes": ["lines"],
         "description": "Reserve goods. It crashes without any.",
     }
-    assert (await told(desk, token, "describe", name="shop.reserve"))["result"]["raises"] == ["OutOfStock"]
+    assert (await use_tool(desk, token, "describe", name="shop.reserve"))["result"]["raises"] == ["OutOfStock"]
     for arguments in ({"lines": [{"item": "jam"}]}, '{"lines": [{"item": "jam"}]}'):
-        assert await told(desk, token, "call", name="shop.reserve", arguments=arguments) == {"result": 1}
+        assert await use_tool(desk, token, "call", name="shop.reserve", arguments=arguments) == {"result": 1}
     tea = {"lines": [{"item": "tea"}]}
-    assert await told(desk, token, "call", name="shop.reserve", arguments=tea) == "OutOfStock: no tea"
-    assert "has not run" in await told(desk, token, "call", name="label")
-    failed = await told(desk, token, "call", name="spell", arguments={"words": ["a", "fail"]})
+    assert await use_tool(desk, token, "call", name="shop.reserve", arguments=tea) == "OutOfStock: no tea"
+    assert "has not run" in await use_tool(desk, token, "call", name="label")
+    failed = await use_tool(desk, token, "call", name="spell", arguments={"words": ["a", "fail"]})
     assert ("no ink" in failed, '["a"]' in failed) == (True, True)
 
 
@@ -309,7 +311,7 @@ async def test_an_endless_stream_is_stopped_for_an_assistant(desk):
             yield "x" * (MAX_COLLECTED_BYTES // 4)
 
     await desk.network.serve(endless)
-    assert "ask for less" in await told(desk, desk.token(), "call", name="endless")
+    assert "ask for less" in await use_tool(desk, desk.token(), "call", name="endless")
     await asyncio.sleep(1.0)
     assert desk.network.statistics().handlers_running == 0
 

@@ -70,7 +70,7 @@ async def test_the_official_client_is_satisfied(tmp_path: Path, mode: str) -> No
 
 
 @pytest.mark.parametrize(
-    ("tool", "arguments", "told"),
+    ("tool", "arguments", "expected"),
     [
         ("ask", {"to": 7, "text": "hi"}, '"result": "hi"'),  # as 'who' writes an id
         ("ask", {"to": "7", "text": "hi", "timeout_s": "5"}, '"result": "hi"'),
@@ -86,12 +86,12 @@ async def test_the_official_client_is_satisfied(tmp_path: Path, mode: str) -> No
 )
 @in_loop
 async def test_a_tool_takes_what_can_be_meant_and_explains_the_rest(
-    tmp_path: Path, tool: str, arguments: dict[str, object], told: str
+    tmp_path: Path, tool: str, arguments: dict[str, object], expected: str
 ) -> None:
     async with gateway(tmp_path) as (network, client):
         await network.register_agent(7, handler=lambda message: message.payload)
         async with assistant(client, new_token(network, "ada")) as ada:
-            assert told in (await ada.call_tool(tool, arguments)).content[0].text
+            assert expected in (await ada.call_tool(tool, arguments)).content[0].text
 
 
 @in_loop
@@ -104,14 +104,14 @@ async def test_an_assistant_hears_how_far_an_agent_is(tmp_path: Path) -> None:
             return b"done"
 
         await network.register_agent(7, ["work"], handler=work)
-        told: list[tuple[float, str | None]] = []
+        reports: list[tuple[float, str | None]] = []
 
-        async def tell(progress: float, total: float | None, text: str | None) -> None:
-            told.append((progress, text))
+        async def on_progress(progress: float, total: float | None, text: str | None) -> None:
+            reports.append((progress, text))
 
         async with assistant(client, new_token(network)) as ada:
-            await ada.call_tool("ask", {"to": "work", "text": ""}, progress_callback=tell)
-        assert told == [(1, "half"), (2, "75%")]
+            await ada.call_tool("ask", {"to": "work", "text": ""}, progress_callback=on_progress)
+        assert reports == [(1, "half"), (2, "75%")]
 
 
 @in_loop
@@ -289,7 +289,7 @@ def call_of(tool, **arguments):
     return json.dumps({"id": 1, "method": "tools/call", "params": params}).encode()
 
 
-async def told(desk, token, tool, **arguments):
+async def use_tool(desk, token, tool, **arguments):
     """What a tool says; a text if it has failed."""
     result = json.loads((await desk.call("POST", "/mcp", token, call_of(tool, **arguments)))[1])["result"]
     return result["content"][0]["text"] if result["isError"] else json.loads(result["content"][0]["text"])
@@ -302,7 +302,7 @@ def texts(answer, field="result"):
 @at_desk
 async def test_an_assistant_leaves_the_mesh_when_its_token_is_revoked(desk):
     for _ in range(2):
-        await told(desk, desk.token("bob"), "read")
+        await use_tool(desk, desk.token("bob"), "read")
         assert desk.network.registry.agents(capability="bob") != []
         desk.revoke("bob")
         await asyncio.sleep(TOKEN_CHECK_S + 1)
@@ -311,12 +311,12 @@ async def test_an_assistant_leaves_the_mesh_when_its_token_is_revoked(desk):
 
 @at_desk
 async def test_an_assistant_with_a_new_token_has_only_the_rights_of_that_token(desk):
-    assert await told(desk, desk.token("bob"), "put", key="door", text="1234") == {"result": "written"}
+    assert await use_tool(desk, desk.token("bob"), "put", key="door", text="1234") == {"result": "written"}
     desk.revoke("bob")
     bob = desk.token("bob", may=["ask shout"])
-    assert "does not allow to read door" in await told(desk, bob, "get", key="door")
+    assert "does not allow to read door" in await use_tool(desk, bob, "get", key="door")
     await asyncio.sleep(TOKEN_CHECK_S + 1)
-    assert await told(desk, bob, "ask", to="shout", text="a") == {"result": "A"}
+    assert await use_tool(desk, bob, "ask", to="shout", text="a") == {"result": "A"}
 
 
 @pytest.mark.parametrize("more", [{}, {"not_listed": 1}])
@@ -325,7 +325,7 @@ async def test_a_list_that_is_cut_says_so(desk, more):
     keys = [f"{number:03}" for number in range(MAX_LISTED + len(more))]
     for key in keys:
         await desk.network.state.put(key, b"")
-    assert await told(desk, desk.token(), "keys") == {"result": keys[:MAX_LISTED], **more}
+    assert await use_tool(desk, desk.token(), "keys") == {"result": keys[:MAX_LISTED], **more}
 
 
 @pytest.mark.slow
@@ -333,41 +333,41 @@ async def test_a_list_that_is_cut_says_so(desk, more):
 async def test_an_assistant_reads_only_so_many_messages_at_once_and_waits_only_so_long(desk):
     bob, loop = desk.token("bob"), asyncio.get_running_loop()
     began = loop.time()
-    assert await told(desk, bob, "read", wait_s=MAX_WAIT_S + 10) == {"result": []}
+    assert await use_tool(desk, bob, "read", wait_s=MAX_WAIT_S + 10) == {"result": []}
     assert loop.time() - began == pytest.approx(MAX_WAIT_S, abs=1)
     for _ in range(MAX_MESSAGES + 1):
         await (await desk.network.register_agent()).send(zmesh.Capability("bob"), b"hi")
     await asyncio.sleep(1.0)
-    first = await told(desk, bob, "read")
+    first = await use_tool(desk, bob, "read")
     assert (len(first["result"]), first["unread_messages"]) == (MAX_MESSAGES, 1)
-    assert len((await told(desk, bob, "read"))["result"]) == 1
+    assert len((await use_tool(desk, bob, "read"))["result"]) == 1
 
 
 @at_desk
 async def test_a_request_waits_for_its_one_answer_however_often_the_assistant_reads(desk):
     bob = desk.token("bob")
-    await told(desk, bob, "read")
+    await use_tool(desk, bob, "read")
     asking = asyncio.ensure_future((await desk.network.register_agent()).request(zmesh.Capability("bob"), b"well?"))
-    (message,) = (await told(desk, bob, "read", wait_s=1))["result"]
+    (message,) = (await use_tool(desk, bob, "read", wait_s=1))["result"]
     number = message["message"]
-    assert await told(desk, bob, "read") == {"result": []}
-    assert "there is no message" in await told(desk, bob, "answer", message=number + 1, text="")
-    assert await told(desk, bob, "answer", message=number, text="yes") == {"result": "answered"}
-    assert "does not wait for an answer" in await told(desk, bob, "answer", message=number, text="no")
+    assert await use_tool(desk, bob, "read") == {"result": []}
+    assert "there is no message" in await use_tool(desk, bob, "answer", message=number + 1, text="")
+    assert await use_tool(desk, bob, "answer", message=number, text="yes") == {"result": "answered"}
+    assert "does not wait for an answer" in await use_tool(desk, bob, "answer", message=number, text="no")
     assert (await asking).payload == b"yes"
 
 
 @at_desk
 async def test_messages_whose_answer_could_not_be_sent_come_again(desk):
     bob = desk.token("bob")
-    await told(desk, bob, "read")
+    await use_tool(desk, bob, "read")
     await (await desk.network.register_agent()).send(zmesh.Capability("bob"), b"hi")
     reading = desk.begin("POST", "/mcp", bob, call_of("read"), **ACCEPT)
     await asyncio.sleep(0.1)
-    assert "unread_messages" not in await told(desk, bob, "keys")
+    assert "unread_messages" not in await use_tool(desk, bob, "keys")
     reading.said.put_nowait({"type": "http.disconnect"})  # while that event is written
     await reading.task
-    assert texts(await told(desk, bob, "read")) == ["hi"]
+    assert texts(await use_tool(desk, bob, "read")) == ["hi"]
 
 
 @at_desk
@@ -402,13 +402,13 @@ async def test_the_headers_by_which_a_proxy_decides_must_match_the_message(desk,
 async def test_an_assistant_finds_agents_publishes_and_reads_shared_values(desk):
     bob, member = desk.token("bob"), await desk.network.register_agent(8)
     await member.join_group("news")
-    agents = (await told(desk, bob, "who"))["result"]
+    agents = (await use_tool(desk, bob, "who"))["result"]
     assert [(each["can"], "you" in each) for each in agents] == [(["shout"], False), ([], False), (["bob"], True)]
-    assert await told(desk, bob, "publish", group="news", text="hi") == {"result": "published"}
+    assert await use_tool(desk, bob, "publish", group="news", text="hi") == {"result": "published"}
     assert (await anext(member)).payload == b"hi"
-    await told(desk, bob, "put", key="door", text="1234")
-    assert await told(desk, bob, "get", key="door") == {"result": {"versioned": "1234"}}
-    assert "no agent has the capability 'fly' now" in await told(desk, bob, "send", to="fly", text="")
+    await use_tool(desk, bob, "put", key="door", text="1234")
+    assert await use_tool(desk, bob, "get", key="door") == {"result": {"versioned": "1234"}}
+    assert "no agent has the capability 'fly' now" in await use_tool(desk, bob, "send", to="fly", text="")
 
 
 @at_desk
@@ -418,9 +418,11 @@ async def test_a_tool_is_cancelled_when_its_caller_disconnects(desk):
     await asyncio.sleep(1.0)
     reading.said.put_nowait({"type": "http.disconnect"})
     await asyncio.sleep(1.0)
-    assert (await told(desk, desk.token("ada"), "send", to="bob", text="hi"))["result"].startswith("kept, and on its")
-    (message,) = (await told(desk, bob, "read", wait_s=5))["result"]
-    assert "does not wait for an answer" in await told(desk, bob, "answer", message=message["message"], text="")
+    assert (await use_tool(desk, desk.token("ada"), "send", to="bob", text="hi"))["result"].startswith(
+        "kept, and on its"
+    )
+    (message,) = (await use_tool(desk, bob, "read", wait_s=5))["result"]
+    assert "does not wait for an answer" in await use_tool(desk, bob, "answer", message=message["message"], text="")
 
 
 # -- callers that have gone --------------------------------------------------------------------------------------------
@@ -429,17 +431,17 @@ async def test_a_tool_is_cancelled_when_its_caller_disconnects(desk):
 @at_desk
 async def test_only_the_latest_read_gets_a_message(desk):
     bob, speaker = desk.token("bob"), await desk.network.register_agent()
-    first = asyncio.ensure_future(told(desk, bob, "read", wait_s=600))
+    first = asyncio.ensure_future(use_tool(desk, bob, "read", wait_s=600))
     await asyncio.sleep(1.0)
     given_up = desk.begin("POST", "/mcp", bob, call_of("read", wait_s=600), **ACCEPT)
     assert await asyncio.wait_for(first, 1.0) == {"result": []}
-    reading = asyncio.ensure_future(told(desk, bob, "read", wait_s=5))
+    reading = asyncio.ensure_future(use_tool(desk, bob, "read", wait_s=5))
     await asyncio.sleep(0.1)
     await speaker.send(zmesh.Capability("bob"), b"hi")
     assert texts(await reading) == ["hi"]
     given_up.said.put_nowait({"type": "http.disconnect"})  # which says nothing about the later call
     await given_up.task
-    assert await told(desk, bob, "read") == {"result": []}
+    assert await use_tool(desk, bob, "read") == {"result": []}
 
 
 @pytest.mark.parametrize("how", ["sent", "published", "asked"])
@@ -451,20 +453,20 @@ async def test_messages_that_went_to_a_read_after_a_wait_are_repeated_once(desk,
     say = {"sent": speaker.send, "published": speaker.publish, "asked": speaker.request}[how]
     saying = asyncio.ensure_future(say("team" if how == "published" else zmesh.Capability("bob"), b"hi"))
     await given_up
-    again = await asyncio.wait_for(told(desk, bob, "read", wait_s=600), CLIENT_TIMEOUT_S)
+    again = await asyncio.wait_for(use_tool(desk, bob, "read", wait_s=600), CLIENT_TIMEOUT_S)
     assert (texts(again), texts(again, "repeated")) == ([], ["hi"])
-    assert await told(desk, bob, "read") == {"result": []}
-    await told(desk, bob, "answer", message=again["repeated"][0]["message"], text="")
+    assert await use_tool(desk, bob, "read") == {"result": []}
+    await use_tool(desk, bob, "answer", message=again["repeated"][0]["message"], text="")
     await saying
 
 
 @at_desk
 async def test_a_message_that_the_assistant_has_seen_is_not_repeated(desk):
     bob = desk.token("bob")
-    reading = asyncio.ensure_future(told(desk, bob, "read", wait_s=600))
+    reading = asyncio.ensure_future(use_tool(desk, bob, "read", wait_s=600))
     await asyncio.sleep(2 * CLIENT_TIMEOUT_S)
     await (await desk.network.register_agent()).send(zmesh.Capability("bob"), b"hi")
-    assert await told(desk, bob, "read", seen=(await reading)["result"][0]["message"]) == {"result": []}
+    assert await use_tool(desk, bob, "read", seen=(await reading)["result"][0]["message"]) == {"result": []}
 
 
 @pytest.mark.parametrize(("kept", "size"), [(MAX_PUBLISHED, 4), (8, 1024 * 1024)])
@@ -475,7 +477,7 @@ async def test_a_closed_assistant_holds_up_no_group_and_learns_what_it_has_misse
     for number in range(kept + 30):
         await speaker.publish("team", (b"%d" % number).ljust(size))
     await asyncio.sleep(1.0)
-    first = await told(desk, bob, "read")
+    first = await use_tool(desk, bob, "read")
     assert (int(texts(first)[0]), first["missed_messages"]) == (30, 30)
 
 
@@ -483,7 +485,7 @@ async def test_a_closed_assistant_holds_up_no_group_and_learns_what_it_has_misse
 @at_desk
 async def test_senders_do_not_wait_for_a_closed_assistant_and_durable_messages_do(desk, held, size):
     bob, speaker = desk.token("bob"), await desk.network.register_agent()
-    await told(desk, bob, "read")
+    await use_tool(desk, bob, "read")
     async with asyncio.timeout(5.0):
         for _ in range(held + 40):
             await speaker.send(zmesh.Capability("bob"), bytes(size))
@@ -491,7 +493,7 @@ async def test_senders_do_not_wait_for_a_closed_assistant_and_durable_messages_d
         await speaker.request(zmesh.Capability("bob"), bytes(size))
     await speaker.send(zmesh.Capability("bob"), bytes(size), durable=True)
     await asyncio.sleep(1.0)
-    assert (await told(desk, bob, "keys"))["unread_messages"] == held + 1
+    assert (await use_tool(desk, bob, "keys"))["unread_messages"] == held + 1
 
 
 # -- the protocol ------------------------------------------------------------------------------------------------------

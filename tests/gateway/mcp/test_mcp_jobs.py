@@ -14,7 +14,7 @@ from mcp.client.streamable_http import streamable_http_client
 from mcp_types import CallToolResult, RequestParams, Result
 
 import zmesh
-from tests.gateway.mcp.test_mcp import told
+from tests.gateway.mcp.test_mcp import use_tool
 from tests.gateway.support.gateways import new_token, shown
 from tests.gateway.support.press import deliver, report
 from tests.gateway.support.simulated import at_desk
@@ -50,24 +50,24 @@ async def polled(desk, token, task_id):
 async def test_an_assistant_without_tasks_gets_the_id_and_follows_it_with_a_tool(desk):
     await desk.network.serve(report)
     token = desk.token("ada")
-    job = (await told(desk, token, "call", name="report", arguments={"topic": "tides", "pause_s": 30}))["job"]
-    assert await told(desk, token, "job", job=job, wait_s=5) == {
+    job = (await use_tool(desk, token, "call", name="report", arguments={"topic": "tides", "pause_s": 30}))["job"]
+    assert await use_tool(desk, token, "job", job=job, wait_s=5) == {
         "job": job,
         "function": "report",
         "state": "running",
         "progress": "half",
     }
-    question = await told(desk, token, "job", job=job, wait_s=60)
+    question = await use_tool(desk, token, "job", job=job, wait_s=60)
     assert (question["question"], question["schema"]) == ("Publish?", {"type": "boolean"})
-    assert [each["job"] for each in (await told(desk, token, "job"))["result"]] == [job]
-    assert "stays open" in await told(desk, token, "job", job=job, answer="perhaps")
-    assert isinstance(await told(desk, token, "job", job=job, answer="yes", question_id="earlier"), str)
-    ended = await told(desk, token, "job", job=job, answer=True, question_id=question["question_id"], wait_s=60)
+    assert [each["job"] for each in (await use_tool(desk, token, "job"))["result"]] == [job]
+    assert "stays open" in await use_tool(desk, token, "job", job=job, answer="perhaps")
+    assert isinstance(await use_tool(desk, token, "job", job=job, answer="yes", question_id="earlier"), str)
+    ended = await use_tool(desk, token, "job", job=job, answer=True, question_id=question["question_id"], wait_s=60)
     assert (ended["state"], ended["result"]) == ("done", "all about tides")
-    assert "has not run" in await told(desk, token, "call", name="report")
+    assert "has not run" in await use_tool(desk, token, "call", name="report")
     for topic, more, expected in (("ink", {"wait_s": 5}, "failed"), ("sea", {"cancel": True}, "cancelled")):
-        job = (await told(desk, token, "call", name="report", arguments={"topic": topic}))["job"]
-        assert (await told(desk, token, "job", job=job, **more))["state"] == expected
+        job = (await use_tool(desk, token, "call", name="report", arguments={"topic": topic}))["job"]
+        assert (await use_tool(desk, token, "job", job=job, **more))["state"] == expected
 
 
 @at_desk
@@ -125,8 +125,8 @@ async def test_tasks_are_only_for_their_token_and_for_clients_that_declare_them(
         assert await asked(desk, other, method, taskId=task_id, inputResponses={}) == INVALID_PARAMS
         plain = {VERSION: CURRENT, CAPABILITIES: {}}
         assert await asked(desk, token, method, taskId=task_id, _meta=plain) == MISSING_CAPABILITY
-    assert "has no job" in await told(desk, other, "job", job=task_id, cancel=True)
-    assert (await told(desk, other, "job"))["result"] == []
+    assert "has no job" in await use_tool(desk, other, "job", job=task_id, cancel=True)
+    assert (await use_tool(desk, other, "job"))["result"] == []
     assert (await polled(desk, token, task_id))["status"] == "input_required"
 
 

@@ -117,7 +117,7 @@ def test_the_protocol_s_own_client_is_satisfied(machines: tuple[Path, Path], ver
     # The server cannot join while this has its name, so the first call comes before it has joined.
     namesake = zmesh.AgentNetwork(config_of(home, node_id="desk/assistant"))
 
-    async def tell(progress: float, total: float | None, text: str | None) -> None:
+    async def on_progress(progress: float, total: float | None, text: str | None) -> None:
         told.append(text)
         await namesake.leave_network()
 
@@ -126,7 +126,7 @@ def test_the_protocol_s_own_client_is_satisfied(machines: tuple[Path, Path], ver
         async with asyncio.timeout(PATIENCE_S), namesake, mcp.Client(server, mode=version) as client:
             assert (client.protocol_version == "2026-07-28") is (version != "legacy")
             assert {"who", "ask", "send", "read"} <= {tool.name for tool in (await client.list_tools()).tools}
-            answer = await client.call_tool("ask", {"to": "echo", "text": "hi"}, progress_callback=tell)
+            answer = await client.call_tool("ask", {"to": "echo", "text": "hi"}, progress_callback=on_progress)
             assert json.loads(answer.content[0].text) == {"result": "hi"}
             refused = await client.call_tool("ask", {"to": "nobody", "text": "hi", "timeout_s": 1})
             assert refused.is_error
@@ -318,7 +318,7 @@ def test_wrong_settings_are_said_at_once(tmp_path: Path, arguments: list[str], t
 def test_the_log_has_no_warnings_of_libraries_unless_somebody_wants_them(tmp_path: Path) -> None:
     code = """
 import logging, sys
-from zmesh.tools import assistant
+from zmesh.tools.commands import mcp as assistant
 async def serve(*_):
     logger = logging.getLogger("zeroconf")
     logger.setLevel("WARNING")  # as zeroconf does

@@ -77,6 +77,8 @@ class Part(A2AParams, frozen=True):
 
 
 class ClientMessage(A2AParams, frozen=True):
+    """A client's message. With a ``task_id``, it answers the question of that task."""
+
     message_id: Annotated[str, msgspec.Meta(min_length=1)]
     role: Literal["ROLE_USER", "ROLE_AGENT", 1, 2]
     parts: Annotated[list[Part], msgspec.Meta(min_length=1, max_length=MAX_PARTS)]
@@ -85,6 +87,8 @@ class ClientMessage(A2AParams, frozen=True):
 
 
 class SendOptions(A2AParams, frozen=True):
+    """The ``configuration`` of a message."""
+
     return_immediately: bool = False
     task_push_notification_config: Json | None = None
 

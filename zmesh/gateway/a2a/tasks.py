@@ -57,6 +57,8 @@ class TaskParams(A2AParams, frozen=True):
 
 
 class TaskFilter(A2AParams, frozen=True):
+    """The parameters of ``ListTasks``."""
+
     context_id: Name = ""
     status: str = ANY_STATE
     status_timestamp_after: Annotated[datetime, msgspec.Meta(tz=True)] = datetime.fromtimestamp(0, UTC)

@@ -105,6 +105,8 @@ class LiveMesh(Struct, frozen=True, kw_only=True):
 
 
 class _Sample(NamedTuple):
+    """The counters of one node, and the monotonic time at which they arrived."""
+
     at: float
     activity: NodeActivity
 

@@ -26,6 +26,8 @@ class GroupPaused(HandledElsewhere):
 
 
 class _JoinOptions(NamedTuple):
+    """How a group was joined, so that it can be joined again after a pause."""
+
     queue: str | None
     last_values: bool
     newest: bool = False

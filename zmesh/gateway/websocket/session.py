@@ -172,7 +172,7 @@ class ClientSession:
 
     def _may_be_sent(self, line: Line) -> bool:
         """Whether the client may still get an op that has waited. Answers stay: their requests were allowed."""
-        outgoing = msgspec.msgpack.decode(line, type=_Waiting) if isinstance(line, bytes) else _decode_waiting(line)
+        outgoing = msgspec.msgpack.decode(line, type=_WaitingOp) if isinstance(line, bytes) else _decode_waiting(line)
         if outgoing.op == "published":
             return outgoing.group is None or self.caller.may(Act.SUBSCRIBE, outgoing.group)
         is_watched = outgoing.op == "value" and outgoing.id in self._watches and bool(outgoing.seen or outgoing.other)
@@ -661,11 +661,13 @@ def _id_of(line: Line) -> int | None:
 
 
 class _Numbered(Struct):
+    """The fields that identify an op, for reading them from an invalid one."""
+
     id: int | None = None
     op: str = ""
 
 
-class _Waiting(Struct):
+class _WaitingOp(Struct):
     """What decides whether an op for the client may be sent."""
 
     op: str
@@ -676,4 +678,4 @@ class _Waiting(Struct):
     other: msgspec.Raw = msgspec.Raw()
 
 
-_decode_waiting: Final = msgspec.json.Decoder(_Waiting).decode
+_decode_waiting: Final = msgspec.json.Decoder(_WaitingOp).decode
