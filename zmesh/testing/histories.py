@@ -450,7 +450,7 @@ class _Order(NamedTuple):
 
 
 class _SearchState(NamedTuple):
-    """How far an order has come. All before ``step`` have taken effect, and of those in progress the ones in ``done``."""
+    """How far an order has come. All before ``step`` have taken effect, and so have the later ones in ``done``."""
 
     step: int
     done: int

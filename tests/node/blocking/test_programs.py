@@ -105,13 +105,13 @@ def test_a_blocked_node_does_not_keep_the_program_from_ending(worker):
 
 @pytest.mark.slow
 def test_a_first_answer_beside_a_running_node_needs_no_slow_import(worker):
-    # under load
+    # These delays must not end while the program runs, even under load.
     never = (
         "import zmesh.registry.discovery.service as a, zmesh.state.lazy_start as b; a.MDNS_DELAY_S = b.DELAY_S = 3600"
     )
     loaded = set(output_of(worker, "import sys; call(1); print(*sys.modules)", never, mdns="yes"))
-    assert "zmesh.node" in loaded
+    assert "zmesh.node.assembly" in loaded
     slow = "aiohttp cryptography ctypes.util difflib numpy opentelemetry pydantic spake2 tempfile tomllib zeroconf"
     assert loaded.isdisjoint([*slow.split(), "zmesh.gateway", "zmesh.tools"])
-    state = "coordinator.coordination core.crdt core.raft core.strong state.state state.strong state.weak_store"
-    assert loaded.isdisjoint(f"zmesh.{name}" for name in state.split())
+    state = "protocol.crdt protocol.raft protocol.kv_store state strong weak.store"
+    assert loaded.isdisjoint(["zmesh.coordinator.coordination", *(f"zmesh.state.{name}" for name in state.split())])

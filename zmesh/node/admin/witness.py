@@ -88,8 +88,8 @@ class Witness:
 
     async def have_countersigned(self, end: LogEnd) -> int:
         """Ask some nodes to countersign the present end of this node's log. Returns how many have done so."""
-        beginning = await self._own_reset()
-        asked = [self._have_signed_by(name, end, beginning) for name in self.choose()]
+        signed_reset = await self._own_reset()
+        asked = [self._have_signed_by(name, end, signed_reset) for name in self.choose()]
         return sum(await asyncio.gather(*asked))
 
     def choose(self) -> list[str]:
@@ -107,9 +107,9 @@ class Witness:
         )
         return [name for _, _, name in chosen[:WITNESSES]]
 
-    async def _have_signed_by(self, node_id: str, end: LogEnd, beginning: SignedLogReset | None) -> bool:
-        if beginning is not None:  # the witness may have been away
-            await self.send_reset(node_id, beginning)
+    async def _have_signed_by(self, node_id: str, end: LogEnd, signed_reset: SignedLogReset | None) -> bool:
+        if signed_reset is not None:  # the witness may have been away
+            await self.send_reset(node_id, signed_reset)
         report = await self._ask(node_id, lambda ticket: AskCountersignature(ticket, end.log, end.number, end.hash))
         for checkpoint, proof in self._read(report.proofs if report else (), self._runtime.node_id):
             if LogEnd(checkpoint.log, checkpoint.number, checkpoint.hash) == end and checkpoint.witness == node_id:
@@ -309,12 +309,12 @@ class SignedLogs:
         self._contradicted: dict[tuple[str, str, str], None] = {}
         self.begun: dict[str, None] = {}  # logs that were started by an accepted reset
 
-    def end(self, beginning: LogReset) -> list[str]:
+    def end(self, reset: LogReset) -> list[str]:
         """Forget the logs that have ended. Returns the nodes that they were signed for."""
         if len(self.begun) >= MAX_LOGS:
             del self.begun[next(iter(self.begun))]
-        self.begun[beginning.log] = None
-        ended = [name for name in self._logs if name[2] in beginning.ended]
+        self.begun[reset.log] = None
+        ended = [name for name in self._logs if name[2] in reset.ended]
         for name in ended:
             del self._logs[name]
         nodes = list(dict.fromkeys(name[0] for name in ended))
