@@ -20,7 +20,8 @@ from zmesh.state.strong.replica import WatchServer
 async def _asked_when_the_leader_is_lost(answers: int) -> list[str]:
     """Whom a command is sent to. ``a`` leads, and is lost; ``b`` and ``c`` believe in it for some answers more."""
     asked: list[str] = []
-    loop, ticks = asyncio.get_running_loop(), itertools.count()
+    loop = asyncio.get_running_loop()
+    ticks = itertools.count()
 
     def send(node_id: str, message: MemberRequest) -> None:
         assert isinstance(message, SubmitCommands)
@@ -32,7 +33,7 @@ async def _asked_when_the_leader_is_lost(answers: int) -> list[str]:
         answer = CommandResults(message.ticket, [b"done"]) if knows else NotLeader(message.ticket, "a", ["a", "b", "c"])
         loop.call_soon(requests.receive, node_id, answer)
 
-    # Time goes by with each look at it, a hundredth of a second in a thousand of them.
+    # Time goes by with each reading of the clock, a hundredth of a second in a thousand of them.
     requests = GroupRequests(loop, lambda: next(ticks) * 1e-5, send, lambda: ["c", "a", "b"], lambda _: ())
     for _ in range(2):
         request = requests.submit(SubmitCommands, b"command", 5.0)
@@ -42,7 +43,7 @@ async def _asked_when_the_leader_is_lost(answers: int) -> list[str]:
     return asked
 
 
-def test_who_has_just_been_lost_is_not_asked_although_others_say_that_it_leads() -> None:
+def test_a_member_that_was_just_lost_is_not_asked_although_others_name_it_as_leader() -> None:
     asked = asyncio.run(_asked_when_the_leader_is_lost(3))
     assert asked[0] == "a"
     assert len(asked) == 5
@@ -60,7 +61,8 @@ async def _asked_where_the_rest_is_not_known_yet() -> tuple[list[str], float]:
     """Whom a command is sent to, and for how long. Only ``a`` is listed, and is dead; then ``b`` is too."""
     asked: list[str] = []
     listed = ["a"]
-    loop, ticks = asyncio.get_running_loop(), itertools.count()
+    loop = asyncio.get_running_loop()
+    ticks = itertools.count()
 
     def clock() -> float:
         return next(ticks) * 1e-3
@@ -82,7 +84,7 @@ async def _asked_where_the_rest_is_not_known_yet() -> tuple[list[str], float]:
     return asked, clock() - began
 
 
-def test_who_was_lost_and_is_all_that_is_known_is_not_waited_for_as_long_as_others(
+def test_a_lost_member_that_is_the_only_known_one_gets_a_shorter_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     asked, lasted_s = asyncio.run(_asked_where_the_rest_is_not_known_yet())
@@ -93,9 +95,9 @@ def test_who_was_lost_and_is_all_that_is_known_is_not_waited_for_as_long_as_othe
     assert lasted_s > 0.9
 
 
-@pytest.mark.parametrize("is_told", [True, False])
-def test_who_runs_again_is_asked_before_who_was_lost_since(is_told: bool) -> None:
-    """Each of three members was lost within some seconds; two of them run again. Ablation: nobody tells of that."""
+@pytest.mark.parametrize("is_notified", [True, False])
+def test_a_restarted_member_is_asked_before_one_that_was_lost_since(is_notified: bool) -> None:
+    """Each of three members was lost within some seconds; two of them run again. Ablation: nobody reports that."""
 
     async def first_asked() -> str:
         asked: list[str] = []
@@ -109,14 +111,14 @@ def test_who_runs_again_is_asked_before_who_was_lost_since(is_told: bool) -> Non
         )
         for node_id in ("a", "c"):
             requests.node_lost(node_id)
-            if is_told:
+            if is_notified:
                 requests.node_restarted(node_id)
         requests.node_lost("b")
         requests.submit(SubmitCommands, b"command", 60.0)
         await asyncio.sleep(0)
         return asked[0]
 
-    assert (asyncio.run(first_asked()) != "b") is is_told
+    assert (asyncio.run(first_asked()) != "b") is is_notified
 
 
 @pytest.mark.parametrize(("knows", "answer"), [([], None), (["c"], b"done")])
@@ -189,7 +191,7 @@ def test_what_takes_longer_than_an_attempt_is_answered_and_not_sent_each_second(
 
 
 async def _answered_after_the_leader_stopped(size: int) -> float:
-    """``a`` leads and stands still; ``b`` takes it for the leader until it leads itself, after 1.5 s."""
+    """``a`` leads and is stalled; ``b`` takes it for the leader until it leads itself, after 1.5 s."""
     now = 0.0
     loop = asyncio.get_running_loop()
 
@@ -209,7 +211,7 @@ async def _answered_after_the_leader_stopped(size: int) -> float:
     return now
 
 
-def test_only_what_is_large_waits_longer_for_a_leader_that_may_stand_still() -> None:
+def test_only_large_requests_wait_longer_for_a_leader_that_may_be_stalled() -> None:
     assert asyncio.run(_answered_after_the_leader_stopped(100)) < 2.1
     assert asyncio.run(_answered_after_the_leader_stopped(module.BATCH_BYTES + 1)) > 2.9
 
@@ -218,9 +220,10 @@ def _event(revision: int) -> KeyValue:
     return KeyValue("boss", b"%d" % revision, 1, revision, revision, 0)
 
 
-async def _watch_over_a_loss(*, is_told: bool) -> tuple[list[str], list[int]]:
+async def _watch_over_a_loss(*, is_notified: bool) -> tuple[list[str], list[int]]:
     """Whom it asked, and what it saw, where the member is lost that it has asked first."""
-    members, asked = ["a", "b"], list[str]()
+    members = ["a", "b"]
+    asked = list[str]()
 
     def send(node_id: str, message: WatchKeys | CancelWatch) -> None:
         if isinstance(message, WatchKeys):
@@ -233,24 +236,24 @@ async def _watch_over_a_loss(*, is_told: bool) -> tuple[list[str], list[int]]:
         watches.receive(asked[0], KeyEvents(1, 1, [_event(1)]))
         seen = [event.mod_revision for event in await first]
         lost = asked[0]
-        if is_told:
+        if is_notified:
             watches.node_lost(lost)  # it is listed all the same, for some seconds
         else:
             members.remove(lost)
-            watches.review()
+            watches.reconcile()
         watches.receive(lost, KeyEvents(1, 9, [_event(9)]))
         watches.receive(asked[-1], KeyEvents(1, 2, [_event(1), _event(2)]))
         seen += [event.mod_revision for event in await anext(changes)]
     return asked, seen
 
 
-def test_a_watch_goes_on_with_another_member_when_a_connection_breaks() -> None:
-    asked, seen = asyncio.run(_watch_over_a_loss(is_told=True))
+def test_a_watch_continues_with_another_member_when_a_connection_breaks() -> None:
+    asked, seen = asyncio.run(_watch_over_a_loss(is_notified=True))
     assert (sorted(asked), seen) == (["a", "b"], [1, 2])
 
 
-def test_a_watch_goes_on_with_another_member_when_its_own_is_not_listed_any_more() -> None:
-    asked, seen = asyncio.run(_watch_over_a_loss(is_told=False))
+def test_a_watch_continues_with_another_member_when_its_own_is_not_listed_any_more() -> None:
+    asked, seen = asyncio.run(_watch_over_a_loss(is_notified=False))
     assert (sorted(asked), seen) == (["a", "b"], [1, 2])
 
 
@@ -277,7 +280,7 @@ async def test_a_watch_that_returns_to_a_member_skips_no_change_for_a_late_one()
 
 
 @in_loop
-async def test_a_member_is_told_that_nobody_watches_any_more() -> None:
+async def test_a_member_is_notified_that_nobody_watches_any_more() -> None:
     """It lets a node have so many watches, and no more."""
     told: list[WatchKeys | CancelWatch] = []
     watches = WatchClient(asyncio.get_running_loop(), lambda node_id, message: told.append(message), lambda: ["a"])
@@ -288,7 +291,7 @@ async def test_a_member_is_told_that_nobody_watches_any_more() -> None:
     assert told == [WatchKeys(1, "boss", False, 1), CancelWatch(1)]
 
 
-def test_a_watch_may_end_while_others_are_told() -> None:
+def test_a_watch_may_end_while_others_are_notified() -> None:
     store = KeyValueStore()
     watches = WatchServer(store)
     told: list[str] = []

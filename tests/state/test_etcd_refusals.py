@@ -32,7 +32,7 @@ ENDED = '"code":16,"message":"etcdserver: invalid auth token"'
         ("[]", MemberUnavailable, "says"),
     ],
 )
-def test_a_refusal_is_told_as_what_it_is_in_the_form_of_each_version(answer: str, kind: type, words: str) -> None:
+def test_a_refusal_raises_the_right_error_in_the_form_of_each_version(answer: str, kind: type, words: str) -> None:
     error = failure_of("http://etcd:2379", answer.encode())
     assert isinstance(error, kind)
     assert words in str(error)
@@ -46,7 +46,9 @@ def test_a_refusal_is_told_as_what_it_is_in_the_form_of_each_version(answer: str
 @in_loop
 async def test_a_lease_is_held_where_renewals_take_a_token_and_it_ends(status: int, answer: str) -> None:
     """As from etcd 3.4.45, 3.5.30 and 3.6.9 on."""
-    now, tokens, numbers = 0.0, 0, iter((7, 8))
+    now = 0.0
+    tokens = 0
+    numbers = iter((7, 8))
 
     async def authenticate(_request: web.Request) -> web.Response:
         nonlocal tokens
@@ -65,7 +67,8 @@ async def test_a_lease_is_held_where_renewals_take_a_token_and_it_ends(status: i
         nonlocal now
         lost = asyncio.Event()
         leases = [await store.grant(1.0, PATIENCE_S, lost.set) for _ in range(2)]
-        ends_at, now = leases[1].ends_at, leases[1].renew_at
+        ends_at = leases[1].ends_at
+        now = leases[1].renew_at
         await until(lambda: lost.is_set() or leases[1].ends_at > ends_at, "it is renewed")
         assert not lost.is_set()
 
@@ -100,7 +103,8 @@ async def test_a_lease_that_an_answer_leaves_out_has_not_ended(answered: int) ->
 
 @in_loop
 async def test_an_etcd_that_refuses_to_serve_is_absent_until_it_answers() -> None:
-    now, is_back = 0.0, False
+    now = 0.0
+    is_back = False
 
     async def authenticate(_request: web.Request) -> web.Response:
         return web.json_response({"token": "x"})
@@ -176,7 +180,8 @@ def test_a_token_that_is_never_accepted_ends_with_the_words_of_etcd(monkeypatch:
 @in_loop
 async def test_a_late_refusal_of_the_old_token_keeps_the_new_one() -> None:
     """etcd takes long to check a password: each request would have it checked again."""
-    tokens, refused = 0, 0
+    tokens = 0
+    refused = 0
     is_renewed = asyncio.Event()
 
     async def authenticate(_request: web.Request) -> web.Response:
@@ -222,8 +227,9 @@ async def test_a_watch_begins_however_long_the_password_is_checked(monkeypatch: 
 
 
 @in_loop
-async def test_who_waits_for_a_login_is_told_that_the_node_leaves() -> None:
-    is_asked, never = asyncio.Event(), asyncio.Event()
+async def test_a_call_that_waits_for_a_login_fails_when_the_node_leaves() -> None:
+    is_asked = asyncio.Event()
+    never = asyncio.Event()
 
     async def authenticate(_request: web.Request) -> web.Response:
         is_asked.set()
@@ -265,7 +271,7 @@ async def test_a_lease_counts_from_the_question_and_not_from_the_answer() -> Non
 
 
 @in_loop
-async def test_a_quiet_watch_goes_on_from_the_last_revision_that_it_was_told() -> None:
+async def test_a_quiet_watch_continues_from_the_last_revision_that_it_received() -> None:
     """What was before may be compacted meanwhile."""
     asked: list[int] = []
 

@@ -58,7 +58,10 @@ def test_they_hold_it_in_the_order_in_which_they_came() -> None:
 
 def tokens_of_holders(seed: int) -> list[int]:
     """The token of each who comes to hold the lock, while some come, and some go."""
-    some, random, tokens, held = Contenders(40), Random(seed), dict[int, int](), list[int]()
+    some = Contenders(40)
+    random = Random(seed)
+    tokens = dict[int, int]()
+    held = list[int]()
     for _ in range(200):
         lease = random.choice([random.randint(1, 40), some.holder])
         if random.random() < 0.7 and lease in some.store.leases:

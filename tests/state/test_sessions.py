@@ -68,7 +68,8 @@ class Group:
             asyncio.get_running_loop().call_soon(self.catch_up)
 
     def catch_up(self) -> None:
-        late, self.late = self.late, []
+        late = self.late
+        self.late = []
         for answer in late:
             self.requests.receive("a", answer)
 

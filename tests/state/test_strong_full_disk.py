@@ -43,7 +43,8 @@ async def test_a_value_that_does_not_fit_fails_early_and_names_the_disks(mesh):
 @directed
 async def test_followers_use_their_headroom_for_a_value_that_the_leader_has_stored(mesh, monkeypatch):
     leader, *followers = await three_voters(mesh)
-    persist, asked = SimulatedMemberDisk.persist, []
+    persist = SimulatedMemberDisk.persist
+    asked = []
 
     def with_headroom(disk, effect, *, may_use_headroom):
         asked.append(may_use_headroom)

@@ -22,7 +22,8 @@ async def test_a_long_log_is_applied_in_parts_and_reads_wait_for_all_of_it(mesh,
 
     await node.call(write)
     await node.leave()
-    apply, turns = KeyValueStore.apply, [0]
+    apply = KeyValueStore.apply
+    turns = [0]
 
     def counted(store, index, command):
         if not turns[-1]:

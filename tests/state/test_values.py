@@ -23,7 +23,8 @@ class Watched:
 
     def __init__(self) -> None:
         self.now_ms = 0
-        self.here, self.there = Shard("a"), Shard("b")
+        self.here = Shard("a")
+        self.there = Shard("b")
         self.view = PartsView(KEY, ItemKind.MAP, self.parts, self.decode, lambda: self.now_ms)
 
     def parts(self, items: Items) -> dict[bytes, bytes | int]:
@@ -32,12 +33,13 @@ class Watched:
     def decode(self, name: bytes, data: bytes | int) -> tuple[bytes, Any]:
         return name, decode_value(data)
 
-    def change(self, chance: random.Random) -> None:
-        shard, name = chance.choice([self.here, self.there]), b"%d" % chance.randrange(30)
-        what = chance.randrange(10)
+    def change(self, rng: random.Random) -> None:
+        shard = rng.choice([self.here, self.there])
+        name = b"%d" % rng.randrange(30)
+        what = rng.randrange(10)
         if what < 5:
-            expires_ms = self.now_ms + chance.randrange(1, 50) if chance.random() < 0.3 else 0
-            shard.put(KEY, ItemKind.MAP, name, encode_value(chance.choice(VALUES)), chance.randrange(99), expires_ms)
+            expires_ms = self.now_ms + rng.randrange(1, 50) if rng.random() < 0.3 else 0
+            shard.put(KEY, ItemKind.MAP, name, encode_value(rng.choice(VALUES)), rng.randrange(99), expires_ms)
         elif what < 7:
             shard.discard(KEY, ItemKind.MAP, name)
         elif what < 8:
@@ -45,9 +47,9 @@ class Watched:
         elif shard.begin_commit() is not None:
             shard.committed()
             join(*((self.here, self.there) if shard is self.there else (self.there, self.here)))
-        if chance.random() < 0.05:
+        if rng.random() < 0.05:
             shard.expire(self.now_ms - 20)
-        if chance.random() < 0.01:
+        if rng.random() < 0.01:
             self.here.delete(KEY)
 
     def agrees(self) -> bool:
@@ -59,10 +61,11 @@ class Watched:
 def test_a_view_has_what_a_reader_of_everything_finds(most: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(crdt, "MAX_FOLLOWED", most)
     for seed in range(50):
-        watched, chance = Watched(), random.Random(seed)
+        watched = Watched()
+        rng = random.Random(seed)
         for step in range(200):
-            watched.change(chance)
-            if chance.random() < 0.5:
+            watched.change(rng)
+            if rng.random() < 0.5:
                 assert watched.agrees(), f"seed {seed}, step {step}"
         watched.view.close()
         assert not watched.here.followers

@@ -49,8 +49,11 @@ class Group:
     """A group whose changes take effect at once."""
 
     def __init__(self, voters: str = "a", choices: Mapping[str, bool] = {}, counts: Mapping[str, int] = {}) -> None:
-        self.present, self.now = Configuration(tuple(voters.split())), 0.0
-        self.planner, self.seating, self.counts = VoterPlanner(VoterSettings()), VoterPlan((), choices), counts
+        self.present = Configuration(tuple(voters.split()))
+        self.now = 0.0
+        self.planner = VoterPlanner(VoterSettings())
+        self.voter_plan = VoterPlan((), choices)
+        self.counts = counts
 
     def after(self, seconds: int, there: str, damaged: Sequence[str] = (), *, are_ready: bool = True) -> str:
         """The voters after these nodes have been up for so long."""
@@ -58,7 +61,7 @@ class Group:
         for _ in range(seconds):
             self.now += 1
             ready = dict.fromkeys(self.present.learners, are_ready)
-            if plan := self.planner.review(self.now, self.present, nodes, ready, damaged, self.seating):
+            if plan := self.planner.plan_next(self.now, self.present, nodes, ready, damaged, self.voter_plan):
                 assert plan.voters == self.present.voters or set(plan.voters) <= {node.name for node in nodes}
                 self.present = Configuration(*plan)
         return " ".join(sorted(self.present.voters))
@@ -188,18 +191,22 @@ def test_a_relayed_node_does_not_replace_a_missing_voter() -> None:
 
 
 def test_relayed_nodes_get_no_vote_while_a_direct_one_gets_the_log() -> None:
-    planner, nodes = VoterPlanner(VoterSettings()), nodes_of("^a ^b ^c d")
+    planner = VoterPlanner(VoterSettings())
+    nodes = nodes_of("^a ^b ^c d")
     planner.see(0.0, nodes, ())
-    assert planner.review(9.0, Configuration(("a",), ("b", "c", "d")), nodes, {"b": True, "c": True}) is None
+    assert planner.plan_next(9.0, Configuration(("a",), ("b", "c", "d")), nodes, {"b": True, "c": True}) is None
 
 
-@pytest.mark.parametrize(("own", "choices", "heirs"), [("a", {}, []), ("^a", {}, ["b"]), ("a", {"b": True}, ["b"])])
+@pytest.mark.parametrize(
+    ("own", "choices", "successors"), [("a", {}, []), ("^a", {}, ["b"]), ("a", {"b": True}, ["b"])]
+)
 def test_a_server_that_leaves_keeps_its_vote_from_a_laptop(
-    own: str, choices: dict[str, bool], heirs: list[str]
+    own: str, choices: dict[str, bool], successors: list[str]
 ) -> None:
-    planner, nodes = VoterPlanner(VoterSettings()), nodes_of(f"{own} ^b!")
+    planner = VoterPlanner(VoterSettings())
+    nodes = nodes_of(f"{own} ^b!")
     planner.see(0.0, nodes, ["a"])
-    assert planner.heirs(30.0, nodes[0], nodes[1:], ["a"], VoterPlan((), choices)) == heirs
+    assert planner.trusted_successors(30.0, nodes[0], nodes[1:], ["a"], VoterPlan((), choices)) == successors
 
 
 def test_an_operator_can_give_a_relayed_node_a_vote() -> None:
@@ -208,7 +215,7 @@ def test_an_operator_can_give_a_relayed_node_a_vote() -> None:
 
 def test_another_leader_knows_from_the_store_who_had_the_vote() -> None:
     group = Group("b")
-    group.seating = VoterPlan(("a/2", "b"))
+    group.voter_plan = VoterPlan(("a/2", "b"))
     assert group.after(8, "b a") == "a"
 
 
@@ -231,19 +238,24 @@ def test_programs_get_votes_only_if_they_stay(before_s: int, there: str, there_s
 
 
 @pytest.mark.parametrize(
-    ("server", "others", "heirs"),
+    ("server", "others", "successors"),
     [("a", "b c- d~ a/2?", ["b"]), ("a?", "a/2?", ["a/2"]), ("a~", "a/2~ b~", ["a/2", "b"])],
 )
-def test_a_voter_that_leaves_hands_over_to_its_equals(server: str, others: str, heirs: list[str]) -> None:
-    (own,), rest, planner = nodes_of(server), nodes_of(others), VoterPlanner(VoterSettings())
+def test_a_voter_that_leaves_hands_over_to_its_equals(server: str, others: str, successors: list[str]) -> None:
+    (own,) = nodes_of(server)
+    rest = nodes_of(others)
+    planner = VoterPlanner(VoterSettings())
     planner.see(0.0, [own, *rest], ["a"])
     script = nodes_of("s")
-    assert planner.heirs(30.0, own, rest + script, ["a"], VoterPlan()) == heirs
+    assert planner.trusted_successors(30.0, own, rest + script, ["a"], VoterPlan()) == successors
 
 
 def test_a_leader_that_leaves_gives_its_vote_to_a_node_that_is_up() -> None:
-    planner, present = VoterPlanner(VoterSettings()), Configuration(("a", "b", "c"))
-    assert planner.review(0.0, present, nodes_of("a c"), {}, ["a"], heirs=["c"]) == PlannedMembers(("c",), ("b",))
+    planner = VoterPlanner(VoterSettings())
+    present = Configuration(("a", "b", "c"))
+    assert planner.plan_next(0.0, present, nodes_of("a c"), {}, ["a"], successors=["c"]) == PlannedMembers(
+        ("c",), ("b",)
+    )
 
 
 @pytest.mark.parametrize(
@@ -278,6 +290,9 @@ def test_choosing_voters_needs_the_right_to_administer() -> None:
 
 
 def test_a_forked_process_is_a_worker_though_it_imports_zmesh_later() -> None:
-    program = "import os\nif os.fork(): os.wait()\nfrom zmesh.base.process.forks import is_worker\nprint(is_worker(), flush=True)"
+    program = (
+        "import os\nif os.fork(): os.wait()\n"
+        "from zmesh.base.process.forks import is_worker\nprint(is_worker(), flush=True)"
+    )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["True", "False"]

@@ -18,25 +18,26 @@ pytestmark = pytest.mark.computes
 QUORUM = zmesh.ConsistencyLevel.QUORUM
 
 
-@pytest.mark.parametrize(("holders", "needed"), [("ab", 1), ("abc", 2), ("abcde", 3)])
-def test_a_copy_is_complete_when_each_majority_has_a_node_that_it_has_read(holders: str, needed: int) -> None:
+@pytest.mark.parametrize(("replicas", "needed"), [("ab", 1), ("abc", 2), ("abcde", 3)])
+def test_a_copy_is_complete_when_each_majority_has_a_node_that_it_has_read(replicas: str, needed: int) -> None:
     """``a`` has lost something, and may have been one of the few that had it."""
     incomplete = IncompleteShards("a")
     incomplete.add([7])
     incomplete.synchronised(7, "observer")
-    for number, node in enumerate(holders[1 : needed + 1], start=1):
+    for number, node in enumerate(replicas[1 : needed + 1], start=1):
         assert incomplete.has(ReadRequest(1, 1, 7, "key"))
         assert incomplete.has(Push(7, (), 1, (1,)))
         assert not incomplete.has(ReadRequest(1, 1, 8, "key"))
         incomplete.synchronised(7, node)
-        assert incomplete.mark_complete(7, [tuple(holders), ()]) == (number == needed)
+        assert incomplete.mark_complete(7, [tuple(replicas), ()]) == (number == needed)
     assert not incomplete.has(ReadRequest(1, 1, 7, "key"))
 
 
-def test_an_incomplete_copy_is_no_source_for_a_new_holder() -> None:
+def test_an_incomplete_copy_is_no_source_for_a_new_replica() -> None:
     incomplete = IncompleteShards("a")
     incomplete.add([7])
-    seven, eight = ShardDigest(7, CausalContext(), 0), ShardDigest(8, CausalContext(), 0)
+    seven = ShardDigest(7, CausalContext(), 0)
+    eight = ShardDigest(8, CausalContext(), 0)
     parts = incomplete.disclaimed(Digest(3, (seven, eight), False))
     assert parts == [Digest(3, (eight,), False), Digest(0, (seven,), False)]
 
@@ -57,11 +58,11 @@ async def get(node, key="key"):
     "disk", ["older", pytest.param("empty", marks=pytest.mark.slow), pytest.param("moved", marks=pytest.mark.slow)]
 )
 @directed
-async def test_a_holder_whose_disk_was_set_back_does_not_count_until_it_has_caught_up(mesh, disk):
+async def test_a_replica_whose_disk_was_rolled_back_does_not_count_until_it_has_caught_up(mesh, disk):
     hub = await mesh.node("hub")
     a, b, c = [await mesh.node(name, voter=False) for name in "abc"]
     placement = Placement(PlacementCandidate(name) for name in ("hub", *"abc"))
-    key = next(key for key in map(str, range(999)) if "hub" not in placement.holders(shard_of(key)))
+    key = next(key for key in map(str, range(999)) if "hub" not in placement.replicas(shard_of(key)))
     await put(hub, b"", "in another shard")
     await put(a, b"old", key)
     await asyncio.sleep(0.1)
@@ -73,7 +74,7 @@ async def test_a_holder_whose_disk_was_set_back_does_not_count_until_it_has_caug
     b.host.restore_disk(files)
     await b.start()
     await c.start()
-    await asyncio.sleep(13.0 if disk == "moved" else 0.5)  # after ten seconds, the hub takes the place of a
+    await asyncio.sleep(13.0 if disk == "moved" else 0.5)  # after ten seconds, the hub replaces a
     assert [await get(b, key), await get(c, key)] == ["refused", "refused"]
     assert any("caught up with a" in each.reason for each in b.network.problems())
     await a.start()
@@ -82,8 +83,9 @@ async def test_a_holder_whose_disk_was_set_back_does_not_count_until_it_has_caug
 
 
 @directed
-async def test_writes_of_a_node_that_was_set_back_and_is_alone_are_not_taken_for_its_forgotten_ones(mesh):
-    a, b = await mesh.node("a"), await mesh.node("b")
+async def test_writes_of_a_node_that_was_rolled_back_and_is_alone_are_not_taken_for_its_forgotten_ones(mesh):
+    a = await mesh.node("a")
+    b = await mesh.node("b")
 
     async def add(word):
         await b.call(b.network.state.counter("count").add)
@@ -108,7 +110,7 @@ async def test_writes_of_a_node_that_was_set_back_and_is_alone_are_not_taken_for
 
 @pytest.mark.parametrize("order", ["bc", pytest.param("ab", marks=pytest.mark.slow)])
 @directed
-async def test_quorum_goes_on_while_nodes_leave_until_one_is_left(mesh, order):
+async def test_quorum_continues_while_nodes_leave_until_one_is_left(mesh, order):
     nodes = {name: await mesh.node(name) for name in "abc"}
     (last,) = (node for name, node in nodes.items() if name not in order)
     await put(last, b"")
@@ -122,10 +124,11 @@ async def test_quorum_goes_on_while_nodes_leave_until_one_is_left(mesh, order):
 @pytest.mark.slow
 @directed
 async def test_quorum_does_not_depend_on_a_visitor_that_outlasted_the_store(mesh):
-    server, visitor = await mesh.node("server"), await mesh.node("visitor", voter=False)
+    server = await mesh.node("server")
+    visitor = await mesh.node("visitor", voter=False)
     await put(visitor, b"go")
     await server.leave()
     await visitor.leave()
     await server.start()
-    await asyncio.sleep(27.0)  # it looks for the other one, and then goes on without it
+    await asyncio.sleep(27.0)  # it looks for the other one, and then continues without it
     assert await get(server) == b"go"

@@ -70,8 +70,8 @@ class RaftFile:
     @property
     def stored(self) -> StoredState:
         first = self.snapshot[0].index + 1
-        runs = grouped(entry for index, entry in sorted(self._entries.items()) if index >= first)
-        return StoredState(self._hard_state, self.snapshot[0], first, runs)
+        batches = grouped(entry for index, entry in sorted(self._entries.items()) if index >= first)
+        return StoredState(self._hard_state, self.snapshot[0], first, batches)
 
     def has_secured(self, index: int, term: int) -> bool:
         """Whether this entry would survive a power failure."""
@@ -199,7 +199,7 @@ class Answered(Struct, frozen=True):
 
 
 class Voted(Struct, frozen=True):
-    """Observation: a node tells others whom it votes for."""
+    """Observation: a node sends others whom it votes for."""
 
     term: int
     candidate: str
@@ -233,13 +233,13 @@ class RaftProcess(Process):
         self._reads: dict[int, str] = {}
         self.is_storing = False  # a snapshot
         self._count = 0
-        self._chance = host.random("user")
-        self._pause_s = self._chance.choice(PAUSES_S)
+        self._rng = host.random("user")
+        self._pause_s = self._rng.choice(PAUSES_S)
 
     # -- inputs --------------------------------------------------------------------------------------------------------
 
     def start(self, now: float) -> None:
-        self.host.after(self._chance.random(), self._act)
+        self.host.after(self._rng.random(), self._act)
 
     def receive(self, now: float, sender: str, message: RaftMessage) -> None:
         self.perform(self.machine.receive(now, sender, message))
@@ -271,10 +271,10 @@ class RaftProcess(Process):
     # -- users ---------------------------------------------------------------------------------------------------------
 
     def _act(self) -> None:
-        chance = self._chance
+        rng = self._rng
         if self.are_users_active and self.machine.role is Role.LEADER:
-            self._write() if chance.random() < 0.6 else self._read()
-        self.host.after(chance.expovariate(1.0 / self._pause_s), self._act)
+            self._write() if rng.random() < 0.6 else self._read()
+        self.host.after(rng.expovariate(1.0 / self._pause_s), self._act)
 
     def _ask(self) -> str:
         self._count += 1
@@ -284,7 +284,7 @@ class RaftProcess(Process):
 
     def _write(self) -> None:
         name = self._ask()
-        commands = [f"{name}/{number}".encode() for number in range(self._chance.choice((1, 1, 2, 8, 20)))]
+        commands = [f"{name}/{number}".encode() for number in range(self._rng.choice((1, 1, 2, 8, 20)))]
         indexes, effects = self.machine.propose(self.host.now, commands)
         if indexes:
             self._writes[indexes[-1]] = (self.machine.status(self.host.now).term, name)
@@ -334,19 +334,19 @@ class RaftProcess(Process):
         self.host.observe(Stands(self.applied, self.state))
 
     def _apply(self, effect: Apply) -> None:
-        for run in effect.batches:
-            if run.kind is EntryKind.COMMAND:
-                for payload in run.payloads:
+        for batch in effect.batches:
+            if batch.kind is EntryKind.COMMAND:
+                for payload in batch.payloads:
                     self.state = crc32(payload, self.state)
         self.host.observe(effect)
         self.applied = effect.first + count_entries(effect.batches) - 1
         self.host.observe(Stands(self.applied, self.state))
         first = effect.first
-        for run in effect.batches:
-            end = first + len(run.payloads)
+        for batch in effect.batches:
+            end = first + len(batch.payloads)
             for index in [index for index in self._writes if first <= index < end]:
                 term, name = self._writes.pop(index)
-                if term == run.term:
+                if term == batch.term:
                     self.host.observe(Answered(name, index, is_write=True))
             first = end
 
@@ -444,7 +444,8 @@ class Agreement(Checker):
             previous = term
 
     def _applying(self, host: Host, apply: Apply) -> None:
-        process, known = host.process, self.applied
+        process = host.process
+        known = self.applied
         if isinstance(process, RaftProcess):
             self._demand(apply.first == process.applied + 1, f"applies {apply.first} after {process.applied}", host)
             before = len(known)
@@ -466,7 +467,8 @@ class Agreement(Checker):
 
     def _change(self, host: Host, configuration: Configuration) -> None:
         """No majority of the one configuration may do without all of a majority of the next."""
-        before, self._configuration = self._configuration, configuration
+        before = self._configuration
+        self._configuration = configuration
         names = tuple(dict.fromkeys(before.electorate + configuration.electorate))
         for chosen in range(1 << len(names)):
             some = [name for bit, name in enumerate(names) if chosen >> bit & 1]
@@ -506,13 +508,17 @@ class Promises(Checker):
         if isinstance(observation, Asked):
             self._floors[observation.name] = self._answered
         elif isinstance(observation, Answered):
-            floor = self._floors.pop(observation.name) + observation.is_write
+            floor = self._floors.pop(observation.name)
+            if observation.is_write:
+                floor += 1
             if observation.index < floor:
                 kind = "writes" if observation.is_write else "reads"
                 self.world.fail(host, f"{kind} at {observation.index} what began after an answer at {floor}")
             self._answered = max(self._answered, observation.index)
-            self.writes += observation.is_write
-            self.reads += not observation.is_write
+            if observation.is_write:
+                self.writes += 1
+            else:
+                self.reads += 1
 
 
 RESTART_S: Final = 0.3
@@ -557,7 +563,7 @@ def _transfer(world: World, fault: Fault) -> None:
 
 
 def _spread_rumour(world: World, fault: Fault) -> Callable[[], None]:
-    """This node is cut off, and all others are told that its process has ended: they elect somebody at once."""
+    """This node is cut off, and all others are notified that its process has ended: they elect somebody at once."""
     rules = between(fault.hosts, rest_of(world, fault.hosts))
     world.network.apply(*rules)
     for name in rest_of(world, fault.hosts):
@@ -614,8 +620,9 @@ class RaftSubject(Subject):
 
     def build(self) -> None:
         names = names_of(self.scenario.nodes)
-        chance = self.world.random("founders")
-        voters, settings = chance.choice((3, 5)), chance.choice((PATIENT, HASTY))
+        rng = self.world.random("founders")
+        voters = rng.choice((3, 5))
+        settings = rng.choice((PATIENT, HASTY))
         if self.scenario.delay_s[1] > SLOW_S:
             settings = PATIENT
         founders = Configuration(tuple(names[:voters]), tuple(names[voters:][:1]))
@@ -628,7 +635,8 @@ class RaftSubject(Subject):
 
         for name in names:
             self.world.add(name, start)
-        self.agreement, self.promises = Agreement(self.world, files, founders), Promises(self.world)
+        self.agreement = Agreement(self.world, files, founders)
+        self.promises = Promises(self.world)
         self.world.watch(self.agreement)
         self.world.watch(self.promises)
         self._writes_before: int | None = None
@@ -653,7 +661,7 @@ class RaftSubject(Subject):
 
 def _unfinished(leader: RaftStatus, told: Mapping[str, RaftStatus]) -> list[str]:
     """The members that lack entries, or do not know the leader."""
-    found = ["two sets of voters"] * leader.configuration.is_joint
+    found = ["two sets of voters"] if leader.configuration.is_joint else []
     for name in leader.configuration.members:
         status = told.get(name)
         if status is None:

@@ -81,7 +81,7 @@ def load(replica: str, records: list[Record]) -> tuple[dict[int, Shard], dict[in
     for number, data in seen.items():
         context, used = decode_context(data)
         shards[number] = Shard(replica, used)
-        found = [(key_of_row(place), decode_items(row)) for place, row in rows.get(number, {}).items()]
+        found = [(key_of_row(row_key), decode_items(row)) for row_key, row in rows.get(number, {}).items()]
         shards[number].restore(context, [(key, items) for key, items in found if items])
     return shards, dropped
 
@@ -95,7 +95,7 @@ class Layout(Struct, frozen=True):
     """Which nodes hold which shard, as the strong store says it."""
 
     epoch: int
-    holders: list[tuple[str, ...]]
+    replicas: list[tuple[str, ...]]
     before: list[tuple[str, ...]]
 
 
@@ -115,7 +115,7 @@ class Written(Struct):
 
 
 class Begun(Struct, frozen=True):
-    """Observation: this goes to the disk; ``used`` tells later whether it has come there."""
+    """Observation: this goes to the disk; ``used`` shows later whether it has come there."""
 
     shard: int
     used: int
@@ -130,7 +130,7 @@ class Committed(Struct, frozen=True):
 
 
 class Seen(Struct, frozen=True):
-    """Observation: users here see these items, and write as that replica."""
+    """Observation: users here see these items, and write under that replica id."""
 
     shard: int
     items: dict[str, Mapping[Dot, CrdtItem]]
@@ -203,8 +203,8 @@ class StoreProcess(Process):
         self._claims: dict[int, Claimed] = {}
         self._count = host.run << 32  # tickets: what was said to an earlier process may still come
         self._is_committing = False
-        self._chance = host.random("user")
-        self._pause_s = self._chance.choice(self.pauses_s)
+        self._rng = host.random("user")
+        self._pause_s = self._rng.choice(self.pauses_s)
 
     # -- inputs --------------------------------------------------------------------------------------------------------
 
@@ -215,21 +215,21 @@ class StoreProcess(Process):
         self.host.observe(Restored({number: shard.last_counter for number, shard in shards.items()} | used, items))
         self.machine.restore(shards, used)
         self.place(now)
-        self.host.after(self._chance.random(), self._act)
+        self.host.after(self._rng.random(), self._act)
 
     def place(self, now: float) -> None:
         """The placement may be another one."""
         layout = self._layout()
-        self._do(self.machine.place(now, layout.epoch, layout.holders, layout.before))
+        self._perform(self.machine.place(now, layout.epoch, layout.replicas, layout.before))
         self._meet()
 
     def receive(self, now: float, sender: str, message: bytes) -> None:
-        self._do(self.machine.receive(now, sender, decode_anti_entropy(message)))
+        self._perform(self.machine.receive(now, sender, decode_anti_entropy(message)))
 
     def disconnected(self, now: float, peer: str) -> None:
         """Note the end of a connection, unless a newer one is open."""
         if peer in self._links and not self._links[peer].is_open:
-            self._do(self.machine.lost(now, peer))
+            self._perform(self.machine.lost(now, peer))
 
     def handle_timeout(self, now: float) -> None:
         for number in SHARDS_USED:
@@ -237,7 +237,7 @@ class StoreProcess(Process):
             keys = shard.expire(self.host.wall_ms - SKEW_MS) if shard is not None else ()
             if keys:
                 self._see(number, keys)
-        self._do(self.machine.handle_timeout(now))
+        self._perform(self.machine.handle_timeout(now))
         self._meet()
 
     def next_deadline(self) -> float:
@@ -245,7 +245,7 @@ class StoreProcess(Process):
 
     # -- what a driver does --------------------------------------------------------------------------------------------
 
-    def _do(self, effects: Iterable[Effect]) -> None:
+    def _perform(self, effects: Iterable[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, SendShardMessage):
                 self._link(effect.node).send(encode_anti_entropy(effect.message))
@@ -273,7 +273,7 @@ class StoreProcess(Process):
         return self._link(node).is_open
 
     def _connected(self, node: str, now: float) -> None:
-        self._do(self.machine.connected(now, node))
+        self._perform(self.machine.connected(now, node))
 
     def _see(self, number: int, keys: Iterable[str]) -> None:
         shard = self.machine.shard(number)
@@ -287,7 +287,8 @@ class StoreProcess(Process):
 
     def _commit(self) -> None:
         self._is_committing = False
-        commits, dropped = self.machine.begin_commits(), self._dropped
+        commits = self.machine.begin_commits()
+        dropped = self._dropped
         if not commits and not dropped:
             return
         self._dropped = {}
@@ -297,7 +298,7 @@ class StoreProcess(Process):
         keys = {number: list(dict.fromkeys(row.key for row in commit.rows)) for number, commit in commits.items()}
         self.log.submit(records_of(commits, dropped), partial(self._end_commit, keys, written, dropped))
         if not self.waits_for_commit:
-            self._tell(keys)
+            self._report(keys)
 
     def _end_commit(
         self, keys: dict[int, list[str]], written: dict[int, Written], dropped: dict[int, int], is_committed: bool
@@ -305,7 +306,7 @@ class StoreProcess(Process):
         if not self.waits_for_commit:
             return
         if is_committed:
-            self._tell(keys)
+            self._report(keys)
             return
         self._dropped = dropped | self._dropped
         for number in keys:
@@ -314,29 +315,29 @@ class StoreProcess(Process):
             self._written[number] = written[number]
         self.host.after(0.1, self._commit_soon)
 
-    def _tell(self, keys: dict[int, list[str]]) -> None:
+    def _report(self, keys: dict[int, list[str]]) -> None:
         for number in keys:
             effects = self.machine.committed(self.host.now, number)
             shard = self.machine.shard(number)
             if shard is not None:
                 self.host.observe(Committed(number, {key: dict(shard.committed_items(key)) for key in keys[number]}))
-            self._do(effects)
+            self._perform(effects)
 
     # -- the user ------------------------------------------------------------------------------------------------------
 
     def _act(self) -> None:
-        chance = self._chance
-        if chance.random() < 0.1:
-            self._pause_s = chance.choice(self.pauses_s)
+        rng = self._rng
+        if rng.random() < 0.1:
+            self._pause_s = rng.choice(self.pauses_s)
         if self.is_user_active:
-            key = chance.choice(KEYS)
+            key = rng.choice(KEYS)
             number = SHARD_OF[key]
-            self._do(self.machine.observe(number))
+            self._perform(self.machine.observe(number))
             self._meet()
-            self.host.after(chance.uniform(*USED_S), self._release, number)
-            for _ in range(chance.choice((1, 1, 3))):
+            self.host.after(rng.uniform(*USED_S), self._release, number)
+            for _ in range(rng.choice((1, 1, 3))):
                 self._write(key, number)
-        self.host.after(chance.expovariate(1.0 / self._pause_s), self._act)
+        self.host.after(rng.expovariate(1.0 / self._pause_s), self._act)
 
     def _release(self, number: int) -> None:
         self.machine.release(self.host.now, number)
@@ -345,14 +346,15 @@ class StoreProcess(Process):
         shard = self.machine.shard(number)
         if shard is None:
             return
-        before, written = dict(shard.items(key)), self._written.setdefault(number, Written())
+        before = dict(shard.items(key))
+        written = self._written.setdefault(number, Written())
         self._change(shard, key, written)
         after = shard.items(key)
         added = {dot: item for dot, item in after.items() if before.get(dot) != item}
         removed = tuple(dot for dot in before if dot not in after)
         written.added.update({(key, dot): item for dot, item in added.items()})
         written.removed |= dict.fromkeys(removed)
-        if self._chance.random() < CLAIMS:
+        if self._rng.random() < CLAIMS:
             self._claim(Claimed(number, key, tuple(added), removed))
         self._commit_soon()
 
@@ -360,12 +362,12 @@ class StoreProcess(Process):
         """As a quorum would: have others say that they have it, and ask one for what it has."""
         self._count += 1
         self._claims[self._count] = claimed
-        self._do(self.machine.request_acks(self._count, claimed.shard, claimed.key, claimed.removed))
+        self._perform(self.machine.request_acks(self._count, claimed.shard, claimed.key, claimed.removed))
         self.host.after(CLAIMED_S, self._forget, self._count)
         layout = self._layout()
-        node = self._chance.choice(layout.holders[claimed.shard])
+        node = self._rng.choice(layout.replicas[claimed.shard])
         if node != self.host.name:
-            self._do(
+            self._perform(
                 [
                     SendShardMessage(
                         node, ReadRequest(self._count, layout.epoch, claimed.shard, claimed.key), is_urgent=True
@@ -378,16 +380,18 @@ class StoreProcess(Process):
         del self._claims[ticket]
 
     def _change(self, shard: Shard, key: str, written: Written) -> None:
-        chance, wall_ms = self._chance, self.host.wall_ms
+        rng = self._rng
+        wall_ms = self.host.wall_ms
         kind = ItemKind[key.rstrip("0123456789").upper()]
-        name = chance.choice(NAMES) if kind in (ItemKind.SET, ItemKind.MAP) else b""
-        stamp, ttl_ms = self._clock.tick(wall_ms), chance.choice(TTLS_MS)
+        name = rng.choice(NAMES) if kind in (ItemKind.SET, ItemKind.MAP) else b""
+        stamp = self._clock.tick(wall_ms)
+        ttl_ms = rng.choice(TTLS_MS)
         value = f"{self.host.name}/{stamp}".encode()
         if kind == ItemKind.COUNTER:
-            amount = chance.randint(1, 9)
+            amount = rng.randint(1, 9)
             shard.count(key, amount)
             written.counted[key] = written.counted.get(key, 0) + amount
-        elif chance.random() < REMOVALS:
+        elif rng.random() < REMOVALS:
             shard.discard(key, kind, name)
         elif kind == ItemKind.VERSIONED:
             put_versioned(shard, key, value, stamp)
@@ -413,7 +417,7 @@ class ClientProcess(StoreProcess):
 
     def __init__(self, host: Host, layout: Callable[[], Layout]) -> None:
         super().__init__(host, layout)
-        self._is_patient = self._chance.random() < PATIENT  # writes when it has what others have
+        self._is_patient = self._rng.random() < PATIENT  # writes when it has what others have
         self._synchronised: dict[int, None] = {}
 
     def start(self, now: float) -> None:
@@ -421,12 +425,12 @@ class ClientProcess(StoreProcess):
         for number in SHARDS_USED:
             self.host.observe(LetGo(number))
         super().start(now)
-        self.host.after(self._chance.uniform(*CLIENTS_USED_S), self._stop)
+        self.host.after(self._rng.uniform(*CLIENTS_USED_S), self._stop)
 
-    def _do(self, effects: Iterable[Effect]) -> None:
+    def _perform(self, effects: Iterable[Effect]) -> None:
         effects = list(effects)
         self._synchronised |= {effect.shard: None for effect in effects if isinstance(effect, Synchronised)}
-        super()._do(effects)
+        super()._perform(effects)
 
     def _write(self, key: str, number: int) -> None:
         if number in self._synchronised or not self._is_patient:
@@ -441,16 +445,16 @@ class ClientProcess(StoreProcess):
         is_ready = all(shard.is_clean for shard in shards) and all(map(self.is_connected_to, self.machine.partners))
         questions = self.machine.hand_over(lambda node: True)
         if questions or not is_ready:
-            self._do(questions)
+            self._perform(questions)
             self._commit_soon()
             self.host.after(ASK_S, self._hand_over)
             return
-        self._do(self.machine.leave())
+        self._perform(self.machine.leave())
         self.host.after(ASK_S, self._end)
 
     def _end(self) -> None:
         host = self.host
-        host.world.after(self._chance.uniform(*GONE_S), host.start_again)
+        host.world.after(self._rng.uniform(*GONE_S), host.start_again)
         host.world.after(0.0, host.kill)
 
 
@@ -588,31 +592,31 @@ class Mover(Checker):
     def __init__(self, world: World, names: list[str]) -> None:
         super().__init__(world)
         self._placement = Placement(map(PlacementCandidate, names))
-        self._chance = world.random("mover")
-        self.layout = Layout(1, self._holders(), [])
+        self._rng = world.random("mover")
+        self.layout = Layout(1, self._replicas(), [])
 
     def observed(self, host: Host, observation: Any) -> None:
         """Nothing: the placement follows the scenario."""
 
     def move_to(self, names: tuple[str, ...]) -> None:
         """Set the present nodes."""
-        before = self.layout.holders
+        before = self.layout.replicas
         self._placement.move_to(map(PlacementCandidate, names))
         self._install(before)
 
     def settle(self) -> None:
-        """The holders of before do not count any more, whether they have been relieved or not."""
+        """The replicas of before do not count any more, whether they have been relieved or not."""
         self._install([])
 
-    def _holders(self) -> list[tuple[str, ...]]:
-        return [self._placement.holders(number) if number in SHARDS_USED else () for number in range(SHARDS)]
+    def _replicas(self) -> list[tuple[str, ...]]:
+        return [self._placement.replicas(number) if number in SHARDS_USED else () for number in range(SHARDS)]
 
     def _install(self, before: list[tuple[str, ...]]) -> None:
-        self.layout = Layout(self.layout.epoch + 1, self._holders(), before)
+        self.layout = Layout(self.layout.epoch + 1, self._replicas(), before)
         for host in self.world.hosts.values():
-            self.world.after(self._chance.random(), self._tell, host)
+            self.world.after(self._rng.random(), self._report, host)
 
-    def _tell(self, host: Host) -> None:
+    def _report(self, host: Host) -> None:
         if isinstance(host.process, StoreProcess):
             host.call(host.process.place)
 
@@ -637,7 +641,8 @@ class ReplicationSubject(Subject):
     def build(self) -> None:
         self.is_written_to = True
         names = names_of(self.scenario.nodes)
-        self.truth, self.mover = Truth(self.world), Mover(self.world, names)
+        self.truth = Truth(self.world)
+        self.mover = Mover(self.world, names)
         self.world.watch(self.truth)
         self.world.watch(self.mover)
         for name in names:
@@ -653,7 +658,7 @@ class ReplicationSubject(Subject):
         return process
 
     def complaints(self) -> list[str]:
-        """Stop writing; then: the holders that lack something."""
+        """Stop writing; then: the replicas that lack something."""
         self.is_written_to = False
         found = []
         for host in self.world.hosts.values():
@@ -664,10 +669,10 @@ class ReplicationSubject(Subject):
 
     def _complaints_of(self, name: str, process: StoreProcess) -> list[str]:
         found = []
-        for number, holders in enumerate(self.mover.layout.holders):
+        for number, replicas in enumerate(self.mover.layout.replicas):
             shard = process.machine.shard(number)
-            if shard is None or name not in holders:
-                if (shard is None) != (name not in holders):
+            if shard is None or name not in replicas:
+                if (shard is None) != (name not in replicas):
                     found.append(f"{name} has {'no' if shard is None else 'a'} copy of shard {number}")
                 continue
             if not shard.is_clean:

@@ -122,7 +122,7 @@ class Book(Struct):
 KEYS: Final = ("a", "b", "c")
 LISTS: Final = ("list/x", "list/y", "list/z")
 QUORUM: Final = ConsistencyLevel.QUORUM
-PATIENCE_S: Final = (0.001, 0.1, 1.0)  # of whoever gives up a call
+TIMEOUTS_S: Final = (0.001, 0.1, 1.0)  # of whoever gives up a call
 TTL_S: Final = 1.0  # of locks
 HELD_S: Final = (0.2, 0.2, 3.0)
 LEAVE_S: Final = 30.0
@@ -132,16 +132,20 @@ class Clients:
     """Of one node, from its start to its end."""
 
     def __init__(self, place: Place, host: Host, book: Book, nodes: tuple[str, ...]) -> None:
-        self._place, self.host, self.book, self.nodes = place, host, book, nodes
-        self.name, self.life = place.name, host.run
+        self._place = place
+        self.host = host
+        self.book = book
+        self.nodes = nodes
+        self.name = place.name
+        self.life = host.run
         self.network = place.network
-        self.chance = place.random("clients")
+        self.rng = place.random("clients")
         self._calls = 0
         self._leaving = asyncio.Event()
         self._is_to_hand_over = False
 
     async def run(self) -> None:
-        """Until the process ends, or is told to leave."""
+        """Until the process ends, or is asked to leave."""
         await self.network.join_network()
         clients = asyncio.create_task(self._work())
         leaving = asyncio.create_task(self._leaving.wait())
@@ -178,13 +182,13 @@ class Clients:
     async def _repeat(self, act: Callable[[], Awaitable[None]]) -> None:
         while not self.book.is_calm:
             await self._try(act)
-            await asyncio.sleep(self.chance.uniform(0.0, self.book.pace_s))
+            await asyncio.sleep(self.rng.uniform(0.0, self.book.pace_s))
 
     async def _try(self, act: Callable[[], Awaitable[None]]) -> None:
         """Make one call, sometimes with a timeout too short for the answer."""
-        patience_s = self.chance.choice(PATIENCE_S) if self.chance.random() < 0.1 else None
+        timeout_s = self.rng.choice(TIMEOUTS_S) if self.rng.random() < 0.1 else None
         try:
-            async with asyncio.timeout(patience_s):
+            async with asyncio.timeout(timeout_s):
                 await act()
         except (InternalError, UsageError):
             raise
@@ -201,14 +205,16 @@ class Clients:
         if self._is_to_hand_over:
             self._is_to_hand_over = False
             await self._hand_over()
-        key, client, chance = self.chance.choice(KEYS), self._new_name(), self.chance.random()
+        key = self.rng.choice(KEYS)
+        client = self._new_name()
+        rng = self.rng.random()
         value = self.network.state.strong(key)
-        if chance < 0.4:
+        if rng < 0.4:
             await self.read(client, value)
-        elif chance < 0.7:
+        elif rng < 0.7:
             with self.book.values.call(client, Put(key, client.encode())):
                 await value.put(client.encode())
-        elif chance < 0.75:
+        elif rng < 0.75:
             with self.book.values.call(client, Delete(key)) as call:
                 call.result = await value.delete()
         else:
@@ -228,9 +234,10 @@ class Clients:
         return found
 
     async def _use_lists(self) -> None:
-        keys, client = self.chance.sample(LISTS, 2), self._new_name()
+        keys = self.rng.sample(LISTS, 2)
+        client = self._new_name()
         steps: list[Any] = [ReadList(key) for key in keys]
-        if self.chance.random() < 0.7:
+        if self.rng.random() < 0.7:
             steps += [Append(key, client) for key in keys]
 
         async def change(transaction: Running) -> list[tuple[str, ...]]:
@@ -245,7 +252,8 @@ class Clients:
             call.result = (*found, *[None] * (len(steps) - len(keys)))
 
     async def _use_lock(self) -> None:
-        client, book = self._new_name(), self.book
+        client = self._new_name()
+        book = self.book
         lock = self.network.coordinator.lock(LOCK, ttl_s=TTL_S, timeout_s=5.0)
         claim = Claim(client, self.host, self.life, lock)
         with book.locks.call(client, Acquire(LOCK)) as call:
@@ -256,14 +264,15 @@ class Clients:
             else:
                 call.fail()  # it came when the lease was over, and its holder knows
         try:
-            await asyncio.sleep(self.chance.uniform(0.0, self.chance.choice(HELD_S)))
+            await asyncio.sleep(self.rng.uniform(0.0, self.rng.choice(HELD_S)))
         finally:
             await lock.release()
 
     # -- the weak store ------------------------------------------------------------------------------------------------
 
     async def add_element(self) -> None:
-        state, element = self.network.state, self.chance.getrandbits(60)
+        state = self.network.state
+        element = self.rng.getrandbits(60)
         self.book.begun[element] += 1
         await state.counter("count").add()
         await state.set("elements").add(element)
@@ -272,13 +281,14 @@ class Clients:
 
     async def _use_quorum(self) -> None:
         """Each node writes to a key of its own, and reads any."""
-        state, client = self.network.state, self._new_name()
-        if self.chance.random() < 0.5:
+        state = self.network.state
+        client = self._new_name()
+        if self.rng.random() < 0.5:
             key = f"latest/{self.name}"
             with self.book.latest.call(client, Put(key, client.encode())):
                 await state.put(key, client.encode(), consistency=QUORUM)
         else:
-            await self._read_quorum(client, f"latest/{self.chance.choice(self.nodes)}")
+            await self._read_quorum(client, f"latest/{self.rng.choice(self.nodes)}")
 
     async def _read_quorum(self, client: str, key: str) -> bytes | None:
         with self.book.latest.call(client, Get(key)) as call:
@@ -291,7 +301,8 @@ class Clients:
 
     async def finish(self) -> None:
         """Write and read at every level. Only a node that reaches the others can do that."""
-        client, state = self._new_name(), self.network.state
+        client = self._new_name()
+        state = self.network.state
         with self.book.values.call(client, Put(client, b"")):
             await state.strong(client).put(b"")
         for key in KEYS:
@@ -300,7 +311,8 @@ class Clients:
         async with self.network.coordinator.lock(LOCK, ttl_s=TTL_S, timeout_s=10.0):
             await state.put(client, b"", consistency=QUORUM)
         latest = [await self._read_quorum(client, f"latest/{name}") for name in self.nodes]
-        count, elements = await state.counter("count").value(), await state.set("elements").value()
+        count = await state.counter("count").value()
+        elements = await state.set("elements").value()
         self.book.finished[self.name] = Contents(count, tuple(sorted(elements)), tuple(latest))
 
 
@@ -313,7 +325,8 @@ class ClientsProcess(CoroutineProcess):
     def __init__(self, host: Host, book: Book, nodes: tuple[str, ...]) -> None:
         super().__init__(host, self._run_clients)
         self.clients: Clients | None = None
-        self._book, self._nodes = book, nodes
+        self._book = book
+        self._nodes = nodes
 
     async def _run_clients(self, place: Place) -> None:
         self.clients = Clients(place, self.host, self._book, self._nodes)
@@ -328,7 +341,7 @@ def _call(world: World, name: str, function: Callable[[Clients, float], None]) -
 
 
 def _leave(world: World, fault: Fault) -> Callable[[], None]:
-    """A node leaves in order, and comes back."""
+    """A node shuts down gracefully, and comes back."""
     host = world.host(fault.hosts[0])
     _call(world, host.name, Clients.leave)
 

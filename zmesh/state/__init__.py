@@ -1,1 +1,20 @@
-"""Shared state: the Distributed State Manager. docs/state.md has its guarantees, docs/design/10 its design."""
+"""Shared state: the Distributed State Manager behind ``network.state``.
+
+There are two stores. The *weak* store splits its keys into 64 shards and keeps each on three nodes. Its values are
+CRDTs, so any node can write at any time, even in a partition, and all copies converge. It serves the consistency levels
+EVENTUAL, CAUSAL and QUORUM. The *strong* store is a linearizable key-value store like etcd, replicated with Raft. It
+serves STRONG, and the locks, elections and jobs of other components. docs/state.md has the guarantees, and
+docs/design/10-shared-state.md the design.
+
+- ``state``: ``State``, the API, and ``StateHost``, which assembles both stores on a node
+- ``values``: counters, flags, registers, sets, maps, documents and versioned bytes
+- ``consistency``: how each consistency level reads and writes
+- ``channel``: messages between the stores of different nodes
+- ``storage``: what the stores need from a node's home directory
+- ``lazy_start``: loads the stores on first use, so that short programs start quickly
+- ``backup``: backup and restore of the stores' files
+- ``weak/``, ``strong/``: the two stores, with their disks and timers
+- ``protocol/``: their algorithms and wire formats, without I/O
+
+This file imports nothing, because ``storage`` and ``lazy_start`` are loaded without the stores.
+"""

@@ -1,8 +1,8 @@
 """Back up the files of shared state, and restore them if a node has lost its own.
 
-After the backup, the node goes on to use up sequence numbers, acknowledge writes and cast votes, which the copy does
+After the backup, the node continues to use up sequence numbers, acknowledge writes and cast votes, which the copy does
 not contain. So a restored file gets a new id, for new sequence numbers, and all its parts are marked as
-damaged. A damaged shard of the weak store does not count for a quorum until its other holders have brought it up to
+damaged. A damaged shard of the weak store does not count for a quorum until its other replicas have brought it up to
 date. A damaged member of the strong store's group does not vote until the group has admitted it again.
 """
 
@@ -98,7 +98,7 @@ def restore_state(copy: Path | str, path: Path | str) -> Path | None:
 
 @exported_from("zmesh")
 def restore_strong_state(copy: Path | str, path: Path | str, node_id: str) -> Path | None:
-    """Start the strong store anew from a copy. This stopped node is its only voter, until others join.
+    """Restart the strong store from a copy. This stopped node is its only voter, until others join.
 
     Use this only if most voters are lost for good: all writes since the backup are lost. Delete ``strong.sqlite`` on
     the other nodes before they start. Returns and raises the same as ``restore_state``. If it fails after the old file
@@ -110,7 +110,7 @@ def restore_strong_state(copy: Path | str, path: Path | str, node_id: str) -> Pa
 
 
 def back_up(journal: Journal, target: Path) -> None:
-    """Copy an open journal to a new file. Blocks, but commits can go on meanwhile. Raises ``JournalError``.
+    """Copy an open journal to a new file. Blocks, but commits continue meanwhile. Raises ``JournalError``.
 
     The new file is complete, or is not created at all. It has everything that was committed before this call.
     """
@@ -256,7 +256,7 @@ def _create_new_group(path: Path, node_id: str) -> None:
 
 
 def leap_if_alone(path: Path, node_id: str) -> bool:
-    """Let a restored strong store go on with higher fencing tokens, if this node is its only member. Returns if it is.
+    """Raise the fencing tokens of a restored strong store, if this node is its only member. Returns whether it is.
 
     With several members, it stays as it is: they have later tokens, or must all compute the same ones.
     """
@@ -264,7 +264,11 @@ def leap_if_alone(path: Path, node_id: str) -> bool:
         log = RaftLog(journal)
         found = log.load_now()
         changes = [each.payloads[-1] for each in found.entries if each.kind == EntryKind.CONFIGURATION]
-        members = changes[-1] if changes else found.snapshot.configuration if found.snapshot is not None else b""
+        members = b""
+        if changes:
+            members = changes[-1]
+        elif found.snapshot is not None:
+            members = found.snapshot.configuration
         is_alone = not log.damage and members == Configuration((node_id,)).to_bytes()
         if is_alone:
             _write_snapshot(log, _replayed(log, found), node_id)
@@ -284,10 +288,10 @@ def _replayed(log: RaftLog, found: StoredLog) -> tuple[KeyValueStore, int, int]:
         index = snapshot.last_index
         term = snapshot.last_term
         store = load_store(log, snapshot)
-    for stretch in found.entries:
-        term = stretch.term
-        for index, payload in enumerate(stretch.payloads, stretch.first):
-            if stretch.kind == EntryKind.COMMAND:
+    for batch in found.entries:
+        term = batch.term
+        for index, payload in enumerate(batch.payloads, batch.first):
+            if batch.kind == EntryKind.COMMAND:
                 store.apply(index, decode_command(payload))
     return store, index, term
 

@@ -22,7 +22,7 @@ from zmesh.messaging.protocol.frames import Kind, RecordGroup
 
 __all__ = ["Channel", "Service"]
 
-MAX_QUEUED_BYTES: Final = 16 * 1024 * 1024  # the most that may wait for the credit of one node
+MAX_QUEUED_BYTES: Final = 16 * 1024 * 1024  # may wait for the credit of one node; above this the queue is dropped
 
 
 class Service(enum.IntEnum):
@@ -43,12 +43,17 @@ class _StateQueue:
         self.messages: deque[bytes] = deque()
         self.queued_bytes = 0
         self.is_busy = False
-        self.accepted = self.finished = 0  # how many messages were queued, and how many of them have left the queue
+        self.accepted = 0  # how many messages were queued
+        self.finished = 0  # how many of them have left the queue
         self.last_of: dict[int, int] = {}  # by stream: the number of its last queued message
 
 
 class Channel:
-    """Sends the services' messages to other nodes, and dispatches those that arrive. Used on the loop's thread."""
+    """Multiplexes the services of shared state over the links of the data plane. Used on the event loop's thread.
+
+    Shared state opens no sockets of its own. Each service registers a receiver with ``listen``. Delivery is at most
+    once: ``on_lost`` reports a possible loss, and each service recovers from it with its own protocol.
+    """
 
     def __init__(self, runtime: NodeContext, dispatcher: RecordDispatcher, link_to: Callable[[str], Link]) -> None:
         """``link_to`` returns the link to a node, and makes it on first use."""
@@ -129,9 +134,9 @@ class Channel:
         finally:
             queue.is_busy = False
 
-    def receive(self, outbox: Outbox, run: RecordGroup, _credit_bytes: int, _credit_window: object) -> int:
+    def receive(self, outbox: Outbox, group: RecordGroup, _credit_bytes: int, _credit_window: object) -> int:
         """The ``RecordReceiver`` of STATE records."""
-        for payload in run.payloads:
+        for payload in group.payloads:
             receive = self._receivers.get(payload[0]) if payload else None
             if receive is None:
                 raise ProtocolViolation("malformed_state", "shared state of an unknown service")
@@ -142,7 +147,7 @@ class Channel:
         for node_id, queue in list(self._queues.items()):
             if queue.link.closed is not None and self._queues.get(node_id) is queue:
                 self._lose(node_id)
-        return inf  # a link that is closed stirs the alarms
+        return inf  # a link that is closed wakes the timers
 
     def session_renewed(self, node_id: str) -> None:
         """Report that this node or the other has given up their session, and has forgotten what it was asked for."""

@@ -21,7 +21,9 @@ from zmesh.state.protocol.kv_store import Delete, Get, Put, ReadResult, Txn
 from zmesh.state.protocol.placement import QuorumTally
 from zmesh.state.strong.store import StrongStore
 from zmesh.state.values import Versioned
-from zmesh.state.weak.store import QuorumAnswer, ShardUse, WeakStore
+from zmesh.state.weak.replicator import QuorumAnswer
+from zmesh.state.weak.store import WeakStore
+from zmesh.state.weak.usage import ShardUse
 
 Seen = Sequence[DistributedState] | None
 
@@ -66,7 +68,7 @@ class Eventual:
 
 # -- CAUSAL ------------------------------------------------------------------------------------------------------------
 
-Vectors = dict[int, dict[str, int]]  # by shard, and then by replica: the counter of the last write that was seen
+Vectors = dict[int, dict[str, int]]  # by shard, and then by replica id: the counter of the last write that was seen
 
 
 class Causal(Eventual):
@@ -105,15 +107,15 @@ class Causal(Eventual):
         self._add_seen({use.number: {shard.replica_id: shard.last_counter}})
 
     def _add_seen(self, vectors: Vectors) -> None:
-        if news := self._past.add(vectors):
-            self._announce(news)
+        if unseen := self._past.add(vectors):
+            self._announce(unseen)
 
     async def _caught_up(self, key: str, timeout_s: float) -> tuple[ShardUse, Shard]:
         use, shard = await self._copy(key)
         try:
             async with asyncio.timeout(timeout_s):
                 while not self._past.is_covered(use.number, shard.context):
-                    await self._store.news()
+                    await self._store.replicator.wait_for_message()
         except TimeoutError:
             raise MinorityPartition(
                 f"a write that this node must read first has not arrived within {timeout_s:g} s: the nodes that have "
@@ -142,14 +144,14 @@ class CausalPast:
 
     def add(self, vectors: Mapping[int, Mapping[str, int]]) -> Vectors:
         """Add writes that an agent on this node has seen. Returns those that are new."""
-        news: Vectors = {}
+        unseen: Vectors = {}
         for shard, vector in vectors.items():
             seen = self._seen.setdefault(shard, {})
             for replica_id, counter in vector.items():
                 if counter > seen.get(replica_id, 0):
                     seen[replica_id] = counter
-                    news.setdefault(shard, {})[replica_id] = counter
-        return news
+                    unseen.setdefault(shard, {})[replica_id] = counter
+        return unseen
 
     def is_covered(self, shard: int, context: CausalContext) -> bool:
         """Whether a copy with this context has all writes to its shard that were seen."""
@@ -157,20 +159,20 @@ class CausalPast:
         return not seen or context.includes(CausalContext(seen))
 
 
-CAUSES_BYTES: Final = 60_000  # the most that a value may carry, by the size of the length field
-NOTE_BYTES: Final = FRAME_BYTES - 1  # leaves one byte of the frame for the service
+CAUSES_BYTES: Final = 60_000  # the limit for the causal history in a value, whose length field has 16 bits
+PART_BYTES: Final = FRAME_BYTES - 1  # leaves one byte of the frame for the service
 
 _Shard = Annotated[int, Meta(ge=0, lt=SHARDS)]
 _Index = Annotated[int, Meta(ge=0)]
 _Counter = Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
-_Replica = Annotated[str, Meta(max_length=200)]
+_ReplicaId = Annotated[str, Meta(max_length=200)]
 
 _encode = msgspec.msgpack.Encoder().encode
-_decoder = msgspec.msgpack.Decoder(tuple[list[_Replica], dict[_Shard, list[tuple[_Index, _Counter]]]])
+_decoder = msgspec.msgpack.Decoder(tuple[list[_ReplicaId], dict[_Shard, list[tuple[_Index, _Counter]]]])
 
 
 def encode_causes(vectors: Mapping[int, Mapping[str, int]]) -> bytes:
-    """Encode vectors for a value or a link. Each replica is named once, since most have written to many shards."""
+    """Encode vectors for a value or a link. Each replica id is named once, since most have written to many shards."""
     names: dict[str, int] = {}
     shards = {
         shard: [(names.setdefault(replica_id, len(names)), counter) for replica_id, counter in vector.items()]
@@ -182,7 +184,7 @@ def encode_causes(vectors: Mapping[int, Mapping[str, int]]) -> bytes:
 def encode_causes_in_frames(vectors: Mapping[int, Mapping[str, int]]) -> Iterator[bytes]:
     """Encode vectors in parts that each fit into one frame, so that they can be sent ahead of all messages."""
     data = encode_causes(vectors)
-    if len(data) <= NOTE_BYTES:
+    if len(data) <= PART_BYTES:
         yield data
         return
     seen = [(shard, *pair) for shard, vector in vectors.items() for pair in vector.items()]
@@ -205,15 +207,15 @@ def decode_causes(data: bytes) -> Vectors:
 # -- QUORUM ------------------------------------------------------------------------------------------------------------
 
 TICKET_BITS: Final = 20  # an incarnation is a time in ms, and no process needs a million tickets for each
-LOOK_S: Final = 0.1  # between two checks whether enough holders are up
-GONE_S: Final = 0.5  # how long too few holders must have been up before the operation fails
-ASK_AGAIN: Final = Backoff(1.0)  # before the question is sent again to all holders
+POLL_S: Final = 0.1  # between two checks whether enough replicas are up
+GONE_S: Final = 0.5  # how long too few replicas must have been up before the operation fails
+ASK_AGAIN: Final = Backoff(1.0)  # before the question is sent again to all replicas
 
 
 class Quorum(Eventual):
-    """Reads and writes the value that a majority of the holders have on their disks.
+    """Reads and writes the value that a majority of the replicas have on their disks.
 
-    A read merges the holders' copies. If they differ, it writes the result back before it returns, so that no later
+    A read merges the replicas' copies. If they differ, it writes the result back before it returns, so that no later
     read returns an older value. Attiya, Bar-Noy, Dolev, "Sharing memory robustly in message-passing systems", 1995.
     """
 
@@ -242,9 +244,9 @@ class Quorum(Eventual):
                 return self._versioned.get(shard, key)
             finally:
                 dots = shard.items(key).keys()
-                there = [{item.dot for item in answer.items} for answer in answers]
-                if shard.committed_items(key).keys() != dots or any(found != dots for found in there):
-                    removed = dict.fromkeys(dot for found in there for dot in sorted(found) if dot not in dots)
+                answered_dots = [{item.dot for item in answer.items} for answer in answers]
+                if shard.committed_items(key).keys() != dots or any(found != dots for found in answered_dots):
+                    removed = dict.fromkeys(dot for found in answered_dots for dot in sorted(found) if dot not in dots)
                     await self.write_to_majority(use, key, timeout_s, removed)
 
     async def delete(self, key: str, timeout_s: float) -> None:
@@ -256,19 +258,21 @@ class Quorum(Eventual):
         await self.write_to_majority(use, key, timeout_s, removed)
 
     async def _read_from_majority(self, use: ShardUse, key: str, timeout_s: float) -> list[ReadAnswer]:
-        """Merge the copies that most holders have of a key. Returns their answers. Raises ``MinorityPartition``."""
+        """Merge the copies that most replicas have of a key. Returns their answers. Raises ``MinorityPartition``."""
 
         async def ask(ticket: int, epoch: int) -> None:
             self._store.shard(use)  # makes this node's copy if there is none, since the answers are merged into it
-            holders = dict.fromkeys(node for group in self._store.quorum_groups(use.number) for node in group)
-            for node in holders:
+            replicas = dict.fromkeys(
+                node for group in self._store.shard_map.quorum_groups(use.number) for node in group
+            )
+            for node in replicas:
                 if node != self._own:
-                    self._store.send(node, ReadRequest(ticket, epoch, use.number, key))
+                    self._store.replicator.send(node, ReadRequest(ticket, epoch, use.number, key))
 
         return await self._ask(use, timeout_s, ask)
 
     async def write_to_majority(self, use: ShardUse, key: str, timeout_s: float, removed: Iterable[Dot]) -> None:
-        """Wait until most holders have this node's copy of a key. They may get it even after ``MinorityPartition``."""
+        """Wait until most replicas have this node's copy of a key. They may get it even after ``MinorityPartition``."""
         dots = tuple(removed)
 
         async def ask(ticket: int, _epoch: int) -> None:
@@ -279,26 +283,26 @@ class Quorum(Eventual):
     async def _ask(
         self, use: ShardUse, timeout_s: float, ask: Callable[[int, int], Awaitable[None]]
     ) -> list[ReadAnswer]:
-        """Ask the holders, and repeat it with a new ticket until a majority has answered."""
+        """Ask the replicas, and repeat it with a new ticket until a majority has answered."""
         store = self._store
-        patience_s = ASK_AGAIN.first_s
+        attempt_s = ASK_AGAIN.first_s
         async with self._within(use, timeout_s):
             while True:
                 await store.open()
                 epoch = await store.epochs.wait_for_first(timeout_s)
-                groups = store.quorum_groups(use.number)
+                groups = store.shard_map.quorum_groups(use.number)
                 operation = QuorumOperation(QuorumTally(groups), epoch)
                 ticket = next(self._tickets)
-                store.expect_answers(ticket, operation.take)
+                store.replicator.expect_answers(ticket, operation.take)
                 try:
                     await ask(ticket, epoch)
                     if store.counts_own_copy(use.number, epoch):
                         operation.add(self._own)
-                    if await self._is_done(use, operation, patience_s):
+                    if await self._is_done(use, operation, attempt_s):
                         return operation.answers
                 finally:
-                    store.forget(ticket)
-                patience_s = ASK_AGAIN.longer(patience_s)
+                    store.replicator.forget(ticket)
+                attempt_s = ASK_AGAIN.longer(attempt_s)
 
     @asynccontextmanager
     async def _within(self, use: ShardUse, timeout_s: float) -> AsyncGenerator[None, None]:
@@ -306,22 +310,22 @@ class Quorum(Eventual):
             async with asyncio.timeout(timeout_s):
                 yield
         except TimeoutError:
-            cause: object = self._store.disk_error or self._store.why_no_quorum(use.number)
+            cause: object = self._store.committer.disk_error or self._store.why_no_quorum(use.number)
             raise MinorityPartition(f"too few replicas of this key answered within {timeout_s:g} s: {cause}") from None
 
-    async def _is_done(self, use: ShardUse, operation: QuorumOperation, patience_s: float) -> bool:
-        """Wait until a majority has answered. False: ask the holders again. Raises ``MinorityPartition``."""
+    async def _is_done(self, use: ShardUse, operation: QuorumOperation, attempt_s: float) -> bool:
+        """Wait until a majority has answered. False: ask the replicas again. Raises ``MinorityPartition``."""
         missing_s = 0.0
-        looks = 0
+        polls = 0
         epochs = self._store.epochs
         while not operation.tally.is_done:
             try:
-                async with asyncio.timeout(LOOK_S):
-                    await operation.news.wait()
+                async with asyncio.timeout(POLL_S):
+                    await operation.changed.wait()
             except TimeoutError:
-                missing_s = 0.0 if operation.tally.can_be_done(self._store.is_up) else missing_s + LOOK_S
-                looks += 1
-                if looks * LOOK_S >= patience_s:
+                missing_s = 0.0 if operation.tally.can_be_done(self._store.shard_map.is_up) else missing_s + POLL_S
+                polls += 1
+                if polls * POLL_S >= attempt_s:
                     return False
                 if missing_s > GONE_S:
                     why = self._store.why_no_quorum(use.number)
@@ -336,34 +340,34 @@ class Quorum(Eventual):
 
 
 class QuorumOperation:
-    """One request to the holders of a shard, in one epoch."""
+    """One request to the replicas of a shard, in one epoch."""
 
     def __init__(self, tally: QuorumTally, epoch: int) -> None:
         self.tally = tally
         self.epoch = epoch
         self.answers: list[ReadAnswer] = []
-        self.newer_epoch = 0  # the newer epoch that a holder named when it refused the request
-        self.news = asyncio.Event()  # a majority has answered, or there is a newer epoch
+        self.newer_epoch = 0  # the newer epoch that a replica named when it refused the request
+        self.changed = asyncio.Event()  # a majority has answered, or there is a newer epoch
 
     def take(self, answer: QuorumAnswer) -> None:
-        """Handle a holder's answer. It counts if the holder knew an epoch that is not newer than this operation's.
+        """Handle a replica's answer. It counts if the replica knew an epoch that is not newer than this operation's.
 
         Released versions also answer if they know no epoch.
         """
         epoch = answer.answer.epoch if isinstance(answer, ReadAnswered) else answer.epoch
         if epoch > self.epoch:
             self.newer_epoch = max(self.newer_epoch, epoch)
-            self.news.set()
-        # a holder that refuses has lost data, and does not count yet
+            self.changed.set()
+        # a replica that refuses has lost data, and does not count yet
         elif epoch and not isinstance(answer, QuorumRefused):
             if isinstance(answer, ReadAnswered):
                 self.answers.append(answer.answer)
             self.add(answer.node)
 
     def add(self, node: str) -> None:
-        """Count a holder that has done what was asked."""
+        """Count a replica that has done what was asked."""
         if self.tally.add(node):
-            self.news.set()
+            self.changed.set()
 
 
 # -- STRONG ------------------------------------------------------------------------------------------------------------
@@ -386,8 +390,8 @@ class Strong:
             raise UsageError("a strong value has no ttl_s and no siblings: use a lock, or state.strong(key)")
         key = state.state_id
         writer = f"{WRITER_PREFIX}{state.state_id}"
-        note = Put(writer, str(state.agent_id).encode()) if state.agent_id else Delete(writer)
-        txn = Txn((), (Put(key, state.data), note, Get(key), Get(writer)))
+        set_writer = Put(writer, str(state.agent_id).encode()) if state.agent_id else Delete(writer)
+        txn = Txn((), (Put(key, state.data), set_writer, Get(key), Get(writer)))
         found = self._state_of((await self._store.transact(txn, timeout_s)).answers[2:])
         if found is None:
             raise InternalError("the strong store does not have what was just written")

@@ -1,4 +1,8 @@
-"""The late start of shared state. Its modules are a sixth of a program's start, and most short ones never use them."""
+"""The lazy start of shared state.
+
+Importing its modules takes a sixth of a program's start time, and most short programs never use them. So a client loads
+them on first use: by its own program, by a peer, or after a delay. This module must not import the stores.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import Kind, RecordGroup
 from zmesh.state.channel import Channel
 
-DELAY_S: Final = 1.0  # a node that stays longer must follow the voters, to tell later whether it is in a minority
+DELAY_S: Final = 1.0  # a node that stays longer must follow the voters, to know later whether it is in a minority
 
 
 def load_state() -> None:
@@ -37,10 +41,10 @@ class LazyStart:
         await in_thread(load_state)  # on a busy machine it would block the loop for seconds
         self._begin()
 
-    def _receive(self, outbox: Outbox, run: RecordGroup, credit_bytes: int, credit_window: object) -> int:
-        return self._begin().receive(outbox, run, credit_bytes, credit_window)
+    def _receive(self, outbox: Outbox, group: RecordGroup, credit_bytes: int, credit_window: object) -> int:
+        return self._begin().receive(outbox, group, credit_bytes, credit_window)
 
     def close(self) -> None:
-        """Begin nothing any more, because the node leaves."""
+        """Cancel the start, because the node leaves."""
         self._waiting.cancel()
         self._dispatcher.unregister(Kind.STATE)

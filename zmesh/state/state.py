@@ -79,7 +79,11 @@ EVENTUAL = ConsistencyLevel.EVENTUAL
 
 @exported_from("zmesh")
 class State:
-    """``network.state``: replicated values, versioned bytes and strong keys."""
+    """``network.state``: replicated values, versioned bytes and strong keys.
+
+    Replicated values, such as counters and sets, can be written on any node at any time, and converge. Versioned bytes
+    have a consistency level for each call. Strong keys are linearizable, and need a majority of the voters.
+    """
 
     def __init__(
         self,
@@ -129,7 +133,7 @@ class State:
 
     def _plain(self, key: str) -> str:
         """Check the key of a value that cannot be encrypted. Raises ``Refused`` if the policy requires encryption."""
-        self._store.guard.check_sealed(check_state_key(key), None)
+        self._store.access_check.check_sealed(check_state_key(key), None)
         return key
 
     # -- versioned bytes -----------------------------------------------------------------------------------------------
@@ -164,7 +168,7 @@ class State:
         if readers is not None:
             await self._peers.wait_until_complete()  # a node that has just joined does not know the readers yet
             data = self._sealed(check_state_key(key), data, readers)
-        self._store.guard.check_sealed(check_state_key(key), data)
+        self._store.access_check.check_sealed(check_state_key(key), data)
         given = DistributedState(
             state_id=check_state_key(key), agent_id=agent_id, data=data, consistency_level=consistency
         )
@@ -226,12 +230,12 @@ class State:
         if not isinstance(consistency, ConsistencyLevel):
             raise UsageError(f"consistency is a zmesh.ConsistencyLevel, not {consistency!r}")
         check_timeout(timeout_s, is_optional=False)
-        self._store.guard.check(act, check_state_key(key))
+        self._store.access_check.check(act, check_state_key(key))
         return self._levels[consistency]
 
     def may_read(self, key: str) -> bool:
         """Whether the mesh's policy lets this node read a key. Some nodes may only write it."""
-        return self._store.guard.may_read(check_state_key(key))
+        return self._store.access_check.may_read(check_state_key(key))
 
     async def siblings(self, key: str) -> list[DistributedState]:
         """All concurrent values of a key, the latest last."""
@@ -328,7 +332,7 @@ class State:
         store = self._store
         prefix = _checked_prefix(prefix)
         await asyncio.gather(*map(store.readable, store.uses))
-        return [key for key in store.keys(prefix) if self._kinds(key) and store.guard.shows(key)]
+        return [key for key in store.keys(prefix) if self._kinds(key) and store.access_check.shows(key)]
 
     async def contents(self, key: str) -> dict[str, Any]:
         """The value of a key by its kind: ``{"counter": 3}``, ``{"versioned": b"..."}``; empty if the key has no value.
@@ -362,32 +366,32 @@ class State:
         This node fetches a copy of all shared state, and keeps it while the watch runs. Raises ``Refused`` if the
         mesh's policy lets this node read none of these keys. Keys that it may not read are yielded once it may.
         """
-        self._store.guard.check_prefix(_checked_prefix(prefix))
+        self._store.access_check.check_prefix(_checked_prefix(prefix))
         event, changed = self._store.watchers.add_prefix(_checked_prefix(prefix))
         for use in self._store.uses:
             use.watchers += 1
         try:
             store = self._store
-            guard = self._store.guard
+            access_check = self._store.access_check
             present = await self.keys(prefix)
-            hidden = dict.fromkeys(key for key in store.keys(prefix) if not guard.may_read(key))
-            rights = store.rights_changes
+            hidden = dict.fromkeys(key for key in store.keys(prefix) if not access_check.may_read(key))
+            rights = store.watchers.rights_version
             for key in present:
                 changed.pop(key, None)
-                if guard.may_read(key):  # its reader may have taken long
+                if access_check.may_read(key):  # its reader may have taken long
                     yield key
                 else:
                     hidden[key] = None
-            while await store.changed(event):
+            while await store.watchers.changed(event):
                 keys = dict(changed)
                 changed.clear()
-                if rights != store.rights_changes:
-                    rights = store.rights_changes
+                if rights != store.watchers.rights_version:
+                    rights = store.watchers.rights_version
                     keys = hidden | keys
                     hidden = {}
-                    store.review_watch(event, prefix)
+                    store.watchers.update_pause(event, prefix)
                 for key in keys:
-                    if guard.shows(key):
+                    if access_check.shows(key):
                         yield key
                     elif self._kinds(key):
                         hidden[key] = None
@@ -396,13 +400,12 @@ class State:
         finally:
             for use in self._store.uses:
                 use.watchers -= 1
-            self._store.watchers.remove("", event)
-            self._store.pauses.end(event)
+            self._store.watchers.remove_prefix(event)
 
     async def flushed(self) -> None:
         """Wait until all writes of this node are on its disk. Only then are they sent to other nodes.
 
-        Raises ``JournalError`` if the disk is full or fails; the node goes on trying to store the writes. A client has
+        Raises ``JournalError`` if the disk is full or fails; the node keeps trying to store the writes. A client has
         no disk: it waits until a node has stored its writes, and raises ``MinorityPartition`` if there is none.
         """
         await self._store.flushed()
@@ -445,7 +448,11 @@ _KINDS: Final[dict[ItemKind, type[Shared[Any]]]] = {
 
 
 class StateHost:
-    """The shared state of one node. It creates, starts and stops the stores; ``state`` is the interface for users."""
+    """The shared state of one node: it creates, starts and stops the stores.
+
+    The weak and the strong store share one ``Channel`` to other nodes. The weak store uses the strong one to agree on
+    the placement of its shards, so the strong one is created first. ``state`` is the interface for users.
+    """
 
     def __init__(
         self,
@@ -457,9 +464,10 @@ class StateHost:
         announce: Announce,
         peers: InitialSync,
     ) -> None:
-        """``announce`` tells the mesh this node's role in the strong store."""
+        """``announce`` publishes this node's role in the strong store in its record."""
         storage = credentials.state
-        self._runtime = runtime = plane.runtime
+        runtime = plane.runtime
+        self._runtime = runtime
         self._links = plane.links
         self.channel = Channel(runtime, plane.dispatcher, link_to)
         self.strong = self._make_strong(registry, credentials, config, announce, peers)
@@ -538,15 +546,15 @@ class StateHost:
 
     # -- causal history, sent ahead of messages ------------------------------------------------------------------------
 
-    def _announce_causes(self, news: Vectors) -> None:
-        if news:
-            notes = list(encode_causes_in_frames(news))
+    def _announce_causes(self, unseen: Vectors) -> None:
+        if unseen:
+            parts = list(encode_causes_in_frames(unseen))
             for link in self._links.all():
-                self._send_causes(link.node_id, notes)
+                self._send_causes(link.node_id, parts)
                 link.flush()  # in a separate frame, because receivers process the urgent records of a frame first
 
     def _receive_causes(self, node_id: str, payload: bytes) -> None:
-        if self.weak.guard.may_have(node_id):
+        if self.weak.access_check.may_have(node_id):
             self._announce_causes(self.past.add(decode_causes(payload)))
 
     def _greet(self, node_id: str) -> None:
@@ -554,14 +562,14 @@ class StateHost:
         if self.past.vectors:
             self._send_causes(node_id, encode_causes_in_frames(self.past.vectors))
 
-    def _send_causes(self, node_id: str, notes: Iterable[bytes]) -> None:
-        for note in notes:
-            self.channel.send(node_id, Service.CAUSES, note, is_urgent=True)
+    def _send_causes(self, node_id: str, parts: Iterable[bytes]) -> None:
+        for part in parts:
+            self.channel.send(node_id, Service.CAUSES, part, is_urgent=True)
 
     def strong_membership(self) -> tuple[bool, str]:
         """Whether this node is a member of the strong store, and the name of the leader, or "" if it is not known."""
-        member = self.strong.replica if isinstance(self.strong, StrongService) else None
-        return member is not None, member.status().leader if member is not None else ""
+        replica = self.strong.replica if isinstance(self.strong, StrongService) else None
+        return replica is not None, replica.status().leader if replica is not None else ""
 
     def has_majority(self) -> bool | None:
         """See ``MeshStatus``."""

@@ -9,7 +9,7 @@ from zmesh.security import Identity, StateFiles
 
 if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
     from zmesh.state.strong.disk import ReplicaStorage
-    from zmesh.state.weak.store import ShardsStorage
+    from zmesh.state.weak.disk import ShardsStorage
 
 
 class StateStorage(NamedTuple):
@@ -22,7 +22,7 @@ class StateStorage(NamedTuple):
     def of(cls, files: StateFiles) -> StateStorage:
         """The storage in these files."""
         from zmesh.state.strong.disk import ReplicaFileStorage
-        from zmesh.state.weak.store import StoredShards
+        from zmesh.state.weak.disk import StoredShards
 
         return cls(StoredShards(files.weak), ReplicaFileStorage(files.strong))
 
@@ -30,8 +30,8 @@ class StateStorage(NamedTuple):
 class VoterMemory(NamedTuple):
     """Keeps the names of the voters on this machine, for nodes that start while no member is up."""
 
-    recall: Callable[[], Sequence[str]]  # raises ``KeystoreError``
-    keep: Callable[[Sequence[str]], Awaitable[None]]  # too
+    load: Callable[[], Sequence[str]]  # raises ``KeystoreError``
+    save: Callable[[Sequence[str]], Awaitable[None]]  # raises ``KeystoreError``
 
 
 class StateHome(Protocol):

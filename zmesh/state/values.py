@@ -3,7 +3,7 @@
 They are CRDTs: any node may write them at any time, and all copies converge. When the ``await`` of a write returns, the
 write is visible on this node. Some milliseconds later it is on the node's disk, and is then sent to the other nodes. A
 write does not wait for them, so all of this also works in a minority partition and on a single node. Each class says
-how concurrent writes are resolved. ``ttl_s`` is how long a write lasts; None means for ever.
+how concurrent writes are resolved. ``ttl_s`` is how long a write lasts; None means forever.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class Shared(Generic[V]):
             with self._reading() as read:
                 last = read(await self._store.readable(self._use, self.key))
                 yield last
-                while await self._store.changed_and_readable(event, self.key):
+                while await self._store.watchers.changed_and_readable(event, self.key):
                     value = read(await self._store.readable(self._use, self.key))
                     if value != last:
                         last = value
@@ -217,14 +217,15 @@ class PartsView:
         self._changes = PartChanges(kind)
         self._names: list[bytes] = []
         self._decoded: list[Any] = []  # the decoded parts, in the order of ``_names``
-        self._nested: dict[bytes, bytes | int] = {}  # lists and dicts, which are decoded anew for each reader
+        self._nested: dict[bytes, bytes | int] = {}  # lists and dicts, which are decoded again for each reader
         self._ends: list[tuple[int, bytes]] = []  # a heap of expiry times in ms, with the names of the parts
 
     def read(self, shard: Shard) -> list[Any]:
         """The present parts, decoded."""
         if shard is not self._shard:
             self.close()
-            self._shard, self._changes = shard, shard.follow(self._key, self._kind)
+            self._shard = shard
+            self._changes = shard.follow(self._key, self._kind)
         changed = self._changes.take()
         now_ms = self._wall_ms()
         if changed is None:
@@ -242,7 +243,8 @@ class PartsView:
 
     def _read_all(self, items: Items) -> None:
         parts = self._parts_of(items)
-        self._names, self._decoded = list(parts), [self._decode(*part) for part in parts.items()]
+        self._decoded = [self._decode(*part) for part in parts.items()]
+        self._names = list(parts)
         self._nested = {name: data for name, data in parts.items() if is_nested(data)}
         self._ends = [(item.expires_ms, item.name) for item in items.values() if item.expires_ms]
         heapify(self._ends)
@@ -250,12 +252,15 @@ class PartsView:
     def _read_one(self, name: bytes, items: Items, now_ms: int) -> None:
         at = bisect_left(self._names, name)
         data = self._parts_of(items).get(name)
-        is_there = at < len(self._names) and self._names[at] == name
+        is_present = at < len(self._names) and self._names[at] == name
+        end = at + 1 if is_present else at  # the slice ``at:end`` is the part, or the gap where it belongs
         self._nested.pop(name, None)
         if data is None:
-            del self._names[at : at + is_there], self._decoded[at : at + is_there]
+            del self._names[at:end]
+            del self._decoded[at:end]
             return
-        self._names[at : at + is_there], self._decoded[at : at + is_there] = [name], [self._decode(name, data)]
+        self._decoded[at:end] = [self._decode(name, data)]
+        self._names[at:end] = [name]
         if is_nested(data):
             self._nested[name] = data
         for item in items.values():
@@ -354,7 +359,7 @@ _EQUAL: Final = (int, float, str, bytes, bytearray, memoryview)
 
 
 def encode_value(value: Any) -> bytes:
-    """Encode None, a bool, number, text, bytes, or a list or dict of these.
+    """Encode None, a bool, number, string, bytes, or a list or dict of these.
 
     Raises ``UsageError``, ``MessageTooLarge``.
     """
@@ -370,7 +375,7 @@ def encode_value(value: Any) -> bytes:
 
 
 def _converted(value: object) -> object | None:
-    """A part of a value that MessagePack has no type for, so that readers would get a list, text or dict instead."""
+    """A part of a value that MessagePack has no type for, so that readers would get a list, string or dict instead."""
     parts = [value]
     while parts:
         part = parts.pop()
@@ -423,7 +428,7 @@ Policy = Resolution | Merge
 
 
 class Versioned:
-    """Reads and writes versioned bytes in this node's copies. ``levels.py`` adds the stronger consistency levels."""
+    """Reads and writes versioned bytes in this node's copies. ``consistency.py`` builds the levels on this."""
 
     def __init__(self, store: WeakStore) -> None:
         self._store = store
@@ -456,13 +461,13 @@ class Versioned:
         """
         if len(state.data) > VALUE_BYTES:
             raise MessageTooLarge(f"a value of {len(state.data)} bytes exceeds the limit of {VALUE_BYTES}")
-        there = crdt.siblings(shard.items(key), self._store.wall_ms())
+        present = crdt.siblings(shard.items(key), self._store.wall_ms())
         clock = _union(seen) if seen is not None else None
-        if clock is None and self._policy_of(key) is Resolution.KEEP_ALL and len(there) > 1:
+        if clock is None and self._policy_of(key) is Resolution.KEEP_ALL and len(present) > 1:
             clock = {}  # the writer has not read the values, so it must not replace them
         if (
             clock is not None
-            and sum(item.dot.counter > clock.get(item.dot.replica_id, 0) for item in there) >= MAX_SIBLINGS
+            and sum(item.dot.counter > clock.get(item.dot.replica_id, 0) for item in present) >= MAX_SIBLINGS
         ):
             raise ConcurrentWrites(key, tuple(self.siblings(shard, key)))
         blob = HEAD.pack(state.agent_id, LEVELS.index(state.consistency_level), len(causes)) + causes + state.data
@@ -512,7 +517,7 @@ class Versioned:
             version=item.version,
             vector_clock=crdt.clock_of([item]),
             data=blob[HEAD.size + causes_bytes :],
-            replicas=list(self._store.holders_of(key)),
+            replicas=list(self._store.shard_map.replicas_of(key)),
             consistency_level=LEVELS[level] if level < len(LEVELS) else ConsistencyLevel.EVENTUAL,
         )
 
@@ -563,8 +568,9 @@ class Document:
             import pycrdt  # an extra: only programs with documents need it
         except ImportError:
             raise ConfigurationError("documents need pycrdt: pip install 'zmesh-agents[documents]'") from None
-        self._store.guard.check(Act.WRITE, self.key)
-        doc = self._doc = pycrdt.Doc()
+        self._store.access_check.check(Act.WRITE, self.key)
+        doc: pycrdt.Doc[Any] = pycrdt.Doc()
+        self._doc = doc
         self._seen = {}
         self._unshared = b""
         try:
@@ -597,7 +603,7 @@ class Document:
             while True:
                 with suppress(MinorityPartition):  # a client that no node answers; it has waited for one
                     self._apply(await self._store.readable(self._use, self.key), doc)
-                    if not await self._store.changed_and_readable(event, self.key):
+                    if not await self._store.watchers.changed_and_readable(event, self.key):
                         return
         except NetworkError as error:
             logger.warning("the document %r gets no more changes: %s", self.key, error)

@@ -116,7 +116,7 @@ async def test_keys_come_in_pages_and_of_one_mesh_alone(etcd: Etcd, monkeypatch:
 
 
 @in_loop
-async def test_what_etcd_does_not_take_is_told_as_what_it_is(etcd: Etcd) -> None:
+async def test_a_request_that_etcd_refuses_raises_the_right_error(etcd: Etcd) -> None:
     async with store(etcd.address, "refusals") as one:
         with pytest.raises(MessageTooLarge, match="larger than max"):
             await one.transact(put("k", bytes(2 * 1024 * 1024)), PATIENCE_S)
@@ -156,7 +156,7 @@ async def test_a_full_etcd_says_so_at_once_and_takes_writes_again_after_what_the
 
 
 class LosesAnswers:
-    """Throws away the first answer to each transaction: etcd has done what it was asked for, and nobody is told."""
+    """Throws away the first answer to each transaction: etcd has done what it was asked for, and nobody knows."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, meanwhile: Callable[[], Awaitable[None]] | None = None) -> None:
         """``meanwhile`` happens before the transaction is sent again."""
@@ -259,7 +259,7 @@ async def test_a_guard_that_went_with_its_lease_lets_nothing_happen_twice(
 
 
 @in_loop
-async def test_what_was_never_sent_before_goes_on_under_a_new_lease(etcd: Etcd) -> None:
+async def test_a_transaction_that_was_never_sent_continues_under_a_new_lease(etcd: Etcd) -> None:
     async with store(etcd.address, "anew", PATIENCE_S) as one:
         await one.transact(put("k"), PATIENCE_S)
         session = one.session
@@ -283,7 +283,7 @@ async def test_what_takes_long_is_given_longer_until_it_is_answered(
 
 
 @in_loop
-async def test_all_goes_on_where_one_of_three_members_dies(three: Etcd) -> None:
+async def test_everything_continues_if_one_of_three_members_dies(three: Etcd) -> None:
     async with store(three.address, "dies", PATIENCE_S) as one:
         done = await one.transact(put("k", b"0"), PATIENCE_S)
         lost = asyncio.Event()
@@ -315,7 +315,7 @@ async def test_all_goes_on_where_one_of_three_members_dies(three: Etcd) -> None:
 
 
 @in_loop
-async def test_a_member_that_stands_still_is_left(three: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_stalled_member_is_abandoned(three: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "QUIET_S", 0.2)
     monkeypatch.setattr(module, "ATTEMPT_S", 0.3)
     monkeypatch.setattr(module, "ELECTION_S", PATIENCE_S)
@@ -374,7 +374,7 @@ async def test_a_watch_from_before_a_compaction_says_so(etcd: Etcd) -> None:
 
 
 @in_loop
-async def test_who_watches_is_told_that_the_node_leaves(etcd: Etcd) -> None:
+async def test_a_watch_fails_when_the_node_leaves(etcd: Etcd) -> None:
     async with store(etcd.address, "leaving") as one:
         done = await one.transact(put("k"), PATIENCE_S)
         watching = one.watch(Get("k"), done.revision)
@@ -391,7 +391,7 @@ async def test_who_watches_is_told_that_the_node_leaves(etcd: Etcd) -> None:
 
 
 @in_loop
-async def test_an_etcd_with_users_is_told_who_asks(tmp_path: Path) -> None:
+async def test_requests_to_an_etcd_with_users_are_authenticated(tmp_path: Path) -> None:
     need_etcd()
     with Etcd(tmp_path / "users") as etcd:
         await add_users(etcd, b"zmesh/users/")
@@ -437,7 +437,7 @@ async def test_with_tls_the_machine_has_to_know_who_signed(tmp_path: Path, monke
 
 
 @in_loop
-async def test_an_etcd_without_its_gateway_is_told_at_once(tmp_path: Path) -> None:
+async def test_an_etcd_without_its_gateway_is_reported_at_once(tmp_path: Path) -> None:
     need_etcd()
     with Etcd(tmp_path / "closed", 1, "--enable-grpc-gateway=false") as etcd:
         async with store(etcd.address, "closed") as one, asyncio.timeout(PATIENCE_S):
@@ -465,7 +465,8 @@ async def test_a_new_password_and_an_ended_token_are_noticed_by_all_requests_at_
         await administer(etcd, "auth/enable", {})
         async with store(etcd.address.replace("://", "://mesh:p%40ss@"), "users") as one:
             await one.transact(put("k"), PATIENCE_S)
-            one.gateway.token, authenticated = "ended", 0
+            one.gateway.token = "ended"
+            authenticated = 0
             await asyncio.gather(*(one.value("k", PATIENCE_S) for _ in range(100)))
             assert authenticated == 1
             async with store(etcd.address.replace("://", "://root:p%40ss@"), "users") as administrator:

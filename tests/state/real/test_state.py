@@ -20,7 +20,9 @@ from tests.support.real_meshes import PATIENCE_S, POLL_S, Mesh, agents, config, 
 from zmesh import ConsistencyLevel
 
 HOUR_S = 3600.0
-CAUSAL, QUORUM, STRONG = ConsistencyLevel.CAUSAL, ConsistencyLevel.QUORUM, ConsistencyLevel.STRONG
+CAUSAL = ConsistencyLevel.CAUSAL
+QUORUM = ConsistencyLevel.QUORUM
+STRONG = ConsistencyLevel.STRONG
 
 
 async def becomes(values: AsyncIterator[Any], wanted: Any) -> None:
@@ -91,7 +93,8 @@ async def test_two_nodes_write_one_document(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
         async with a.state.document("notes") as mine, b.state.document("notes") as yours:
-            here, there = mine.get("text", type=pycrdt.Text), yours.get("text", type=pycrdt.Text)
+            here = mine.get("text", type=pycrdt.Text)
+            there = yours.get("text", type=pycrdt.Text)
             for word in range(100):
                 here += f"a{word} "
                 there += f"b{word} "
@@ -107,7 +110,8 @@ async def test_a_document_gets_changes_after_an_observer_has_failed(
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         async with a.state.document("notes") as mine, a.state.document("notes") as yours:
-            here, there = mine.get("text", type=pycrdt.Text), yours.get("text", type=pycrdt.Text)
+            here = mine.get("text", type=pycrdt.Text)
+            there = yours.get("text", type=pycrdt.Text)
             there.observe(lambda _event: 1 / 0)
             for _ in range(2):
                 here += "word "
@@ -208,12 +212,11 @@ async def test_a_quorum_read_sees_every_quorum_write_before_it(home: Path) -> No
 
 
 @in_loop
-async def test_where_all_voters_are_gone_it_is_told_at_once_whom_to_start(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_if_all_voters_are_gone_the_error_names_them_at_once(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmesh.state.strong.service.MEETING_S", 0.1)
     async with Mesh(home) as mesh:
-        a, client = await mesh.node("a"), await mesh.node("client", client=True)
+        a = await mesh.node("a")
+        client = await mesh.node("client", client=True)
         await client.state.strong("plan").put(b"1")
         await a.leave_network()
         stranger = await mesh.node("stranger")  # it has never met a voter
@@ -304,7 +307,7 @@ async def test_what_equals_plain_data_is_shared(home: Path) -> None:
 
 
 @in_loop
-async def test_a_full_counter_refuses_more_and_goes_on(home: Path) -> None:
+async def test_a_full_counter_refuses_more_and_keeps_working(home: Path) -> None:
     async with zmesh.AgentNetwork(config(home, "a")) as network:
         counter = network.state.counter("jobs")
         await counter.add((1 << 63) - 1)
@@ -374,7 +377,8 @@ async def _calls_of(question: Callable[[], Awaitable[object]]) -> int:
 @in_loop
 async def test_a_question_costs_the_same_whatever_the_size(home: Path) -> None:
     async with zmesh.AgentNetwork(config(home, "a")) as network:
-        seen, who = network.state.set("seen"), network.state.map("who")
+        seen = network.state.set("seen")
+        who = network.state.map("who")
         costs = []
         for size in (50, 1000):
             for number in range(size):

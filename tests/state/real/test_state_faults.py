@@ -1,7 +1,7 @@
 """Shared state while processes are killed and stopped, files are damaged, and disks are full.
 
-What was acknowledged is there afterwards, and whoever can go on does (docs/state.md). ``perf/state_soak.py`` does the
-same at random, for as long as one likes.
+What was acknowledged is there afterwards, and whoever can continue does (docs/state.md). ``perf/state_soak.py`` does
+the same at random, for as long as one likes.
 """
 
 from __future__ import annotations
@@ -89,7 +89,7 @@ async def make_leader(node: zmesh.AgentNetwork, name: str) -> None:
 
 
 async def put_until_it_is_there(node: zmesh.AgentNetwork, key: str, data: bytes, level: ConsistencyLevel) -> None:
-    """As an agent would that was told at once that most nodes are gone."""
+    """As an agent would that learned at once that most nodes are gone."""
     async with asyncio.timeout(PATIENCE_S):
         while True:
             try:
@@ -110,7 +110,8 @@ class Writer:
     """Writes a new strong key again and again, and remembers those that were acknowledged."""
 
     def __init__(self, node: zmesh.AgentNetwork) -> None:
-        self._node, self._numbers = node, count()
+        self._node = node
+        self._numbers = count()
         self.acknowledged: list[str] = []
 
     async def write(self) -> None:
@@ -121,7 +122,7 @@ class Writer:
             except zmesh.MinorityPartition:
                 if len(self._node.registry.nodes(zmesh.NodeStatus.ACTIVE)) > VOTERS // 2:
                     raise
-                await asyncio.sleep(POLL_S)  # one node is killed, and the other one stands still
+                await asyncio.sleep(POLL_S)  # one node is killed, and the other one is stalled
             else:
                 self.acknowledged.append(key)
 
@@ -167,7 +168,8 @@ async def test_a_killed_node_has_both_stores_again(home: Path) -> None:
 
 @in_loop
 async def test_the_token_of_a_suspended_holder_is_refused(home: Path) -> None:
-    accepted, refused = [0], []
+    accepted = [0]
+    refused = []
 
     def guard(message: zmesh.AgentMessage) -> bytes:
         token = int(message.payload)
@@ -279,8 +281,9 @@ async def test_a_damaged_copy_comes_back_from_the_others(home: Path) -> None:
 
 
 @in_loop
-async def test_a_node_whose_disk_was_set_back_gets_its_writes_back_and_loses_no_new_ones(home: Path) -> None:
-    place, snapshot = home / "default" / "nodes" / "b", home / "snapshot"
+async def test_a_node_whose_disk_was_rolled_back_gets_its_writes_back_and_loses_no_new_ones(home: Path) -> None:
+    place = home / "default" / "nodes" / "b"
+    snapshot = home / "snapshot"
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         node_of(a).plane.links.on_disconnected.clear()  # as when b's goodbye ends the link before its connection breaks
@@ -365,7 +368,7 @@ async def test_an_only_voter_whose_disk_is_full_deletes_and_then_has_room(home: 
 
 @pytest.mark.system
 @in_loop
-async def test_who_waits_for_a_disk_that_is_full_is_told_so(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_waiting_for_a_full_disk_raises_an_error(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         with small_disk(home, "b") as place:

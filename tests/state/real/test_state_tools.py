@@ -108,7 +108,7 @@ async def test_the_strong_store_reports_its_status_and_changes_its_leader(
         with pytest.raises(zmesh.UsageError, match="no strong store yet"):
             await client.state.strong_snapshot()
         with monkeypatch.context() as patch:
-            patch.setattr(VoterPlanner, "review", lambda *_: None)  # the others get no vote yet
+            patch.setattr(VoterPlanner, "reconcile", lambda *_: None)  # the others get no vote yet
             await client.state.strong("boss", timeout_s=PATIENCE_S).put(b"ann")
             with pytest.raises(zmesh.UsageError, match="has one voter: start more nodes"):
                 await client.state.strong_transfer()
@@ -134,7 +134,8 @@ async def test_the_strong_store_reports_its_status_and_changes_its_leader(
 async def test_a_snapshot_is_written_after_the_disk_has_failed_once(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, tries = ReplicaFile.store_snapshot, 0
+    store = ReplicaFile.store_snapshot
+    tries = 0
 
     async def store_snapshot(file: ReplicaFile, *arguments: Any) -> None:
         nonlocal tries
@@ -171,7 +172,7 @@ async def test_the_strong_store_begins_again_with_a_copy_of_one_voter(home: Path
 
 @pytest.mark.slow
 @in_loop
-async def test_two_strong_stores_are_told(home: Path, tmp_path: Path) -> None:
+async def test_two_strong_stores_are_reported(home: Path, tmp_path: Path) -> None:
     async with Mesh(home) as mesh:
         nodes = [await mesh.node(name) for name in "abc"]
         await nodes[0].state.strong("key").put(b"")
@@ -197,14 +198,15 @@ async def _wait_until_gone(key: StrongValue) -> None:
 
 
 @in_loop
-async def test_a_node_that_loses_its_place_in_a_lock_queue_takes_another(home: Path) -> None:
+async def test_a_node_that_loses_its_position_in_a_lock_queue_queues_again(home: Path) -> None:
     async with Mesh(home) as mesh:
         node = await mesh.node("a")
         waiting = node.coordinator.lock("door")
         async with node.coordinator.lock("door") as held:
             acquiring = asyncio.create_task(waiting.acquire())
             await until(lambda: waiting.fencing_token > held.fencing_token, "it waits")
-            place, store = waiting.fencing_token, node_of(node).state_host.strong.client
+            place = waiting.fencing_token
+            store = node_of(node).state_host.strong.client
             (_, last), _ = await store.items("~lock/door/", PATIENCE_S)
             await store.revoke(last.lease, PATIENCE_S)
         async with asyncio.timeout(PATIENCE_S):

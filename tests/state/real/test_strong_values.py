@@ -45,17 +45,18 @@ async def pair(home: Path, strong: str | None) -> AsyncIterator[tuple[zmesh.Agen
 @in_loop
 async def test_what_one_node_writes_the_other_reads(home: Path, strong: str | None) -> None:
     async with pair(home, strong) as (a, b):
-        ours, theirs = a.state.strong("k"), b.state.strong("k")
-        assert await theirs.get() is None
+        ours = a.state.strong("k")
+        tsuccessors = b.state.strong("k")
+        assert await tsuccessors.get() is None
         first = await ours.put(b"1")
-        assert await theirs.get() == b"1"
-        assert await theirs.put(b"2") > first
+        assert await tsuccessors.get() == b"1"
+        assert await tsuccessors.put(b"2") > first
         item = await ours.item()
         assert item is not None
         assert (item.value, item.create_revision, item.version) == (b"2", first, 2)
         assert await ours.delete()
-        assert not await theirs.delete()
-        assert await theirs.get() is None
+        assert not await tsuccessors.delete()
+        assert await tsuccessors.get() is None
 
 
 @in_loop
@@ -87,9 +88,10 @@ async def test_transactions_over_several_keys_do_not_mix(home: Path, strong: str
 @in_loop
 async def test_a_watch_has_every_change_in_order(home: Path, strong: str | None) -> None:
     async with pair(home, strong) as (a, b):
-        ours, theirs = a.state.strong("k"), b.state.strong("k")
+        ours = a.state.strong("k")
+        tsuccessors = b.state.strong("k")
         await ours.put(b"0")
-        async with aclosing(theirs.watch()) as watching, asyncio.timeout(PATIENCE_S):
+        async with aclosing(tsuccessors.watch()) as watching, asyncio.timeout(PATIENCE_S):
             assert await anext(watching) == b"0"
             expected: list[bytes | None] = [b"%d" % number for number in range(1, 20)]
             for value in expected:
@@ -97,12 +99,13 @@ async def test_a_watch_has_every_change_in_order(home: Path, strong: str | None)
             await ours.delete()
             assert [await anext(watching) for _ in range(20)] == [*expected, None]
         with pytest.raises(zmesh.UsageError, match="since is a revision"):
-            await anext(theirs.watch("1"))
+            await anext(tsuccessors.watch("1"))
 
 
 @in_loop
 async def test_a_lock_has_one_holder_at_a_time_and_tokens_that_grow(home: Path, strong: str | None) -> None:
-    inside, tokens = 0, []
+    inside = 0
+    tokens = []
 
     async def work(node: zmesh.AgentNetwork) -> None:
         nonlocal inside
@@ -132,7 +135,7 @@ async def test_a_lock_is_taken_without_waiting_only_if_it_is_free(home: Path, st
 
 
 @in_loop
-async def test_who_waits_too_long_for_a_lock_is_told(home: Path, strong: str | None) -> None:
+async def test_waiting_too_long_for_a_lock_times_out(home: Path, strong: str | None) -> None:
     async with pair(home, strong) as (a, b):
         async with a.coordinator.lock("door"):
             for timeout_s in (0.2, 2.0, 20.0):  # on a busy machine the store may not even answer in time
@@ -146,7 +149,7 @@ async def test_who_waits_too_long_for_a_lock_is_told(home: Path, strong: str | N
 
 
 @in_loop
-async def test_who_gives_up_waiting_for_a_lock_leaves_the_queue(home: Path, strong: str | None) -> None:
+async def test_a_cancelled_waiter_leaves_the_queue_of_a_lock(home: Path, strong: str | None) -> None:
     async with pair(home, strong) as (a, b):
         async with a.coordinator.lock("door"):
             impatient = b.coordinator.lock("door")
@@ -159,14 +162,14 @@ async def test_who_gives_up_waiting_for_a_lock_leaves_the_queue(home: Path, stro
 
 
 @in_loop
-async def test_a_holder_that_stands_still_has_lost_the_lock(home: Path, strong: str | None) -> None:
+async def test_a_stalled_holder_has_lost_the_lock(home: Path, strong: str | None) -> None:
     """The holder's node renews no more, as when its process is stopped; the other one gets the lock, and knows it."""
     async with pair(home, strong) as (a, b):
         first = await a.coordinator.lock("door", ttl_s=1.0).acquire()
         store = node_of(a).state_host.strong.client
         places, _ = await store.items("~lock/door/", PATIENCE_S)
-        for place in places:  # none, if this process has really stood still meanwhile
-            store.held_leases.stop_renewing(place.lease)  # the holder is not told of anything either
+        for place in places:  # none, if this process has really stalled meanwhile
+            store.held_leases.stop_renewing(place.lease)  # the holder is not notified of anything either
         async with b.coordinator.lock("door", timeout_s=PATIENCE_S) as second:
             assert not first.is_held
             assert second.is_held
@@ -179,13 +182,14 @@ async def test_a_late_write_of_the_earlier_holder_is_refused(home: Path, strong:
     """The fence is what refuses it: without one the same write overwrites what the later holder has written."""
     async with pair(home, strong) as (a, b):
         first = await a.coordinator.lock("door", ttl_s=PATIENCE_S).acquire()
-        ours, theirs = a.state.strong("k"), b.state.strong("k")
+        ours = a.state.strong("k")
+        tsuccessors = b.state.strong("k")
         await ours.put(b"first", fence=first.fence)
         store = node_of(a).state_host.strong.client
         (place,), _ = await store.items("~lock/door/", PATIENCE_S)
-        await store.revoke(place.lease, PATIENCE_S)  # as if its time were over; the holder is not told
+        await store.revoke(place.lease, PATIENCE_S)  # as if its time were over; the holder is not notified
         async with b.coordinator.lock("door", timeout_s=PATIENCE_S) as second:
-            await theirs.put(b"second", fence=second.fence)
+            await tsuccessors.put(b"second", fence=second.fence)
 
             async def change(transaction: Transaction) -> None:
                 transaction.put("k", b"late")
@@ -198,11 +202,11 @@ async def test_a_late_write_of_the_earlier_holder_is_refused(home: Path, strong:
             ):
                 with pytest.raises(zmesh.LockLost, match="another node may hold it"):
                     await late
-            assert await theirs.get() == b"second"
-            assert not await theirs.compare_and_set(b"first", b"x", fence=second.fence), "held, and another value"
+            assert await tsuccessors.get() == b"second"
+            assert not await tsuccessors.compare_and_set(b"first", b"x", fence=second.fence), "held, and another value"
             assert await ours.compare_and_set(b"second", b"for the holder", fence=second.fence), "a fence can travel"
             await ours.put(b"late")
-            assert await theirs.get() == b"late"
+            assert await tsuccessors.get() == b"late"
 
 
 @in_loop
@@ -220,7 +224,7 @@ async def test_only_a_lock_that_was_held_has_a_fence(home: Path, strong: str | N
 
 
 @in_loop
-async def test_a_lock_is_lost_before_the_next_one_has_it_where_the_loop_stood_still(
+async def test_a_lock_is_lost_before_the_next_one_has_it_if_the_loop_was_blocked(
     home: Path, strong: str | None
 ) -> None:
     async with pair(home, strong) as (a, _):
@@ -247,8 +251,8 @@ asyncio.run(main())
 
 
 @pytest.mark.system
-def test_leases_go_on_while_the_machine_sleeps(home: Path) -> None:
-    """A holder whose machine has slept has lost its lock, though its monotonic clock has stood still."""
+def test_the_clock_of_leases_runs_while_the_machine_sleeps(home: Path) -> None:
+    """A holder whose machine has slept has lost its lock, though its monotonic clock has not advanced."""
     asleep = ["unshare", "--time", "--fork", "--boottime", str(ASLEEP_S)]
     if subprocess.run([*asleep, "true"], capture_output=True, check=False).returncode:
         pytest.skip("this needs time namespaces, and the right to make one")
@@ -257,7 +261,7 @@ def test_leases_go_on_while_the_machine_sleeps(home: Path) -> None:
 
 
 @in_loop
-async def test_who_was_first_leads_and_then_the_next(home: Path, strong: str | None) -> None:
+async def test_the_first_candidate_leads_and_then_the_next(home: Path, strong: str | None) -> None:
     async with pair(home, strong) as (a, b):
         election = b.coordinator.leader("workers")
         assert await election.leader() is None
@@ -295,7 +299,8 @@ async def test_versioned_bytes_can_be_strong_and_quorums_have_their_placement(ho
 @in_loop
 async def test_a_node_with_an_etcd_says_so_to_one_without(home: Path, etcd: Etcd) -> None:
     async with Mesh(home) as mesh:
-        a, b = await mesh.node("a"), await mesh.node("b", strong=etcd.address)
+        a = await mesh.node("a")
+        b = await mesh.node("b", strong=etcd.address)
         assert not (await a.state.strong_status()).voters
         assert "strong_store_differs" not in {one.kind for one in inspect_node(b).incidents}, "it has only asked"
         node_of(a).state_host.channel.send("b", Service.RAFT, b"from the leader")

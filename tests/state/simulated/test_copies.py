@@ -1,4 +1,4 @@
-"""Copies of shared state on simulated nodes: what is left of a question, and what goes on after it failed once."""
+"""Copies of shared state on simulated nodes: what is left of a question, and what continues after it failed once."""
 
 from __future__ import annotations
 
@@ -17,7 +17,9 @@ from zmesh.state.protocol.kv_store import Get, Put
 from zmesh.state.protocol.placement import Epoch, Placement, PlacementCandidate
 from zmesh.state.strong.client import StrongClient
 from zmesh.state.weak.placement_epochs import EPOCH_KEY, READY_PREFIX, EpochFollower
-from zmesh.state.weak.store import QuorumAnswer, WeakStore
+from zmesh.state.weak.replicator import QuorumAnswer
+from zmesh.state.weak.shard_map import ShardMap
+from zmesh.state.weak.store import WeakStore
 from zmesh.testing import Place, Simulation, StateSnapshot, direct, inspect_node
 from zmesh.testing.conditions import Conditions, Delay
 from zmesh.testing.simulation import Main, program
@@ -59,7 +61,7 @@ def state_of(network: zmesh.AgentNetwork) -> StateSnapshot:
 def test_a_question_that_was_given_up_leaves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     async def program(network: zmesh.AgentNetwork) -> None:
         await network.state.put("plan", b"1", consistency=QUORUM)
-        monkeypatch.setattr(WeakStore, "quorum_groups", lambda *_: [("n0", "gone", "gone too")])
+        monkeypatch.setattr(ShardMap, "quorum_groups", lambda *_: [("n0", "gone", "gone too")])
         state = network.state
         for question in (state.put("plan", b"2", consistency=QUORUM), state.get("plan", consistency=QUORUM)):
             task = asyncio.create_task(question)
@@ -72,7 +74,7 @@ def test_a_question_that_was_given_up_leaves_nothing(monkeypatch: pytest.MonkeyP
     on_one_node(program)
 
 
-def test_who_watches_no_more_is_told_nothing() -> None:
+def test_an_ended_watch_is_not_notified() -> None:
     async def program(network: zmesh.AgentNetwork) -> None:
         async with network.state.document("notes") as notes:
             notes["text"] = pycrdt.Text("hello")
@@ -101,7 +103,7 @@ def test_each_value_that_has_expired_is_removed_when_it_is_time() -> None:
 
 
 def test_a_node_follows_the_epochs_though_the_strong_store_fails_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It reads the first epoch, and tells the others that it is ready: else none would ever follow."""
+    """It reads the first epoch, and announces to the others that it is ready: else none would ever follow."""
     failed: list[object] = []
     succeeded: list[object] = []
 
@@ -171,7 +173,7 @@ def refused_while_three_leave() -> list[str]:
 
 
 @pytest.mark.slow
-def test_a_shard_moves_before_its_holders_leave() -> None:
+def test_a_shard_moves_before_its_replicas_leave() -> None:
     assert refused_while_three_leave() == []
 
 
@@ -222,10 +224,12 @@ LEAVE = b"leave"
 
 
 class Users:
-    """Write and read one key at QUORUM, each on its node, when they are told to."""
+    """Write and read one key at QUORUM, each on its node, when they are asked to."""
 
     def __init__(self, simulation: Simulation, count: int, key: str, **settings: Any) -> None:
-        self._simulation, self._key, self._settings = simulation, key, settings
+        self._simulation = simulation
+        self._key = key
+        self._settings = settings
         self._orders: dict[str, asyncio.Queue[bytes | None]] = {}
         self._results: list[bytes | None] = []
         for number in range(count):
@@ -265,12 +269,12 @@ def key_on(*holders: str) -> str:
     """A key that these of the nodes n0 to n5 hold."""
     placement = Placement(PlacementCandidate(f"n{number}") for number in range(6))
     keys = (f"key{number}" for number in range(10_000))
-    return next(key for key in keys if set(placement.holders(shard_of(key))) == set(holders))
+    return next(key for key in keys if set(placement.replicas(shard_of(key))) == set(holders))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("leaves", [False, True])
-def test_quorum_goes_on_without_one_of_three_holders_and_without_two_when_one_is_back(leaves: bool) -> None:
+def test_quorum_continues_without_one_of_three_replicas_and_without_two_when_one_is_back(leaves: bool) -> None:
     async def scenario(simulation: Simulation) -> None:
         users = Users(simulation, 6, key_on("n3", "n4", "n5"))
         await asyncio.sleep(8.0)
@@ -292,7 +296,7 @@ def test_quorum_goes_on_without_one_of_three_holders_and_without_two_when_one_is
 
 
 @pytest.mark.slow
-def test_quorum_goes_on_without_two_of_which_the_first_has_been_replaced() -> None:
+def test_quorum_continues_without_two_of_which_the_first_has_been_replaced() -> None:
     async def scenario(simulation: Simulation) -> None:
         users = Users(simulation, 6, key_on("n3", "n4", "n5"))
         await asyncio.sleep(8.0)
@@ -306,7 +310,7 @@ def test_quorum_goes_on_without_two_of_which_the_first_has_been_replaced() -> No
 
 
 def written_and_read_after_a_restart() -> list[bytes | None]:
-    """What n4 writes that knows only the first epoch, with a holder that has restarted; and what others read then."""
+    """What n4 writes that knows only the first epoch, with a replica that has restarted; and what others read then."""
     found: list[bytes | None] = []
 
     async def scenario(simulation: Simulation) -> None:
@@ -314,7 +318,7 @@ def written_and_read_after_a_restart() -> list[bytes | None]:
         await asyncio.sleep(8.0)
         assert await users.ask("n0", b"1") == b"1"
         with simulation.partition("n4"):
-            await asyncio.sleep(15.0)  # in which others take its place
+            await asyncio.sleep(15.0)  # in which others replace it
             assert await users.ask("n0", b"2") == b"2"
         with simulation.partition("n4", "n5"):
             users.restart("n5")
@@ -330,7 +334,7 @@ def answer_as_released(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def quorum_copy(self: AntiEntropy, number: int, epoch: int) -> ShardCopy | None:
         copy = self.copies.get(number)
-        return copy if copy is not None and copy.is_holder and epoch >= self.epoch else None
+        return copy if copy is not None and copy.is_replica and epoch >= self.epoch else None
 
     monkeypatch.setattr(AntiEntropy, "is_early", lambda *_: False)
     monkeypatch.setattr(AntiEntropy, "quorum_copy", quorum_copy)
@@ -349,10 +353,10 @@ def count_as_released(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("released", [None, answer_as_released, count_as_released])
-def test_a_holder_counts_for_no_quorum_until_it_knows_the_epoch(
+def test_a_replica_counts_for_no_quorum_until_it_knows_the_epoch(
     released: Callable[[pytest.MonkeyPatch], None] | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also where the holders, or the callers, are of a released version."""
+    """Also where the replicas, or the callers, are of a released version."""
     if released is not None:
         released(monkeypatch)
     assert written_and_read_after_a_restart() == [REFUSED, b"2"]
@@ -366,7 +370,7 @@ def test_else_a_write_is_acknowledged_and_not_seen(monkeypatch: pytest.MonkeyPat
 
 
 def times_confirmed(monkeypatch: pytest.MonkeyPatch) -> int:
-    """How often the only holder is asked for a write, where the next epoch begins while that comes to its disk."""
+    """How often the only replica is asked for a write, where the next epoch begins while that comes to its disk."""
     asked: list[int] = []
     request_acks = WeakStore.request_acks
 
@@ -374,7 +378,7 @@ def times_confirmed(monkeypatch: pytest.MonkeyPatch) -> int:
         await request_acks(self, *arguments)
         asked.append(self.epochs.number)
         if len(asked) == 1:
-            present = Epoch(self.epochs.number, tuple(self.places()))
+            present = Epoch(self.epochs.number, tuple(self.shard_map.find_candidates()))
             await self.epochs.write(present, present._replace(number=present.number + 1), 5.0)
             await self.epochs.wait_for(present.number + 1)
 
@@ -388,7 +392,7 @@ def times_confirmed(monkeypatch: pytest.MonkeyPatch) -> int:
 
 
 def test_a_write_counts_on_its_own_node_in_the_epoch_in_which_it_was_stored(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The new holders may have synchronised with this node before."""
+    """The new replicas may have synchronised with this node before."""
     assert times_confirmed(monkeypatch) == 2
 
 
@@ -439,7 +443,8 @@ def read_after_damage(monkeypatch: pytest.MonkeyPatch) -> list[bytes | None]:
         disk = open_disk(self, node_id, *arguments)
         if node_id in damaged:
             disk.replica_id += "2"
-            disk.shards, disk.incomplete = {}, dict.fromkeys(range(SHARDS), "damaged")
+            disk.shards = {}
+            disk.incomplete = dict.fromkeys(range(SHARDS), "damaged")
         return disk
 
     monkeypatch.setattr(SimulatedShards, "open", open_damaged)

@@ -12,7 +12,7 @@ async def _voters(mesh, names="abc"):
     nodes = [await mesh.node(name) for name in names]
     await _put(nodes[0], b"old")
     await _until_all_vote(nodes)
-    await asyncio.sleep(1.5)  # the members tell each other how far their disks are
+    await asyncio.sleep(1.5)  # the members report to each other how far their disks are
     return nodes
 
 
@@ -97,9 +97,10 @@ async def test_voter_that_has_forgotten_elects_nobody_and_votes_again_when_it_ha
 
 @pytest.mark.slow
 @directed
-async def test_set_back_that_was_noticed_is_not_forgotten_by_a_restart(mesh):
+async def test_rollback_that_was_noticed_is_not_forgotten_by_a_restart(mesh):
     a, b, c = await _voters(mesh)
-    files_b, files_c = b.host.disk.snapshot(), c.host.disk.snapshot()
+    files_b = b.host.disk.snapshot()
+    files_c = c.host.disk.snapshot()
     await _put(a, b"new")
     await asyncio.sleep(2)
     mesh.power_off("a", "b", "c")
@@ -116,7 +117,7 @@ async def test_set_back_that_was_noticed_is_not_forgotten_by_a_restart(mesh):
 
 
 @directed
-async def test_any_majority_goes_on_after_a_power_failure(mesh):
+async def test_any_majority_continues_after_a_power_failure(mesh):
     a, b, c = await _voters(mesh)
     await _put(a, b"new")
     mesh.power_off("a", "b", "c")
@@ -139,8 +140,9 @@ async def test_founder_that_has_lost_its_copy_begins_no_second_store(mesh):
 
 @pytest.mark.slow
 @directed
-async def test_only_voter_that_was_set_back_serves_nothing_while_a_learner_knows_better(mesh):
-    a, _ = await mesh.node("a"), await mesh.node("b")
+async def test_only_voter_that_was_rolled_back_serves_nothing_while_a_learner_knows_better(mesh):
+    a = await mesh.node("a")
+    _ = await mesh.node("b")
     await _put(a, b"old")
     await asyncio.sleep(5)
     a.host.restore_disk(await before_a_write(a))
@@ -151,11 +153,12 @@ async def test_only_voter_that_was_set_back_serves_nothing_while_a_learner_knows
 
 
 @directed
-async def test_founder_that_was_set_back_to_when_it_was_alone_asks_the_members_that_came_later(mesh):
+async def test_founder_that_was_rolled_back_to_when_it_was_alone_asks_the_members_that_came_later(mesh):
     a = await mesh.node("a")
     await _put(a, b"old")
     files = a.host.disk.snapshot()
-    b, c = await mesh.node("b"), await mesh.node("c")
+    b = await mesh.node("b")
+    c = await mesh.node("c")
     await _until_all_vote([a, b, c])
     await _put(a, b"new")
     await asyncio.sleep(2)

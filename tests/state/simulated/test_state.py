@@ -95,7 +95,8 @@ async def stay(place: Place) -> None:
 
 def depose(simulation: Simulation, *names: str) -> None:
     """Cut these off, and break their connections: all others think that they have ended, and elect somebody at once."""
-    network, hosts = simulation.world.network, simulation.world.hosts
+    network = simulation.world.network
+    hosts = simulation.world.hosts
     others = tuple(name for name in hosts if name not in names)
     for name in names:
         for other in others:
@@ -206,7 +207,7 @@ def test_without_asking_the_voters_a_leader_that_was_replaced_reads_old_values(m
 
 
 def is_created(monkeypatch: pytest.MonkeyPatch) -> bool:
-    """What the maker of a key is told, where the first answer is lost and it has to ask again."""
+    """What the maker of a key gets as its answer, where the first answer is lost and it has to ask again."""
     found: list[bool] = []
     lost: list[Any] = []
     take = GroupRequests.receive
@@ -243,13 +244,15 @@ def test_if_its_session_forgets_the_answer_it_has_it_twice(monkeypatch: pytest.M
 # -- bugs that were found ----------------------------------------------------------------------------------------------
 
 
-def test_who_stood_still_before_taking_a_place_takes_another(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_candidate_that_stalled_before_it_queued_queues_again(monkeypatch: pytest.MonkeyPatch) -> None:
     """The lease was over when it was used first: that was an internal error."""
     tokens: list[int] = []
-    grant, leases = StrongClient.grant, []
+    grant = StrongClient.grant
+    leases = []
 
     async def grant_late(self: StrongClient, ttl_s: float, timeout_s: float, lost: Callable[[], None]) -> HeldLease:
-        leases.append(lease := await grant(self, ttl_s, timeout_s, lost))
+        lease = await grant(self, ttl_s, timeout_s, lost)
+        leases.append(lease)
         if len(leases) == 1:
             self.held_leases.stop_renewing(lease.lease_id)
             await asyncio.sleep(3 * ttl_s)
@@ -304,17 +307,17 @@ def watchers_told() -> int:
 
 
 def test_watchers_leave_a_member_that_is_cut_off() -> None:
-    """Found by ``strong`` with small logs, seed 111: nobody was told that the lock was free."""
+    """Found by ``strong`` with small logs, seed 111: nobody was notified that the lock was free."""
     assert watchers_told() == 4
 
 
-def test_a_member_that_goes_on_alone_tells_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_member_that_keeps_serving_alone_reports_no_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(member, "ALONE_S", FOR_EVER_S)
     assert watchers_told() < 4
 
 
 def writer(voters: list[str], written: list[float]) -> Main:
-    """Write a strong key again and again, and note who votes."""
+    """Write a strong key again and again, and record who votes."""
 
     async def look(place: Place) -> None:
         async with place.network as network:
@@ -350,7 +353,7 @@ def test_strong_keys_outlast_voters_that_leave_one_soon_after_the_other() -> Non
     run(scenario, leave, leave, writer(voters, written))
 
 
-def test_the_status_names_the_heir_of_a_vote_whose_handing_over_was_cut_short() -> None:
+def test_the_status_names_the_successor_after_an_interrupted_handover_of_a_vote() -> None:
     """The only voter leaves just as the other node fails. Both are needed to elect a leader then."""
     starts: list[str] = []
     voters: list[str] = []
@@ -378,7 +381,7 @@ def test_the_status_names_the_heir_of_a_vote_whose_handing_over_was_cut_short() 
     assert sorted(voters) == ["n0", "n1"]
 
 
-def test_who_has_no_vote_learns_that_nobody_leads_and_when_somebody_does() -> None:
+def test_a_node_without_a_vote_learns_that_nobody_leads_and_when_somebody_does() -> None:
     """The voters hear n3 and not each other, so all seem to be up."""
     networks: list[zmesh.AgentNetwork] = []
     refused_s: list[float] = []
@@ -386,7 +389,8 @@ def test_who_has_no_vote_learns_that_nobody_leads_and_when_somebody_does() -> No
 
     async def watch(place: Place) -> None:
         async with place.network as network:
-            value, clock = network.state.strong("colour"), asyncio.get_running_loop().time
+            value = network.state.strong("colour")
+            clock = asyncio.get_running_loop().time
             networks.append(network)
             while True:
                 asked_at = clock()
@@ -439,8 +443,9 @@ def test_a_program_that_tries_again_without_a_pause_lets_its_node_run() -> None:
     assert all(turns)
 
 
-def test_a_key_whose_time_is_over_before_it_is_written_gets_its_time_anew(monkeypatch: pytest.MonkeyPatch) -> None:
-    grant, delays_s = StrongClient.grant, [3 * TTL_S]
+def test_a_key_whose_time_is_over_before_it_is_written_gets_its_time_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    grant = StrongClient.grant
+    delays_s = [3 * TTL_S]
     found: list[bytes | None] = []
 
     async def slow_once(client: StrongClient, *arguments: Any) -> HeldLease:
@@ -464,7 +469,7 @@ def test_a_key_whose_time_is_over_before_it_is_written_gets_its_time_anew(monkey
     assert found == [b"ann"]
 
 
-def test_who_is_cut_off_with_a_member_that_has_no_vote_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_that_is_cut_off_with_a_learner_gets_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
     """Of n1 and n2, on one machine, one has a vote. n4 is there too, and in no group."""
     networks: list[zmesh.AgentNetwork] = []
     voters: list[str] = []
@@ -520,7 +525,7 @@ def sizes_watched() -> list[int]:
                 await plan.put(b"12")
             await asyncio.sleep(12.0 - asyncio.get_running_loop().time())
             if place.name == "n0":
-                for _ in range(5):  # they use up the credit of n3, which stands still
+                for _ in range(5):  # they use up the credit of n3, which is stalled
                     await plan.put(bytes(300_000))
                 await plan.put(bytes(400_000))
                 await plan.put(b"1")
@@ -556,7 +561,7 @@ def test_without_an_order_it_never_hears_of_the_large_one(monkeypatch: pytest.Mo
     assert sizes_watched() == [2, 1]
 
 
-def test_who_waits_for_a_lock_goes_on_where_changes_were_missed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_waiter_for_a_lock_continues_after_missed_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Found by ``strong`` with small logs, seed 124: a member made of a snapshot has no history."""
     tokens: list[int] = []
     asked: list[int] = []
@@ -584,7 +589,9 @@ def test_who_waits_for_a_lock_goes_on_where_changes_were_missed(monkeypatch: pyt
 
 @pytest.mark.slow
 def test_a_quorum_is_asked_again_when_shards_move_meanwhile() -> None:
-    """Found by ``strong``, seed 5: the refusal of the old epoch came after the news of the next, and was not heard."""
+    """Found by ``strong``, seed 5: the refusal of the old epoch came after the announcement of the next, and was not
+    heard.
+    """
     scenario = replace(draw_scenario(StrongSubject.settings, 5), faults=(), loss=0.0)
     world = World(scenario.seed, conditions=scenario.conditions)
     subject = StrongSubject(world, scenario)

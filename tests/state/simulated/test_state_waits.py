@@ -18,13 +18,15 @@ from zmesh.state import consistency as levels
 from zmesh.state.protocol.anti_entropy import AntiEntropy, Message
 from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.strong.service import StrongService
-from zmesh.state.weak.store import ShardUse, WeakStore
+from zmesh.state.weak.replicator import Replicator
+from zmesh.state.weak.shard_map import ShardMap
+from zmesh.state.weak.usage import ShardUse
 
 # -- without a majority ------------------------------------------------------------------------------------------------
 
 
 @simulated
-async def test_in_a_minority_strong_and_quorum_raise_and_the_others_go_on(mesh: SimulatedMesh) -> None:
+async def test_in_a_minority_strong_and_quorum_raise_and_the_others_continue(mesh: SimulatedMesh) -> None:
     a, _ = await mesh.pair()
     await mesh.node("c")
     await a.sync_state(zmesh.DistributedState(state_id="plan", agent_id=7, data=b"1", consistency_level=STRONG))
@@ -64,7 +66,7 @@ async def test_a_client_learns_of_a_minority_before_its_timeout(mesh: SimulatedM
 
 
 @simulated
-async def test_without_heirs_the_only_vote_leaves_with_its_node(
+async def test_without_successors_the_only_vote_leaves_with_its_node(
     mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(StrongService, "successors", lambda service: [])
@@ -82,14 +84,15 @@ async def test_a_lost_question_is_asked_again(mesh: SimulatedMesh, monkeypatch: 
     a, _ = await mesh.pair()
     await mesh.node("c")
     await a.state.put("k", b"0", consistency=QUORUM)
-    send, lost = WeakStore.send, list[str]()
+    send = Replicator.send
+    lost = list[str]()
 
-    def lose_the_first(store: WeakStore, node_id: str, message: Message) -> None:
+    def lose_the_first(store: Replicator, node_id: str, message: Message) -> None:
         if node_id in lost:
             send(store, node_id, message)
         lost.append(node_id)
 
-    monkeypatch.setattr(WeakStore, "send", lose_the_first)
+    monkeypatch.setattr(Replicator, "send", lose_the_first)
     async with asyncio.timeout(PATIENCE_S):
         found = await a.state.get("k", consistency=QUORUM, timeout_s=3600.0)
     assert found is not None
@@ -125,8 +128,10 @@ async def test_a_client_waits_for_no_replica_that_has_left(mesh: SimulatedMesh) 
 
 @pytest.mark.slow
 @simulated
-async def test_without_the_look_at_who_is_there_it_does(mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(WeakStore, "is_up", lambda store, node_id: True)
+async def test_without_checking_which_nodes_are_up_it_does(
+    mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ShardMap, "is_up", lambda shard_map, node_id: True)
     with pytest.raises(zmesh.MinorityPartition, match="no node that holds this key answered"):
         await read_as_a_client(mesh)
 

@@ -19,7 +19,8 @@ from zmesh.state.weak import store as weak_store
 from zmesh.testing import Place, Simulation, direct, inspect_node
 from zmesh.testing.storage import SimulatedShardsDisk
 
-HERE, ELSEWHERE = "a", next(key for key in "bcdefgh" if shard_of(key) != shard_of("a"))  # two shards
+HERE = "a"
+ELSEWHERE = next(key for key in "bcdefgh" if shard_of(key) != shard_of("a"))  # two shards
 FOR_EVER_S = 1e6
 
 
@@ -160,7 +161,8 @@ def test_what_a_client_has_flushed_outlives_it_and_the_node_that_was_to_hold_it(
     for seed in range(5):
         events.clear()
         found.clear()
-        is_silent, is_dead = asyncio.Event(), asyncio.Event()
+        is_silent = asyncio.Event()
+        is_dead = asyncio.Event()
         run(scenario, seed)
         assert found == [2], f"seed {seed}"
 
@@ -169,7 +171,8 @@ def test_what_a_client_has_flushed_outlives_it_and_the_node_that_was_to_hold_it(
 def test_what_a_client_writes_is_not_lost_where_the_only_node_is_silent_for_a_moment(is_leaving: bool) -> None:
     events: list[str] = []
     found: list[int] = []
-    is_silent, is_over = asyncio.Event(), asyncio.Event()
+    is_silent = asyncio.Event()
+    is_over = asyncio.Event()
 
     async def stay(place: Place) -> None:
         async with place.network as network:
@@ -222,7 +225,8 @@ def test_a_copy_that_nobody_watches_any_more_is_dropped_for_good(
     monkeypatch.setattr(EpochPlanner, "next_epoch", lambda *_: None)  # which would have n1 hold everything too
     monkeypatch.setattr(weak_store, "IDLE_S", 1.0)
     monkeypatch.setattr(weak_store, "AntiEntropy", partial(AntiEntropy, settings=AntiEntropySettings(linger_s=1.0)))
-    store, failures = SimulatedShardsDisk.store, []
+    store = SimulatedShardsDisk.store
+    failures = []
 
     def fail_once(disk: SimulatedShardsDisk, commits: Any, dropped: Any, told: Any) -> None:
         if dropped and not failures:
@@ -232,7 +236,8 @@ def test_a_copy_that_nobody_watches_any_more_is_dropped_for_good(
             store(disk, commits, dropped, told)
 
     monkeypatch.setattr(SimulatedShardsDisk, "store", fail_once)
-    restore, restored = AntiEntropy.restore, list[tuple[int, ...]]()
+    restore = AntiEntropy.restore
+    restored = list[tuple[int, ...]]()
 
     def note(machine: AntiEntropy, shards: Any, last_counters: Any) -> None:
         restored.append(tuple(shards))

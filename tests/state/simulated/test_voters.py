@@ -51,7 +51,8 @@ async def test_the_vote_returns_to_a_server_that_was_restarted(mesh: SimulatedMe
 @pytest.mark.parametrize("later_s", [0.0, 0.2])
 @directed
 async def test_a_voter_keeps_its_vote_from_a_node_that_is_stopped_with_it(mesh: DirectedMesh, later_s: float) -> None:
-    voter, learner = await mesh.node("a"), await mesh.node("b")
+    voter = await mesh.node("a")
+    learner = await mesh.node("b")
     await voter.call(voter.network.state.strong("plan").put, b"go")
 
     async def end_slowly(_message: zmesh.AgentMessage) -> None:
@@ -73,7 +74,9 @@ async def test_a_voter_keeps_its_vote_from_a_node_that_is_stopped_with_it(mesh: 
 
 @directed
 async def test_a_node_whose_work_is_still_ending_gets_the_vote_for_its_last_writes(mesh: DirectedMesh) -> None:
-    voter, learner, written = await mesh.node("a"), await mesh.node("b"), []
+    voter = await mesh.node("a")
+    learner = await mesh.node("b")
+    written = []
     await voter.call(voter.network.state.strong("plan").put, b"go")
 
     async def save_at_the_end() -> None:
@@ -89,7 +92,7 @@ async def test_a_node_whose_work_is_still_ending_gets_the_vote_for_its_last_writ
     assert written
 
 
-def test_a_missing_voter_with_a_number_is_named_with_the_way_to_start_it() -> None:
+def test_a_missing_voter_with_a_number_is_named_with_the_command_to_start_it() -> None:
     assert "'zmesh-node --name desk/2'" in explain_missing(["shed", "desk/2", "desk/3"])
     assert "--name" not in explain_missing(["shed"])
 
@@ -97,7 +100,7 @@ def test_a_missing_voter_with_a_number_is_named_with_the_way_to_start_it() -> No
 @pytest.mark.sweep
 @pytest.mark.parametrize("asker", ["a", "b"])
 @directed
-async def test_a_patient_call_outlasts_the_creation_of_the_store(mesh: DirectedMesh, asker: str) -> None:
+async def test_a_call_with_a_minimum_wait_outlasts_the_creation_of_the_store(mesh: DirectedMesh, asker: str) -> None:
     nodes = {name: await mesh.node(name, preset="patient") for name in "ab"}
     await asyncio.sleep(1.0)
     nodes["a"].host.disk.conditions.sync_s = 0.7
@@ -160,7 +163,7 @@ async def test_a_store_is_not_absent_for_a_node_that_reaches_only_its_leader(mes
 
 @pytest.mark.slow
 @simulated
-async def test_a_patient_call_ends_when_it_is_known_that_nobody_leads(mesh: SimulatedMesh) -> None:
+async def test_a_call_with_a_minimum_wait_ends_when_it_is_known_that_nobody_leads(mesh: SimulatedMesh) -> None:
     a, _ = await mesh.pair()
     await mesh.node("c")
     await a.state.strong("plan").put(b"go")

@@ -1,1 +1,19 @@
-"""protocol."""
+"""The algorithms and wire formats of shared state, without I/O.
+
+Nothing here reads a clock, a socket or a file. Time and randomness are arguments, and a state machine returns *effects*
+(send this, store that) for its driver to carry out. So the simulator and the tests run the same code as a real node.
+The drivers are in ``state/weak`` and ``state/strong``, and docs/spec/09 to 12 specify the formats.
+
+For the weak store:
+
+- ``crdt``: a shard, the delta CRDT that all value types are built on
+- ``anti_entropy``: how the copies of a shard become equal
+- ``anti_entropy_codec``: the encoding of its messages, and of stored rows
+- ``placement``: which nodes store a shard, how shards move, and quorums
+
+For the strong store:
+
+- ``raft/``: the replicated log
+- ``kv_store``: the key-value store that the log's commands build, with leases and watches
+- ``kv_codec``: the encoding of Raft's messages, of commands, and of client requests
+"""

@@ -1,10 +1,10 @@
 """Anti-entropy: how the copies of a shard become equal, whatever messages were lost.
 
-The nodes that the placement assigns to a shard are its **holders**. Another node that uses the shard has a copy too: it
-is an **observer** at one of the holders, its home.
+The nodes that the placement assigns to a shard are its **replicas**. Another node that uses the shard has a copy too:
+it is an **observer** at one of the replicas, its home.
 
-1. **Changes are pushed.** After a commit, a holder sends its own writes to the other holders and to its observers. It
-   forwards an observer's writes to all others, and another holder's writes to its observers. So each copy gets each
+1. **Changes are pushed.** After a commit, a replica sends its own writes to the other replicas and to its observers. It
+   forwards an observer's writes to all others, and another replica's writes to its observers. So each copy gets each
    write once.
 2. **Copies are compared.** Every 2 s, and on each new connection, two nodes exchange a ``Digest``: the context and the
    hash of each shard that both have. A copy lacks something if the other context has dots that its own has not, or if
@@ -15,9 +15,9 @@ is an **observer** at one of the holders, its home.
    was removed there. The next page is requested when this one is on the disk. An interrupted transfer starts again: the
    context then covers the items that have arrived, so they are not sent twice.
 4. **Quorums ask.** A ``Push`` with tickets is answered by an ``Ack`` when it is on the disk, a ``ReadRequest`` by the
-   holder's items of a key.
+   replica's items of a key.
 
-A node tells others only about data on its disk. The caller writes the result of ``begin_commits`` there, reports
+A node sends only data that is on its disk. The caller writes the result of ``begin_commits`` there, reports
 ``committed`` or ``failed``, and carries out effects in order. Users read and write the shards that ``shard`` returns.
 
 docs/spec/10-anti-entropy.md has the rules for other implementations. Demers et al., "Epidemic algorithms for replicated
@@ -74,7 +74,7 @@ __all__ = [
     "ReadAnswer",
     "ReadAnswered",
     "ReadRequest",
-    "ReplicaTransfer",
+    "ReplicaIdTransfer",
     "SendShardMessage",
     "ShardDigest",
     "ShardPage",
@@ -146,7 +146,7 @@ class ShardPage(Struct, array_like=True, frozen=True, gc=False, tag=2):
 
 
 class Push(Struct, array_like=True, frozen=True, gc=False, tag=3):
-    """Changes. A holder answers each ticket with an ``Ack`` after its commit, or with a ``QuorumRefusal``."""
+    """Changes. A replica answers each ticket with an ``Ack`` after its commit, or with a ``QuorumRefusal``."""
 
     shard: ShardNumber
     delta: Delta
@@ -162,7 +162,7 @@ class Ack(Struct, array_like=True, frozen=True, gc=False, tag=4):
 
 
 class ReadRequest(Struct, array_like=True, frozen=True, gc=False, tag=5):
-    """Asks a holder for its items of a key. The answer is a ``ReadAnswer`` or a ``QuorumRefusal``."""
+    """Asks a replica for its items of a key. The answer is a ``ReadAnswer`` or a ``QuorumRefusal``."""
 
     ticket: Count
     epoch: Count
@@ -189,7 +189,7 @@ class QuorumRefusal(Struct, array_like=True, frozen=True, gc=False, tag=7):
 
 
 class Observe(Struct, array_like=True, frozen=True, gc=False, tag=8):
-    """Asks a holder to exchange changes of a shard with the sender. ``is_new``: see ``ReplicaTransfer``."""
+    """Asks a replica to exchange changes of a shard with the sender. ``is_new``: see ``ReplicaIdTransfer``."""
 
     shard: ShardNumber
     is_new: bool
@@ -201,12 +201,14 @@ class Unobserve(Struct, array_like=True, frozen=True, gc=False, tag=9):
     shard: ShardNumber
 
 
-class ReplicaTransfer(Struct, array_like=True, frozen=True, gc=False, tag=10):
-    """Transfers the right to write as a replica whose last write in this shard is ``last``. The sender gives it up.
+class ReplicaIdTransfer(Struct, array_like=True, frozen=True, gc=False, tag=10):
+    """Transfers the right to write under a replica id whose last write in this shard is ``last``.
 
-    A client has no file, so its replica would end with it, and contexts would grow with every program that ever ran.
-    Instead the client leaves its replica to a holder, and the next new client there (``Observe.is_new``) continues as
-    that replica: contexts, clocks and counters have one entry for both.
+    The sender gives it up.
+
+    A client has no file, so its replica id would end with it, and contexts would grow with every program that ever ran.
+    Instead the client leaves its id to a replica, and the next new client there (``Observe.is_new``) continues under
+    that id: contexts, clocks and counters have one entry for both.
     """
 
     shard: ShardNumber
@@ -214,7 +216,7 @@ class ReplicaTransfer(Struct, array_like=True, frozen=True, gc=False, tag=10):
 
 
 class KeepCopy(Struct, array_like=True, frozen=True, gc=False, tag=11):
-    """Asks the receiver to keep a copy until the holders have everything: no holder can take it now."""
+    """Asks the receiver to keep a copy until the replicas have everything: no replica can take it now."""
 
     shard: ShardNumber
 
@@ -230,7 +232,7 @@ Message = (
     | QuorumRefusal
     | Observe
     | Unobserve
-    | ReplicaTransfer
+    | ReplicaIdTransfer
     | KeepCopy
 )
 
@@ -324,16 +326,17 @@ class ShardCopy(Struct):
 
     number: int
     shard: Shard
-    is_holder: bool = False
-    # the others: of this epoch, of the previous one while shards are moving, and stand-ins
-    holders: tuple[str, ...] = ()
-    placed_on: tuple[str, ...] = ()  # the holders of this epoch
+    is_replica: bool = False
+    # the others: of this epoch, of the previous one while shards are moving, and fallback replicas
+    replicas: tuple[str, ...] = ()
+    placed_on: tuple[str, ...] = ()  # the replicas of this epoch
     uses: int = 0  # users on this node
     used_until: float = 0.0
-    home: str = ""  # the holder that this copy observes
-    turn: int = 0  # determines the next holder to compare with
+    home: str = ""  # the replica that this copy observes
+    peer_index: int = 0  # determines the next replica to compare with
     observers: dict[str, None] = field(default_factory=dict)  # nodes whose home is this node
-    free_replicas: list[Dot] = field(default_factory=list)  # last writes of replicas as which no node writes any more
+    # replica ids that no node writes under any more, each with its last write
+    free_replica_ids: list[Dot] = field(default_factory=list)
     peers: dict[str, PeerCopy] = field(default_factory=dict)
     # by node whose writes are all committed here: its epoch then
     synchronised: dict[str, int] = field(default_factory=dict)
@@ -343,13 +346,13 @@ class ShardCopy(Struct):
     def recipients(self, source: str, *, needs_acks: bool = False) -> list[str]:
         """The nodes to which changes from ``source`` must be sent; "" is this node.
 
-        An observer sends its own changes to its home, which forwards them, or to all holders if they must acknowledge
+        An observer sends its own changes to its home, which forwards them, or to all replicas if they must acknowledge
         them.
         """
-        if not self.is_holder and not needs_acks:
+        if not self.is_replica and not needs_acks:
             return [] if source else [self.home]
-        is_from_holder = source != "" and source not in self.observers
-        nodes = dict.fromkeys(self.observers if is_from_holder else (*self.holders, *self.observers))
+        is_from_replica = source != "" and source not in self.observers
+        nodes = dict.fromkeys(self.observers if is_from_replica else (*self.replicas, *self.observers))
         nodes.pop(source, None)
         return list(nodes)
 
@@ -364,22 +367,26 @@ class ShardCopy(Struct):
         return peer is not None and not peer.may_differ and peer.context.includes(self.shard.committed_context)
 
     def next_peers(self, now: float, connected: Mapping[str, None]) -> list[str]:
-        """The nodes to compare this copy with now: for a holder one of the others in turn, for an observer its home.
+        """The nodes to compare this copy with now: for a replica the next of the others, for an observer its home.
 
-        A copy that is about to be dropped is compared with all holders of the shard: they must have everything.
+        A copy that is about to be dropped is compared with all replicas of the shard: they must have everything.
         """
-        if not self.is_holder and self._is_used(now):
+        if not self.is_replica and self._is_used(now):
             return [self.home] if self.home else []
-        there = [node for node in (self.holders if self.is_holder else self.placed_on) if node in connected]
-        return [there[self.turn % len(there)]] if there and self.is_holder else there
+        connected_replicas = [
+            node for node in (self.replicas if self.is_replica else self.placed_on) if node in connected
+        ]
+        if connected_replicas and self.is_replica:
+            return [connected_replicas[self.peer_index % len(connected_replicas)]]
+        return connected_replicas
 
     def is_needed(self, now: float, epoch: int) -> bool:
-        """Whether to keep the copy: for the placement, for users, or because a holder may lack some of its data.
+        """Whether to keep the copy: for the placement, for users, or because a replica may lack some of its data.
 
-        A holder's report counts only if it was made in this epoch: a node that has become a holder since may have
-        dropped its copy in between. In epoch 0 there is no agreement on the holders, and nothing is dropped.
+        A replica's report counts only if it was made in this epoch: a node that has become a replica since may have
+        dropped its copy in between. In epoch 0 there is no agreement on the replicas, and nothing is dropped.
         """
-        if self.is_holder or self._is_used(now) or not self.placed_on or not self.shard.is_clean or not epoch:
+        if self.is_replica or self._is_used(now) or not self.placed_on or not self.shard.is_clean or not epoch:
             return True
         return not all(self.is_safe_with(node, epoch) for node in self.placed_on)
 
@@ -389,33 +396,34 @@ class ShardCopy(Struct):
     def is_safe_with(self, node: str, epoch: int) -> bool:
         return self.is_known_by(node) and self.peers[node].epoch == epoch
 
-    def holders_lacking_data(self, is_there: Callable[[str], bool]) -> list[str]:
-        """The holders that may still lack data. This node waits for them before it leaves.
+    def replicas_lacking_data(self, is_up: Callable[[str], bool]) -> list[str]:
+        """The replicas that may still lack data. This node waits for them before it leaves.
 
-        A holder waits for all other holders, since another one may be about to leave too. For an observer, one holder
-        with all its data is enough, except that it also waits for each one that may still have an item that was removed
-        here.
+        A replica waits for all other replicas, since another one may be about to leave too. For an observer, one
+        replica with all its data is enough, except that it also waits for each one that may still have an item that was
+        removed here.
         """
-        there = [node for node in self.holders if is_there(node)]
-        lacking = [node for node in there if not self.is_known_by(node)]
+        connected_replicas = [node for node in self.replicas if is_up(node)]
+        lacking = [node for node in connected_replicas if not self.is_known_by(node)]
         if not self.shard.committed_context:
             return []
-        if not self.is_holder and len(lacking) < len(there):
+        if not self.is_replica and len(lacking) < len(connected_replicas):
             return [node for node in lacking if node in self.peers and self.peers[node].may_differ]
         return lacking
 
-    def take_free_replica(self) -> Dot | None:
-        """Remove and return one of ``free_replicas`` whose writes are all here, to give it away or write as it.
+    def take_free_replica_id(self) -> Dot | None:
+        """Remove and return one of ``free_replica_ids`` whose writes are all here, to give it away or use it.
 
-        A node that writes as a replica must have all its writes: others rely on that (``state/protocol/crdt.py``).
+        A node that writes under a replica id must have all writes of that id: others rely on that
+        (``state/protocol/crdt.py``).
         """
-        last = next(filter(self.shard.committed_context.ends_with, self.free_replicas), None)
+        last = next(filter(self.shard.committed_context.ends_with, self.free_replica_ids), None)
         if last is not None:
-            self.free_replicas.remove(last)
+            self.free_replica_ids.remove(last)
         return last
 
 
-# Notes that ``Shard.committed`` returns: see ``Shard.after_commit``.
+# Follow-ups: work that waits for a commit. See ``Shard.after_commit``.
 
 
 class Forward(NamedTuple):
@@ -440,7 +448,7 @@ class AckDue(NamedTuple):
 
 
 class AckRequest(NamedTuple):
-    """A request that all holders acknowledge the local items of a key. ``removed`` are dots known to have no item."""
+    """A request that all replicas acknowledge the local items of a key. ``removed`` are dots known to have no item."""
 
     ticket: int
     shard: int
@@ -459,15 +467,19 @@ DEFAULTS: Final = AntiEntropySettings()
 NOBODY: Final[Mapping[int, tuple[str, ...]]] = MappingProxyType({})
 COMPARE_S: Final = 2.0
 LAG_S: Final = 0.1  # data that a digest shows to be missing is probably on its way
-PAGE_PATIENCE_S: Final = 5.0
+PAGE_TIMEOUT_S: Final = 5.0
 MAX_DOWNLOADS: Final = 8  # at once: 2 MiB in transit to this node
-MAX_FREE_REPLICAS: Final = 64  # per shard: enough for the clients that write to it at once
+MAX_FREE_REPLICA_IDS: Final = 64  # per shard: enough for the clients that write to it at once
 MAX_EARLY: Final = 1000  # requests that wait until the epoch is known; their senders repeat them
 MAX_SPANS: Final = 1000  # of a context's cloud in a message; a longer cloud is left out
 
 
 class AntiEntropy:
-    """A node's copies of shards. Every input returns effects, to be carried out in order."""
+    """The state machine that synchronises one node's copies of shards with those of other nodes.
+
+    It does no I/O: every input returns effects, which the caller carries out in order. Writes are pushed once, without
+    retries. Whatever is lost is found later, when two copies compare their digests.
+    """
 
     def __init__(
         self,
@@ -480,20 +492,21 @@ class AntiEntropy:
     ) -> None:
         """``is_ephemeral``: this node stores nothing on disk, so it leaves its ``replica_id`` to another one.
 
-        ``may_forward`` tells the holders whose forwarded writes others accept: an observer prefers them as its home.
+        ``may_forward`` returns whether other nodes accept the writes that a replica forwards: an observer prefers such
+        a replica as its home.
         """
         self._may_forward = may_forward
         self.node = node
         self.copies: dict[int, ShardCopy] = {}
         self._settings = settings
-        self._replica = replica_id
+        self._replica_id = replica_id
         self._is_ephemeral = is_ephemeral
-        self._replicas_used = 1  # by this process, of its own names
+        self._replica_ids_used = 1  # by this process, of its own names
         self._last_dots: dict[int, Dot] = {}  # of dropped shards: the next write continues after that dot
         self.epoch = 0  # unknown
-        self._holders: Sequence[tuple[str, ...]] = [()] * SHARDS  # of each shard, in this epoch
-        self._holders_before: Sequence[tuple[str, ...]] = ()  # in the previous epoch, while shards are moving
-        self._stand_ins = NOBODY  # for shards without a reachable holder
+        self._replicas: Sequence[tuple[str, ...]] = [()] * SHARDS  # of each shard, in this epoch
+        self._previous_replicas: Sequence[tuple[str, ...]] = ()  # in the previous epoch, while shards are moving
+        self._fallback_replicas = NOBODY  # for shards without a reachable replica
         self._connected: dict[str, None] = {}
         self._compare_at = 0.0
         self._downloads = 0
@@ -513,13 +526,13 @@ class AntiEntropy:
             QuorumRefusal: self._receive_refusal,
             Observe: self._receive_observe,
             Unobserve: self._receive_unobserve,
-            ReplicaTransfer: self._receive_replica,
+            ReplicaIdTransfer: self._receive_replica_id,
             KeepCopy: self._receive_keep,
         }
 
     def restore(self, shards: Mapping[int, Shard], last_counters: Mapping[int, int]) -> None:
         """Load the disk's contents: copies, and the last counters of dropped shards."""
-        self._last_dots.update({number: Dot(self._replica, counter) for number, counter in last_counters.items()})
+        self._last_dots.update({number: Dot(self._replica_id, counter) for number, counter in last_counters.items()})
         for number, shard in shards.items():
             self.copies[number] = ShardCopy(number, shard)
 
@@ -530,7 +543,7 @@ class AntiEntropy:
     @property
     def partners(self) -> list[str]:
         """The nodes to keep connections to."""
-        return list(dict.fromkeys(node for copy in self.copies.values() for node in (*copy.holders, *copy.observers)))
+        return list(dict.fromkeys(node for copy in self.copies.values() for node in (*copy.replicas, *copy.observers)))
 
     # -- inputs --------------------------------------------------------------------------------------------------------
 
@@ -538,25 +551,25 @@ class AntiEntropy:
         self,
         now: float,
         epoch: int,
-        holders: Sequence[tuple[str, ...]],
+        replicas: Sequence[tuple[str, ...]],
         before: Sequence[tuple[str, ...]] = (),
-        stand_ins: Mapping[int, tuple[str, ...]] = NOBODY,
+        fallback_replicas: Mapping[int, tuple[str, ...]] = NOBODY,
     ) -> list[Effect]:
-        """Set the holders of each shard, and those ``before`` while shards are moving.
+        """Set the replicas of each shard, and those ``before`` while shards are moving.
 
-        ``stand_ins`` hold the shards that have no reachable holder, as long as that lasts.
+        ``fallback_replicas`` hold the shards that have no reachable replica, as long as that lasts.
         """
         is_new = epoch > self.epoch
         self.epoch = epoch
-        self._holders = holders
-        self._holders_before = before
-        self._stand_ins = stand_ins
+        self._replicas = replicas
+        self._previous_replicas = before
+        self._fallback_replicas = fallback_replicas
         for copy in list(self.copies.values()):
             self._place(copy)
         for number in range(SHARDS):
-            if number not in self.copies and self.node in self._holders_of(number):
+            if number not in self.copies and self.node in self._replicas_of(number):
                 copy = self._open(number)
-                for node in copy.holders:
+                for node in copy.replicas:
                     self._send_digest(node, [copy])
         self._drop_unneeded(now)
         if is_new:
@@ -567,22 +580,22 @@ class AntiEntropy:
         return self._take_effects()
 
     def connected(self, now: float, node: str) -> list[Effect]:
-        """Note a new connection to this node. Messages sent over the last one may be lost."""
+        """Record a new connection to this node. Messages sent over the last one may be lost."""
         self._connected[node] = None
         copies = self.copies.values()
         for copy in copies:
             self._forget_peer(now, copy, node)
-            self.share_replicas(copy, node)
-        self._send_digest(node, [copy for copy in copies if node in copy.holders or node in copy.observers])
+            self.share_replica_ids(copy, node)
+        self._send_digest(node, [copy for copy in copies if node in copy.replicas or node in copy.observers])
         for ticket in self._announced:
             request = self.ack_requests[ticket]
             asking = self.copies.get(request.shard)
-            if asking is not None and node in asking.holders:
+            if asking is not None and node in asking.replicas:
                 self._announce(asking, request, (node,))
         return self._take_effects()
 
     def lost(self, now: float, node: str) -> list[Effect]:
-        """Note that the connection to this node is lost, and there is no newer one."""
+        """Record that the connection to this node is lost, and there is no newer one."""
         self._connected.pop(node, None)
         for copy in self.copies.values():
             copy.observers.pop(node, None)
@@ -604,7 +617,7 @@ class AntiEntropy:
         copy.used_until = now + self._settings.linger_s
 
     def request_acks(self, ticket: int, number: int, key: str, removed: tuple[Dot, ...] = ()) -> list[Effect]:
-        """Ask each holder to acknowledge the local items of a key: there is an ``Acked`` for each, until ``forget``.
+        """Ask each replica to acknowledge the local items of a key: there is an ``Acked`` for each, until ``forget``.
 
         Call it right after the write. ``removed`` are dots that are known here to have no item. Never use a ticket
         twice, not even after a restart: a late answer to the last process would count for the new request.
@@ -613,7 +626,7 @@ class AntiEntropy:
         self.ack_requests[ticket] = request
         copy = self.copies[number]
         if copy.shard.after_commit(request):
-            self._announce(copy, request, copy.holders)
+            self._announce(copy, request, copy.replicas)
         return self._take_effects()
 
     def forget(self, ticket: int) -> None:
@@ -621,22 +634,25 @@ class AntiEntropy:
         self.ack_requests.pop(ticket, None)
         self._announced.pop(ticket, None)
 
-    def hand_over(self, is_there: Callable[[str], bool]) -> list[Effect]:
-        """Before this node leaves, ask holders to fetch data that they may lack. Repeat it until it returns nothing."""
+    def hand_over(self, is_up: Callable[[str], bool]) -> list[Effect]:
+        """Before this node leaves, ask replicas to fetch data that they may lack.
+
+        Repeat it until it returns nothing.
+        """
         asked: dict[str, list[ShardCopy]] = {}
         for copy in self.copies.values():
-            for node in copy.holders_lacking_data(is_there):
-                if node in self._stand_ins.get(copy.number, ()):
-                    self._send(node, KeepCopy(copy.number))  # it may not know yet that it is a stand-in
+            for node in copy.replicas_lacking_data(is_up):
+                if node in self._fallback_replicas.get(copy.number, ()):
+                    self._send(node, KeepCopy(copy.number))  # it may not know yet that it is a fallback replica
                 asked.setdefault(node, []).append(copy)
         for node, copies in asked.items():
             self._send_digest(node, copies)
         return self._take_effects()
 
     def leave(self) -> list[Effect]:
-        """Give away this node's replicas after the handover. Writes from now on reach no other node."""
+        """Give away this node's replica ids after the handover. Writes from now on reach no other node."""
         for copy in self.copies.values():
-            self._leave_replicas(copy)
+            self._give_away_replica_ids(copy)
         return self._take_effects()
 
     def receive(self, now: float, sender: str, message: Message) -> list[Effect]:
@@ -645,7 +661,7 @@ class AntiEntropy:
 
     def describe(self, node: str, digest: Digest) -> list[Effect]:
         """Answer a digest without taking anything from it, so that its sender knows which of its data is here."""
-        copies = [self.copies[told.shard] for told in digest.shards if told.shard in self.copies]
+        copies = [self.copies[reported.shard] for reported in digest.shards if reported.shard in self.copies]
         self._send_digest(node, copies, is_answer=True)
         return self._take_effects()
 
@@ -655,7 +671,7 @@ class AntiEntropy:
             self._compare_at = now + COMPARE_S
             due: dict[str, list[ShardCopy]] = {}
             for copy in self.copies.values():
-                copy.turn += 1
+                copy.peer_index += 1
                 self._find_home(copy, is_reminder=True)
                 for node in copy.next_peers(now, self._connected):
                     due.setdefault(node, []).append(copy)
@@ -680,31 +696,31 @@ class AntiEntropy:
         return {number: commit for number, commit in begun.items() if commit is not None}
 
     def failed(self, number: int) -> None:
-        """Note that a shard's commit has failed. The next one will contain its changes."""
+        """Record that a shard's commit has failed. The next one will contain its changes."""
         self.copies[number].shard.failed()
 
     def committed(self, now: float, number: int) -> list[Effect]:
-        """Note that a shard's commit is on the disk, so that others may be told about it."""
+        """Record that a shard's commit is on the disk, so that it may be sent to other nodes."""
         copy = self.copies[number]
-        delta, notes = copy.shard.committed()
+        delta, follow_ups = copy.shard.committed()
         changes = {change.key: change for change in delta}
         carried = []  # tickets sent together with the delta
-        for note in notes:
-            if isinstance(note, AckDue):
-                self._acknowledge(number, note)
-            elif isinstance(note, AckRequest) and note.ticket in self.ack_requests:
-                if _covers_request(changes.get(note.key), copy, note):
-                    self._announced.setdefault(note.ticket, {})
-                    carried.append(note.ticket)
+        for follow_up in follow_ups:
+            if isinstance(follow_up, AckDue):
+                self._acknowledge(number, follow_up)
+            elif isinstance(follow_up, AckRequest) and follow_up.ticket in self.ack_requests:
+                if _covers_request(changes.get(follow_up.key), copy, follow_up):
+                    self._announced.setdefault(follow_up.ticket, {})
+                    carried.append(follow_up.ticket)
                 else:
-                    self._announce(copy, note, copy.holders)
+                    self._announce(copy, follow_up, copy.replicas)
         self._push(copy, "", delta, carried)
-        for note in notes:
-            if isinstance(note, Forward):
-                self._push(copy, note.source, note.delta)
-            elif isinstance(note, NextPage):
-                self._request_page(now, copy, note.download)
-        self._note_synchronised(copy)
+        for follow_up in follow_ups:
+            if isinstance(follow_up, Forward):
+                self._push(copy, follow_up.source, follow_up.delta)
+            elif isinstance(follow_up, NextPage):
+                self._request_page(now, copy, follow_up.download)
+        self._report_synchronised(copy)
         return self._take_effects()
 
     # -- pushing changes -----------------------------------------------------------------------------------------------
@@ -743,15 +759,16 @@ class AntiEntropy:
     def _acknowledge(self, number: int, due: AckDue) -> None:
         """Confirm that data is on this disk. Refuse if a newer epoch has begun: the shard may have moved without it."""
         counts = self.quorum_copy(number, due.epoch) is not None
-        self._reply(due.node, (Ack if counts else QuorumRefusal)(due.tickets, self.epoch), is_urgent=True)
+        answer = Ack(due.tickets, self.epoch) if counts else QuorumRefusal(due.tickets, self.epoch)
+        self._reply(due.node, answer, is_urgent=True)
 
-    def _joined(self, copy: ShardCopy, source: str, news: Delta) -> None:
+    def _joined(self, copy: ShardCopy, source: str, changes: Delta) -> None:
         """Process newly joined changes: users see them at once, other nodes after the commit."""
-        if news:
-            stamps = [item.stamp for change in news for item in change.added if item.kind != ItemKind.COUNTER]
-            keys = dict.fromkeys(change.key for change in news)
+        if changes:
+            stamps = [item.stamp for change in changes for item in change.added if item.kind != ItemKind.COUNTER]
+            keys = dict.fromkeys(change.key for change in changes)
             self._effects.append(KeysChanged(copy.number, tuple(keys), max(stamps, default=0)))
-            copy.shard.after_commit(Forward(source, news))
+            copy.shard.after_commit(Forward(source, changes))
 
     # -- comparing copies ----------------------------------------------------------------------------------------------
 
@@ -766,33 +783,35 @@ class AntiEntropy:
 
     def _receive_digest(self, now: float, sender: str, digest: Digest) -> None:
         here = []
-        for told in digest.shards:
-            copy = self.copies.get(told.shard)
+        for reported in digest.shards:
+            copy = self.copies.get(reported.shard)
             if copy is None:
-                self._reply(sender, Unobserve(told.shard))
+                self._reply(sender, Unobserve(reported.shard))
                 continue
-            copy.peers[sender] = PeerCopy(told.context, digest.epoch, needs_listing(copy, copy.peers.get(sender), told))
-            self._note_synchronised(copy)
+            copy.peers[sender] = PeerCopy(
+                reported.context, digest.epoch, needs_listing(copy, copy.peers.get(sender), reported)
+            )
+            self._report_synchronised(copy)
             here.append(copy)
             if copy.lacks(sender) and copy.download is None and copy.download_at is None:
                 copy.download_at = now + LAG_S if copy.synchronised else now
         if not digest.is_answer:
             self._send_digest(sender, here, is_answer=True)
 
-    def _note_synchronised(self, copy: ShardCopy) -> None:
+    def _report_synchronised(self, copy: ShardCopy) -> None:
         """Report each node whose writes are now all committed here."""
         for node, peer in copy.peers.items():
-            is_told = copy.synchronised.get(node) == peer.epoch
-            if not is_told and not peer.may_differ and copy.shard.committed_context.includes(peer.context):
+            is_reported = copy.synchronised.get(node) == peer.epoch
+            if not is_reported and not peer.may_differ and copy.shard.committed_context.includes(peer.context):
                 copy.synchronised[node] = peer.epoch
-                self._adopt_replica(copy)
+                self._adopt_replica_id(copy)
                 self._effects.append(Synchronised(copy.number, node, peer.epoch))
 
     def report_again(self) -> None:
         """Repeat reports in a new epoch, because some nodes knew it before this one did."""
         for copy in self.copies.values():
             copy.synchronised = {node: epoch for node, epoch in copy.synchronised.items() if epoch < self.epoch}
-            self._note_synchronised(copy)
+            self._report_synchronised(copy)
 
     def _forget_peer(self, now: float, copy: ShardCopy, node: str) -> None:
         """Forget the reports made over an earlier connection."""
@@ -833,7 +852,7 @@ class AntiEntropy:
     def _request_page(self, now: float, copy: ShardCopy, download: Download) -> None:
         """Request the next page, unless the download has ended."""
         if copy.download is download:
-            download.deadline = now + PAGE_PATIENCE_S
+            download.deadline = now + PAGE_TIMEOUT_S
             buckets = copy.shard.hashes.buckets()
             download.total = total_of(buckets)
             context = copy.shard.committed_context.shortened(MAX_SPANS)
@@ -933,60 +952,61 @@ class AntiEntropy:
         return True
 
     def quorum_copy(self, number: int, epoch: int) -> ShardCopy | None:
-        """This node's copy, if it counts for the sender: the node is a holder, and knows an epoch, but no later one."""
+        """This node's copy, if it counts for the sender: it is a replica, and knows an epoch, but no later one."""
         copy = self.copies.get(number)
-        return copy if copy is not None and copy.is_holder and 0 < self.epoch <= epoch else None
+        return copy if copy is not None and copy.is_replica and 0 < self.epoch <= epoch else None
 
     # -- opening and dropping copies -----------------------------------------------------------------------------------
 
-    def _holders_of(self, number: int) -> dict[str, None]:
+    def _replicas_of(self, number: int) -> dict[str, None]:
         """The nodes that hold the shard and push changes to each other, whether or not they count for quorums."""
-        before = self._holders_before[number] if self._holders_before else ()
-        return dict.fromkeys((*self._holders[number], *before, *self._stand_ins.get(number, ())))
+        before = self._previous_replicas[number] if self._previous_replicas else ()
+        return dict.fromkeys((*self._replicas[number], *before, *self._fallback_replicas.get(number, ())))
 
     def _open(self, number: int) -> ShardCopy:
         """This node's copy of a shard; a new, empty one if there was none."""
         copy = self.copies.get(number)
         if copy is None:
             last = self._last_dots.pop(number, None)
-            shard = Shard(self._replica) if last is None else Shard(last.replica_id, last.counter)
+            shard = Shard(self._replica_id) if last is None else Shard(last.replica_id, last.counter)
             copy = self.copies[number] = ShardCopy(number, shard)
-            self._set_holders(copy)
+            self._set_replicas(copy)
         return copy
 
-    def _set_holders(self, copy: ShardCopy) -> list[str]:
-        """Set the copy's holders. Returns the new ones among the other nodes."""
-        before = copy.holders
-        holders = self._holders_of(copy.number)
-        copy.placed_on = self._holders[copy.number]
-        copy.is_holder = self.node in holders
-        copy.holders = tuple(node for node in holders if node != self.node)
-        return [node for node in copy.holders if node not in before]
+    def _set_replicas(self, copy: ShardCopy) -> list[str]:
+        """Set the copy's replicas. Returns the new ones among the other nodes."""
+        before = copy.replicas
+        replicas = self._replicas_of(copy.number)
+        copy.placed_on = self._replicas[copy.number]
+        copy.is_replica = self.node in replicas
+        copy.replicas = tuple(node for node in replicas if node != self.node)
+        return [node for node in copy.replicas if node not in before]
 
     def _place(self, copy: ShardCopy) -> None:
-        new = self._set_holders(copy)
-        for node in [node for node in copy.observers if node in copy.holders or not copy.is_holder]:
+        new = self._set_replicas(copy)
+        for node in [node for node in copy.observers if node in copy.replicas or not copy.is_replica]:
             self._send(node, Unobserve(copy.number))
             del copy.observers[node]
         self._find_home(copy)
-        for node in new if copy.is_holder else ():
-            self._send_digest(node, [copy])
+        if copy.is_replica:
+            for node in new:
+                self._send_digest(node, [copy])
 
     def _find_home(self, copy: ShardCopy, *, is_reminder: bool = False) -> None:
         """Ensure that an observer's copy has a home. ``is_reminder``: ask the home again, as it may have forgotten."""
-        if copy.is_holder:
+        if copy.is_replica:
             self._leave_home(copy)
             return
-        observe = Observe(copy.number, self._is_ephemeral and not copy.shard.last_counter and not copy.free_replicas)
-        there = [node for node in copy.holders if node in self._connected]
-        there = list(filter(self._may_forward, there)) or there
-        if copy.home in there:
+        observe = Observe(copy.number, self._is_ephemeral and not copy.shard.last_counter and not copy.free_replica_ids)
+        connected_replicas = [node for node in copy.replicas if node in self._connected]
+        connected_replicas = list(filter(self._may_forward, connected_replicas)) or connected_replicas
+        if copy.home in connected_replicas:
             if is_reminder:
                 self._send(copy.home, observe)
             return
         self._leave_home(copy)
-        if there:
-            copy.home = there[(copy.turn + copy.number) % len(there)]
+        if connected_replicas:
+            copy.home = connected_replicas[(copy.peer_index + copy.number) % len(connected_replicas)]
             self._send(copy.home, observe)
             self._send_digest(copy.home, [copy])
 
@@ -997,12 +1017,12 @@ class AntiEntropy:
 
     def _receive_observe(self, _now: float, sender: str, observe: Observe) -> None:
         copy = self.copies.get(observe.shard)
-        if copy is None or not copy.is_holder:
+        if copy is None or not copy.is_replica:
             self._reply(sender, Unobserve(observe.shard))
-        elif sender not in copy.holders:
+        elif sender not in copy.replicas:
             copy.observers[sender] = None
             if observe.is_new:
-                self._give_replica(copy, sender)
+                self._give_replica_id(copy, sender)
 
     def _receive_unobserve(self, _now: float, sender: str, unobserve: Unobserve) -> None:
         for ticket, without_copy in self._announced.items():
@@ -1021,53 +1041,53 @@ class AntiEntropy:
     def _drop_unneeded(self, now: float) -> None:
         for copy in [copy for copy in self.copies.values() if not copy.is_needed(now, self.epoch)]:
             self._end_download(copy)
-            self._leave_replicas(copy)
+            self._give_away_replica_ids(copy)
             self._leave_home(copy)
             del self.copies[copy.number]
             self._last_dots[copy.number] = Dot(copy.shard.replica_id, copy.shard.last_counter)
             self._effects.append(Dropped(copy.number, copy.shard.last_counter))
 
-    # -- replicas that change hands: see ``ReplicaTransfer`` -----------------------------------------------------------
+    # -- reusing replica ids: see ``ReplicaIdTransfer`` ----------------------------------------------------------------
 
-    def _receive_replica(self, _now: float, _sender: str, transfer: ReplicaTransfer) -> None:
+    def _receive_replica_id(self, _now: float, _sender: str, transfer: ReplicaIdTransfer) -> None:
         copy = self.copies.get(transfer.shard)
         if copy is not None:
-            copy.free_replicas = [*copy.free_replicas[1 - MAX_FREE_REPLICAS :], transfer.last]
-            self._adopt_replica(copy)
+            copy.free_replica_ids = [*copy.free_replica_ids[1 - MAX_FREE_REPLICA_IDS :], transfer.last]
+            self._adopt_replica_id(copy)
 
-    def _adopt_replica(self, copy: ShardCopy) -> None:
-        """Continue as a replica that was left to this copy, if this node has written nothing yet."""
+    def _adopt_replica_id(self, copy: ShardCopy) -> None:
+        """Continue under a replica id that was left to this copy, if this node has written nothing yet."""
         if self._is_ephemeral and not copy.shard.last_counter:
-            last = copy.take_free_replica()
+            last = copy.take_free_replica_id()
             if last is not None:
                 copy.shard.continue_as(last)
 
-    def _give_replica(self, copy: ShardCopy, node: str) -> None:
-        last = copy.take_free_replica()
+    def _give_replica_id(self, copy: ShardCopy, node: str) -> None:
+        last = copy.take_free_replica_id()
         if last is not None:
-            self._reply(node, ReplicaTransfer(copy.number, last))
+            self._reply(node, ReplicaIdTransfer(copy.number, last))
 
-    def share_replicas(self, copy: ShardCopy, node: str) -> None:
-        """Give a newly connected holder one of several free replicas: the next client may ask there."""
-        if node in copy.holders and len(copy.free_replicas) > 1:
-            self._give_replica(copy, node)
+    def share_replica_ids(self, copy: ShardCopy, node: str) -> None:
+        """Give a newly connected replica one of several free replica ids: the next client may ask there."""
+        if node in copy.replicas and len(copy.free_replica_ids) > 1:
+            self._give_replica_id(copy, node)
 
-    def _leave_replicas(self, copy: ShardCopy) -> None:
-        """Give the replicas to a holder with all data, preferably the home, where the next client may ask.
+    def _give_away_replica_ids(self, copy: ShardCopy) -> None:
+        """Give the free replica ids to a replica with all data, preferably the home, where the next client may ask.
 
-        A replica is given away, never lent: if the message is lost, no node writes as that replica any more.
+        An id is given away, never lent: if the message is lost, no node writes under it any more.
         """
         shard = copy.shard
-        heir = next((node for node in (copy.home, *copy.holders) if copy.is_known_by(node)), None)
-        if heir is None or not shard.is_clean:
+        recipient = next((node for node in (copy.home, *copy.replicas) if copy.is_known_by(node)), None)
+        if recipient is None or not shard.is_clean:
             return
         if self._is_ephemeral and shard.last_counter:
-            copy.free_replicas.append(Dot(shard.replica_id, shard.last_counter))
-            self._replicas_used += 1
-            shard.continue_as(Dot(f"{self._replica}.{self._replicas_used}", 0))
-        for last in copy.free_replicas:
-            self._send(heir, ReplicaTransfer(copy.number, last))
-        copy.free_replicas.clear()
+            copy.free_replica_ids.append(Dot(shard.replica_id, shard.last_counter))
+            self._replica_ids_used += 1
+            shard.continue_as(Dot(f"{self._replica_id}.{self._replica_ids_used}", 0))
+        for last in copy.free_replica_ids:
+            self._send(recipient, ReplicaIdTransfer(copy.number, last))
+        copy.free_replica_ids.clear()
 
     # -- effects -------------------------------------------------------------------------------------------------------
 
@@ -1086,23 +1106,23 @@ class AntiEntropy:
         return effects
 
 
-def needs_listing(copy: ShardCopy, before: PeerCopy | None, told: ShardDigest) -> bool:
+def needs_listing(copy: ShardCopy, before: PeerCopy | None, reported: ShardDigest) -> bool:
     """Whether only a listing can show what one of the two copies has missed.
 
     Messages of an earlier connection may be lost, and later messages may hide that. A write that was replaced in the
-    meantime is sent as a dot without an item, which does not tell what that write itself had replaced.
+    meantime is sent as a dot without an item, which does not show what that write itself had replaced.
     """
-    if told.context == copy.shard.committed_context:
-        return told.total != copy.shard.hashes.total()
-    return bool(told.context) if before is None else before.may_differ
+    if reported.context == copy.shard.committed_context:
+        return reported.total != copy.shard.hashes.total()
+    return bool(reported.context) if before is None else before.may_differ
 
 
 def _covers_request(change: KeyDelta | None, copy: ShardCopy, request: AckRequest) -> bool:
     """Whether a change contains everything to be acknowledged, which may include writes of others to the key."""
     if change is None or any(dot not in change.removed for dot in request.removed):
         return False
-    told = {item.dot for item in change.added}
-    return all(dot in told for dot in copy.shard.committed_items(request.key))
+    reported = {item.dot for item in change.added}
+    return all(dot in reported for dot in copy.shard.committed_items(request.key))
 
 
 # -- pages: the sender keeps no state, and each page has all that the receiver needs -----------------------------------
@@ -1152,18 +1172,19 @@ def _walk(shard: Shard, buckets: Sequence[int], after: Cursor | None) -> Iterato
 
 def read_page(shard: Shard, page: ShardPage) -> Delta:
     """Join a page. Returns the changes that were new."""
-    news = [change for listed in page.keys for change in shard.join((KeyDelta(listed.key, listed.items, ()),))]
-    there = {listed.key: {*listed.seen, *(item.dot for item in listed.items)} for listed in page.keys}
+    changes = [change for listed in page.keys for change in shard.join((KeyDelta(listed.key, listed.items, ()),))]
+    connected_replicas = {listed.key: {*listed.seen, *(item.dot for item in listed.items)} for listed in page.keys}
     for bucket in page.buckets:
         for key in shard.hashes.keys(bucket):
-            named = there.get(key, ())
+            named = connected_replicas.get(key, ())
             removed = tuple(
                 dot
                 for dot in shard.items(key)
                 if dot not in named and page.context.covers(dot) and _is_on(page, Cursor(bucket, key, dot))
             )
-            news += shard.join((KeyDelta(key, (), removed),)) if removed else ()
-    return tuple(news)
+            if removed:
+                changes += shard.join((KeyDelta(key, (), removed),))
+    return tuple(changes)
 
 
 def _is_on(page: ShardPage, cursor: Cursor) -> bool:
@@ -1177,7 +1198,8 @@ def removed_since(shard: Shard, page: ShardPage) -> Delta:
         ours = shard.committed_items(listed.key)
         dots = (*listed.seen, *(item.dot for item in listed.items))
         removed = tuple(dot for dot in dots if dot not in ours and shard.committed_context.covers(dot))
-        changes += [KeyDelta(listed.key, (), removed)] if removed else []
+        if removed:
+            changes.append(KeyDelta(listed.key, (), removed))
     return tuple(changes)
 
 
@@ -1203,8 +1225,8 @@ def item_bytes(item: CrdtItem) -> int:
 
 def context_bytes(context: CausalContext) -> int:
     """The maximum size of a context."""
-    replicas = sum(len(replica_id) + NUMBER_BYTES + 3 * HEAD_BYTES for replica_id in (*context.vector, *context.cloud))
-    return replicas + sum(map(len, context.cloud.values())) * (2 * NUMBER_BYTES + HEAD_BYTES)
+    id_bytes = sum(len(replica_id) + NUMBER_BYTES + 3 * HEAD_BYTES for replica_id in (*context.vector, *context.cloud))
+    return id_bytes + sum(map(len, context.cloud.values())) * (2 * NUMBER_BYTES + HEAD_BYTES)
 
 
 def _change_bytes(change: KeyDelta) -> int:

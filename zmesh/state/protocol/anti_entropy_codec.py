@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 from zmesh.base.decoders import LateDecoder
 from zmesh.errors import ProtocolViolation
 from zmesh.state.protocol.anti_entropy import Message
-from zmesh.state.protocol.crdt import MAX_REPLICA_CHARS, MAX_SUM, CausalContext, CrdtItem
+from zmesh.state.protocol.crdt import MAX_REPLICA_ID_CHARS, MAX_SUM, CausalContext, CrdtItem
 
 __all__ = [
     "decode_anti_entropy",
@@ -31,18 +31,18 @@ _Counter = Annotated[int, Meta(ge=1, le=MAX_SUM)]
 
 
 class _ReplicaContext(Struct, array_like=True, gc=False):
-    """A context's part for one replica: all writes up to ``last``, and spans of later ones."""
+    """A context's part for one replica id: all writes up to ``last``, and spans of later ones."""
 
-    replica_id: Annotated[str, Meta(min_length=1, max_length=MAX_REPLICA_CHARS)]
+    replica_id: Annotated[str, Meta(min_length=1, max_length=MAX_REPLICA_ID_CHARS)]
     last: _Count
     spans: list[tuple[_Counter, _Counter]]
 
 
 def _encode_context(value: object) -> object:
     if isinstance(value, CausalContext):
-        replicas = dict.fromkeys((*value.vector, *value.cloud))
+        replica_ids = dict.fromkeys((*value.vector, *value.cloud))
         return [
-            (replica_id, value.vector.get(replica_id, 0), value.cloud.get(replica_id, ())) for replica_id in replicas
+            (replica_id, value.vector.get(replica_id, 0), value.cloud.get(replica_id, ())) for replica_id in replica_ids
         ]
     raise NotImplementedError(type(value))
 

@@ -10,6 +10,9 @@ the item was removed, so removals need no tombstones. Two copies join by taking 
 and dropping those that the other has seen and no longer has. The functions at the end of this file read the items of a
 key as a counter, a set or a register. docs/design/10-shared-state.md has the whole design.
 
+In this file, a *replica* is a writer of the CRDT, as in the papers. A node normally writes under one **replica id**:
+its name and the id of its file.
+
 Almeida, Shoker, Baquero, "Delta state replicated data types", 2018. Gonçalves, Almeida, Baquero, Fonte, "Concise
 server-wide causality management for eventually consistent data stores", 2015.
 """
@@ -72,7 +75,7 @@ MAX_SUM: Final = (1 << 63) - 1  # of one replica's part of a counter: a signed i
 MAX_KEY_CHARS: Final = 512
 # a user's 1 MiB, its writer's name, and the versions that the writer had seen
 MAX_VALUE_BYTES: Final = (1024 + 128) * 1024
-MAX_REPLICA_CHARS: Final = 104  # a node's name, "~", and 8 more
+MAX_REPLICA_ID_CHARS: Final = 104  # a node's name, "~", and 8 more
 
 # -- items, in memory, on disks and on the wire: their limits are checked when they are decoded ------------------------
 
@@ -81,8 +84,8 @@ Key = Annotated[str, Meta(min_length=1, max_length=MAX_KEY_CHARS)]
 _Positive = Annotated[int, Meta(ge=1, le=MAX_SUM)]
 _Sum = Annotated[int, Meta(ge=-MAX_SUM, le=MAX_SUM)]
 _Bytes = Annotated[bytes, Meta(max_length=MAX_VALUE_BYTES)]
-_Replica = Annotated[str, Meta(min_length=1, max_length=MAX_REPLICA_CHARS)]
-VectorClock = dict[_Replica, _Positive]  # by replica: its last write that was seen
+_ReplicaId = Annotated[str, Meta(min_length=1, max_length=MAX_REPLICA_ID_CHARS)]
+VectorClock = dict[_ReplicaId, _Positive]  # by replica: its last write that was seen
 
 
 class ItemKind(enum.IntEnum):
@@ -101,12 +104,12 @@ class ItemKind(enum.IntEnum):
 class Dot(Struct, array_like=True, frozen=True, order=True, gc=False):
     """Identifies one write: the ``counter``-th of a replica in a shard. Dots are never used twice."""
 
-    replica_id: _Replica
+    replica_id: _ReplicaId
     counter: _Positive
 
 
 class CrdtItem(Struct, array_like=True, frozen=True, gc=False):
-    """The result of one write. It never changes once another node has been told its dot."""
+    """The result of one write. It never changes once its dot has been sent to another node."""
 
     dot: Dot
     kind: ItemKind
@@ -138,7 +141,7 @@ Delta: TypeAlias = tuple[KeyDelta, ...]  # of one shard
 # -- a shard -----------------------------------------------------------------------------------------------------------
 
 NO_ITEMS: Final[Items] = MappingProxyType({})
-LEAP: Final = 1 << 20  # more writes than a forgotten process can have made without telling another node
+LEAP: Final = 1 << 20  # more writes than a forgotten process can have made without sending them to another node
 SHORT_BYTES: Final = 24  # longer names of rows are hashed
 
 
@@ -159,9 +162,9 @@ class ItemRow(NamedTuple):
         return f"{self.key}\0{self.kind:d}{name}"
 
 
-def key_of_row(place: str) -> str:
+def key_of_row(row_key: str) -> str:
     """The key to which a row with this ``row_key`` belongs."""
-    return place.rpartition("\0")[0]
+    return row_key.rpartition("\0")[0]
 
 
 class Commit(NamedTuple):
@@ -173,17 +176,17 @@ class Commit(NamedTuple):
 
 
 class Committed(NamedTuple):
-    """The result of a commit: data that other nodes may now be told."""
+    """The result of a commit: data that may now be sent to other nodes."""
 
     delta: Delta  # this replica's own writes
-    notes: tuple[Any, ...]  # those given to ``after_commit``
+    follow_ups: tuple[Any, ...]  # those given to ``after_commit``
 
 
 class Shard:
     """A replica's copy of one shard. ``last_counter`` is the counter of its last dot here, ever.
 
     A change is made in memory first, and is visible on this node at once. ``begin_commit`` returns the data to write to
-    the disk; after ``committed`` other nodes may be told about it. Messages to them are made from ``committed_items``,
+    the disk; after ``committed`` it may be sent to other nodes. Messages to them are made from ``committed_items``,
     ``committed_context`` and ``hashes``, which exclude everything that a crash could still undo. So a dot never gets
     two contents, although its counter is only as durable as its item.
 
@@ -202,7 +205,7 @@ class Shard:
         self._sums: dict[str, int] = {}  # amounts added to counters since the last commit began
         self._sums_before: dict[str, int] = {}  # this replica's earlier sums of the same counters
         self._frozen_counter = last_counter  # dots up to this one may be on a disk, and are not amended
-        self.was_set_back = False  # the disk has lost writes of this replica that others know
+        self.was_rolled_back = False  # the disk has lost writes of this replica that others know
         self._changes = ChangeLog()
         self._committing: ChangeLog | None = None
         self._committing_delta: Delta = ()
@@ -268,7 +271,8 @@ class Shard:
         """Add to a counter: the cheapest write. Returns False, and adds nothing, if the sum would overflow."""
         sums = self._sums
         if key not in sums:
-            sums[key], self._sums_before[key] = 0, _sum_of(self._own_sums(key))
+            self._sums_before[key] = _sum_of(self._own_sums(key))
+            sums[key] = 0
         added = sums[key] + amount
         if not -MAX_SUM <= self._sums_before[key] + added <= MAX_SUM:
             return False
@@ -356,21 +360,21 @@ class Shard:
 
     def join(self, delta: Delta) -> Delta:
         """Join changes from another replica. Returns those that were new."""
-        news = []
+        changes = []
         for change in delta:
             key = change.key
             added = tuple(item for item in change.added if not self.context.covers(item.dot))
             removed = tuple(dot for dot in change.removed if self.is_new_removal(key, dot))
             if added or removed:
                 self._take(key, added, removed)
-                news.append(KeyDelta(key, added, removed))
-        return tuple(news)
+                changes.append(KeyDelta(key, added, removed))
+        return tuple(changes)
 
     def join_key(self, key: str, items: Iterable[CrdtItem], context: CausalContext) -> Delta:
         """Join another replica's items of a key, and its context as far as it is about the key. Returns the changes."""
-        there = {item.dot: item for item in items}
-        gone = tuple(dot for dot in self.items(key) if dot not in there and context.covers(dot))
-        return self.join((KeyDelta(key, tuple(there.values()), gone),))
+        present = {item.dot: item for item in items}
+        gone = tuple(dot for dot in self.items(key) if dot not in present and context.covers(dot))
+        return self.join((KeyDelta(key, tuple(present.values()), gone),))
 
     def join_context(self, context: CausalContext) -> None:
         """Add the other copy's context. Compare all its items before: what is missing then was removed."""
@@ -383,7 +387,7 @@ class Shard:
         """Never reuse this replica's dots that another node knows, up to ``counter``: this node has forgotten them."""
         if counter > self.last_counter:
             self.last_counter = self._frozen_counter = counter + LEAP
-            self.was_set_back = True
+            self.was_rolled_back = True
 
     def is_new_removal(self, key: str, dot: Dot) -> bool:
         key_items = self._keys.get(key)
@@ -418,7 +422,8 @@ class Shard:
             self._add_up(key)
         if not self._changes:
             return None
-        self._committing, self._changes = self._changes, ChangeLog()
+        self._committing = self._changes
+        self._changes = ChangeLog()
         self._frozen_counter = self.last_counter
         self._committing_delta = self._own_delta(self._committing)
         self._committing_context = self.context.copy()
@@ -455,7 +460,7 @@ class Shard:
         for key, changes in log.keys.items():
             removed = [dot for dot, item in changes.removed.items() if item is not None]
             self.hashes.update(key, changes.added, removed)
-        return Committed(self._committing_delta, tuple(log.notes))
+        return Committed(self._committing_delta, tuple(log.follow_ups))
 
     def failed(self) -> None:
         """End a commit that may not be on the disk: its changes go into the next one, and none of them is amended."""
@@ -466,17 +471,17 @@ class Shard:
             log.follow(self._changes)
             self._changes = log
 
-    def after_commit(self, note: Any) -> bool:
-        """Let ``committed`` return the note when all present changes are on the disk.
+    def after_commit(self, follow_up: Any) -> bool:
+        """Let ``committed`` return ``follow_up`` when all present changes are on the disk.
 
-        Returns True if they are on the disk already; the note is not used then.
+        Returns True if they are on the disk already; ``follow_up`` is not used then.
         """
         if self._sums or self._changes or self._committing is None:
             if self.is_clean:
                 return True
-            self._changes.notes.append(note)
+            self._changes.follow_ups.append(follow_up)
         else:
-            self._committing.notes.append(note)
+            self._committing.follow_ups.append(follow_up)
         return False
 
     # -- steps ---------------------------------------------------------------------------------------------------------
@@ -497,17 +502,17 @@ class Shard:
         if item.expires_ms and not (before is not None and 0 < before.expires_ms <= item.expires_ms):
             heappush(self._expiries, (item.expires_ms, key, item.dot))
         if self.followers:
-            self._tell_followers(key, item)
+            self._notify_followers(key, item)
 
     def _drop(self, key: str, key_items: KeyItems, dot: Dot) -> CrdtItem | None:
         item = key_items.drop(dot)
         if self.followers and item is not None:
-            self._tell_followers(key, item)
+            self._notify_followers(key, item)
         return item
 
-    def _tell_followers(self, key: str, item: CrdtItem) -> None:
+    def _notify_followers(self, key: str, item: CrdtItem) -> None:
         for changes in self.followers.get(key, ()):
-            changes.note(item)
+            changes.record(item)
 
     def may_amend(self, dot: Dot) -> bool:
         return dot.counter > self._frozen_counter and dot.replica_id == self.replica_id
@@ -590,8 +595,8 @@ class PartChanges:
         self._kind = kind
         self._names: dict[bytes, None] | None = None  # None: all, or too many to remember
 
-    def note(self, item: CrdtItem) -> None:
-        """Note that an item was added or removed."""
+    def record(self, item: CrdtItem) -> None:
+        """Record that an item was added or removed."""
         if self._names is not None and item.kind == self._kind:
             self._names[item.name] = None
             if len(self._names) > MAX_FOLLOWED:
@@ -624,7 +629,7 @@ class KeyChanges:
         self.cells[item.kind, item.name] = None
 
     def drop(self, dot: Dot, item: CrdtItem | None, *, is_own: bool) -> None:
-        """Note a removed item; None if there was none."""
+        """Record a removed item; None if there was none."""
         if item is not None:
             self.cells[item.kind, item.name] = None
         is_new = dot in self.added
@@ -651,17 +656,17 @@ class KeyChanges:
 
 
 class ChangeLog:
-    """All changes for one commit, and the notes to return with it."""
+    """All changes for one commit, and the follow-ups to return with it."""
 
-    __slots__ = ("has_new_context", "keys", "notes")
+    __slots__ = ("follow_ups", "has_new_context", "keys")
 
     def __init__(self) -> None:
         self.keys: dict[str, KeyChanges] = {}
-        self.notes: list[Any] = []
+        self.follow_ups: list[Any] = []
         self.has_new_context = False  # it has grown, although no key may have changed
 
     def __bool__(self) -> bool:
-        return bool(self.keys or self.has_new_context or self.notes)
+        return bool(self.keys or self.has_new_context or self.follow_ups)
 
     def of(self, key: str) -> KeyChanges:
         changes = self.keys.get(key)
@@ -673,7 +678,7 @@ class ChangeLog:
         """Append later changes."""
         for key, changes in later.keys.items():
             self.of(key).follow(changes)
-        self.notes += later.notes
+        self.follow_ups += later.follow_ups
         self.has_new_context = self.has_new_context or later.has_new_context
 
 
@@ -768,7 +773,8 @@ class CausalContext:
             for begin, last in ((1, copied.vector.pop(replica_id, 0)), *copied.cloud.pop(replica_id, ())):
                 first = begin
                 while counters and counters[-1] <= last:
-                    left.append((first, (hole := counters.pop()) - 1))
+                    hole = counters.pop()
+                    left.append((first, hole - 1))
                     first = max(first, hole + 1)
                 left.append((first, last))
             copied._set_cloud(replica_id, [span for span in left if span[0] <= span[1]])
@@ -822,7 +828,9 @@ def _insert(spans: list[Span], counter: int) -> None:
     joins_right = at < len(spans) and spans[at][0] == counter + 1
     first = spans[at - 1][0] if joins_left else counter
     last = spans[at][1] if joins_right else counter
-    spans[at - joins_left : at + joins_right] = [(first, last)]
+    start = at - 1 if joins_left else at
+    end = at + 1 if joins_right else at
+    spans[start:end] = [(first, last)]
 
 
 def _union(some: Iterable[Span], others: Iterable[Span]) -> list[Span]:
@@ -1008,15 +1016,15 @@ def put_versioned(
 
     Each write has its own dot, even between two commits: users get clocks, and may return them later.
     """
-    there = [item for item in shard.items(key).values() if item.kind == ItemKind.VERSIONED]
+    present = [item for item in shard.items(key).values() if item.kind == ItemKind.VERSIONED]
     if seen is not None:
-        there = [item for item in there if item.dot.counter <= seen.get(item.dot.replica_id, 0)]
-    clock = clock_of(there)
+        present = [item for item in present if item.dot.counter <= seen.get(item.dot.replica_id, 0)]
+    clock = clock_of(present)
     for replica_id, counter in (seen or {}).items():
         clock[replica_id] = max(counter, clock.get(replica_id, 0))
-    version = 1 + max((item.version for item in there), default=0)
+    version = 1 + max((item.version for item in present), default=0)
     dots = tuple([Dot(replica_id, counter) for replica_id, counter in sorted(clock.items())])
-    replaced = [item.dot for item in there]
+    replaced = [item.dot for item in present]
     return shard.write(key, replaced, ItemKind.VERSIONED, b"", value, stamp, expires_ms, version, dots)
 
 
@@ -1025,9 +1033,9 @@ def with_siblings(shard: Shard, delta: Delta) -> Delta:
     found = []
     for change in delta:
         if any(item.kind == ItemKind.VERSIONED for item in change.added):
-            there = shard.committed_items(change.key).values()
+            present = shard.committed_items(change.key).values()
             added = {item.dot: item for item in change.added}
-            added |= {item.dot: item for item in there if item.kind == ItemKind.VERSIONED}
+            added |= {item.dot: item for item in present if item.kind == ItemKind.VERSIONED}
             # In order, the earlier ones first, in case the delta is split into several messages.
             change = KeyDelta(change.key, tuple([added[dot] for dot in sorted(added)]), change.removed)
         found.append(change)

@@ -83,13 +83,13 @@ def histories_in(data: bytes, message: RaftMessage) -> dict[str, History] | None
 def _check_entries(message: Append) -> None:
     """Check that terms never decrease in the log, and do not exceed the leader's."""
     term = message.previous_term
-    for run in message.batches:
-        if not term <= run.term <= message.term:
-            reason = f"an entry of term {run.term} after {term}, in term {message.term}"
+    for batch in message.batches:
+        if not term <= batch.term <= message.term:
+            reason = f"an entry of term {batch.term} after {term}, in term {message.term}"
             raise ProtocolViolation("malformed_raft", reason)
-        term = run.term
-        if run.kind is EntryKind.CONFIGURATION:
-            for payload in run.payloads:
+        term = batch.term
+        if batch.kind is EntryKind.CONFIGURATION:
+            for payload in batch.payloads:
                 Configuration.from_bytes(payload)
 
 
@@ -206,7 +206,7 @@ class NotLeader(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
     """The sender is not the leader, or no longer: ask ``leader``, or another voter if that is "".
 
     The commands may or may not have taken effect. If most of the ``voters`` are gone, there is no leader. A sender
-    outside the group does not know the voters. A node that asks to found the store is told the founder's name, if the
+    outside the group does not know the voters. A node that asks to create the store gets the founder's name, if the
     founder is gone.
     """
 

@@ -595,7 +595,7 @@ class EventHistory:
         self._events: deque[KeyValue] = deque()
         self._size = 0
         # Thousands of watches move at once when a member is lost, and each asks for its changes. For these:
-        self._by_key: list[tuple[str, int, KeyValue]] = []  # events with their keys and places, sorted,
+        self._by_key: list[tuple[str, int, KeyValue]] = []  # events with their keys and positions, sorted,
         self._sorted_to = 0  # up to this revision
         self._searched = 0  # events that were looked at in vain since then
 
@@ -619,7 +619,7 @@ class EventHistory:
         if revision < self.oldest:
             return Compacted(self.oldest)
         if self._searched > SEARCHED_EVENTS and self._events:
-            self._by_key = sorted([(event.key, place, event) for place, event in enumerate(self._events)])
+            self._by_key = sorted([(event.key, position, event) for position, event in enumerate(self._events)])
             self._sorted_to = self._events[-1].mod_revision
             self._searched = 0
         found = []
@@ -639,11 +639,11 @@ class EventHistory:
     def _sorted_since(self, revision: int, watched: Read) -> list[KeyValue]:
         found = []
         start = bisect_left(self._by_key, (watched.key if isinstance(watched, Get) else watched.prefix,))
-        for key, place, event in map(self._by_key.__getitem__, range(start, len(self._by_key))):
+        for key, position, event in map(self._by_key.__getitem__, range(start, len(self._by_key))):
             if not _covers(watched, key):
                 break
             if event.mod_revision >= revision:
-                found.append((place, event))
+                found.append((position, event))
         return [event for _, event in sorted(found)]
 
 
@@ -864,7 +864,7 @@ class HeldLease:
         self.validity_s = min(for_s, self.ttl_s)
 
     def renewed(self, asked_at: float) -> None:
-        """Note a granted renewal, whose request was sent at ``asked_at``. Answers may arrive in any order."""
+        """Record a granted renewal, whose request was sent at ``asked_at``. Answers may arrive in any order."""
         self._asked_at = max(self._asked_at, asked_at)
 
     def is_held(self, now: float) -> bool:

@@ -1,8 +1,8 @@
-"""The placement of shards on nodes, and quorums of their holders (docs/design/10-shared-state.md).
+"""The placement of shards on nodes, and quorums of their replicas (docs/design/10-shared-state.md).
 
 All nodes agree on **epochs**: an epoch names the nodes that hold the shards. ``EpochPlanner`` decides when the next
-epoch is due, ``Placement`` assigns the shards to its nodes, and ``MoveProgress`` tells when a node has received its
-shards. ``QuorumTally`` counts the answers of a shard's holders.
+epoch is due, ``Placement`` assigns the shards to its nodes, and ``MoveProgress`` detects when a node has received its
+shards. ``QuorumTally`` counts the answers of a shard's replicas.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from msgspec import Struct
 from zmesh.state.protocol.crdt import SHARDS
 
 __all__ = [
-    "FEWEST",
+    "MIN_NODES",
     "REPLICAS",
     "Epoch",
     "EpochPlanner",
@@ -26,13 +26,13 @@ __all__ = [
     "Placement",
     "PlacementCandidate",
     "QuorumTally",
-    "holders_in",
     "lose_majority",
     "majority",
+    "replicas_in",
 ]
 
 REPLICAS: Final = 3
-FEWEST: Final = 2  # a majority of them
+MIN_NODES: Final = 2  # a majority of them
 
 
 class PlacementCandidate(NamedTuple):
@@ -43,7 +43,7 @@ class PlacementCandidate(NamedTuple):
 
 
 class Epoch(NamedTuple):
-    """The nodes that hold the shards. ``before`` are the previous holders, while shards are moving from them."""
+    """The nodes that hold the shards. ``before`` are the previous replicas, while shards are moving from them."""
 
     number: int
     nodes: tuple[PlacementCandidate, ...]
@@ -55,7 +55,7 @@ class EpochPlannerSettings(Struct, frozen=True):
 
     settle_s: float = 2.0  # how long a node must be up before it gets shards
     gone_s: float = 10.0  # how long a node must be gone before others replace it: a restart moves nothing
-    fewest: int = FEWEST  # the nodes that must stay, for shards to move at once when others leave
+    min_nodes: int = MIN_NODES  # the nodes that must stay, for shards to move at once when others leave
 
 
 class EpochPlanner:
@@ -63,33 +63,33 @@ class EpochPlanner:
 
     def __init__(self, settings: EpochPlannerSettings) -> None:
         self._settings = settings
-        self._there_since: dict[str, float] = {}
+        self._up_since: dict[str, float] = {}
         self._gone_since: dict[str, float] = {}
 
     def next_epoch(
         self,
         now: float,
         epoch: Epoch | None,
-        there: Iterable[PlacementCandidate],
+        up: Iterable[PlacementCandidate],
         ready: Mapping[str, int],
         leaving: Container[str] = (),
-        barred: Container[str] = (),
+        excluded_nodes: Container[str] = (),
     ) -> Epoch | None:
         """The next epoch if one is due, else None.
 
-        ``there`` are the nodes that are up, ``leaving`` those that are about to stop. ``ready`` has for each node the
-        last epoch in which it had all its shards. Nodes in ``barred`` may no longer hold shards: they are replaced at
-        once, since waiting does not bring them back.
+        ``up`` are the nodes that are up, ``leaving`` those that are about to stop. ``ready`` has for each node the
+        last epoch in which it had all its shards. Nodes in ``excluded_nodes`` may no longer hold shards: they are
+        replaced at once, since waiting does not bring them back.
         """
-        places = {place.node: place for place in there}
-        self._there_since = {node: self._there_since.get(node, now) for node in places}
+        candidates = {candidate.node: candidate for candidate in up}
+        self._up_since = {node: self._up_since.get(node, now) for node in candidates}
         if epoch is None:
-            return Epoch(1, tuple(sorted(places.values()))) if places else None
-        nodes = self._next_nodes(now, epoch, places, leaving, barred)
+            return Epoch(1, tuple(sorted(candidates.values()))) if candidates else None
+        nodes = self._next_nodes(now, epoch, candidates, leaving, excluded_nodes)
         if nodes and nodes != epoch.nodes:
-            # Shards that are still moving come from their previous holders.
+            # Shards that are still moving come from their previous replicas.
             return Epoch(epoch.number + 1, nodes, epoch.before or epoch.nodes)
-        if epoch.before and all(ready.get(place.node, 0) >= epoch.number for place in epoch.nodes):
+        if epoch.before and all(ready.get(candidate.node, 0) >= epoch.number for candidate in epoch.nodes):
             return Epoch(epoch.number + 1, epoch.nodes)
         return None
 
@@ -97,33 +97,33 @@ class EpochPlanner:
         self,
         now: float,
         epoch: Epoch,
-        places: Mapping[str, PlacementCandidate],
+        candidates: Mapping[str, PlacementCandidate],
         leaving: Container[str],
-        barred: Container[str],
+        excluded_nodes: Container[str],
     ) -> tuple[PlacementCandidate, ...]:
-        named = {place.node: place for place in epoch.nodes}
-        self._gone_since = {node: self._gone_since.get(node, now) for node in named if node not in places}
-        staying = [places[node] for node in named if node in places and node not in leaving]
+        named = {candidate.node: candidate for candidate in epoch.nodes}
+        self._gone_since = {node: self._gone_since.get(node, now) for node in named if node not in candidates}
+        staying = [candidates[node] for node in named if node in candidates and node not in leaving]
         is_shrinking = len(staying) < len(named)
-        if len(staying) < self._settings.fewest:  # there is no time for new nodes to settle
-            staying = [place for node, place in places.items() if node not in leaving]
+        if len(staying) < self._settings.min_nodes:  # there is no time for new nodes to settle
+            staying = [candidate for node, candidate in candidates.items() if node not in leaving]
         if (
             is_shrinking
-            and len(staying) >= self._settings.fewest
-            and lose_majority(holders_in(epoch.nodes), places, leaving)
+            and len(staying) >= self._settings.min_nodes
+            and lose_majority(replicas_in(epoch.nodes), candidates, leaving)
         ):
-            return tuple(sorted(staying))  # now, while enough of the old holders can still be asked
-        kept = [
-            places.get(node, place)
-            for node, place in named.items()
-            if node not in barred and now - self._gone_since.get(node, now) < self._settings.gone_s
+            return tuple(sorted(staying))  # now, while enough of the old replicas can still be asked
+        remaining = [
+            candidates.get(node, candidate)
+            for node, candidate in named.items()
+            if node not in excluded_nodes and now - self._gone_since.get(node, now) < self._settings.gone_s
         ]
         settled = [
-            place
-            for node, place in places.items()
-            if node not in named and node not in leaving and now - self._there_since[node] >= self._settings.settle_s
+            candidate
+            for node, candidate in candidates.items()
+            if node not in named and node not in leaving and now - self._up_since[node] >= self._settings.settle_s
         ]
-        return tuple(sorted(kept + settled))
+        return tuple(sorted(remaining + settled))
 
 
 SCORE_BYTES: Final = 8
@@ -131,31 +131,31 @@ SCORES_IN_DIGEST: Final = blake2b.MAX_DIGEST_SIZE // SCORE_BYTES
 
 
 class Placement:
-    """The holders of each shard: the nodes with the highest hashes of (node, shard), by rendezvous hashing.
+    """The replicas of each shard: the nodes with the highest hashes of (node, shard), by rendezvous hashing.
 
     A new node takes over at most one replica of each shard, and when a node goes, only its replicas move. Each zone
     gets one replica of a shard before any zone gets two. Thaler, Ravishankar, "A name-based mapping scheme for
     rendezvous", 1998.
     """
 
-    def __init__(self, places: Iterable[PlacementCandidate] = (), replicas: int = REPLICAS) -> None:
-        self._replicas = replicas
+    def __init__(self, candidates: Iterable[PlacementCandidate] = (), replica_count: int = REPLICAS) -> None:
+        self._replica_count = replica_count
         self._zones: dict[str, str] = {}
         self._scores: dict[str, tuple[bytes, ...]] = {}  # by node: its score for each shard
-        self._holders: list[tuple[str, ...]] = [()] * SHARDS
-        self.move_to(places)
+        self._replicas: list[tuple[str, ...]] = [()] * SHARDS
+        self.move_to(candidates)
 
-    def holders(self, shard: int) -> tuple[str, ...]:
-        """The nodes that hold a shard, best first; fewer than ``replicas`` if there are not enough nodes."""
-        return self._holders[shard]
+    def replicas(self, shard: int) -> tuple[str, ...]:
+        """The nodes that hold a shard, best first; fewer than ``replica_count`` if there are not enough nodes."""
+        return self._replicas[shard]
 
-    def all_holders(self) -> list[tuple[str, ...]]:
-        """The holders of each shard."""
-        return list(self._holders)
+    def all_replicas(self) -> list[tuple[str, ...]]:
+        """The replicas of each shard."""
+        return list(self._replicas)
 
-    def move_to(self, places: Iterable[PlacementCandidate]) -> list[int]:
-        """Place the shards on these nodes. Returns the shards whose holders have changed."""
-        zones = {place.node: place.zone for place in places}
+    def move_to(self, candidates: Iterable[PlacementCandidate]) -> list[int]:
+        """Place the shards on these nodes. Returns the shards whose replicas have changed."""
+        zones = {candidate.node: candidate.zone for candidate in candidates}
         gone = {node: None for node, zone in self._zones.items() if zones.get(node) != zone}
         come = {node: None for node, zone in zones.items() if self._zones.get(node) != zone}
         for node in gone:
@@ -166,17 +166,20 @@ class Placement:
         return [shard for shard in range(SHARDS) if self._place(shard, gone, come)]
 
     def _place(self, shard: int, gone: Mapping[str, None], come: Mapping[str, None]) -> bool:
-        """Place one shard. All nodes are candidates only if a holder has gone, else just the holders and new nodes."""
-        before = self._holders[shard]
-        is_whole = len(before) == self._replicas and not any(node in gone for node in before)
+        """Place one shard.
+
+        All nodes are candidates only if a replica has gone, else just the replicas and new nodes.
+        """
+        before = self._replicas[shard]
+        is_whole = len(before) == self._replica_count and not any(node in gone for node in before)
         candidates: Mapping[str, object] = dict.fromkeys((*before, *come)) if is_whole else self._scores
-        self._holders[shard] = self.choose(shard, candidates)
-        return self._holders[shard] != before
+        self._replicas[shard] = self.choose(shard, candidates)
+        return self._replicas[shard] != before
 
     def choose(self, shard: int, candidates: Mapping[str, object]) -> tuple[str, ...]:
         """Choose the best node of each zone, in rounds, until there are enough."""
         chosen: dict[str, None] = {}
-        while len(chosen) < self._replicas:
+        while len(chosen) < self._replica_count:
             best: dict[str, tuple[bytes, str]] = {}
             for node in candidates:
                 zone = self._zones[node]
@@ -186,7 +189,7 @@ class Placement:
             if not best:
                 break
             ranking = sorted(best.values(), reverse=True)
-            chosen |= dict.fromkeys(node for _, node in ranking[: self._replicas - len(chosen)])
+            chosen |= dict.fromkeys(node for _, node in ranking[: self._replica_count - len(chosen)])
         return tuple(chosen)
 
 
@@ -197,9 +200,9 @@ def _scores_of(node: str) -> tuple[bytes, ...]:
     return tuple(digests[at : at + SCORE_BYTES] for at in range(0, len(digests), SCORE_BYTES))
 
 
-def holders_in(places: Iterable[PlacementCandidate]) -> list[tuple[str, ...]]:
-    """The holders of each shard if the shards are placed on these nodes."""
-    return Placement(places).all_holders()
+def replicas_in(candidates: Iterable[PlacementCandidate]) -> list[tuple[str, ...]]:
+    """The replicas of each shard if the shards are placed on these nodes."""
+    return Placement(candidates).all_replicas()
 
 
 # -- quorums -----------------------------------------------------------------------------------------------------------
@@ -210,19 +213,20 @@ def majority(nodes: Sequence[object]) -> int:
     return len(nodes) // 2 + 1
 
 
-def lose_majority(groups: Iterable[tuple[str, ...]], there: Container[str], leaving: Container[str]) -> bool:
+def lose_majority(groups: Iterable[tuple[str, ...]], up: Container[str], leaving: Container[str]) -> bool:
     """Whether a group has a majority that is up, and would lose it when the nodes that are leaving have gone."""
     for group in groups:
-        up = [node for node in group if node in there]
-        if len(up) >= majority(group) > sum(node not in leaving for node in up):
+        available = [node for node in group if node in up]
+        staying = [node for node in available if node not in leaving]
+        if len(available) >= majority(group) > len(staying):
             return True
     return False
 
 
 class QuorumTally:
-    """Counts the holders that have answered an operation. R + W > N, so every read asks a holder with the last write.
+    """Counts the replicas that have answered an operation. R + W > N, so every read asks a replica with the last write.
 
-    ``groups`` are the present holders and, while the shard moves, the previous ones: both need a majority. Gifford,
+    ``groups`` are the present replicas and, while the shard moves, the previous ones: both need a majority. Gifford,
     "Weighted voting for replicated data", 1979.
     """
 
@@ -237,35 +241,35 @@ class QuorumTally:
 
     @property
     def is_done(self) -> bool:
-        """Whether enough holders have answered. Never true for a shard without holders."""
+        """Whether enough replicas have answered. Never true for a shard without replicas."""
         return bool(self._groups) and self._is_reached(self._answered.__contains__)
 
-    def can_be_done(self, is_there: Callable[[str], bool]) -> bool:
+    def can_be_done(self, is_up: Callable[[str], bool]) -> bool:
         """Whether the nodes that are up, together with those that have answered, are enough."""
-        return bool(self._groups) and self._is_reached(lambda node: node in self._answered or is_there(node))
+        return bool(self._groups) and self._is_reached(lambda node: node in self._answered or is_up(node))
 
     def _is_reached(self, counts: Callable[[str], bool]) -> bool:
         return all(sum(map(counts, group)) >= majority(group) for group in self._groups)
 
 
-Moves = Sequence[tuple[tuple[str, ...], tuple[str, ...]]]  # for each shard, its previous and its present holders
+Moves = Sequence[tuple[tuple[str, ...], tuple[str, ...]]]  # for each shard, its previous and its present replicas
 
 
 class MoveProgress:
-    """Tells when a node has received the shards that it holds from an epoch on.
+    """Detects when a node has received the shards that it holds from an epoch on.
 
-    A new holder must not count for quorums before two conditions are met: it has everything that a quorum of the old
-    holders had acknowledged, *and* no old holder acknowledges anything more to nodes that do not know the new epoch. So
-    it synchronises with enough old holders that every quorum of theirs includes one of them. Only old holders that know
-    the new epoch count: they refuse requests under the old one.
+    A new replica must not count for quorums before two conditions are met: it has everything that a quorum of the old
+    replicas had acknowledged, *and* no old replica acknowledges anything more to nodes that do not know the new epoch.
+    So it synchronises with enough old replicas that every quorum of theirs includes one of them. Only old replicas that
+    know the new epoch count: they refuse requests under the old one.
 
-    A node that also held the shard before needs the same if the shard has so few holders now that a quorum may consist
+    A node that also held the shard before needs the same if the shard has so few replicas now that a quorum may consist
     of that node alone.
     """
 
     def __init__(self, own: str, epoch: int, moves: Moves) -> None:
         self._epoch = epoch
-        self._missing: dict[int, dict[str, None]] = {}  # by moving shard: old holders to synchronise with
+        self._missing: dict[int, dict[str, None]] = {}  # by moving shard: old replicas to synchronise with
         self._needed: dict[int, int] = {}
         for shard, (before, now) in enumerate(moves):
             if own not in now or not before:
@@ -283,7 +287,10 @@ class MoveProgress:
         return not self._needed
 
     def synchronised(self, shard: int, node: str, epoch: int) -> bool:
-        """Note that all of another node's data is here. It knew ``epoch``. Returns whether the move is now complete."""
+        """Record that all of another node's data is here.
+
+        It knew ``epoch``. Returns whether the move is now complete.
+        """
         missing = self._missing.get(shard)
         if missing is None or node not in missing or epoch < self._epoch:
             return False

@@ -53,7 +53,11 @@ PLACING: Final = (Act.WRITE, ANYTHING)  # to change where shared state is stored
 
 
 class StrongAccessCheck:
-    """Applies the mesh's policy to the strong store. Used on the event loop's thread."""
+    """Applies the mesh's policy to the strong store. Used on the event loop's thread.
+
+    A request is translated into its *needs*, pairs of an act and a target, and the policy must grant all of them. Keys
+    that begin with "~" belong to locks, jobs and zmesh itself, and need the rights for those.
+    """
 
     def __init__(self, own: str, access: AccessControl, keys_of: Callable[[int], Iterable[str]]) -> None:
         """``own`` is this node's name. ``keys_of(lease)`` returns the keys that are deleted when a lease ends."""
@@ -79,7 +83,9 @@ class StrongAccessCheck:
             return False
         needs = self._to_check(node_id, self._needs_of_message(message))
         verdicts = {self._access.may(node_id, *need) for need in needs}
-        return False if False in verdicts else None if None in verdicts else True
+        if False in verdicts:
+            return False
+        return None if None in verdicts else True
 
     def _misnames_caller(self, node_id: str, message: StrongMessage) -> bool:
         """Whether a request stores the arguments of a job under the name of another node."""
@@ -100,9 +106,9 @@ class StrongAccessCheck:
         """
         if self._access.policy is None:
             return message
-        return RenewLeases(message.ticket, [lease for lease in message.leases if self._may_keep(node_id, lease)])
+        return RenewLeases(message.ticket, [lease for lease in message.leases if self._may_renew(node_id, lease)])
 
-    def _may_keep(self, node_id: str, lease: int) -> bool:
+    def _may_renew(self, node_id: str, lease: int) -> bool:
         held = dict.fromkeys(
             need for key in self._keys_of(lease) if key.startswith((*LOCKS, JOBS)) for need in _need(Act.WRITE, key)
         )
@@ -119,7 +125,9 @@ class StrongAccessCheck:
         for need in dict.fromkeys(needs):
             act, target = need
             if need == PLACING:
-                yield from () if self._access.may_replicate_state(node_id) else ((Act.READ, ANYTHING), need)
+                if not self._access.may_replicate_state(node_id):
+                    yield Act.READ, ANYTHING
+                    yield need
             elif act is not Act.ASK or not self._access.is_granted(node_id, Act.OFFER, target):
                 yield need
 
@@ -140,7 +148,8 @@ class StrongAccessCheck:
         if isinstance(message, SubmitCommands) and any(policy.sealed for policy in policies):
             for command in map(decode, message.commands):
                 inner = command.command if isinstance(command, SessionCommand) else command
-                yield from puts_of(inner) if isinstance(inner, Txn) else ()
+                if isinstance(inner, Txn):
+                    yield from puts_of(inner)
 
     def _needs_of_message(self, message: StrongMessage) -> Iterator[Need]:
         if isinstance(message, SubmitCommands):
@@ -202,8 +211,8 @@ def _need(act: Act, key: str, *, is_prefix: bool = False) -> Iterator[Need]:
         return
     for locks in LOCKS:
         if key.startswith(locks):
-            name, _, rest = key.removeprefix(locks).partition("/")
-            if locks == WORK and name and rest.partition("/")[0] in KEYED_TABLE:
+            name, _, remainder = key.removeprefix(locks).partition("/")
+            if locks == WORK and name and remainder.partition("/")[0] in KEYED_TABLE:
                 yield Act.OFFER if act is Act.WRITE else Act.ASK, name
             else:
                 yield Act.LOCK, name or ANYTHING
@@ -226,20 +235,20 @@ def _need_of_job(act: Act, key: str, value: bytes | None) -> Iterator[Need]:
 
     ``value`` is that of a put without a lease.
     """
-    name, _, rest = key.removeprefix(JOBS).partition("/")
-    if not name:  # the list of functions, whose names the registry tells too
+    name, _, remainder = key.removeprefix(JOBS).partition("/")
+    if not name:  # the list of functions, whose names are in the registry anyway
         if act is Act.WRITE:
-            yield Act.ASK if value == b"" else Act.OFFER, rest or ANYTHING
+            yield Act.ASK if value == b"" else Act.OFFER, remainder or ANYTHING
         return
     if act is not Act.WRITE:
         is_callers = True
     elif value is None:
-        is_callers = rest.startswith(("live/job/", "ended/"))
-    elif rest.startswith("status/"):
+        is_callers = remainder.startswith(("live/job/", "ended/"))
+    elif remainder.startswith("status/"):
         is_callers = value.startswith(CALLERS_STATES)
     else:
         data = _data_name(key)
-        is_callers = rest.startswith(CALLERS_KEYS) or data == JOB_ARGUMENTS or data.startswith(JOB_ANSWER)
+        is_callers = remainder.startswith(CALLERS_KEYS) or data == JOB_ARGUMENTS or data.startswith(JOB_ANSWER)
     yield Act.ASK if is_callers else Act.OFFER, name
 
 

@@ -22,15 +22,18 @@ MEETING_S: Final = 3.0  # how long a new node may need to meet the others; until
 CHECK_S: Final = 1.0  # between two checks of a store that is in doubt
 OPENING_S: Final = 10.0  # how long voters may be up before they have opened their files
 INFORMANTS: Final = 3  # the nodes that are asked whether there is a store, if no member is up
-USUAL_VOTERS: Final = 3  # the most that a leader of an earlier version chooses
+USUAL_VOTERS: Final = 3  # the maximum that a leader of an earlier version chooses
 
 
 def explain_missing(missing: Sequence[str]) -> str:
+    """The error text for a store that lacks a majority because these voters are down."""
     further = next((name for name in missing if "/" in name), "")
-    how = further and (
-        f" ({further} was a further program on {further.partition('/')[0]}: start as many programs there as before, or "
-        f"run 'zmesh-node --name {further}' there until the store works)"
-    )
+    how = ""
+    if further:
+        how = (
+            f" ({further} was a further program on {further.partition('/')[0]}: start as many programs there as "
+            f"before, or run 'zmesh-node --name {further}' there until the store works)"
+        )
     return (
         f"the strong store cannot be used: most of its voters cannot be reached. If they have stopped, start "
         f"{', '.join(missing)} again{how}. If they are only cut off from here, wait for the network. Only if they are "
@@ -40,7 +43,7 @@ def explain_missing(missing: Sequence[str]) -> str:
 
 
 class QuorumMonitor:
-    """Knows the voters, and which of them are up. Used on the event loop's thread.
+    """Tracks whether a majority of the voters is up, so that calls fail fast if not. Used on the event loop's thread.
 
     The leader names the voters in its record. A node that doubts the store sends it an empty read, and calls it absent
     only if that fails: its list may be out of date, and the leader may reach voters that it does not reach itself.
@@ -68,11 +71,11 @@ class QuorumMonitor:
         self._check = check
         self._is_leaderless = is_leaderless
         self._began_at = clock()
-        self._is_hearsay = True  # ``voters`` is from an earlier run, or from a node that is no member
-        self._kept: Sequence[str] = ()
-        self._keeping: asyncio.Task[None] | None = None
+        self._is_hearsay = True  # ``voters`` is from an earlier process, or from a node that is no member
+        self._saved: Sequence[str] = ()
+        self._saving: asyncio.Task[None] | None = None
         self._seen_at: dict[str, float] = {}  # the members that this node knows, and when each was last up
-        self._members_before: list[str] = []  # the members that were up at the last review
+        self._members_before: list[str] = []  # the members that were up at the last ``reconcile``
         self._changed_at = self._began_at  # when the members or the voters last changed
         self._has_failed = False  # the last check
         self._check_at = 0.0
@@ -81,7 +84,8 @@ class QuorumMonitor:
 
     def start(self) -> None:
         with suppress(KeystoreError):  # then errors name fewer machines, until a member is met
-            self.voters = self._kept = tuple(self._memory.recall())
+            self.voters = tuple(self._memory.load())
+            self._saved = self.voters
 
     # -- what is known -------------------------------------------------------------------------------------------------
 
@@ -126,7 +130,9 @@ class QuorumMonitor:
         return was_seen or node_id in self._members_before or self.is_up(node_id)
 
     def _has_met_all(self) -> bool:
-        """Whether this node, or one on its machine that has told it all, has had time to find the other machines."""
+        """Whether this node, or one on its machine that it has synchronised with, has had time to find the other
+        machines.
+        """
         if not self._peers.is_complete():
             return False
         up = self._registry.records_up()
@@ -137,7 +143,8 @@ class QuorumMonitor:
     @property
     def absence(self) -> str:
         """See ``StrongStore.absence``. It is over as soon as enough voters are up again."""
-        if self._has_failed and (missing := self.missing(())):
+        missing = self.missing(()) if self._has_failed else []
+        if missing:
             return explain_missing(missing)
         if self._is_leaderless():
             return self.explain()
@@ -150,7 +157,7 @@ class QuorumMonitor:
         return ""
 
     def explain(self) -> str:
-        """Why the store has no leader, as far as this node can tell."""
+        """Why the store has no leader, as far as this node knows."""
         if missing := self.missing(()):
             return explain_missing(missing)
         gone = [name for name in self.known if not self.is_up(name)]
@@ -162,7 +169,7 @@ class QuorumMonitor:
 
     @property
     def has_majority(self) -> bool | None:
-        """Whether a majority of the voters is up. None if there is no store, or this node cannot tell."""
+        """Whether a majority of the voters is up. None if there is no store, or this node does not know."""
         if self.absence:
             return False
         if self.voters and not self._is_hearsay:
@@ -175,7 +182,7 @@ class QuorumMonitor:
         needed = min(known, USUAL_VOTERS) // 2 + 1
         return None if known == 2 and up == 1 else up >= needed
 
-    # -- news ----------------------------------------------------------------------------------------------------------
+    # -- updates -------------------------------------------------------------------------------------------------------
 
     def hear(self, node_id: str, voters: Sequence[str]) -> None:
         """Take the voters that a node names. One that has lost its vote may not have heard of later changes."""
@@ -189,10 +196,10 @@ class QuorumMonitor:
             self._is_hearsay = False
 
     def answered(self) -> None:
-        """Note that the leader has answered a request."""
+        """Record that the leader has answered a request."""
         self._has_failed = False
 
-    def review(self, now: float, status: RaftStatus | None) -> bool:
+    def reconcile(self, now: float, status: RaftStatus | None) -> bool:
         """Call this after changes, with this node's status if it is a member.
 
         Returns whether the store is in doubt. Then time alone may change what is known, so call this every 250 ms.
@@ -201,15 +208,15 @@ class QuorumMonitor:
         members = [record.node_id for record in records]
         before = self._members_before
         self._members_before = members
-        self._seen_at |= dict.fromkeys(before, now)  # the last review may be long ago
+        self._seen_at |= dict.fromkeys(before, now)  # the last call may be long ago
         if members:
             lately = {name: at for name, at in self._seen_at.items() if now - at < KNOWN_S}
             self._seen_at = lately | dict.fromkeys(members, now)
         voters = self.voters
-        is_led = self._note_voters(records, status)
+        is_led = self._update_voters(records, status)
         if members != before or voters != self.voters:
             self._changed_at = now
-        self._keep_voters()
+        self._save_voters_soon()
         is_missed = bool(self.missing(()))
         is_memberless = not members and not is_missed and bool(self.known) and self._peers.is_complete()
         self._memberless_since = min(self._memberless_since, now) if is_memberless else inf
@@ -221,11 +228,13 @@ class QuorumMonitor:
         if has_lost_one or (now >= self._check_at and (is_missed or not is_led)):
             self._start_check()
         is_settled = (
-            now > self._changed_at + MEETING_S and self._peers.is_complete() and self._kept == tuple(sorted(self.known))
+            now > self._changed_at + MEETING_S
+            and self._peers.is_complete()
+            and self._saved == tuple(sorted(self.known))
         )
         return is_missed or self._is_checking or self._is_leaderless() or not (is_led and is_settled)
 
-    def _note_voters(self, members: Sequence[NodeRecord], status: RaftStatus | None) -> bool:
+    def _update_voters(self, members: Sequence[NodeRecord], status: RaftStatus | None) -> bool:
         """Returns whether the store seems to have a leader."""
         if status is not None and status.leader and status.configuration.voters:
             self.voters = status.configuration.electorate
@@ -239,9 +248,8 @@ class QuorumMonitor:
             self.hear(self._own, status.configuration.electorate)
         if status is not None and self._own in self.voters:
             return False
-        return bool(leaders) or any(
-            record.voter_preference == VoterPreference.UNKNOWN for record in members
-        )  # those name no voters
+        # a leader of an earlier version names no voters
+        return bool(leaders) or any(record.voter_preference == VoterPreference.UNKNOWN for record in members)
 
     def _start_check(self) -> None:
         if not self._is_checking and not self._is_leaderless():
@@ -249,22 +257,23 @@ class QuorumMonitor:
             self._check().add_done_callback(self._checked)
 
     def _checked(self, answer: asyncio.Future[bytes]) -> None:
-        self._is_checking, self._check_at = False, self._clock() + CHECK_S
+        self._is_checking = False
+        self._check_at = self._clock() + CHECK_S
         self._has_failed = isinstance(answer.exception(), MinorityPartition)
         if not self._has_failed and not any(record.voters for record in self._registry.records_up()):
             self.voters = ()  # the leader is of an earlier version, and may have changed them
 
-    def _keep_voters(self) -> None:
+    def _save_voters_soon(self) -> None:
         known = tuple(sorted(self.known))
-        if self._seen_at and known != self._kept and (self._keeping is None or self._keeping.done()):
-            self._kept = known
-            self._keeping = self._tasks.spawn(self._keep(known), "remembering the voters")
+        if self._seen_at and known != self._saved and (self._saving is None or self._saving.done()):
+            self._saved = known
+            self._saving = self._tasks.spawn(self._save(known), "remembering the voters")
 
-    async def _keep(self, voters: Sequence[str]) -> None:
+    async def _save(self, voters: Sequence[str]) -> None:
         with suppress(KeystoreError):  # a full disk is reported by those who lose more by it
-            await self._memory.keep(voters)
+            await self._memory.save(voters)
 
     async def close(self) -> None:
         """Wait until the voters are on the disk."""
-        if self._keeping is not None:
-            await asyncio.wait([self._keeping])
+        if self._saving is not None:
+            await asyncio.wait([self._saving])

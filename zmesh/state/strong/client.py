@@ -81,7 +81,12 @@ def nothing_refused(_txn: Txn) -> None:
 
 
 class StrongClient(StrongStore):
-    """The ``StrongStore`` in the mesh's own Raft group."""
+    """The ``StrongStore`` in the mesh's own Raft group.
+
+    Every node has a client, whether or not it is a member. ``GroupRequests`` finds the leader and retries, so a command
+    may reach the log twice. The client therefore numbers its commands in a session, and the store executes each number
+    once. ``WatchClient`` keeps watches running when their member is lost.
+    """
 
     def __init__(
         self,
@@ -89,7 +94,7 @@ class StrongClient(StrongStore):
         requests: GroupRequests,
         watches: WatchClient,
         exists: Callable[[], bool],
-        attendance: QuorumMonitor,
+        quorum_monitor: QuorumMonitor,
         candidates: Callable[[], Sequence[AvailableNode]],
         check: Check = nothing_refused,
         least_wait_s: float = 0.0,
@@ -100,7 +105,7 @@ class StrongClient(StrongStore):
         self._check = check
         self._new_rights = asyncio.Event()  # set and replaced when a policy or a role changes
         self._exists = exists
-        self._attendance = attendance
+        self._quorum_monitor = quorum_monitor
         self._candidates = candidates
         self._least_wait_s = least_wait_s
         self._requests = requests
@@ -115,10 +120,10 @@ class StrongClient(StrongStore):
 
     @property
     def absence(self) -> str:
-        return self._attendance.absence
+        return self._quorum_monitor.absence
 
     async def _fail_for_absence(self) -> None:
-        """Raises ``MinorityPartition``, unless the store is back after one turn of the loop."""
+        """Raises ``MinorityPartition``, unless the store is back after one tick of the loop."""
         self._requests.check_open()
         self._requests.members()  # asks for a new store, which the owner of a restored authority may have allowed
         await asyncio.sleep(0)  # a program that tries again in a loop must let the node find the store
@@ -126,9 +131,9 @@ class StrongClient(StrongStore):
             raise MinorityPartition(f"{absence}; nothing was changed")
 
     def _with_creation(self, timeout_s: float) -> float:
-        """Creating the store takes some forty syncs, and a write one. A patient node leaves its disk time for them."""
+        """Extend the default timeout to the minimum wait if the call creates the store: that takes about 40 fsyncs."""
         is_default = timeout_s == TIMEOUT_S  # a limit that the program has chosen holds
-        return max(timeout_s, self._least_wait_s) if is_default and self._attendance.is_to_be_created else timeout_s
+        return max(timeout_s, self._least_wait_s) if is_default and self._quorum_monitor.is_to_be_created else timeout_s
 
     # -- transactions and reads ----------------------------------------------------------------------------------------
 
@@ -137,7 +142,9 @@ class StrongClient(StrongStore):
         result = await self.execute(txn, timeout_s)
         if isinstance(result, TxnDone):
             return result
-        raise LeaseGone if result == CommandRefused(CommandRefusalReason.NO_LEASE) else unexpected(result)
+        if result == CommandRefused(CommandRefusalReason.NO_LEASE):
+            raise LeaseGone
+        raise unexpected(result)
 
     async def read(self, reads: tuple[Read, ...], timeout_s: float) -> TxnDone:
         txn = Txn((), reads)
@@ -195,7 +202,8 @@ class StrongClient(StrongStore):
             session = self._session
             if session is None or session.is_over:
                 lease = await self._grant(SESSION_S, deadline)
-                session = self._session = _Session(lease)
+                session = _Session(lease)
+                self._session = session
                 self.held_leases.hold(lease, session.end)
             return session
 
@@ -238,14 +246,14 @@ class StrongClient(StrongStore):
             return StrongStatus()
         found: list[StrongStatus] = []
 
-        async def look() -> bool:
+        async def poll() -> bool:
             answers = await asyncio.gather(*map(self._status_of, self._requests.members()))
             found[:] = [answer for answer in answers if answer is not None]
             return any(one.role == "leader" for one in found)
 
-        await _until(look, min(timeout_s, max(ELECTION_S, self._least_wait_s)))
+        await _until(poll, min(timeout_s, max(ELECTION_S, self._least_wait_s)))
         if not found:
-            silent = ", ".join(self._attendance.members_up())
+            silent = ", ".join(self._quorum_monitor.members_up())
             raise MinorityPartition(self.absence or f"no member of the strong store answered in time: look at {silent}")
         return max(found, key=lambda one: (one.role == "leader", one.term, one.commit_index))
 
@@ -254,16 +262,16 @@ class StrongClient(StrongStore):
 
         It does not call ``members``, which would create the store.
         """
-        attendance = self._attendance
-        if not self._exists() and not attendance.known:
-            await asyncio.gather(*map(self._status_of, attendance.informants()))
+        quorum_monitor = self._quorum_monitor
+        if not self._exists() and not quorum_monitor.known:
+            await asyncio.gather(*map(self._status_of, quorum_monitor.informants()))
 
         async def is_decided() -> bool:
-            return self._exists() or not attendance.known or bool(self.absence or attendance.missing(()))
+            return self._exists() or not quorum_monitor.known or bool(self.absence or quorum_monitor.missing(()))
 
         await _until(is_decided, timeout_s)
-        if not self._exists() and attendance.known:
-            raise MinorityPartition(self.absence or attendance.explain())
+        if not self._exists() and quorum_monitor.known:
+            raise MinorityPartition(self.absence or quorum_monitor.explain())
         return self._exists()
 
     async def report(self, timeout_s: float) -> StrongStatus:
@@ -271,8 +279,8 @@ class StrongClient(StrongStore):
         if not status.voters:
             return status
         if not status.leader:
-            self._attendance.hear(status.node_id, [voter.node_id for voter in status.voters])
-            return replace(status, absence=self._attendance.explain())
+            self._quorum_monitor.hear(status.node_id, [voter.node_id for voter in status.voters])
+            return replace(status, absence=self._quorum_monitor.explain())
         try:  # a leader that was cut off may not have noticed it yet
             items, _ = await self.items(VOTERS_PREFIX, timeout_s)
         except MinorityPartition as error:
@@ -286,16 +294,16 @@ class StrongClient(StrongStore):
         key = f"{CHOICE_PREFIX}{name}"
         choice = Delete(key) if vote is None else Put(key, ADDED if vote else REMOVED)
         self._check(Txn((), (choice,)))
-        seating = VoterPlan.of((await self.items(VOTERS_PREFIX, timeout_s))[0])
+        voter_plan = VoterPlan.of((await self.items(VOTERS_PREFIX, timeout_s))[0])
         nodes = self._candidates()
         names = [node.name for node in nodes] + [member.node_id for member in (*status.voters, *status.learners)]
-        names += [*seating.seniors, *seating.choices]
+        names += [*voter_plan.past_voters, *voter_plan.choices]
         if not vote and name not in names and name not in [each.partition("/")[0] for each in names]:
             raise UsageError(f"no node {name!r} can hold the strong store{nearest(name, dict.fromkeys(names))}")
-        if refusal := refusal_of(name, vote, nodes, seating):
+        if refusal := refusal_of(name, vote, nodes, voter_plan):
             raise UsageError(f"the voters stay as they are: {refusal}")
         await self.transact(Txn((), (choice,)), timeout_s)
-        after = seating._replace(choices={**seating.choices, name: bool(vote)})
+        after = voter_plan._replace(choices={**voter_plan.choices, name: bool(vote)})
 
         async def is_done() -> bool:
             now = await self.status(timeout_s)
@@ -315,15 +323,15 @@ class StrongClient(StrongStore):
         names = [member.node_id for member in (*before.voters, *before.learners)]
         pending = dict.fromkeys(names)
 
-        async def look() -> bool:
+        async def poll() -> bool:
             for status in await asyncio.gather(*map(self._status_of, pending)):
                 if status is not None and status.snapshot_index >= before.commit_index:
                     del pending[status.node_id]
             questions = [self._ask(name, lambda ticket: ManageGroup(ticket, GroupAction.SNAPSHOT)) for name in pending]
-            await asyncio.gather(*questions)  # a member that is writing a snapshot already goes on with it
+            await asyncio.gather(*questions)  # a member that is writing a snapshot already continues it
             return not pending
 
-        if not await _until(look, timeout_s):
+        if not await _until(poll, timeout_s):
             raise NetworkError(
                 f"no snapshot on {', '.join(pending)} within {timeout_s:g} s; the other members have theirs"
             )
@@ -339,7 +347,7 @@ class StrongClient(StrongStore):
                 f"{successor!r} has no vote in the strong store, and cannot lead it (those with one: {names})"
             )
         if not before.leader:
-            raise MinorityPartition(self._attendance.explain())
+            raise MinorityPartition(self._quorum_monitor.explain())
         now = before
 
         async def has_taken_over() -> bool:
@@ -362,8 +370,8 @@ class StrongClient(StrongStore):
         return status
 
     async def _status_of(self, node_id: str) -> StrongStatus | None:
-        said = await self._ask(node_id, DescribeGroup)
-        return None if said is None else _status(node_id, said)
+        description = await self._ask(node_id, DescribeGroup)
+        return None if description is None else _status(node_id, description)
 
     async def _ask(self, node_id: str, make: Callable[[int], MemberRequest]) -> GroupDescription | None:
         try:
@@ -394,7 +402,7 @@ class StrongClient(StrongStore):
             return wait_s
         return 0.0
 
-    def watch_patiently(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
+    def watch_pausable(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
         return self._watches.watch(watched, since, may_pause=True)
 
     async def close(self, error: NetworkError) -> None:
@@ -417,29 +425,29 @@ class _Session:
         self.is_over = True
 
 
-def _status(node_id: str, said: GroupDescription) -> StrongStatus:
-    leads = said.role == "leader"
+def _status(node_id: str, description: GroupDescription) -> StrongStatus:
+    leads = description.role == "leader"
     members = {
         each.name: StrongMember(
             node_id=each.name,
-            match_index=said.last_index if leads and each.name == node_id else each.match,
+            match_index=description.last_index if leads and each.name == node_id else each.match,
             silent_s=each.heard_s,
         )
-        for each in said.members
+        for each in description.members
     }
     return StrongStatus(
         node_id=node_id,
-        role=said.role,
-        term=said.term,
-        leader=said.leader,
-        voters=tuple(members[each.name] for each in said.members if each.is_voter),
-        learners=tuple(members[each.name] for each in said.members if not each.is_voter),
-        first_index=said.first_index,
-        last_index=said.last_index,
-        commit_index=said.commit,
-        snapshot_index=said.snapshot_index,
-        revision=said.revision,
-        keys=said.keys,
+        role=description.role,
+        term=description.term,
+        leader=description.leader,
+        voters=tuple(members[each.name] for each in description.members if each.is_voter),
+        learners=tuple(members[each.name] for each in description.members if not each.is_voter),
+        first_index=description.first_index,
+        last_index=description.last_index,
+        commit_index=description.commit,
+        snapshot_index=description.snapshot_index,
+        revision=description.revision,
+        keys=description.keys,
     )
 
 
@@ -481,7 +489,7 @@ MemberRequest = SubmitCommands | SubmitReads | RenewLeases | DescribeGroup | Man
 class GroupRequests:
     """Sends requests to the leader, or to other members if it does not answer, until their timeout.
 
-    Commands and reads of the same turn of the event loop are sent together. A command may arrive twice: the store
+    Commands and reads of the same tick of the event loop are sent together. A command may arrive twice: the store
     recognises it by its number in its session.
     """
 
@@ -518,7 +526,7 @@ class GroupRequests:
         }
         self._questions: dict[int, tuple[str, asyncio.Future[StrongMessage]]] = {}
         self._question_s = QUESTION.first_s  # the timeout of a single question, adapted to the last answers
-        self._turn = 0
+        self._next_index = 0
         self._retry_s = RETRY.first_s
         # by node: when its connection broke; removed when the node is heard from again
         self._lost: dict[str, float] = {}
@@ -548,8 +556,8 @@ class GroupRequests:
     def _collect(self, request: GroupRequest, kind: type[SubmitCommands | SubmitReads]) -> GroupRequest:
         if not any(self._collected.values()):
             self._loop.call_soon(self._send_collected)
-        self._turn += 1
-        request.turn = self._turn
+        self._next_index += 1
+        request.index = self._next_index
         self._collected[kind].append(request)
         return request
 
@@ -561,7 +569,7 @@ class GroupRequests:
 
     def _attempt(self, requests: list[GroupRequest], make: Callable[[int, list[bytes]], MemberRequest]) -> None:
         waiting = self._unanswered_of(requests)
-        target = self._target(waiting[0].turn + waiting[0].sent if waiting else 0)
+        target = self._target(waiting[0].index + waiting[0].sent if waiting else 0)
         if not target:
             self._retry_later(waiting, make)
             return
@@ -571,7 +579,7 @@ class GroupRequests:
             batch = _first_batch(waiting)
             waiting = waiting[len(batch) :]
             ticket = next(self._tickets)
-            until = now + (LOST_ATTEMPT_S if is_lost else batch[0].patience_s)
+            until = now + (LOST_ATTEMPT_S if is_lost else batch[0].attempt_s)
             self._attempts[ticket] = _Attempt(target, until, batch, make)
             for request in batch:
                 request.sent += 1
@@ -589,11 +597,20 @@ class GroupRequests:
                 is_sent = request.sent > 0 or bool(self._leader)
                 error = self._is_closed or self._absent(is_sent)
                 request.future.set_exception(error or (_no_room(request) if request.failures else _no_answer(is_sent)))
-            elif not self._leader and (missing := self._missed_by_all(members, request.missed)):
-                request.future.set_exception(_majority_lost(missing, request.sent > 0))
-            elif not self._leader and request.is_call and (error := self._absent(request.sent > 0)):
-                request.future.set_exception(error)
+            elif not self._leader:
+                self._fail_without_majority(request, members)
         return [request for request in requests if not request.future.done()]
+
+    def _fail_without_majority(self, request: GroupRequest, members: Sequence[str]) -> None:
+        """Fail a request before its deadline if it is known that no leader can be elected."""
+        is_sent = request.sent > 0
+        missing = self._missed_by_all(members, request.missed)
+        if missing:
+            request.future.set_exception(_majority_lost(missing, is_sent))
+        elif request.is_call:
+            error = self._absent(is_sent)
+            if error is not None:
+                request.future.set_exception(error)
 
     def _absent(self, is_sent: bool) -> MinorityPartition | None:
         absence = self._absence()
@@ -605,13 +622,16 @@ class GroupRequests:
             return self.missing(())
         return missed[members[0]] if all(name in missed for name in members) else ()
 
-    def _target(self, turn: int) -> str:
-        """Each request counts its own turns: with one count for all, two requests could each stick to one member."""
+    def _target(self, index: int) -> str:
+        """The leader, or else a member by round robin.
+
+        Each request has its own index: with one index for all, two requests could each stick to one member.
+        """
         if self._leader:
             return self._leader
         listed = self.members()
         members = [name for name in listed if not self._is_lost(name, LISTED_S)] or listed
-        return members[turn % len(members)] if members else ""
+        return members[index % len(members)] if members else ""
 
     def _is_lost(self, node_id: str, within_s: float) -> bool:
         return node_id in self._lost and self._clock() - self._lost[node_id] < within_s
@@ -669,12 +689,13 @@ class GroupRequests:
         if (attempt := self._attempts.pop(message.ticket, None)) is not None:
             for request in attempt.requests:
                 if failure:
-                    request.note_failure(self._clock(), node_id, failure, message.voters)
+                    request.record_failure(self._clock(), node_id, failure, message.voters)
                 request.alone_since = NEVER if self._leader else min(request.alone_since, self._clock())
             if self._leader:
                 self._attempt(attempt.requests, attempt.make)
                 return
-            if message.voters and (missing := self.missing(message.voters)):
+            missing = self.missing(message.voters) if message.voters else ()
+            if missing:
                 for request in attempt.requests:
                     request.missed[node_id] = missing
             self._retry_later(self._unanswered_of(attempt.requests), attempt.make)
@@ -737,18 +758,25 @@ class GroupRequests:
         self._thread.check()
         deadline = self._clock() + timeout_s
         missed: dict[str, Sequence[str]] = {}
-        turns = count(next(self._tickets))  # a question with a short timeout must not always begin at the same member
-        while self._is_closed is None and (left_s := deadline - self._clock()) > 0:
-            target = node_id or self._target(next(turns))
+        indexes = count(next(self._tickets))  # a question with a short timeout must not always begin at the same member
+        while self._is_closed is None:
+            left_s = deadline - self._clock()
+            if left_s <= 0:
+                break
+            target = node_id or self._target(next(indexes))
             if target:
                 answer = await self._ask_once(target, make, min(left_s, self._question_s))
                 if answer is not None and (node_id or not isinstance(answer, NotLeader)):
                     return answer
-                if isinstance(answer, NotLeader) and answer.voters and (missing := self.missing(answer.voters)):
-                    missed[target] = missing
+                if isinstance(answer, NotLeader) and answer.voters:
+                    missing = self.missing(answer.voters)
+                    if missing:
+                        missed[target] = missing
             # ``members`` creates the store, which a question to one node must not do
-            if not (node_id or self._leader) and (missing := self._missed_by_all(self.members(), missed)):
-                raise _majority_lost(missing, is_sent=True)
+            if not node_id and not self._leader:
+                missing = self._missed_by_all(self.members(), missed)
+                if missing:
+                    raise _majority_lost(missing, is_sent=True)
             await asyncio.sleep(RETRY.first_s)
         raise self._is_closed or _no_answer(is_sent=True)
 
@@ -788,12 +816,12 @@ class GroupRequests:
                     self.late[ticket] = attempt.requests
                     for request in waiting:
                         if len(request.data) > BATCH_BYTES:  # repeated copies of it would fill a slow link
-                            request.patience_s = ATTEMPT.longer(request.patience_s)
+                            request.attempt_s = ATTEMPT.longer(request.attempt_s)
                 self._forget_leader(attempt.node_id)
                 self._attempt(waiting, attempt.make)
         return bool(self.late or self._attempts or self._probe)
 
-    def review(self) -> None:
+    def reconcile(self) -> None:
         """Look for another leader if the present one is gone."""
         if self._leader and self.missing([self._leader]):
             self._leader = ""
@@ -812,23 +840,23 @@ class GroupRequests:
 class GroupRequest:
     """A command or read without an answer yet.
 
-    ``sent`` counts the attempts. ``patience_s`` is the timeout of the next one. ``missed`` has the members that know no
+    ``sent`` counts the attempts. ``attempt_s`` is the timeout of the next one. ``missed`` has the members that know no
     leader because they lack a majority, each with the voters that are gone. ``alone_since`` is the time when a member
     first answered that there is no leader. ``failures`` has the members that cannot write, each with its reason.
     """
 
     __slots__ = (
         "alone_since",
+        "attempt_s",
         "data",
         "deadline",
         "failing_since",
         "failures",
         "future",
+        "index",
         "is_call",
         "missed",
-        "patience_s",
         "sent",
-        "turn",
     )
 
     def __init__(self, data: bytes, deadline: float, future: asyncio.Future[bytes]) -> None:
@@ -836,14 +864,15 @@ class GroupRequest:
         self.deadline = deadline
         self.future = future
         self.sent = 0
-        self.turn = 0
-        self.patience_s = ATTEMPT.first_s
+        self.index = 0
+        self.attempt_s = ATTEMPT.first_s
         self.missed: dict[str, Sequence[str]] = {}
         self.failures: dict[str, str] = {}
-        self.alone_since = self.failing_since = NEVER
+        self.alone_since = NEVER
+        self.failing_since = NEVER
         self.is_call = False  # else it checks whether the store is there
 
-    def note_failure(self, now: float, node_id: str, reason: str, voters: Sequence[str]) -> None:
+    def record_failure(self, now: float, node_id: str, reason: str, voters: Sequence[str]) -> None:
         """Give up a large write that most voters keep failing to store: each attempt costs the store its leader."""
         self.failures[node_id] = reason
         self.failing_since = min(self.failing_since, now)
@@ -925,7 +954,7 @@ def _majority_lost(missing: Sequence[str], is_sent: bool) -> MinorityPartition:
 
 # -- watches -----------------------------------------------------------------------------------------------------------
 
-BACKLOG: Final = 65_536  # the most changes that a reader may be behind
+BACKLOG: Final = 65_536  # how many changes a reader may be behind
 WATCH_RETRY_S: Final = 0.2
 CONFIRMATION: Final = Backoff(3.0, 60.0)  # for a member's first answer to a watch, which may hold many changes
 
@@ -954,11 +983,11 @@ class WatchClient:
         self._send = send
         self._members = members
         self._check = check
-        self._rights_news = asyncio.Event()
+        self._rights_changed = asyncio.Event()
         self._thread = LoopThread(loop)
         self._numbers = count(1)
         self._watches: dict[int, _Watch] = {}
-        self._turn = 0
+        self._next_index = 0
         self._closed: NetworkError | None = None
 
     async def watch(
@@ -994,8 +1023,8 @@ class WatchClient:
             except Refused:
                 if not watch.may_pause:
                     raise
-            self._rights_news.clear()
-            await self._rights_news.wait()
+            self._rights_changed.clear()
+            await self._rights_changed.wait()
         raise type(self._closed)(*self._closed.args)
 
     def _begin(self, number: int, lost: str = "") -> None:
@@ -1018,15 +1047,15 @@ class WatchClient:
             watch.node_id = ""
             self._loop.call_later(WATCH_RETRY_S, self._begin, number)
             return
-        self._turn += 1
-        watch.node_id = self._own if watch.is_new and self._own in members else members[self._turn % len(members)]
+        self._next_index += 1
+        watch.node_id = self._own if watch.is_new and self._own in members else members[self._next_index % len(members)]
         watch.is_new = False
         self._asked[watch.node_id] = None
         is_prefix = isinstance(watch.watched, Range)
         key = watch.watched.prefix if isinstance(watch.watched, Range) else watch.watched.key
         if watch.node_id in watch.ignored:
             self._renumber(watch)
-        self._unconfirmed[watch.number] = self._loop.time() + watch.patience_s
+        self._unconfirmed[watch.number] = self._loop.time() + watch.attempt_s
         self._send(watch.node_id, WatchKeys(watch.number, key, is_prefix, watch.since))
 
     def _renumber(self, watch: _Watch) -> None:
@@ -1055,17 +1084,17 @@ class WatchClient:
             return
         watch = self._watches.get(message.watch)
         if watch is None or watch.node_id != node_id:
-            if isinstance(message, KeyEvents):  # the watch has moved, and that member was not told
+            if isinstance(message, KeyEvents):  # the watch has moved, and that member was not notified
                 self._send(node_id, CancelWatch(message.watch))
                 if watch is not None and node_id not in watch.ignored:
                     watch.ignored += (node_id,)
             return
         self._unconfirmed.pop(message.watch, None)
-        watch.patience_s = CONFIRMATION.first_s
+        watch.attempt_s = CONFIRMATION.first_s
         if isinstance(message, WatchBroken):
             self._broken(message, watch)
             return
-        # A member that serves the watch anew may repeat changes.
+        # A member that takes over the watch may repeat changes.
         changes = [event for event in message.events if event.mod_revision >= watch.since]
         watch.since = max(watch.since, message.revision + 1)
         if changes:
@@ -1090,7 +1119,7 @@ class WatchClient:
 
     def rights_changed(self) -> None:
         """Continue the watches that have paused, if they are allowed again."""
-        self._rights_news.set()
+        self._rights_changed.set()
         for number in [number for number, watch in self._watches.items() if watch.is_paused]:
             self._begin(number)
 
@@ -1100,7 +1129,7 @@ class WatchClient:
             if watch.node_id == node_id:
                 self._begin(number, node_id)
 
-    def review(self) -> bool:
+    def reconcile(self) -> bool:
         """Move watches away from members that are not listed, or have not answered. Returns whether some still must."""
         if self._watches:
             members = self._members()
@@ -1112,8 +1141,9 @@ class WatchClient:
                         self._begin(number)
             for number in [number for number, until in self._unconfirmed.items() if now > until]:
                 del self._unconfirmed[number]
-                if (silent := self._watches.get(number)) is not None and silent.node_id:
-                    silent.patience_s = CONFIRMATION.longer(silent.patience_s)
+                silent = self._watches.get(number)
+                if silent is not None and silent.node_id:
+                    silent.attempt_s = CONFIRMATION.longer(silent.attempt_s)
                     self._begin(number, silent.node_id)
         return bool(self._unconfirmed)
 
@@ -1122,7 +1152,7 @@ class WatchClient:
         watches = self._watches
         self._watches = {}
         self._closed = error
-        self._rights_news.set()
+        self._rights_changed.set()
         for watch in watches.values():
             watch.changes.put_nowait(error)
 
@@ -1136,6 +1166,7 @@ class _Watch:
         self.node_id = ""
         self.changes: asyncio.Queue[list[KeyValue] | NetworkError] = asyncio.Queue()
         self.waiting = 0
-        self.may_pause = self.is_paused = False  # while the policy forbids it
+        self.may_pause = False  # whether it pauses, and does not fail, while the policy forbids it
+        self.is_paused = False
         self.is_new = True
-        self.patience_s = CONFIRMATION.first_s
+        self.attempt_s = CONFIRMATION.first_s

@@ -1,4 +1,8 @@
-"""The disk of a member of the strong store's group: a ``ReplicaFile``, or one of the simulator."""
+"""The disk of a Raft replica: a ``ReplicaFile``, or a disk of the simulator.
+
+``ReplicaDisk`` carries out the Raft machine's write effects in the background. ``ReplicaStorage`` is its location, with
+the small files beside it from which a node notices that it has lost its log. ``tables.py`` has the SQL.
+"""
 
 from __future__ import annotations
 
@@ -107,13 +111,13 @@ class ReplicaStorage(Protocol):
 
     @property
     def founder_marker_path(self) -> str:
-        """The place of the note of ``write_founder_marker``, for the user."""
+        """Where ``write_founder_marker`` writes, for messages to the user."""
 
     def read_founder_marker(self) -> bytes:
         """The group of ``write_founder_marker``, or b""."""
 
     def write_founder_marker(self, group_id: bytes) -> None:
-        """Note that this machine has created the group. The note outlasts the node's files."""
+        """Record that this machine has created the group. The marker outlasts the node's files."""
 
 
 class ReplicaFile:
@@ -128,8 +132,8 @@ class ReplicaFile:
         on_loss: Callable[[JournalLoss], None],
     ) -> None:
         """Open the file and read it. Blocks. Raises ``JournalError``."""
-        self._note = member_marker_path(path)
-        is_lost = is_there(self._note) and not path.exists()
+        self._member_marker = member_marker_path(path)
+        is_lost = is_there(self._member_marker) and not path.exists()
         self._journal = Journal(path, RAFT_FILE, call=call, on_loss=on_loss)
         self._on_done = on_done
         try:
@@ -158,8 +162,8 @@ class ReplicaFile:
         self._entries = []
         snapshot = self._snapshot
         point = LOG_START if snapshot is None else _point_of(snapshot)
-        runs = tuple(EntryBatch(term, EntryKind(kind), payloads) for _, term, kind, payloads in entries)
-        return StoredState(HardState(self._hard_state.term, self._hard_state.vote), point, point.index + 1, runs)
+        batches = tuple(EntryBatch(term, EntryKind(kind), payloads) for _, term, kind, payloads in entries)
+        return StoredState(HardState(self._hard_state.term, self._hard_state.vote), point, point.index + 1, batches)
 
     # -- joining a group -----------------------------------------------------------------------------------------------
 
@@ -175,7 +179,7 @@ class ReplicaFile:
 
     async def _begin(self, group_id: bytes, node_id: str) -> None:
         check(not self.group_id, "a file that belongs to no group yet")
-        await in_thread(write_private, self._note, group_id)
+        await in_thread(write_private, self._member_marker, group_id)
         state = StoredHardState(0, "", 0, group_id, node_id)
         await wait_for_callback(lambda done: self._log.write(hard_state=state, done=done))
         self.group_id = group_id
@@ -185,11 +189,14 @@ class ReplicaFile:
     async def reset(self, group_id: bytes, node_id: str, term: int, leader: str) -> None:
         """See ``ReplicaDisk``. The file is damaged, so its old contents are not used."""
         state = StoredHardState(term, leader, 0, group_id, node_id)
-        await in_thread(write_private, self._note, group_id)
+        await in_thread(write_private, self._member_marker, group_id)
         await wait_for_callback(lambda done: self._log.reset(state, done))
         self.group_id = group_id
         self.node_id = node_id
-        self._hard_state, self._snapshot, self._entries, self.store = state, None, [], KeyValueStore()
+        self._hard_state = state
+        self._snapshot = None
+        self._entries = []
+        self.store = KeyValueStore()
 
     async def mark_invalid(self, reason: str) -> None:
         await in_thread(self._log.mark_invalid, reason)
@@ -200,12 +207,13 @@ class ReplicaFile:
         state = None
         if effect.hard_state is not None:
             term, vote = effect.hard_state
-            state = self._hard_state = self._hard_state._replace(term=term, vote=vote)
+            state = self._hard_state._replace(term=term, vote=vote)
+            self._hard_state = state
         entries = []
         first = effect.first
-        for run in effect.batches:
-            entries.append(StoredEntries(first, *run))
-            first += len(run.payloads)
+        for batch in effect.batches:
+            entries.append(StoredEntries(first, *batch))
+            first += len(batch.payloads)
         self._submit(
             effect.token,
             lambda done: self._log.write(
@@ -240,7 +248,7 @@ class ReplicaFile:
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     async def store_snapshot(self, point: SnapshotPoint, snapshot: StoreSnapshot) -> None:
-        """See ``ReplicaDisk``. Writes piece by piece, so that other writes can go on meanwhile."""
+        """See ``ReplicaDisk``. Writes piece by piece, so that other writes continue meanwhile."""
         snapshots = self._log.snapshots
         pieces = 0
         await wait_for_callback(snapshots.begin)
@@ -279,7 +287,7 @@ class ReplicaFileStorage:
         """``path`` is ``MESH/nodes/NAME/strong.sqlite``."""
         self._path = path
         self._histories = path.with_name("strong.histories")
-        self._founded = path.parent.parent.parent / "strong.founded"
+        self._founder_marker = path.parent.parent.parent / "strong.founded"
 
     def __str__(self) -> str:
         return str(self._path)
@@ -306,17 +314,17 @@ class ReplicaFileStorage:
 
     @property
     def founder_marker_path(self) -> str:
-        return str(self._founded)
+        return str(self._founder_marker)
 
     def read_founder_marker(self) -> bytes:
-        return read_private(self._founded) or b""
+        return read_private(self._founder_marker) or b""
 
     def write_founder_marker(self, group_id: bytes) -> None:
-        write_private(self._founded, group_id)
+        write_private(self._founder_marker, group_id)
 
 
 def member_marker_path(path: Path) -> Path:
-    """The path of a note beside a member's file. If the file is lost, the note shows that the node was a member."""
+    """The path of a marker beside a member's file. If the file is lost, it shows that the node was a member."""
     return path.with_name(f"{path.name}.member")
 
 

@@ -70,13 +70,13 @@ SESSION_S: Final = 60.0  # how long a node's guards stay in etcd after its last 
 IF_SILENT: Final = "; whether a change was made is unknown"
 TRANSACTION: Final = "/v3/kv/txn"
 WATCH_RETRY_S: Final = 0.2
-LOOK_S: Final = 0.25  # between two looks whether requests to the etcd fail
+POLL_S: Final = 0.25  # between two checks whether requests to the etcd fail
 CHECK_S: Final = 0.5  # between two checks of an etcd that has failed to answer
 GLANCE_S: Final = 0.25  # how long a call waits for a sign that an absent etcd is back
 
 
 class EtcdService:
-    """Takes the place of ``StrongService`` if an etcd holds the strong keys. No node of the mesh stores any then."""
+    """Replaces ``StrongService`` if an etcd holds the strong keys. No node of the mesh stores any then."""
 
     part: Final = StrongPart.NONE
 
@@ -100,7 +100,8 @@ class EtcdService:
 
     def _receive(self, node_id: str, payload: bytes) -> None:
         """A node that only asks whether there is a store, as ``zmesh doctor`` does, uses no other one."""
-        if isinstance(message := decode_strong(payload), DescribeGroup):
+        message = decode_strong(payload)
+        if isinstance(message, DescribeGroup):
             self._channel.send(node_id, Service.STRONG, encode_strong(NotLeader(message.ticket, "", [])))
         else:
             self._refuse(node_id, payload)
@@ -120,7 +121,10 @@ class EtcdService:
         """Nothing to start: no node has a file with strong keys."""
 
     def disconnected(self, node_id: str) -> None:
-        """No request was sent to that node. It may come back with the right setting."""
+        """End the incident about a node that uses another store: it may return with the right setting.
+
+        There is nothing else to clean up: requests go to etcd, not to peers.
+        """
         self._incidents.end(IncidentKind.STRONG_STORE_DIFFERS, source=node_id)
 
     def session_began(self, node_id: str) -> None:
@@ -131,10 +135,10 @@ class EtcdService:
         if self.client.gateway.is_failing and (self._checking is None or self._checking.done()):
             self._checking = self._tasks.supervise("checking etcd", self.client.check_until_answered)
         self.client.report_absence(self._incidents, is_quiet=False)
-        return now + LOOK_S
+        return now + POLL_S
 
     async def leave(self) -> bool:
-        """Nothing to hand over: the store goes on without this node."""
+        """Nothing to hand over: the store continues without this node."""
         return True
 
     async def close(self, error: NetworkError) -> None:
@@ -144,7 +148,11 @@ class EtcdService:
 
 
 class EtcdStore(StrongStore):
-    """The ``StrongStore`` in etcd. All methods raise ``Refused`` if etcd does not permit the access."""
+    """The ``StrongStore`` in etcd. All methods raise ``Refused`` if etcd does not permit the access.
+
+    Transactions, leases and watches map directly to etcd's. etcd does not deduplicate a retried request, so each
+    writing transaction also writes a guard key: see ``TransactionGuard``.
+    """
 
     def __init__(
         self,
@@ -217,31 +225,31 @@ class EtcdStore(StrongStore):
             session.end()
 
     async def _transact_unguarded(self, txn: Txn, timeout_s: float) -> TxnDone:
-        said = await self._ask(unguarded(txn, self._keys), timeout_s)
-        return TxnDone(said.succeeded, said.header.revision, self._keys.answers(said.responses))
+        response = await self._ask(unguarded(txn, self._keys), timeout_s)
+        return TxnDone(response.succeeded, response.header.revision, self._keys.answers(response.responses))
 
     async def _transact_in(self, session: EtcdSession, txn: Txn, deadline: float) -> TxnDone | None:
         """Returns None if nothing happened, because the session's lease ended."""
         guard = session.take()
         try:
-            said = await self._ask(guarded(txn, self._keys, guard, session.lease.lease_id), deadline - self.clock())
+            response = await self._ask(guarded(txn, self._keys, guard, session.lease.lease_id), deadline - self.clock())
         except LeaseGone as error:
-            if await self._is_there(session.lease.lease_id, deadline):
+            if await self._lease_exists(session.lease.lease_id, deadline):
                 raise  # the transaction itself names a lease that ended
             if error.is_repeated:
                 raise _unknown() from None
             return None
-        if not said.succeeded:
-            return await self._recall(session, guard, txn, said, deadline)
+        if not response.succeeded:
+            return await self._recover_result(session, guard, txn, response, deadline)
         session.give_back(guard)
-        inner = said.responses[0].response_txn or TxnResponse()
-        return TxnDone(inner.succeeded, said.header.revision, self._keys.answers(inner.responses[:-1]))
+        inner = response.responses[0].response_txn or TxnResponse()
+        return TxnDone(inner.succeeded, response.header.revision, self._keys.answers(inner.responses[:-1]))
 
-    async def _recall(
-        self, session: EtcdSession, guard: TransactionGuard, txn: Txn, said: TxnResponse, deadline: float
+    async def _recover_result(
+        self, session: EtcdSession, guard: TransactionGuard, txn: Txn, response: TxnResponse, deadline: float
     ) -> TxnDone:
         """Restore the result of an attempt that took effect, but whose answer was lost, from etcd's history."""
-        found = said.responses[0].response_range
+        found = response.responses[0].response_range
         if found is None or not found.kvs or found.kvs[0].version != guard.version + 1:
             raise _unknown()
         session.give_back(guard)
@@ -253,23 +261,24 @@ class EtcdStore(StrongStore):
             history = await self._ask(question, deadline - self.clock())
         except RevisionGone:
             raise MinorityPartition("it was done, but etcd was compacted since: what it read is unknown") from None
-        return recalled(operations, self._keys.answers(history.responses), succeeded, written.mod_revision)
+        return recovered_result(operations, self._keys.answers(history.responses), succeeded, written.mod_revision)
 
     async def _ask(self, txn: TxnRequest, timeout_s: float) -> TxnResponse:
-        said = await self.gateway.ask(TRANSACTION, txn, TxnResponse, timeout_s)
-        is_empty = not said.responses and not said.header.revision
-        if is_empty or len(said.responses) < len(txn.success if said.succeeded else txn.failure):
+        response = await self.gateway.ask(TRANSACTION, txn, TxnResponse, timeout_s)
+        is_empty = not response.responses and not response.header.revision
+        if is_empty or len(response.responses) < len(txn.success if response.succeeded else txn.failure):
             raise MinorityPartition(
                 "etcd's answer is incomplete: check proxies before it; whether a change was made is unknown"
             )
-        return said
+        return response
 
     async def _open_session(self, deadline: float) -> EtcdSession:
         async with self._opening:
             session = self.session
             if session is None or session.is_over or not self.is_held(session.lease):
                 lease = await self._grant(SESSION_S, deadline - self.clock())
-                session = self.session = EtcdSession(lease, self._keys.guards)
+                session = EtcdSession(lease, self._keys.guards)
+                self.session = session
                 self.held_leases.hold(lease, session.end)
             return session
 
@@ -286,7 +295,7 @@ class EtcdStore(StrongStore):
         granted = await self.gateway.grant_lease(ttl_s, timeout_s)
         return HeldLease(granted.ID, granted.TTL / GRACE, asked_at)
 
-    async def _is_there(self, lease: int, deadline: float) -> bool:
+    async def _lease_exists(self, lease: int, deadline: float) -> bool:
         question = LeaseRequest(lease)
         left_s = deadline - self.clock()
         return (await self.gateway.ask("/v3/lease/timetolive", question, LeaseTimeToLive, left_s)).TTL >= 0
@@ -308,14 +317,14 @@ class EtcdStore(StrongStore):
             endpoint = self.gateway.endpoint
             try:
                 async with aclosing(self.gateway.changes(endpoint, WatchCreateRequest(first, end, since))) as changes:
-                    async for news in changes:
+                    async for response in changes:
                         is_refused = False
                         reasons.clear()
-                        if news.events:
-                            since = news.events[-1].kv.mod_revision + 1
-                            yield [_change(self._keys, event) for event in news.events]
-                        elif not news.created:  # nothing happened up to that revision
-                            since = max(since, news.header.revision + 1)
+                        if response.events:
+                            since = response.events[-1].kv.mod_revision + 1
+                            yield [_change(self._keys, event) for event in response.events]
+                        elif not response.created:  # nothing happened up to that revision
+                            since = max(since, response.header.revision + 1)
             except RevisionGone:
                 raise ChangesGone from None
             except Refused:
@@ -447,7 +456,7 @@ def _changes(operations: Sequence[Operation], read: Read) -> bool:
     return read.key in changed
 
 
-def recalled(
+def recovered_result(
     operations: Sequence[Operation], found: Sequence[int | ReadResult], succeeded: bool, revision: int
 ) -> TxnDone:
     """Convert the answers to ``history_of`` into the result that the transaction had."""
@@ -487,9 +496,9 @@ class KeySpace:
 
     def compare(self, compare: Compare) -> EtcdCompare:
         target, operand = TARGETS[compare.target]
-        said = EtcdCompare(self._full(compare.key), target, RELATIONS[compare.relation])
-        setattr(said, operand, compare.operand)
-        return said
+        response = EtcdCompare(self._full(compare.key), target, RELATIONS[compare.relation])
+        setattr(response, operand, compare.operand)
+        return response
 
     def operation(self, operation: Operation) -> EtcdRequestOp:
         """Encode a read or write. A write also requests the old value, because its version gives the new version."""

@@ -1,4 +1,7 @@
-"""A member of the strong store's group: the Raft machine, the store that its log builds, and the answers to requests.
+"""A replica of the strong store: the Raft machine, the store that its log builds, and the answers to requests.
+
+Each member of the Raft group runs a ``RaftReplica``. ``StrongServer`` answers clients on its behalf.
+``PendingRequests`` has the commands and reads that wait for Raft, and ``WatchServer`` sends changes to watchers.
 
 Everything runs on the event loop's thread, except writes to the file.
 """
@@ -91,11 +94,11 @@ from zmesh.state.strong.disk import ReplicaDisk
 logger = logging.getLogger("zmesh.strong")
 
 NEVER: Final = float("inf")
-# added to each timer: uvloop's timers have this resolution, and one that fires too early costs a turn of the loop
+# added to each timer: uvloop's timers have this resolution, and one that fires too early costs a tick of the loop
 TICK_S: Final = 0.001
 ROOM_S: Final = 1.0  # between two snapshots that are to make room on a full disk
 FAILED_S: Final = 1.0  # how long a failed write is given as the reason for turning requests away
-APPLIED_AT_ONCE: Final = 1024  # entries in one turn of the loop: about ten milliseconds
+APPLIED_AT_ONCE: Final = 1024  # entries in one tick of the loop: about ten milliseconds
 KEYS_AN_ENTRY: Final = 4  # of a snapshot, at most, for each entry since the last one: else writes slow down with size
 ELECTION: Final = (VoteRequest, VoteAnswer)
 
@@ -109,7 +112,9 @@ class SendRaft(Protocol):
 class RaftReplica:
     """Drives the Raft machine, and applies the log to ``store``.
 
-    All inputs go to the machine, and ``perform`` carries out the effects that it returns.
+    The machine does no I/O. Messages, timeouts and finished writes go into it, and ``perform`` carries out the effects
+    that it returns: it sends messages, writes to the disk, and applies committed commands. Every replica applies the
+    same commands in the same order, so all have the same ``store``.
     """
 
     def __init__(
@@ -132,7 +137,7 @@ class RaftReplica:
         self._server = server
         self.machine = Raft(clock(), file.node_id, file.group_id, file.take_stored(), rng, settings)
         self.pending = PendingRequests(loop, clock, self.machine, self.perform)
-        # committed entries, and the reads behind them, that wait for later turns of the loop
+        # committed entries, and the reads behind them, that wait for later ticks of the loop
         self._backlog: deque[Apply | ReadsReady] = deque()
         self._restoring: SnapshotLoader | None = None
         self._pieces = 0
@@ -147,7 +152,9 @@ class RaftReplica:
         self._failure = ""
         self._failed_at = -NEVER
         self._failed_term = -1  # the last term in which one has failed
-        self._is_storing = self._is_closed = self._is_failing = False
+        self._is_storing = False  # a snapshot
+        self._is_failing = False  # the last write
+        self._is_closed = False
         self._arm()
 
     @property
@@ -177,22 +184,24 @@ class RaftReplica:
             self.perform(self.machine.receive(self._clock(), node_id, message))
 
     def peer_lost(self, node_id: str) -> None:
-        """Tell the machine that the process of a node has probably ended."""
+        """Notify the machine that the process of a node has probably ended."""
         if not self._is_closed:
             self.perform(self.machine.peer_lost(self._clock(), node_id))
 
     def written(self, token: int, error: Exception | None) -> None:
-        """Tell the machine that a write is finished, or has failed with ``error``."""
+        """Notify the machine that a write is finished, or has failed with ``error``."""
         if self._is_closed:
             return
-        if error is not None and not self._is_failing:  # it is tried ten times a second
+        if error is not None and not self._is_failing:  # it is tried ten times per second
             logger.warning("the strong store's log cannot be written, and this node does not vote: %s", error)
             self._failure = str(error)
         self._is_failing = error is not None
         if error is None:
             self.perform(self.machine.persisted(self._clock(), token))
         else:
-            self._needs_room, self._failed_at, self._failed_term = True, self._clock(), self.pending.term
+            self._needs_room = True
+            self._failed_at = self._clock()
+            self._failed_term = self.pending.term
             self.perform(self.machine.persist_failed(self._clock(), token))
 
     def _time_out(self) -> None:
@@ -220,7 +229,7 @@ class RaftReplica:
         if not self._is_closed:
             self._arm()
 
-    def _tell(self, effect: Send) -> None:
+    def _send_message(self, effect: Send) -> None:
         if self._encoded[0] is not effect.message:
             self._encoded = effect.message, encode_raft(effect.message)
         self._send(effect.to, self._encoded[1], is_election=type(effect.message) in ELECTION)
@@ -263,7 +272,7 @@ class RaftReplica:
             first += len(payloads)
 
     def _catch_up(self) -> None:
-        """Apply a part of the backlog. Heartbeats and votes get their turn before the next one."""
+        """Apply a part of the backlog. Heartbeats and votes are handled before the next part."""
         left = APPLIED_AT_ONCE
         while self._backlog and left > 0 and not self._is_closed:
             effect = self._backlog.popleft()
@@ -337,7 +346,8 @@ class RaftReplica:
         except JournalError as error:
             logger.warning("no snapshot of the strong store could be written: %s", error)
         finally:
-            self._is_storing, self._room_at = False, self._clock() + ROOM_S
+            self._is_storing = False
+            self._room_at = self._clock() + ROOM_S
 
     def _read_piece(self, effect: ReadPiece) -> None:
         self._tasks.spawn(self._send_piece(effect), "sending the strong store")
@@ -362,7 +372,7 @@ class RaftReplica:
         await self._tasks.close()
 
     _performers: ClassVar[Mapping[type, Callable[[RaftReplica, Any], None]]] = {
-        Send: _tell,
+        Send: _send_message,
         Persist: _persist,
         StorePiece: _store_piece,
         InstallSnapshot: _install,
@@ -385,7 +395,7 @@ Readable = Callable[[bool], None]  # gets whether the store may answer in its pr
 
 
 class PendingRequests:
-    """Commands and reads that wait for Raft. Those of the same turn of the event loop go into the machine together."""
+    """Commands and reads that wait for Raft. Those of the same tick of the event loop go into the machine together."""
 
     def __init__(
         self,
@@ -441,7 +451,7 @@ class PendingRequests:
             self._batches.append(_Batch(indexes[0], len(payloads), self.term, proposals))
             self._perform(effects)
         else:
-            _turn_away(proposals)
+            _reject(proposals)
 
     # -- results -------------------------------------------------------------------------------------------------------
 
@@ -451,12 +461,12 @@ class PendingRequests:
         end = first + len(results)
         while batches and batches[0].first < end:
             batch = batches[0]
-            if batch.term != term:  # another leader's entries are in its place
+            if batch.term != term:  # another leader's entries have replaced it
                 batches.popleft()
-                _turn_away(batch.proposals)
+                _reject(batch.proposals)
                 continue
-            wanted = batch.first + len(batch.results)
-            batch.results += results[wanted - first : batch.first + batch.count - first]
+            next_index = batch.first + len(batch.results)
+            batch.results += results[next_index - first : batch.first + batch.count - first]
             if len(batch.results) < batch.count:
                 return
             batches.popleft()
@@ -472,7 +482,7 @@ class PendingRequests:
         batches = self._batches
         self._batches = deque()
         for batch in batches:
-            _turn_away(batch.proposals)
+            _reject(batch.proposals)
 
     def close(self) -> None:
         """Stop answering."""
@@ -507,7 +517,7 @@ class _Batch:
             at = end
 
 
-def _turn_away(proposals: Iterable[_Proposal]) -> None:
+def _reject(proposals: Iterable[_Proposal]) -> None:
     for proposal in proposals:
         proposal.settled(None)
 
@@ -528,11 +538,15 @@ Reply = Callable[[StrongMessage], None]
 
 
 class StrongServer:
-    """Answers the requests that nodes send to a member: commands, reads, leases and watches."""
+    """Answers the requests that nodes send to a member: commands, reads, leases and watches.
+
+    Only the leader answers commands, reads and renewals; other members redirect the client with ``NotLeader``. The
+    leader also times the leases, and proposes their expiry. Any member serves watches, from its own store.
+    """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._member: RaftReplica | None = None
+        self._replica: RaftReplica | None = None
         self._watches: WatchServer | None = None
         # numbers of the watches, by the node and the number that it uses
         self._numbers: dict[str, dict[int, int]] = {}
@@ -541,13 +555,15 @@ class StrongServer:
         self._follows = asyncio.Event()
         self._alone_since: float | None = clock()  # None while there is a leader
 
-    def serve(self, member: RaftReplica) -> None:
+    def serve(self, replica: RaftReplica) -> None:
         """Start to answer for a member, which reports every change to this object."""
-        self._member, self._watches = member, WatchServer(member.store)
+        self._replica = replica
+        self._watches = WatchServer(replica.store)
 
     def stop(self) -> None:
         """End all watches and leases, because the member's store must not be used any more."""
-        self._leases, self._alone_since = None, self._clock()
+        self._leases = None
+        self._alone_since = self._clock()
         self.restored()
 
     @property
@@ -560,7 +576,7 @@ class StrongServer:
     def receive(self, node_id: str, message: StrongMessage, reply: Reply) -> None:
         """Answer a request, at once or later. Raises ``ProtocolViolation``."""
         serve = self._servers.get(type(message))
-        if serve is None or self._member is None:
+        if serve is None or self._replica is None:
             raise ProtocolViolation("malformed_strong", "an answer to nothing that was asked")
         serve(self, node_id, message, reply)
 
@@ -576,19 +592,19 @@ class StrongServer:
             else:
                 reply(CommandResults(ticket, [encode_result(result) for result in results]))
 
-        self._open_member.pending.propose(commands, settled)
+        self._open_replica.pending.propose(commands, settled)
 
     def _ask(self, _node_id: str, message: SubmitReads, reply: Reply) -> None:
         reads = [_reads_of(data) for data in message.reads]
 
         def readable(is_readable: bool) -> None:
             if is_readable:
-                store = self._open_member.store
+                store = self._open_replica.store
                 reply(CommandResults(message.ticket, [encode_result(store.read(each)) for each in reads]))
             else:
                 reply(self._not_leader(message.ticket))
 
-        self._open_member.pending.read(readable)
+        self._open_replica.pending.read(readable)
 
     def _renew(self, _node_id: str, message: RenewLeases, reply: Reply) -> None:
         leases = self._leases
@@ -599,7 +615,7 @@ class StrongServer:
             is_ours = is_readable and leases is not None and self._leases is leases
             reply(LeasesRenewed(message.ticket, renewed) if is_ours else self._not_leader(message.ticket))
 
-        self._open_member.pending.read(readable)
+        self._open_replica.pending.read(readable)
 
     def _watch(self, node_id: str, message: WatchKeys, reply: Reply) -> None:
         self._unwatch(node_id, CancelWatch(message.watch), reply)
@@ -608,7 +624,7 @@ class StrongServer:
         if watches is None or len(numbers) >= MAX_WATCHES:
             raise ProtocolViolation("too_many_watches", f"a node watches {MAX_WATCHES} keys and prefixes at most")
 
-        def tell(revision: int, events: list[KeyValue]) -> None:
+        def notify(revision: int, events: list[KeyValue]) -> None:
             if revision < 0:
                 numbers.pop(message.watch, None)
                 reply(WatchBroken(message.watch, 0))
@@ -619,7 +635,7 @@ class StrongServer:
         if self._is_alone(self._clock()):
             reply(WatchBroken(message.watch, 0))
             return
-        number = watches.add(watched, message.since, tell)
+        number = watches.add(watched, message.since, notify)
         if isinstance(number, Compacted):
             reply(WatchBroken(message.watch, number.oldest))
         else:
@@ -638,23 +654,23 @@ class StrongServer:
         self._numbers.pop(node_id, None)
 
     def _manage(self, node_id: str, message: ManageGroup, reply: Reply) -> None:
-        member = self._open_member
+        replica = self._open_replica
         if message.action is GroupAction.SNAPSHOT:
-            member.store_snapshot()
+            replica.store_snapshot()
         elif message.action is GroupAction.TRANSFER:
-            if not member.is_leader:
+            if not replica.is_leader:
                 reply(self._not_leader(message.ticket))
                 return
-            status = member.status()
+            status = replica.status()
             if message.argument in status.configuration.voters and message.argument != status.leader:
                 # another node could not take over, and the leader would accept no commands while it waits
-                member.perform(member.machine.transfer(self._clock(), message.argument))
+                replica.perform(replica.machine.transfer(self._clock(), message.argument))
         self._describe(node_id, DescribeGroup(message.ticket), reply)
 
     def _describe(self, _node_id: str, message: DescribeGroup, reply: Reply) -> None:
-        member = self._open_member
-        status = member.status()
-        store = member.store
+        replica = self._open_replica
+        status = replica.status()
+        store = replica.store
         peers = {peer.name: peer for peer in status.peers}
         configuration = status.configuration
         # A leader names the old voters until the new ones are in force. An election needs both.
@@ -674,13 +690,13 @@ class StrongServer:
         reply(GroupDescription(message.ticket, role, status.term, leader, *log, store.revision, len(store), members))
 
     @property
-    def _open_member(self) -> RaftReplica:
-        if self._member is None:
+    def _open_replica(self) -> RaftReplica:
+        if self._replica is None:
             raise ProtocolViolation("no_strong_store", "this node is not in the group")
-        return self._member
+        return self._replica
 
     def _not_leader(self, ticket: int) -> NotLeader:
-        status = self._open_member.status()
+        status = self._open_replica.status()
         return NotLeader(ticket, status.leader, list(status.configuration.electorate))
 
     # -- reports from the member ---------------------------------------------------------------------------------------
@@ -688,7 +704,7 @@ class StrongServer:
     def applied(self, done: Sequence[tuple[Command, Result]], term: int) -> None:
         """Update the leases and watches after entries of one term were applied, with these results."""
         if self._leases is None and self._is_leading_in(term):
-            self._leases = LeaseTimers(self._clock(), self._open_member.store.leases)
+            self._leases = LeaseTimers(self._clock(), self._open_replica.store.leases)
         elif self._leases is not None:
             for command, result in done:
                 self._follow(self._leases, command, result)
@@ -696,7 +712,7 @@ class StrongServer:
             self._watches.changed()
 
     def _is_leading_in(self, term: int) -> bool:
-        return self._member is not None and self._member.is_leader and term == self._term
+        return self._replica is not None and self._replica.is_leader and term == self._term
 
     def _follow(self, leases: LeaseTimers, command: Command, result: Result) -> None:
         if isinstance(command, SessionCommand):
@@ -731,7 +747,7 @@ class StrongServer:
     def restored(self) -> None:
         """Use the new store that the member has built from a snapshot."""
         if self._watches is not None:
-            self._watches.restored(self._open_member.store)
+            self._watches.restored(self._open_replica.store)
 
     def handle_timeout(self, now: float) -> None:
         """Expire leases that were not renewed, and end all watches if there is no leader. Call this about every 250 ms.
@@ -739,9 +755,10 @@ class StrongServer:
         A member that is cut off, or was removed without knowing it, would otherwise never report a change.
         """
         if self._watches is not None and self._is_alone(now):
-            self._watches.restored(self._open_member.store)
-        if self._leases is not None and (due := self._leases.due(now)):
-            self._open_member.pending.propose([encode_command(ExpireLeases(due))], lambda results: None)
+            self._watches.restored(self._open_replica.store)
+        due = self._leases.due(now) if self._leases is not None else ()
+        if due:
+            self._open_replica.pending.propose([encode_command(ExpireLeases(due))], lambda results: None)
 
     _servers: ClassVar[Mapping[type, Callable[[StrongServer, str, Any, Reply], None]]] = {
         SubmitCommands: _submit,
@@ -769,7 +786,9 @@ def _are_reads(operations: tuple[Operation, ...]) -> TypeGuard[tuple[Read, ...]]
 
 EVERYTHING = Range("")
 
-Tell = Callable[[int, list[KeyValue]], None]  # gets the store's revision, or -1 if the watch has ended, and the changes
+OnChanges = Callable[
+    [int, list[KeyValue]], None
+]  # gets the store's revision, or -1 if the watch has ended, and the changes
 
 
 class WatchServer:
@@ -777,34 +796,36 @@ class WatchServer:
 
     def __init__(self, store: KeyValueStore) -> None:
         self._store = store
-        self._told = store.revision
+        self._reported_revision = store.revision
         self._numbers = count(1)
         self._watchers = Watchers()
-        self._tell: dict[int, tuple[int, Tell]] = {}  # by watch: the first revision to report, and the function to call
+        self._callbacks: dict[
+            int, tuple[int, OnChanges]
+        ] = {}  # by watch: the first revision to report, and the function to call
 
-    def add(self, watched: Read, since: int, tell: Tell) -> int | Compacted:
+    def add(self, watched: Read, since: int, notify: OnChanges) -> int | Compacted:
         """Watch changes from revision ``since`` on. Returns the watch's number, or ``Compacted`` if it is too old."""
-        events = self._store.events(since, watched) if since <= self._told else ()
+        events = self._store.events(since, watched) if since <= self._reported_revision else ()
         if isinstance(events, Compacted):
             return events
         number = next(self._numbers)
         self._watchers.add(number, watched)
-        self._tell[number] = max(since, self._told + 1), tell
-        tell(self._told, list(events))
+        self._callbacks[number] = max(since, self._reported_revision + 1), notify
+        notify(self._reported_revision, list(events))
         return number
 
     def remove(self, number: int) -> None:
-        self._tell.pop(number, None)
+        self._callbacks.pop(number, None)
         self._watchers.remove(number)
 
     def changed(self) -> None:
         """Notify the watchers if the store has a new revision."""
         revision = self._store.revision
-        if revision == self._told:
+        if revision == self._reported_revision:
             return
-        since = self._told + 1
-        self._told = revision
-        if not self._tell:
+        since = self._reported_revision + 1
+        self._reported_revision = revision
+        if not self._callbacks:
             return
         events = self._store.events(since, EVERYTHING)
         if isinstance(events, Compacted):
@@ -815,16 +836,18 @@ class WatchServer:
             for number in self._watchers.of(event.key):
                 found.setdefault(number, []).append(event)
         for number, changes in found.items():
-            if number not in self._tell:
+            if number not in self._callbacks:
                 continue  # a watcher that was notified just now has ended it
-            first, tell = self._tell[number]
+            first, notify = self._callbacks[number]
             if changes := [event for event in changes if event.mod_revision >= first]:
-                tell(revision, changes)
+                notify(revision, changes)
 
     def restored(self, store: KeyValueStore) -> None:
         """End all watches, because the store was built from a snapshot and has no history."""
         self._store = store
-        self._told = store.revision
-        over, self._tell, self._watchers = self._tell, {}, Watchers()
-        for _, tell in over.values():
-            tell(-1, [])
+        self._reported_revision = store.revision
+        over = self._callbacks
+        self._callbacks = {}
+        self._watchers = Watchers()
+        for _, notify in over.values():
+            notify(-1, [])

@@ -1,4 +1,4 @@
-"""This node's seat in the strong store's group: it opens the file, and decides whether the file may vote.
+"""The life cycle of this node's Raft replica: it opens the file, and decides whether the file may vote.
 
 A voter is its log, not its name. A node without a file never votes. A node whose file is damaged, or older than other
 members remember it (``state/protocol/raft/rollback_detection.py``), has the leader remove it, and begins again with an
@@ -48,19 +48,19 @@ from zmesh.state.strong.replica import RaftReplica, StrongServer
 logger = logging.getLogger("zmesh.strong")
 
 CHECK_S: Final = 1.5  # how long a member that starts waits for those that are up to say what they remember of it
-TELL_S: Final = 0.15  # between two tables of histories to one member: less than a heartbeat,
+SEND_TABLE_S: Final = 0.15  # between two tables of histories to one member: less than a heartbeat,
 REPEAT_S: Final = 2.0  # and more if nothing has changed
 ROOM_BYTES: Final = 32 * 1024  # a larger message might not fit into a frame with them, so they wait for a heartbeat
 SAVE_S: Final = 1.0  # between two writes of the histories, unless a member has started
 ASK_S: Final = 1.0  # between two requests to be admitted again
-WANTED_S: Final = 10.0  # a node without a log counts as a voter that is missing for so long after it was last asked
+MISSED_S: Final = 10.0  # a node without a log counts as a voter that is missing for so long after it was last asked
 UNKNOWN: Final = 1 << 62  # above all terms and indexes
 NO_VOTE: Final = RaftLogEnd(UNKNOWN, UNKNOWN)
 NO_FLOOR: Final = RaftLogEnd(0, 0)
 
 
 class LifecycleSettings(Protocol):
-    """The part of the node's ``ReplicaSettings`` that its seat needs."""
+    """The part of the node's ``ReplicaSettings`` that ``ReplicaLifecycle`` needs."""
 
     @property
     def own(self) -> str: ...
@@ -85,13 +85,18 @@ class StoredHistories(Struct, frozen=True):
     table: HistoryTable = {}
 
 
-class _Told(NamedTuple):
+class _TableVersion(NamedTuple):
     version: int
     at: float
 
 
 class ReplicaLifecycle:
-    """Opens, founds, enters and resets the member's file. ``replica`` is None while this node is not in the group."""
+    """Creates and removes this node's ``RaftReplica``. ``replica`` is None while this node is not in the group.
+
+    A replica starts in one of four ways: from its file after a restart (``start``), as the first member of a new group
+    (``bootstrap``), when a leader first sends its log (``receive``), or with an emptied file (``readmit``). All Raft
+    messages pass through this class, which attaches and checks the histories that reveal a rolled-back disk.
+    """
 
     def __init__(
         self,
@@ -124,16 +129,18 @@ class ReplicaLifecycle:
         self._opening: asyncio.Task[None] | None = None
         self._is_leaving = False
         self._damage = ""  # why the file must not be used
-        self._histories = RollbackDetector(self._own, {}, 0, 0)
+        self._detector = RollbackDetector(self._own, {}, 0, 0)
         self._last_start = 0  # the latest of this node that any history has
         self._rng = random.Random(f"{self._own} {settings.incarnation} starts")
         self._floor = NO_FLOOR
         self._check: _StartCheck | None = None
-        self._told: dict[str, _Told] = {}  # by member: the last table that it was sent
+        self._sent_tables: dict[str, _TableVersion] = {}  # by member: the last table that it was sent
         self._saving: asyncio.Task[None] | None = None
-        self._saved = _Told(0, 0.0)
-        self._is_start_saved = self._is_readmitted = False
-        self._ask_at = self._wanted_until = 0.0
+        self._saved = _TableVersion(0, 0.0)
+        self._is_start_saved = False  # the history on the disk has this start, so other members may hear of it
+        self._is_readmitted = False  # the log was emptied, and has not reached its floor yet
+        self._ask_at = 0.0  # when to ask for readmission again
+        self._missed_until = 0.0  # see ``MISSED_S``
 
     @property
     def group_id(self) -> bytes:
@@ -170,7 +177,7 @@ class ReplicaLifecycle:
     async def _open(self) -> ReplicaDisk:
         if self._file is None:
             call = self._tasks.caller(self._loop, "journal of the strong store")
-            self._file = await in_thread(self._storage.open, self._own, call, self._written, self._found_loss)
+            self._file = await in_thread(self._storage.open, self._own, call, self._written, self._report_damage)
         if self._file.damage and not self._damage:
             self._damage = self._file.damage
             self._report()
@@ -180,19 +187,19 @@ class ReplicaLifecycle:
         if self.replica is not None:
             self.replica.written(token, error)
 
-    def _found_loss(self, loss: JournalLoss) -> None:
+    def _report_damage(self, loss: JournalLoss) -> None:
         self._incidents.report(IncidentKind(loss.cause), source=str(self._storage), reason=loss.detail)
 
     async def _resume(self) -> None:
         file = await self._open()
         if self._settings.founder is not None and (file.group_id or self._damage):
             with suppress(KeystoreError):  # the next start tries again
-                await in_thread(self._note_founded, self._settings.founder)
+                await in_thread(self._write_founder_marker, self._settings.founder)
         if file.group_id and not self._damage:
             stored = await in_thread(self._read_histories, file.group_id)
-            self._take_seat(file, stored.table, stored.floor)
-            if self._histories.is_log_older:
-                self._condemn("its file is older than it was when this node last ran")
+            self._start_replica(file, stored.table, stored.floor)
+            if self._detector.is_log_older:
+                self._mark_invalid("its file is older than it was when this node last ran")
             elif self.replica is not None and (self._others(self.replica) or not self._has_met()):
                 self._check = _StartCheck()
                 self._set_floor(NO_VOTE)
@@ -206,11 +213,11 @@ class ReplicaLifecycle:
             return StoredHistories()
         return stored if stored.group_id == group_id else StoredHistories()
 
-    def _note_founded(self, founder: Callable[[], tuple[bytes, str]]) -> None:
+    def _write_founder_marker(self, founder: Callable[[], tuple[bytes, str]]) -> None:
         if not self._storage.read_founder_marker():
             self._storage.write_founder_marker(founder()[0])
 
-    def _take_seat(self, file: ReplicaDisk, table: Mapping[str, History], floor: RaftLogEnd) -> None:
+    def _start_replica(self, file: ReplicaDisk, table: Mapping[str, History], floor: RaftLogEnd) -> None:
         if self._is_leaving:
             return
         settings = self._settings
@@ -219,8 +226,11 @@ class ReplicaLifecycle:
         )
         status = self.replica.status()
         self._last_start = max(self._last_start, table[self._own][-1].start if self._own in table else 0)
-        self._histories = RollbackDetector(self._own, table, status.term, status.last_index)
-        self._floor, self._saved, self._told, self._is_start_saved = floor, _Told(0, 0.0), {}, False
+        self._detector = RollbackDetector(self._own, table, status.term, status.last_index)
+        self._floor = floor
+        self._saved = _TableVersion(0, 0.0)
+        self._sent_tables = {}
+        self._is_start_saved = False
         self._server.serve(self.replica)
         self._set_floor(floor)
         self._incidents.end(IncidentKind.STRONG_FAILED, source=str(self._storage))
@@ -239,7 +249,7 @@ class ReplicaLifecycle:
         if self.replica is not None or self._damage:
             return self.replica is not None
         if self._members_up() or await in_thread(self._storage.read_founder_marker) == group_id:
-            self._wanted_until = self._clock() + WANTED_S
+            self._missed_until = self._clock() + MISSED_S
             return False
         file = await self._open()
         if not file.group_id:
@@ -253,12 +263,12 @@ class ReplicaLifecycle:
         if file.group_id or self._damage:
             await self._resume()
         elif self._own in table:
-            self._condemn("this node was a member, and its file is gone")
+            self._mark_invalid("this node was a member, and its file is gone")
         else:
             floor = _floor_of(message)
             await self._write_histories(StoredHistories(group_id=message.group_id, floor=floor))
             await file.enter(message.group_id, self._own)
-            self._take_seat(file, table, floor)
+            self._start_replica(file, table, floor)
             if self.replica is not None:
                 self._pass_on(leader, message, self.replica)
 
@@ -271,26 +281,30 @@ class ReplicaLifecycle:
         floor = RaftLogEnd(term, UNKNOWN)  # until the leader has said how long its log is
         await self._write_histories(StoredHistories(group_id=group_id, floor=floor))
         await file.reset(group_id, self._own, term, leader)
-        self._damage, self._is_readmitted, self._wanted_until = "", True, self._clock() + WANTED_S
-        self._take_seat(file, {}, floor)
+        self._damage = ""
+        self._is_readmitted = True
+        self._missed_until = self._clock() + MISSED_S
+        self._start_replica(file, {}, floor)
         self._begin_history()  # at once: it is later than all that others remember
 
-    def _condemn(self, reason: str) -> None:
+    def _mark_invalid(self, reason: str) -> None:
         """Stop voting at once, and mark the file, so that it does not vote after a restart either."""
-        member = self.replica
+        replica = self.replica
         self.replica = None
         self._check = None
         self._damage = reason
-        if member is not None:
-            member.stop()
+        if replica is not None:
+            replica.stop()
             self._server.stop()
             self._changed()
         self._report()
-        self._opening = self._tasks.spawn(self._attempt(self._mark(member, self._opening)), "marking the strong store")
+        self._opening = self._tasks.spawn(
+            self._attempt(self._store_invalid_mark(replica, self._opening)), "marking the strong store"
+        )
 
-    async def _mark(self, member: RaftReplica | None, before: asyncio.Task[None] | None) -> None:
-        if member is not None:
-            await member.close()
+    async def _store_invalid_mark(self, replica: RaftReplica | None, before: asyncio.Task[None] | None) -> None:
+        if replica is not None:
+            await replica.close()
         await _ended(before, self._saving)
         await (await self._open()).mark_invalid(self._damage)
 
@@ -304,21 +318,21 @@ class ReplicaLifecycle:
         await _ended(self._opening)
         if self._is_leaving or (self._opening is not None and not self._opening.done()):
             return
-        member = self.replica
+        replica = self.replica
         self.replica = None
         self._check = None
-        if member is not None:
-            member.stop()
+        if replica is not None:
+            replica.stop()
             self._server.stop()
             self._changed()
-        self._opening = self._tasks.spawn(self._attempt(self._delete(member)), "deleting the strong store")
+        self._opening = self._tasks.spawn(self._attempt(self._delete(replica)), "deleting the strong store")
         await _ended(self._opening)
 
-    async def _delete(self, member: RaftReplica | None) -> None:
-        if member is not None:
-            await member.close()
+    async def _delete(self, replica: RaftReplica | None) -> None:
+        if replica is not None:
+            await replica.close()
         await _ended(self._saving)
-        self._histories = RollbackDetector(self._own, {}, 0, 0)
+        self._detector = RollbackDetector(self._own, {}, 0, 0)
         self._floor = NO_FLOOR
         if self._file is not None:
             await in_thread(self._file.close)
@@ -326,7 +340,7 @@ class ReplicaLifecycle:
         self._file = None
         self._damage = ""
         self._is_readmitted = False
-        self._wanted_until = 0.0
+        self._missed_until = 0.0
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
@@ -341,32 +355,32 @@ class ReplicaLifecycle:
             return True
         if message.group_id != self.group_id:
             return False
-        if table is not None and self._histories.has_forgotten(table):
-            self._condemn(f"its disk was set back: {node_id} remembers a later state of it")
+        if table is not None and self._detector.has_forgotten(table):
+            self._mark_invalid(f"its disk was set back: {node_id} remembers a later state of it")
             return True
         if table is not None:
-            self._histories.merge(node_id, table)
+            self._detector.merge(node_id, table)
         if isinstance(message, VoteRequest) and not message.term:
             self._send(node_id, encode_raft(VoteAnswer(message.group_id, 0, False, True)), is_election=True)
         elif self._check is not None:
             self._check.heard[node_id] = message
-            self._review_check(self._clock(), self._check, self.replica)
+            self._continue_start_check(self._clock(), self._check, self.replica)
         else:
             self._pass_on(node_id, message, self.replica)
         return True
 
-    def _pass_on(self, node_id: str, message: RaftMessage, member: RaftReplica) -> None:
+    def _pass_on(self, node_id: str, message: RaftMessage, replica: RaftReplica) -> None:
         floor = self._floor
         if floor.entries == UNKNOWN and isinstance(message, Append | SnapshotPiece) and message.term >= floor.term:
             self._floor = _floor_of(message)
             self._set_floor(self._floor)
-            self._histories.version += 1
+            self._detector.version += 1
         if self._is_readmitted:
-            self._wanted_until = self._clock() + WANTED_S
-        if not self._histories.has_begun:
+            self._missed_until = self._clock() + MISSED_S
+        if not self._detector.has_begun:
             self._begin_history()
-        member.receive(node_id, message)
-        if self._histories.has_new_start:
+        replica.receive(node_id, message)
+        if self._detector.has_new_start:
             self._save_soon()
 
     def _receive_outside(self, node_id: str, message: RaftMessage, table: Mapping[str, History]) -> None:
@@ -380,7 +394,7 @@ class ReplicaLifecycle:
         elif self._file is None and self._settings.storage.exists():
             self.begin(self._resume())  # it could not be opened before
         elif isinstance(message, VoteRequest | TimeoutNow) and (self._opening is None or self._opening.done()):
-            self._wanted_until = self._clock() + WANTED_S
+            self._missed_until = self._clock() + MISSED_S
 
     def _ask_for_readmission(self, node_id: str, group_id: bytes) -> None:
         self._channel.send(node_id, Service.STRONG, encode_strong(MemberDamaged(group_id)), is_urgent=True)
@@ -388,31 +402,35 @@ class ReplicaLifecycle:
     def _send(self, node_id: str, data: bytes, *, is_election: bool) -> None:
         """Send a message, with the histories if they are due. No vote is asked for or given without them."""
         now = self._clock()
-        told = self._told.get(node_id)
-        member = self.replica
-        if member is not None and (is_election or told is None or now - told.at >= TELL_S) and len(data) < ROOM_BYTES:
-            self._histories.reached(*member.machine.kept)
-            version = self._histories.version
-            if is_election or told is None or told.version != version or now - told.at >= REPEAT_S:
-                self._told[node_id] = _Told(version, now)
-                data = with_histories(data, self._histories.table(with_own=self._is_start_saved))
+        sent = self._sent_tables.get(node_id)
+        replica = self.replica
+        if (
+            replica is not None
+            and (is_election or sent is None or now - sent.at >= SEND_TABLE_S)
+            and len(data) < ROOM_BYTES
+        ):
+            self._detector.reached(*replica.machine.durable_position)
+            version = self._detector.version
+            if is_election or sent is None or sent.version != version or now - sent.at >= REPEAT_S:
+                self._sent_tables[node_id] = _TableVersion(version, now)
+                data = with_histories(data, self._detector.table(with_own=self._is_start_saved))
         self._channel.send(node_id, Service.RAFT, data, is_urgent=True)
 
     def peer_changed(self, node_id: str) -> None:
         """Send the histories with the next message to a node, which may be a new process."""
-        self._told.pop(node_id, None)
+        self._sent_tables.pop(node_id, None)
 
     # -- the check at the start ----------------------------------------------------------------------------------------
 
-    def _others(self, member: RaftReplica) -> list[str]:
-        """The other members. A disk that was set back does not know those that were added since."""
-        names = dict.fromkeys((*member.status().configuration.members, *self._members_up()))
+    def _others(self, replica: RaftReplica) -> list[str]:
+        """The other members. A disk that was rolled back does not know those that were added since."""
+        names = dict.fromkeys((*replica.status().configuration.members, *self._members_up()))
         return [name for name in names if name != self._own]
 
-    def _review_check(self, now: float, check: _StartCheck, member: RaftReplica) -> None:
+    def _continue_start_check(self, now: float, check: _StartCheck, replica: RaftReplica) -> None:
         """Ask the members that are up what they remember. A request for a vote in term 0 is refused by all versions."""
-        configuration = member.status().configuration
-        unheard = [name for name in self._others(member) if name not in check.heard and self._is_up(name)]
+        configuration = replica.status().configuration
+        unheard = [name for name in self._others(replica) if name not in check.heard and self._is_up(name)]
         is_only_voter = configuration.electorate == (self._own,)
         if check.heard or is_only_voter:
             check.until = min(check.until, now + CHECK_S)
@@ -420,49 +438,51 @@ class ReplicaLifecycle:
             self._check = None
             self._set_floor(self._floor)
             for node_id, message in check.heard.items():
-                self._pass_on(node_id, message, member)
+                self._pass_on(node_id, message, replica)
             return
         for name in unheard:
             if now >= check.ask_at.get(name, 0.0):
-                check.ask_at[name] = now + TELL_S
+                check.ask_at[name] = now + SEND_TABLE_S
                 self._send(name, encode_raft(VoteRequest(self.group_id, 0, 0, 0, True, False)), is_election=True)
 
     def _begin_history(self) -> None:
-        # With a random part, since a clock that was set back together with the disk gives the same incarnation again.
-        self._histories.begin(max(self._settings.incarnation, self._last_start) + self._rng.randrange(1, 1000))
+        # With a random part, since a clock that was rolled back together with the disk gives the same incarnation
+        # again.
+        self._detector.begin(max(self._settings.incarnation, self._last_start) + self._rng.randrange(1, 1000))
         self._save_soon()
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
-    def review(self, now: float) -> None:
+    def reconcile(self, now: float) -> None:
         """Call this about every 250 ms."""
-        member = self.replica
-        if member is not None and self._check is not None:
-            self._review_check(now, self._check, member)
-        elif member is not None and self._histories.has_begun:
-            self._histories.reached(*member.machine.kept)
-            is_due = self._histories.version != self._saved.version and now - self._saved.at >= SAVE_S
-            if is_due or self._histories.has_new_start:
+        replica = self.replica
+        if replica is not None and self._check is not None:
+            self._continue_start_check(now, self._check, replica)
+        elif replica is not None and self._detector.has_begun:
+            self._detector.reached(*replica.machine.durable_position)
+            is_due = self._detector.version != self._saved.version and now - self._saved.at >= SAVE_S
+            if is_due or self._detector.has_new_start:
                 self._save_soon()
         elif self._damage and now >= self._ask_at:  # the group may have removed this node, and write to it no more
             self._ask_at = now + ASK_S
             for name in self._members_up():
                 self._ask_for_readmission(name, self.group_id)
-        if member is not None and self._is_readmitted and member.machine.has_reached(self._floor):
+        if replica is not None and self._is_readmitted and replica.machine.has_reached(self._floor):
             self._is_readmitted = False
-            self._wanted_until = 0.0
+            self._missed_until = 0.0
         self._report()
 
     def _report(self) -> None:
-        is_wanted = self._clock() < self._wanted_until
+        is_missed = self._clock() < self._missed_until
         if self._damage:
             reason = f"this node does not vote until the leader has added it again: {self._damage}. {REMEDY}"
-        elif is_wanted and self.replica is None:
+        elif is_missed and self.replica is None:
             reason = (
                 "the mesh has a strong store, and this node has lost its copy. It does not vote, and begins no second "
-                f"store. {REMEDY}. If no node has a copy, restore a backup, or remove {self._storage.founder_marker_path}"
+                f"store. {REMEDY}. If no node has a copy, restore a backup, or remove "
+                f"{self._storage.founder_marker_path}"
             )
-        elif is_wanted and self._is_readmitted:
+        elif is_missed and self._is_readmitted:
             reason = "this node has lost its copy of the strong store, and does not vote until it has a new one"
         else:
             self._incidents.end(IncidentKind.STRONG_DAMAGED, source="")
@@ -472,23 +492,23 @@ class ReplicaLifecycle:
     # -- the file of histories -----------------------------------------------------------------------------------------
 
     def _save_soon(self) -> None:
-        if self._histories.has_begun and (self._saving is None or self._saving.done()) and not self._is_leaving:
+        if self._detector.has_begun and (self._saving is None or self._saving.done()) and not self._is_leaving:
             self._saving = self._tasks.spawn(self._save())
 
     async def _save(self) -> None:
-        histories = self._histories
-        version = histories.version
-        histories.has_new_start = False
-        self._saved = _Told(self._saved.version, self._clock())
+        detector = self._detector
+        version = detector.version
+        detector.has_new_start = False
+        self._saved = _TableVersion(self._saved.version, self._clock())
         try:
-            await self._write_histories(StoredHistories(1, self.group_id, self._floor, histories.table(with_own=True)))
+            await self._write_histories(StoredHistories(1, self.group_id, self._floor, detector.table(with_own=True)))
         except KeystoreError as error:
             logger.warning("what this node remembers of the strong store's members cannot be written: %s", error)
             return
-        self._saved = _Told(version, self._clock())
+        self._saved = _TableVersion(version, self._clock())
         if not self._is_start_saved:
             self._is_start_saved = True
-            self._told.clear()
+            self._sent_tables.clear()
 
     async def _write_histories(self, stored: StoredHistories) -> None:
         await in_thread(self._storage.write_histories, msgspec.msgpack.encode(stored))
@@ -496,19 +516,19 @@ class ReplicaLifecycle:
     # -- the end -------------------------------------------------------------------------------------------------------
 
     def refuse_work(self) -> None:
-        """Take no seat from now on, because the node leaves."""
+        """Start no replica from now on, because the node leaves."""
         self._is_leaving = True
 
     async def leave(self) -> None:
         """Stop being a member."""
         self._is_leaving = True
-        member = self.replica
+        replica = self.replica
         self.replica = None
-        if member is not None:
-            self._histories.reached(*member.machine.kept)
-            await member.close()
+        if replica is not None:
+            self._detector.reached(*replica.machine.durable_position)
+            await replica.close()
             await _ended(self._saving)
-            if self._histories.has_begun and self._histories.version != self._saved.version:
+            if self._detector.has_begun and self._detector.version != self._saved.version:
                 await self._save()
 
     async def close(self) -> None:

@@ -56,13 +56,20 @@ from zmesh.state.strong.disk import ReplicaStorage
 from zmesh.state.strong.replica import RaftReplica, StrongServer
 from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle
 from zmesh.state.strong.store import TIMEOUT_S, StrongValue
-from zmesh.state.strong.voters import SENIORS_KEY, VOTERS_PREFIX, AvailableNode, VoterPlan, VoterPlanner, VoterSettings
+from zmesh.state.strong.voters import (
+    PAST_VOTERS_KEY,
+    VOTERS_PREFIX,
+    AvailableNode,
+    VoterPlan,
+    VoterPlanner,
+    VoterSettings,
+)
 
 logger = logging.getLogger("zmesh.strong")
 
-REVIEW_S: Final = 0.25  # between two reviews of the group, and so the longest delay before an expired lease ends
-IDLE_REVIEW_S: Final = 0.01  # the same for each node of the mesh, on a node without a part in the store
-FOUNDING: Final = 0  # the ticket of a request to create the store
+RECONCILE_S: Final = 0.25  # between two calls of ``_reconcile``, and so the longest delay before an expired lease ends
+IDLE_RECONCILE_S: Final = 0.01  # the same for each node of the mesh, on a node without a part in the store
+BOOTSTRAP_TICKET: Final = 0  # the ticket of a request to create the store
 SEEK_S: Final = 0.5  # between two requests to create the store
 HAND_OVER_S: Final = 0.5  # how long a leaving leader waits for another member to take over
 GIVE_UP_VOTE_S: Final = 3.0  # how long a leaving voter tries to give up its vote, if the others need that
@@ -97,6 +104,9 @@ class Announce(Protocol):
 
 class StrongService:
     """This node's part in the strong store. Used on the event loop's thread.
+
+    It routes messages between the channel, this node's ``client``, and its replica if it has one. As the leader, it
+    also carries out the changes of members that the ``VoterPlanner`` proposes.
 
     The node where the mesh was founded creates the group when the store is first used. From then on, the leader adds
     members, and each opens its file when the group first writes to it. ``replica`` is None while this node is not in
@@ -135,15 +145,16 @@ class StrongService:
         self._announced: tuple[str, ...] = ()  # the voters in this node's record
         self._is_leaving = False
         self._planner = VoterPlanner(planning)
-        self._review_at = self._seek_at = 0.0
+        self._reconcile_at = 0.0
+        self._seek_at = 0.0
         self._sought = 0
         self._damaged: dict[str, None] = {}  # members with damaged files, to be removed from the group
         self._access = access
-        self._guard = StrongAccessCheck(self._own, access, self._keys_of)
+        self._access_check = StrongAccessCheck(self._own, access, self._keys_of)
         self._server = StrongServer(clock)
         self._tasks = Tasks(incidents)
         self._erasing: asyncio.Task[None] | None = None
-        self._attendance = attendance = QuorumMonitor(
+        quorum_monitor = QuorumMonitor(
             self._own,
             registry,
             peers,
@@ -153,19 +164,20 @@ class StrongService:
             self._send_check,
             lambda: self._requests.is_leaderless,
         )
-        self._seat = ReplicaLifecycle(
+        self._quorum_monitor = quorum_monitor
+        self._lifecycle = ReplicaLifecycle(
             settings,
             channel,
             self._server,
             clock,
             incidents,
-            is_up=attendance.is_up,
+            is_up=quorum_monitor.is_up,
             has_met=self._has_met,
-            members_up=lambda: [name for name in attendance.members_up() if name != self._own],
-            changed=self._seat_changed,
+            members_up=lambda: [name for name in quorum_monitor.members_up() if name != self._own],
+            changed=self._replica_changed,
         )
         self._requests: GroupRequests = GroupRequests(
-            self._loop, clock, self._send, self.members, attendance.missing, lambda: attendance.absence
+            self._loop, clock, self._send, self.members, quorum_monitor.missing, lambda: quorum_monitor.absence
         )
         self._watches = WatchClient(
             self._loop, self._send, self.members, self._check, PausedWatches(incidents), self._own
@@ -175,7 +187,7 @@ class StrongService:
             self._requests,
             self._watches,
             self._exists,
-            attendance,
+            quorum_monitor,
             self._candidates,
             self._check,
             least_wait_s,
@@ -190,15 +202,15 @@ class StrongService:
 
     @property
     def replica(self) -> RaftReplica | None:
-        return self._seat.replica
+        return self._lifecycle.replica
 
-    def _seat_changed(self) -> None:
+    def _replica_changed(self) -> None:
         self._timers.wake()
         self._announce(strong=self.part if self.replica is None else StrongPart.MEMBER)
 
     def members(self) -> list[str]:
         """The nodes that may know the leader. If there are none, ask a node to create the store."""
-        found = [name for name in self._attendance.members_up() if name != self._own]
+        found = [name for name in self._quorum_monitor.members_up() if name != self._own]
         if self.replica is not None:
             return [self._own, *found]
         if not found:
@@ -209,7 +221,7 @@ class StrongService:
         return self.replica.store.keys_of(lease) if self.replica is not None else []
 
     def _exists(self) -> bool:
-        return self.replica is not None or bool(self._attendance.members_up())
+        return self.replica is not None or bool(self._quorum_monitor.members_up())
 
     def _candidates(self) -> list[AvailableNode]:
         """The nodes that are up, and may hold the store."""
@@ -223,14 +235,14 @@ class StrongService:
     @property
     def has_majority(self) -> bool | None:
         """See ``MeshStatus``."""
-        return self._attendance.has_majority
+        return self._quorum_monitor.has_majority
 
     def _send_check(self) -> asyncio.Future[bytes]:
         return self._requests.ask_who_leads(max(TIMEOUT_S, self._least_wait_s))
 
     def _check(self, txn: Txn) -> None:
         """Raises ``Refused``. Every node reads where shared state is placed, so that does not count as a use."""
-        self._guard.check(txn)
+        self._access_check.check(txn)
         self._timers.wake()
         self._is_used = self._is_used or any(need != PLACING for need in needs_of(txn))
 
@@ -245,10 +257,10 @@ class StrongService:
         self._seek_at = now + SEEK_S
         others = [each for each in self._registry.records_up() if not each.client]
         able = [each for each in others if each.strong is StrongPart.FOUNDER]
-        asked = able or [each for each in others if each.node_id != self._own and not self._attendance.known]
+        asked = able or [each for each in others if each.node_id != self._own and not self._quorum_monitor.known]
         if asked:
             asked.sort(key=lambda record: (AvailableNode.of(record).rank, record.incarnation))
-            self._send(asked[self._sought % len(asked)].node_id, ManageGroup(FOUNDING, GroupAction.FOUND))
+            self._send(asked[self._sought % len(asked)].node_id, ManageGroup(BOOTSTRAP_TICKET, GroupAction.FOUND))
             self._sought += 1
 
     # -- messages ------------------------------------------------------------------------------------------------------
@@ -256,7 +268,7 @@ class StrongService:
     def _send(self, node_id: str, message: StrongMessage) -> None:
         self._timers.wake()
         if node_id == self._own and isinstance(message, SubmitCommands | SubmitReads | CommandResults):
-            self._receive(node_id, message)  # they are only noted, and nobody is called back in this turn of the loop
+            self._receive(node_id, message)  # these are only queued: nobody is called back in this tick of the loop
         elif node_id == self._own:
             self._loop.call_soon(self._receive, node_id, message)
         else:
@@ -266,7 +278,7 @@ class StrongService:
 
     def _receive_from(self, node_id: str, payload: bytes) -> None:
         message = decode_strong(payload)
-        if isinstance(message, ANSWERS) or self._guard.is_allowed(node_id, message):
+        if isinstance(message, ANSWERS) or self._access_check.is_allowed(node_id, message):
             self._receive(node_id, message)
         else:
             self._refuse(node_id, message)
@@ -277,15 +289,15 @@ class StrongService:
         elif isinstance(message, MemberDamaged):
             if self.replica is not None and self.replica.is_leader:
                 self._damaged[node_id] = None
-                self._review_at = 0.0
+                self._reconcile_at = 0.0
         elif isinstance(message, Readmit):
-            self._seat.readmit(message.group_id, message.term, node_id)
+            self._lifecycle.readmit(message.group_id, message.term, node_id)
         elif self.replica is not None:
             if isinstance(message, RenewLeases):
-                message = self._guard.renewable(node_id, message)
+                message = self._access_check.renewable(node_id, message)
             self._server.receive(node_id, message, partial(self._answer, node_id))
         else:
-            self._answer_as_outsider(node_id, message)
+            self._answer_as_non_member(node_id, message)
 
     def _answer(self, node_id: str, message: StrongMessage) -> None:
         failure = self.replica.failure if isinstance(message, NotLeader) and self.replica is not None else ""
@@ -296,13 +308,13 @@ class StrongService:
     def _knows_refusals(self, node_id: str) -> bool:
         return any(record.node_id == node_id and record.has_policies for record in self._registry.records_up())
 
-    def _answer_as_outsider(self, node_id: str, message: StrongMessage) -> None:
+    def _answer_as_non_member(self, node_id: str, message: StrongMessage) -> None:
         if isinstance(message, ManageGroup) and message.action is GroupAction.FOUND:
-            self._asked_to_found(node_id)
+            self._asked_to_bootstrap(node_id)
         elif isinstance(message, WatchKeys):
             self._send(node_id, WatchBroken(message.watch, 0))
         elif isinstance(message, DescribeGroup):
-            self._send(node_id, NotLeader(message.ticket, "", list(self._attendance.known)))
+            self._send(node_id, NotLeader(message.ticket, "", list(self._quorum_monitor.known)))
         elif isinstance(message, SubmitCommands | SubmitReads | RenewLeases | ManageGroup):
             self._send(node_id, NotLeader(message.ticket, "", []))
 
@@ -311,10 +323,10 @@ class StrongService:
         if isinstance(message, WatchKeys):
             self._send(node_id, WatchBroken(message.watch, 0))
         elif isinstance(message, SubmitCommands | SubmitReads | ManageGroup):
-            if self._guard.is_allowed(node_id, message) is None:
+            if self._access_check.is_allowed(node_id, message) is None:
                 self._send(node_id, NotLeader(message.ticket, "", []))
             elif self._knows_refusals(node_id):
-                self._send(node_id, StrongRefused(message.ticket, self._guard.explain(node_id, message)))
+                self._send(node_id, StrongRefused(message.ticket, self._access_check.explain(node_id, message)))
 
     def _policy_changed(self) -> None:
         """End all watches, because some nodes may no longer read the keys. They ask again, and are refused."""
@@ -324,8 +336,8 @@ class StrongService:
         if self.replica is not None:
             self._access.count_replica_refusal()
 
-    def _review_own_copy(self) -> None:
-        if self._seat.has_file and not self._is_leaving and not self._access.may_replicate_state(self._own):
+    def _reconcile_own_copy(self) -> None:
+        if self._lifecycle.has_file and not self._is_leaving and not self._access.may_replicate_state(self._own):
             if self._erasing is None or self._erasing.done():
                 self._erasing = self._tasks.spawn(self._erase_when_removed(), "leaving the strong store")
         else:
@@ -335,7 +347,7 @@ class StrongService:
         """Delete this node's copy, which the policy forbids, once another leader has committed a group without it."""
         late_at = self._clock() + ERASE_LATE_S
         removed_at = None
-        while self._seat.has_file and not self._access.may_replicate_state(self._own):
+        while self._lifecycle.has_file and not self._access.may_replicate_state(self._own):
             with suppress(NetworkError):
                 status = await self.client.status(max(TIMEOUT_S, self._least_wait_s))
                 members = [each.node_id for each in (*status.voters, *status.learners)]
@@ -345,7 +357,7 @@ class StrongService:
                     if removed_at is None or removed_at[0] != status.term:
                         removed_at = status.term, status.last_index
                     if status.commit_index >= removed_at[1] and not self._access.may_replicate_state(self._own):
-                        await self._seat.erase()
+                        await self._lifecycle.erase()
                         late_at = self._clock() + ERASE_S  # if that has failed
             if self._clock() >= late_at:
                 reason = (
@@ -357,15 +369,15 @@ class StrongService:
 
     def _receive_answer(self, node_id: str, message: StrongMessage) -> None:
         if isinstance(message, NotLeader) and not message.leader:
-            self._attendance.hear(node_id, message.voters)
+            self._quorum_monitor.hear(node_id, message.voters)
         elif isinstance(message, CommandResults):
-            self._attendance.answered()
+            self._quorum_monitor.answered()
         self._requests.receive(node_id, message)
         self._watches.receive(node_id, message)
 
     def _receive_raft(self, node_id: str, payload: bytes) -> None:
-        may_listen = self._seat.has_file or self._access.may_replicate_state(self._own)
-        if self._may_speak(node_id) and may_listen and not self._seat.receive(node_id, payload):
+        may_listen = self._lifecycle.has_file or self._access.may_replicate_state(self._own)
+        if self._may_speak(node_id) and may_listen and not self._lifecycle.receive(node_id, payload):
             self._report_other_store(node_id)
 
     def _may_speak(self, node_id: str) -> bool:
@@ -386,15 +398,15 @@ class StrongService:
     def _session_lost(self, node_id: str) -> None:
         """Handle the end of a session with a node, which normally means that the node has restarted."""
         self._incidents.end(IncidentKind.STRONG_STORE_DIFFERS, source=node_id)
-        self._seat.peer_changed(node_id)
+        self._lifecycle.peer_changed(node_id)
         self._requests.node_restarted(node_id)
         self._watches.node_lost(node_id)
-        is_up = self._attendance.is_up(node_id)
+        is_up = self._quorum_monitor.is_up(node_id)
         self._server.node_lost(node_id, partial(self._send, node_id) if is_up else lambda message: None)
 
     def disconnected(self, node_id: str) -> None:
         """Handle a broken connection to a node, whose process may have ended."""
-        self._seat.peer_changed(node_id)
+        self._lifecycle.peer_changed(node_id)
         self._requests.node_lost(node_id)
         self._watches.node_lost(node_id)
         if self.replica is not None:
@@ -405,10 +417,10 @@ class StrongService:
 
         ``disconnected`` is not enough, because a goodbye can end a link before its connection breaks.
         """
-        self._seat.peer_changed(node_id)
-        member = self.replica
-        if member is not None and any(peer.name == node_id and peer.match for peer in member.status().peers):
-            member.peer_lost(node_id)
+        self._lifecycle.peer_changed(node_id)
+        replica = self.replica
+        if replica is not None and any(peer.name == node_id and peer.match for peer in replica.status().peers):
+            replica.peer_lost(node_id)
 
     # -- becoming a member ---------------------------------------------------------------------------------------------
 
@@ -420,67 +432,73 @@ class StrongService:
 
     def start(self) -> None:
         """Continue as a member if this node was one before."""
-        self._attendance.start()
-        self._seat.start()
+        self._quorum_monitor.start()
+        self._lifecycle.start()
 
-    def _asked_to_found(self, node_id: str) -> None:
+    def _asked_to_bootstrap(self, node_id: str) -> None:
         """Create the group if this node can. Otherwise answer with the known members, if there are any."""
         if self._settings.founder is not None:
             if self._has_met():  # the others may have the store
-                self._seat.begin(self._found_group(self._settings.founder, node_id))
-        elif known := self._attendance.known:
-            self._send(node_id, NotLeader(FOUNDING, "", list(known)))
+                self._lifecycle.begin(self._bootstrap_group(self._settings.founder, node_id))
+        elif known := self._quorum_monitor.known:
+            self._send(node_id, NotLeader(BOOTSTRAP_TICKET, "", list(known)))
 
-    async def _found_group(self, founder: Callable[[], tuple[bytes, str]], asked_by: str) -> None:
+    async def _bootstrap_group(self, founder: Callable[[], tuple[bytes, str]], asked_by: str) -> None:
         """Create the group if this node is its founder. If the founder is gone, answer with its name."""
         group_id, name = await in_thread(founder)
         if name == self._own:
-            if not await self._seat.bootstrap(group_id) and (known := self._attendance.known):
-                self._send(asked_by, NotLeader(FOUNDING, "", list(known)))
-        elif not self._attendance.is_up(name) and self._clock() - self._began_at > MEETING_S:
-            if not self._attendance.known:  # else the store's absence is reported, with the present voters
+            is_member = await self._lifecycle.bootstrap(group_id)
+            known = self._quorum_monitor.known
+            if not is_member and known:
+                self._send(asked_by, NotLeader(BOOTSTRAP_TICKET, "", list(known)))
+        elif not self._quorum_monitor.is_up(name) and self._clock() - self._began_at > MEETING_S:
+            if not self._quorum_monitor.known:  # else the store's absence is reported, with the present voters
                 reason = f"no node that has the strong store can be reached from here: start {name}, which began it"
                 reason = f"{reason}, or another that has it"
                 self._incidents.begin(IncidentKind.STRONG_FOUNDER_ABSENT, source=name, reason=reason)
                 self._absent_founder = name
-            self._send(asked_by, NotLeader(FOUNDING, "", list(self._attendance.known or [name])))
+            self._send(asked_by, NotLeader(BOOTSTRAP_TICKET, "", list(self._quorum_monitor.known or [name])))
 
     # -- choosing the members ------------------------------------------------------------------------------------------
 
     def handle_timeout(self, now: float) -> float:
         """Returns when to call this again."""
         has_requests = self._requests.handle_timeout(now)
-        is_idle = not (has_requests or self._is_used or self.replica is not None or self._seat.has_file)
-        later_s = max(0.0, IDLE_REVIEW_S * self._registry.table.count() - REVIEW_S) if is_idle else 0.0
-        if now >= self._review_at + later_s:
-            self._review_at = now + REVIEW_S
-            if not self._review(now) and not has_requests:
+        is_idle = not (has_requests or self._is_used or self.replica is not None or self._lifecycle.has_file)
+        later_s = max(0.0, IDLE_RECONCILE_S * self._registry.table.count() - RECONCILE_S) if is_idle else 0.0
+        if now >= self._reconcile_at + later_s:
+            self._reconcile_at = now + RECONCILE_S
+            if not self._reconcile(now) and not has_requests:
                 return inf
-        return now if has_requests else self._review_at + later_s
+        return now if has_requests else self._reconcile_at + later_s
 
-    def _review(self, now: float) -> bool:
-        """Returns whether the next review is needed even if nothing happens until then."""
-        self._seat.review(now)
-        self._review_own_copy()
-        member = self.replica
-        status = member.status() if member is not None else None
-        if self._attendance.review(now, status):
+    def _reconcile(self, now: float) -> bool:
+        """Returns whether the next call is needed even if nothing happens until then."""
+        self._lifecycle.reconcile(now)
+        self._reconcile_own_copy()
+        replica = self.replica
+        status = replica.status() if replica is not None else None
+        if self._quorum_monitor.reconcile(now, status):
             self._timers.wake()  # others ask whether there is a majority
-        self.client.report_absence(self._incidents, is_quiet=not self._is_used and member is None)
-        if self._absent_founder and (self._exists() or self._attendance.is_up(self._absent_founder)):
+        self.client.report_absence(self._incidents, is_quiet=not self._is_used and replica is None)
+        if self._absent_founder and (self._exists() or self._quorum_monitor.is_up(self._absent_founder)):
             self._incidents.end(IncidentKind.STRONG_FOUNDER_ABSENT, source=self._absent_founder)
             self._absent_founder = ""
-        self._requests.review()
-        has_unconfirmed = self._watches.review()
+        self._requests.reconcile()
+        has_unconfirmed = self._watches.reconcile()
         available = self._available()
         self._planner.see(now, available, status.configuration.voters if status is not None else ())
-        self._report_wishes(available)
+        self._report_differing_counts(available)
         self._announce_voters(status.configuration if status is not None and status.leader == self._own else None)
-        if member is None:
-            return has_unconfirmed or self._seat.has_file or bool(self._incidents.sources(IncidentKind.STRONG_DAMAGED))
+        if replica is None:
+            return (
+                has_unconfirmed
+                or self._lifecycle.has_file
+                or bool(self._incidents.sources(IncidentKind.STRONG_DAMAGED))
+            )
         self._server.handle_timeout(now)
-        if member.is_leader:
-            self._review_members(now, member)
+        if replica.is_leader:
+            self._reconcile_members(now, replica)
         return True
 
     def _announce_voters(self, led: Configuration | None) -> None:
@@ -490,42 +508,42 @@ class StrongService:
             self._announced = voters
             self._announce(voters=voters)
 
-    def _report_wishes(self, available: Sequence[AvailableNode]) -> None:
-        count, name = self._planner.wish
+    def _report_differing_counts(self, available: Sequence[AvailableNode]) -> None:
+        count, name = self._planner.requested_count
         own = next((node.voter_count for node in available if node.name == self._own), 0)
-        if own in (0, count) or not self._attendance.is_up(name):
+        if own in (0, count) or not self._quorum_monitor.is_up(name):
             self._incidents.end(IncidentKind.STRONG_VOTERS_DIFFER, source="")
         else:
             reason = f"this node asks for {own} voters, and {name} for {count}, which applies: give all the same count"
             self._incidents.begin(IncidentKind.STRONG_VOTERS_DIFFER, source="", reason=reason)
 
-    def _review_members(self, now: float, member: RaftReplica, heirs: Sequence[str] | None = None) -> None:
+    def _reconcile_members(self, now: float, replica: RaftReplica, successors: Sequence[str] | None = None) -> None:
         """As the leader, make the next change towards the members that the group should have."""
-        if member.is_behind:
+        if replica.is_behind:
             return
-        status = member.status()
-        seating = _seating_in(member)
+        status = replica.status()
+        voter_plan = _voter_plan_in(replica)
         if not status.configuration.is_joint:
             self._readmit(status)
         available = self._available()
         is_ready = {peer.name: peer.is_ready_to_vote for peer in status.peers}
         unfit = [*self._damaged, *(node.name for node in available if not self._access.may_replicate_state(node.name))]
-        plan = self._planner.review(now, status.configuration, available, is_ready, unfit, seating, heirs)
-        if (seniors := self._planner.seniors(seating.seniors)) != seating.seniors:
-            note = encode_command(Txn((), (Put(SENIORS_KEY, " ".join(seniors).encode()),)))
-            member.pending.propose([note], lambda _results: None)
+        plan = self._planner.plan_next(now, status.configuration, available, is_ready, unfit, voter_plan, successors)
+        if (past_voters := self._planner.past_voters(voter_plan.past_voters)) != voter_plan.past_voters:
+            command = encode_command(Txn((), (Put(PAST_VOTERS_KEY, " ".join(past_voters).encode()),)))
+            replica.pending.propose([command], lambda _results: None)
         if plan is None:
             return
-        result, effects = member.machine.change(now, plan.voters, plan.learners)
+        result, effects = replica.machine.change(now, plan.voters, plan.learners)
         if result is ChangeResult.STARTED:
             logger.info("the strong store's voters become %s, its learners %s", plan.voters, plan.learners)
-        member.perform(effects)
+        replica.perform(effects)
 
     def _readmit(self, status: RaftStatus) -> None:
-        """Tell nodes with damaged files that they are out of the group, so that they start with empty ones."""
+        """Notify nodes with damaged files that they are out of the group, so that they start with empty ones."""
         for name in [name for name in self._damaged if name not in status.configuration.members]:
             del self._damaged[name]
-            self._send(name, Readmit(self._seat.group_id, status.term))
+            self._send(name, Readmit(self._lifecycle.group_id, status.term))
 
     # -- leaving -------------------------------------------------------------------------------------------------------
 
@@ -548,46 +566,46 @@ class StrongService:
 
     async def _leave_group(self) -> None:
         self._is_leaving = True
-        self._seat.refuse_work()
-        member = self.replica
+        self._lifecycle.refuse_work()
+        replica = self.replica
         deadline = self._clock() + HAND_OVER_S
-        if member is None:
+        if replica is None:
             return
-        if member.is_leader and member.status().configuration.voters != (self._own,):
-            member.perform(member.machine.transfer(self._clock()))
+        if replica.is_leader and replica.status().configuration.voters != (self._own,):
+            replica.perform(replica.machine.transfer(self._clock()))
             await self._server.wait_until_led_by_another(deadline)
-        await self._seat.leave()
+        await self._lifecycle.leave()
 
-    async def _give_up_vote(self, member: RaftReplica, wait_s: float) -> None:
+    async def _give_up_vote(self, replica: RaftReplica, wait_s: float) -> None:
         """Leave the voters if the others need that: if they would be no majority, counting without those that leave."""
-        voters = list(member.status().configuration.electorate)
+        voters = list(replica.status().configuration.electorate)
         if not self.successors():
             return
         if len(voters) > 1:
             await StrongValue(self.client, f"{LEAVING_PREFIX}{self._own}", wait_s).put(b"", ttl_s=LEAVING_S)
         hesitates_until = self._clock() + HESITATION_S
         while self._own in voters:
-            noted, _ = await self.client.items(LEAVING_PREFIX, wait_s)
-            leaving = [self._own, *(item.key.removeprefix(LEAVING_PREFIX) for item in noted)]
-            staying = [name for name in self._heirs(member, voters) if name not in leaving]
+            announced, _ = await self.client.items(LEAVING_PREFIX, wait_s)
+            leaving = [self._own, *(item.key.removeprefix(LEAVING_PREFIX) for item in announced)]
+            staying = [name for name in self._trusted_successors(replica, voters) if name not in leaving]
             if not staying or sum(name in voters for name in staying) > len(voters) // 2:
                 return
             if not set(staying).issubset(voters) and self._clock() < hesitates_until:
                 await asyncio.sleep(hesitates_until - self._clock())
-            elif member.is_leader:
+            elif replica.is_leader:
                 self._damaged |= dict.fromkeys(leaving)  # so that they are removed as soon as the others can vote
-                self._review_members(self._clock(), member, staying)
-            elif leader := member.status().leader:
-                self._send(leader, MemberDamaged(self._seat.group_id))  # the leader removes such a member at once
+                self._reconcile_members(self._clock(), replica, staying)
+            elif leader := replica.status().leader:
+                self._send(leader, MemberDamaged(self._lifecycle.group_id))  # the leader removes such a member at once
             await asyncio.sleep(GIVE_UP_STEP_S)
             voters = [voter.node_id for voter in (await self.client.status(wait_s)).voters]
 
-    def _heirs(self, member: RaftReplica, voters: Sequence[str]) -> list[str]:
+    def _trusted_successors(self, replica: RaftReplica, voters: Sequence[str]) -> list[str]:
         available = self._available()
         successors = self.successors()
         own = next(node for node in available if node.name == self._own)
         others = [node for node in available if node.name in successors]
-        return self._planner.heirs(self._clock(), own, others, voters, _seating_in(member))
+        return self._planner.trusted_successors(self._clock(), own, others, voters, _voter_plan_in(replica))
 
     def successors(self) -> list[str]:
         """The nodes that could hold the store without this one."""
@@ -598,11 +616,11 @@ class StrongService:
         """Leave the group, and close the file for the next start."""
         await self._tasks.close()
         await self.client.close(error)
-        await self._attendance.close()
+        await self._quorum_monitor.close()
         await self._leave_group()
-        await self._seat.close()
+        await self._lifecycle.close()
 
 
-def _seating_in(member: RaftReplica) -> VoterPlan:
-    (found,) = member.store.read((Range(VOTERS_PREFIX),)).answers
+def _voter_plan_in(replica: RaftReplica) -> VoterPlan:
+    (found,) = replica.store.read((Range(VOTERS_PREFIX),)).answers
     return VoterPlan.of(found.items if isinstance(found, ReadResult) else ())

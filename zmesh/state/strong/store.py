@@ -87,8 +87,8 @@ class StrongStore(ABC):
             incidents.end(IncidentKind.STRONG_STORE_ABSENT, source="strong store")
         if absence != self._reported:
             self._reported = absence
-            for tell in list(self.on_absence):
-                tell(absence)
+            for notify in list(self.on_absence):
+                notify(absence)
 
     @property
     @abstractmethod
@@ -169,7 +169,7 @@ class StrongStore(ABC):
             if skip and after.startswith(skip):
                 after = max(after, f"{skip}\U0010ffff")
 
-    def watch_patiently(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
+    def watch_pausable(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
         """Like ``watch``, for users: once it has begun, it pauses while the mesh's policy forbids it."""
         return self.watch(watched, since)
 
@@ -239,8 +239,10 @@ class StrongStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 TICK_S: Final = 0.05  # while somebody relies on a lease: no timer counts the time in which the machine sleeps
 ASK_S: Final = 1.0  # timeout of a renewal, before the next attempt; longer for long leases
-PATIENCE_SHARE: Final = 4  # the part of a lease's duration that a renewal may take; twice that if the last was slow
-MEASURED: Final = 5  # the last renewals, which tell how slow the store is
+RENEWAL_TIMEOUT_DIVISOR: Final = (
+    4  # the part of a lease's duration that a renewal may take; twice that if the last was slow
+)
+MEASURED: Final = 5  # the last renewals, which show how slow the store is
 
 END_AGAIN_S: Final = 0.5  # before the next attempt to revoke a lease
 
@@ -264,7 +266,7 @@ class HeldLeases:
         self._tasks = Tasks(incidents)
         self._names: dict[int, str] = {}  # of the leases whose loss the user must hear of
         self._renewing: asyncio.Task[None] | None = None
-        self._unwanted: dict[int, None] = {}  # leases to revoke
+        self._to_revoke: dict[int, None] = {}  # leases to revoke
         self._ending: asyncio.Task[None] | None = None
         self._is_closed = False
         self._has_changed = asyncio.Event()
@@ -283,7 +285,7 @@ class HeldLeases:
             self._renewing = self._tasks.supervise("leases", self._renew)
 
     def rely_on(self, lease: HeldLease, trust_s: float) -> None:
-        """Note that a lease holds a lock now. See ``HeldLease.set_validity``."""
+        """Record that a lease holds a lock now. See ``HeldLease.set_validity``."""
         lease.set_validity(trust_s)
         self._has_changed.set()
 
@@ -304,13 +306,13 @@ class HeldLeases:
         again.
         """
         self.stop_renewing(lease)
-        self._unwanted[lease] = None
+        self._to_revoke[lease] = None
         if not self._is_closed and (self._ending is None or self._ending.done()):
-            self._ending = self._tasks.supervise("leases to end", self._end_unwanted)
+            self._ending = self._tasks.supervise("leases to end", self._revoke_pending)
 
-    async def _end_unwanted(self) -> None:
-        while self._unwanted:
-            lease = next(iter(self._unwanted))
+    async def _revoke_pending(self) -> None:
+        while self._to_revoke:
+            lease = next(iter(self._to_revoke))
             try:
                 await self._revoke(lease, ASK_S)
             except MinorityPartition:
@@ -318,7 +320,7 @@ class HeldLeases:
                 continue
             except NetworkError as error:
                 logger.debug("a lease ends when its time is over: %s", error)
-            del self._unwanted[lease]
+            del self._to_revoke[lease]
 
     async def _renew(self) -> None:
         while self._held:
@@ -339,16 +341,16 @@ class HeldLeases:
                         await self._has_changed.wait()
 
     async def _ask(self, asked_at: float, leases: list[int]) -> None:
-        patience_s = min(self._held[lease][0].ttl_s for lease in leases) / PATIENCE_SHARE
-        if self._failures > 1 or 2 * self._took_s[-1] > patience_s:
+        timeout_s = min(self._held[lease][0].ttl_s for lease in leases) / RENEWAL_TIMEOUT_DIVISOR
+        if self._failures > 1 or 2 * self._took_s[-1] > timeout_s:
             left_s = min(lease.ends_at for lease, _ in self._held.values()) - asked_at
-            patience_s = max(patience_s, min(2 * patience_s, left_s))
+            timeout_s = max(timeout_s, min(2 * timeout_s, left_s))
         try:
-            renewed = await self._renew_all(leases, max(ASK_S, patience_s))
+            renewed = await self._renew_all(leases, max(ASK_S, timeout_s))
         except NetworkError as error:
             self._failure = error
             self._failures = self._failures + 1
-            return  # the next turn tries again, until the lease expires
+            return  # the next iteration tries again, until the lease expires
         self._failure = None
         self._failures = 0
         self._took_s.append(self._clock() - asked_at)
@@ -491,7 +493,7 @@ class StrongValue:
             fence = self._fence()
         done = await change(self._client, compares, (operation,), self._timeout_s, fence)
         if done.succeeded:
-            _note_writes([self.key])
+            _record_writes([self.key])
         return done
 
     async def watch(self, since: int | None = None) -> AsyncIterator[bytes | None]:
@@ -506,7 +508,7 @@ class StrongValue:
             found = done.answers[0]
             yield found.items[0].value if not isinstance(found, int) and found.items else None
             since = done.revision + 1
-        async for changes in self._client.watch_patiently(Get(self.key), since):
+        async for changes in self._client.watch_pausable(Get(self.key), since):
             for change in changes:
                 yield change.value if change.version else None
 
@@ -525,8 +527,8 @@ class Transaction:
         self._written: dict[str, bytes | None] = {}
         self._spoilt = ""  # a key that its own function has written in another way after reading it
 
-    def _note_writes(self, keys: Iterable[str]) -> None:
-        """Note that the function wrote these keys without this transaction."""
+    def _record_writes(self, keys: Iterable[str]) -> None:
+        """Record that the function wrote these keys without this transaction."""
         self._spoilt = next((key for key in keys if key in self._seen), self._spoilt)
 
     async def get(self, key: str) -> bytes | None:
@@ -551,7 +553,7 @@ class Transaction:
         changes = tuple(Delete(key) if value is None else Put(key, value) for key, value in self._written.items())
         done = await change(self._client, self._unchanged(), changes, self._timeout_s, fence)
         if done.succeeded:
-            _note_writes(self._written)
+            _record_writes(self._written)
         return done.succeeded
 
     async def is_current(self) -> bool:
@@ -566,12 +568,12 @@ class Transaction:
 
 
 RUNNING: Final[ContextVar[Transaction | None]] = ContextVar("zmesh_transaction", default=None)
-MOST_SPOILT: Final = 5  # successive runs of a function that has made its own commit impossible
+MAX_SPOILT: Final = 5  # successive runs of a function that has made its own commit impossible
 
 
-def _note_writes(keys: Iterable[str]) -> None:
+def _record_writes(keys: Iterable[str]) -> None:
     if (transaction := RUNNING.get()) is not None:
-        transaction._note_writes(keys)
+        transaction._record_writes(keys)
 
 
 async def _run(function: Callable[[Transaction], Awaitable[T]], transaction: Transaction) -> T:
@@ -610,7 +612,7 @@ async def transact(
             if await transaction.commit(fence):
                 return result
         spoilt = spoilt + 1 if transaction._spoilt else 0
-        if spoilt == MOST_SPOILT:
+        if spoilt == MAX_SPOILT:
             raise UsageError(
                 f"this transaction can never commit: its function reads {transaction._spoilt!r}, and then writes it "
                 "without the transaction. Write it with transaction.put(...)"
@@ -637,8 +639,8 @@ def _checked_ttl(ttl_s: object) -> float:
 # 2006; the recipes of ZooKeeper and etcd).
 #
 # The fencing token is the revision that created the holder's key, so it grows with each holder. A holder whose process
-# was paused for longer than its lease does not know that it has lost the lock. The protected resource can tell, if it
-# refuses any token lower than the highest that it has seen (Kleppmann, "How to do distributed locking", 2016).
+# was paused for longer than its lease does not know that it has lost the lock. The protected resource can detect that,
+# if it refuses any token lower than the highest that it has seen (Kleppmann, "How to do distributed locking", 2016).
 
 TTL_S: Final = 10.0
 ANSWER_S: Final = 5.0  # timeout of a single request
@@ -684,7 +686,7 @@ class Lock:
         """
         check_timeout(timeout_s)
         self._queued = queued
-        self._trust_s = trust_s
+        self._validity_s = trust_s
         self.fencing_token = 0  # of this holder; greater than those of all earlier ones
         self._client = client
         self._prefix = prefix
@@ -728,7 +730,7 @@ class Lock:
         try:
             async with asyncio.timeout(self._timeout_s or None):  # with 0, still wait for the store's answer
                 while not await self._queue():
-                    # the lease expired while waiting, and the place in the queue with it: queue again
+                    # the lease expired while waiting, and the position in the queue with it: queue again
                     await self.release()
         except TimeoutError:
             reason = "the strong store did not answer" if self.is_lost else "the lock was not free"
@@ -743,9 +745,9 @@ class Lock:
         """Queue for the lock, and wait until it is free. Returns False if the lease expired meanwhile."""
         self._lost = asyncio.Event()
         self._lease = await self._client.grant(self._ttl_s, ANSWER_S, self._lose)
-        place = enter(self._prefix, self._lease.lease_id, self._value)
+        txn = enter(self._prefix, self._lease.lease_id, self._value)
         try:
-            self.fencing_token = token_of(await self._client.transact(place, ANSWER_S))
+            self.fencing_token = token_of(await self._client.transact(txn, ANSWER_S))
         except LeaseGone:
             return False
         self._queued()
@@ -755,15 +757,15 @@ class Lock:
             if self._lost.is_set() or all(item.create_revision != self.fencing_token for item in waiting):
                 return False
             if before is None:
-                self._client.held_leases.rely_on(self._lease, self._trust_s)
-                kind, _, rest = self._prefix.partition("/")
+                self._client.held_leases.rely_on(self._lease, self._validity_s)
+                kind, _, remainder = self._prefix.partition("/")
                 if kind in HELD:
-                    self._client.held_leases.name(self._lease.lease_id, f"{HELD[kind]} {rest.partition('/')[0]!r}")
+                    self._client.held_leases.name(self._lease.lease_id, f"{HELD[kind]} {remainder.partition('/')[0]!r}")
                 self._fence = Fence(key_of(self._prefix, self._lease.lease_id), self.fencing_token)
                 return True
             if self._timeout_s == 0:
                 raise TimeoutError
-            with suppress(ChangesGone):  # this member has just got a snapshot, and has no history: look again
+            with suppress(ChangesGone):  # this member has just got a snapshot, and has no history: read again
                 await self._wait_for_end(before.key, revision + 1)
 
     def _lose(self) -> None:
@@ -843,7 +845,7 @@ class Election:
         queue = {item.key: item for item in waiting}
         last = holder(queue.values())
         yield None if last is None else ElectedLeader(last.value, last.create_revision)
-        async for changes in self._client.watch_patiently(Range(self._prefix), revision + 1):
+        async for changes in self._client.watch_pausable(Range(self._prefix), revision + 1):
             for change in changes:
                 if change.version:
                     queue[change.key] = change

@@ -72,10 +72,10 @@ class RaftLog:
         """Delete the entries from ``truncate_from`` on (0: none), append others and set the hard state, atomically."""
         rows = []
         end = 0
-        for stretch in entries:
-            check(stretch.payloads and end in (0, stretch.first), "entries in the order of their indexes")
-            rows.append(_seal_entries(stretch))
-            end = stretch.end
+        for batch in entries:
+            check(batch.payloads and end in (0, batch.first), "entries in the order of their indexes")
+            rows.append(_pack_entries(batch))
+            end = batch.end
         is_plain = len(rows) == 1 and hard_state is None and not truncate_from
         last = self._last_row if is_plain and self._last_row and self._last_row[2] == rows[0][0] else None
         if rows:
@@ -219,7 +219,7 @@ def _check_log(connection: sqlite3.Connection) -> list[JournalLoss]:
 # -- entries -----------------------------------------------------------------------------------------------------------
 #
 # A row (position, head, data) holds entries that were written together; a row for each entry took three times the
-# processor time. ``position`` is the index of the first; ``data`` has their sizes (u32 each), then their payloads. The
+# CPU time. ``position`` is the index of the first; ``data`` has their sizes (u32 each), then their payloads. The
 # CRC-32 of a row covers its position too, which detects a row in the wrong place.
 
 ENTRIES_TABLE: Final = "CREATE TABLE entries (position INTEGER PRIMARY KEY, head BLOB NOT NULL, data BLOB NOT NULL)"
@@ -252,8 +252,8 @@ class StoredEntries(NamedTuple):
         return self.first + len(self.payloads)
 
 
-def _seal_entries(stretch: StoredEntries) -> Row:
-    first, term, kind, payloads = stretch
+def _pack_entries(batch: StoredEntries) -> Row:
+    first, term, kind, payloads = batch
     count = len(payloads)
     data = b"".join([struct.pack(f"<{count}I", *map(len, payloads)), *payloads])
     return first, _HEAD.pack(term, kind, count, crc32(data, crc32(_COVERED.pack(first, term, kind, count)))), data
@@ -283,7 +283,7 @@ def truncate(connection: sqlite3.Connection, first: int) -> None:
     connection.execute("DELETE FROM entries WHERE position >= ?", (first,))
     if before is not None and before.end > first:
         connection.execute("DELETE FROM entries WHERE position = ?", (before.first,))
-        _INSERT.run(connection, [_seal_entries(before._replace(payloads=before.payloads[: first - before.first]))])
+        _INSERT.run(connection, [_pack_entries(before._replace(payloads=before.payloads[: first - before.first]))])
 
 
 def compact(connection: sqlite3.Connection, last: int) -> None:
@@ -295,17 +295,17 @@ def compact(connection: sqlite3.Connection, last: int) -> None:
 
 def term_at(connection: sqlite3.Connection, index: int) -> int | None:
     """The term of an entry, or None if the log does not have it. Raises ``Unreadable``."""
-    stretch = _row_before(connection, index + 1)
-    return stretch.term if stretch is not None and index < stretch.end else None
+    batch = _row_before(connection, index + 1)
+    return batch.term if batch is not None and index < batch.end else None
 
 
 def _row_before(connection: sqlite3.Connection, index: int) -> StoredEntries | None:
     """The last row that begins before this entry."""
     for row in connection.execute(_BEFORE, (index,)).fetchall():
-        stretch = _open_entries(*row)
-        if stretch is None:
+        batch = _unpack_entries(*row)
+        if batch is None:
             raise Unreadable(f"the entries of its log from {row[0]} on fail their checksum")
-        return stretch
+        return batch
     return None
 
 
@@ -317,11 +317,11 @@ def read_entries(connection: sqlite3.Connection, after: int) -> list[StoredEntri
     found: list[StoredEntries] = []
     damaged = []
     for position, head, data in connection.execute("SELECT * FROM entries ORDER BY position"):
-        stretch = _open_entries(position, head, data)
-        if stretch is None:
+        batch = _unpack_entries(position, head, data)
+        if batch is None:
             damaged.append(position)
-        elif stretch.end > after + 1:
-            _add(found, stretch, after)
+        elif batch.end > after + 1:
+            _add(found, batch, after)
     if damaged:
         raise Unreadable(f"{len(damaged)} rows of its log fail their checksums, the first at entry {damaged[0]}")
     if found and (found[0].first != after + 1 or any(one.end != later.first for one, later in pairwise(found))):
@@ -331,18 +331,18 @@ def read_entries(connection: sqlite3.Connection, after: int) -> list[StoredEntri
     return found
 
 
-def _add(found: list[StoredEntries], stretch: StoredEntries, after: int) -> None:
+def _add(found: list[StoredEntries], batch: StoredEntries, after: int) -> None:
     """Add the entries that are not in the snapshot. Entries that continue the last section are merged into it."""
-    first, term, kind, payloads = stretch
+    first, term, kind, payloads = batch
     if first <= after:
-        stretch = StoredEntries(after + 1, term, kind, payloads[after + 1 - first :])
-    if found and found[-1][1:3] == (term, kind) and found[-1].end == stretch.first:
-        found[-1].payloads.extend(stretch.payloads)
+        batch = StoredEntries(after + 1, term, kind, payloads[after + 1 - first :])
+    if found and found[-1][1:3] == (term, kind) and found[-1].end == batch.first:
+        found[-1].payloads.extend(batch.payloads)
     else:
-        found.append(stretch)
+        found.append(batch)
 
 
-def _open_entries(position: int, head: object, data: object) -> StoredEntries | None:
+def _unpack_entries(position: int, head: object, data: object) -> StoredEntries | None:
     if not (isinstance(head, bytes) and isinstance(data, bytes) and len(head) == _HEAD.size and position >= 0):
         return None
     term, kind, count, checksum = _HEAD.unpack(head)
@@ -395,7 +395,7 @@ def read_hard_state(connection: sqlite3.Connection) -> tuple[StoredHardState | N
     rows = [connection.execute(statement).fetchall() for statement in _READ]
     if not any(rows):
         return None, False
-    copies = [_open_hard_state(*row[0]) if row else None for row in rows]
+    copies = [_unpack_hard_state(*row[0]) if row else None for row in rows]
     sound = [copy for copy in copies if copy is not None]
     if not sound:
         raise Unreadable("both copies of its term and vote are damaged")
@@ -406,7 +406,7 @@ def read_hard_state(connection: sqlite3.Connection) -> tuple[StoredHardState | N
     return best, True
 
 
-def _open_hard_state(body: object, checksum: object) -> StoredHardState | None:
+def _unpack_hard_state(body: object, checksum: object) -> StoredHardState | None:
     if not isinstance(body, bytes) or crc32(body) != checksum:
         return None
     term, commit, vote_bytes, group_bytes = _FIELDS.unpack_from(body)
@@ -464,7 +464,8 @@ class SnapshotTable:
 
     def begin(self, done: Done[None] | None = None) -> None:
         """Begin a snapshot. An unfinished one is abandoned."""
-        self._pieces, self._draft = 0, _Draft()
+        self._pieces = 0
+        self._draft = _Draft()
         self._submit(partial(self._begin, self._draft), done)
 
     def append(self, data: bytes, done: Done[None] | None = None) -> None:

@@ -13,17 +13,17 @@ from zmesh.state.protocol.kv_store import KeyValue
 from zmesh.state.protocol.raft import Configuration
 
 VOTERS_PREFIX: Final = "~voters/"  # the keys of ``VoterPlan``
-SENIORS_KEY: Final = f"{VOTERS_PREFIX}seniors"
+PAST_VOTERS_KEY: Final = f"{VOTERS_PREFIX}seniors"
 CHOICE_PREFIX: Final = f"{VOTERS_PREFIX}choice/"  # then comes a node's name
 # the values of those keys
 ADDED = b"add"
 REMOVED = b"remove"
 
 SPREAD_VOTERS: Final = 5  # unless a setting says otherwise: any two machines may fail
-FEWEST: Final = 3  # voters that outlast a failure; and so many nodes have a copy, even if only one of them votes
+MIN_VOTERS: Final = 3  # voters that outlast a failure; and so many nodes have a copy, even if only one of them votes
 MAX_MEMBERS: Final = 16  # above this, former voters lose their copies: the leader sends each write to all
-MAX_SENIORS: Final = 64
-RETURN_SHARE: Final = 5  # a former voter proves itself for this part of the time that it was away
+MAX_PAST_VOTERS: Final = 64
+PROBATION_DIVISOR: Final = 5  # a former voter proves itself for this part of the time that it was away
 
 # The lower, the likelier that a node stays.
 RANKS: Final[Mapping[int, int]] = {
@@ -83,7 +83,7 @@ class PlannedMembers(NamedTuple):
 class VoterPlan(NamedTuple):
     """What the store itself holds about its voters, so that every leader plans the same."""
 
-    seniors: tuple[str, ...] = ()  # the nodes that have had a vote, in the order in which they first got it
+    past_voters: tuple[str, ...] = ()  # the nodes that have had a vote, in the order in which they first got it
     choices: Mapping[str, bool] = {}  # the nodes that an operator has added or removed
 
     @classmethod
@@ -95,7 +95,7 @@ class VoterPlan(NamedTuple):
             for key, value in values.items()
             if key.startswith(CHOICE_PREFIX)
         }
-        return cls(tuple(values.get(SENIORS_KEY, b"").decode(errors="replace").split()), choices)
+        return cls(tuple(values.get(PAST_VOTERS_KEY, b"").decode(errors="replace").split()), choices)
 
     def is_added(self, name: str) -> bool:
         return self.choices.get(name, False)
@@ -109,13 +109,13 @@ class VoterPlan(NamedTuple):
 
     def seniority(self, name: str) -> int:
         """The lower, the earlier the node has had a vote."""
-        return self.seniors.index(name) if name in self.seniors else MAX_SENIORS
+        return self.past_voters.index(name) if name in self.past_voters else MAX_PAST_VOTERS
 
     def seniority_of_machine(self, name: str) -> int:
         """The same for the machine, whose nodes may get each other's numbers when they restart."""
-        machines = [senior.partition("/")[0] for senior in self.seniors]
+        machines = [past_voter.partition("/")[0] for past_voter in self.past_voters]
         machine = name.partition("/")[0]
-        return machines.index(machine) if machine in machines else MAX_SENIORS
+        return machines.index(machine) if machine in machines else MAX_PAST_VOTERS
 
 
 class _RelayedNodes:
@@ -134,7 +134,8 @@ class _RelayedNodes:
         for node in available:
             name = node.name
             if node.is_relayed:
-                self._from[name] = before.get(name, now + self._settings.relayed_s * (name in voters))
+                delay_s = self._settings.relayed_s if name in voters else 0.0
+                self._from[name] = before.get(name, now + delay_s)
             elif name in before:
                 since = direct_since.get(name, now)
                 if now - since < min(self._settings.stay_s, since - before[name]):
@@ -151,102 +152,123 @@ class _RelayedNodes:
 
 
 class VoterPlanner:
-    """Decides for the leader which nodes should be in the group. It plans one change at a time, as Raft requires."""
+    """Decides for the leader which nodes should be in the group. It plans one change at a time, as Raft requires.
+
+    Nobody configures the voters of a mesh, and its nodes range from servers to scripts that run for a second. So a node
+    first joins as a learner, and gets a vote only when it has the log and has stayed up for a probation time. A voter
+    that is down is replaced only after a delay, so that a restart moves no votes. ``choose_voters`` spreads the votes
+    over machines.
+    """
 
     def __init__(self, settings: VoterSettings) -> None:
         self._settings = settings
         self._began_at: float | None = None
         self._grown_at = -inf  # when a single voter became three, on the way to more
-        self._there_since: dict[str, float] = {}
+        self._up_since: dict[str, float] = {}
         self._gone_since: dict[str, float] = {}  # of the members
         self._voted: dict[str, float] = {}  # the voters that this node has seen, in order, and when each was last up
         self._away_s: dict[str, float] = {}  # how long each of them was away before it came back
-        self._wishes: dict[str, tuple[int, float]] = {}  # by node: the number that it asks for, and when it last did
+        self._requested_counts: dict[
+            str, tuple[int, float]
+        ] = {}  # by node: the number that it asks for, and when it last did
         self._relayed = _RelayedNodes(settings)
 
     # -- on every node, since it may become the leader -----------------------------------------------------------------
 
     def see(self, now: float, available: Sequence[AvailableNode], voters: Sequence[str]) -> None:
-        """Note which nodes are up, and which vote."""
-        began_at = self._began_at = now if self._began_at is None else self._began_at
+        """Record which nodes are up, and which vote."""
+        if self._began_at is None:
+            self._began_at = now
+        began_at = self._began_at
         self._relayed.see(now, available, voters)
         for name in voters:
             self._voted.setdefault(name, began_at)
         # The last call may be long ago, and the nodes that were up then have been up until now.
-        self._voted |= {name: now for name in self._voted if name in self._there_since}
-        self._wishes |= {name: (wish[0], now) for name, wish in self._wishes.items() if name in self._there_since}
+        self._voted |= {name: now for name in self._voted if name in self._up_since}
+        self._requested_counts |= {
+            name: (requested_count[0], now)
+            for name, requested_count in self._requested_counts.items()
+            if name in self._up_since
+        }
         for node in available:
             if node.name in self._voted:
-                if node.name not in self._there_since:
+                if node.name not in self._up_since:
                     self._away_s[node.name] = now - self._voted[node.name]
                 self._voted[node.name] = now
-        if len(self._voted) > MAX_SENIORS:
+        if len(self._voted) > MAX_PAST_VOTERS:
             oldest = min(self._voted, key=self._voted.__getitem__)
             del self._voted[oldest]
             self._away_s.pop(oldest, None)
-        self._there_since = {node.name: self._there_since.get(node.name, now) for node in available}
-        names = self._there_since
+        self._up_since = {node.name: self._up_since.get(node.name, now) for node in available}
+        names = self._up_since
         lately = now - self._settings.drop_after_s
-        self._wishes = {name: wish for name, wish in self._wishes.items() if wish[1] > lately and name not in names}
-        self._wishes |= {node.name: (node.voter_count, now) for node in available if node.voter_count}
+        self._requested_counts = {
+            name: requested_count
+            for name, requested_count in self._requested_counts.items()
+            if requested_count[1] > lately and name not in names
+        }
+        self._requested_counts |= {node.name: (node.voter_count, now) for node in available if node.voter_count}
 
     @property
-    def wish(self) -> tuple[int, str]:
+    def requested_count(self) -> tuple[int, str]:
         """The largest number of voters that a node asks for, and that node; (0, "") if none has the setting."""
-        return max(((count, name) for name, (count, _) in self._wishes.items()), default=(0, ""))
+        return max(((count, name) for name, (count, _) in self._requested_counts.items()), default=(0, ""))
 
     # -- on the leader -------------------------------------------------------------------------------------------------
 
-    def seniors(self, stored: Sequence[str]) -> tuple[str, ...]:
-        """The stored seniors, and then the other voters that this node has seen."""
-        seniors = list(dict.fromkeys((*stored, *self._voted)))
-        gone = [name for name in seniors if name not in self._there_since] if len(seniors) > MAX_SENIORS else []
-        forgotten = gone[: len(seniors) - MAX_SENIORS]
-        return tuple(name for name in seniors if name not in forgotten)[:MAX_SENIORS]
+    def past_voters(self, stored: Sequence[str]) -> tuple[str, ...]:
+        """The stored past voters, and then the other voters that this node has seen."""
+        past_voters = list(dict.fromkeys((*stored, *self._voted)))
+        gone = (
+            [name for name in past_voters if name not in self._up_since] if len(past_voters) > MAX_PAST_VOTERS else []
+        )
+        forgotten = gone[: len(past_voters) - MAX_PAST_VOTERS]
+        return tuple(name for name in past_voters if name not in forgotten)[:MAX_PAST_VOTERS]
 
-    def review(
+    def plan_next(
         self,
         now: float,
         present: Configuration,
         available: Sequence[AvailableNode],
         is_ready: Mapping[str, bool],
         damaged: Container[str] = (),
-        seating: VoterPlan = VoterPlan(),  # noqa: B008 - it cannot be changed
-        heirs: Container[str] | None = None,
+        voter_plan: VoterPlan = VoterPlan(),  # noqa: B008 - it cannot be changed
+        successors: Container[str] | None = None,
     ) -> PlannedMembers | None:
         """The next change, or None if none is needed or possible. It gives votes only to nodes that are up.
 
         ``is_ready`` says which learners have almost the whole log. ``damaged`` members are removed at once. If the
-        leader is leaving, it counts as damaged, and its ``heirs`` need not prove that they stay.
+        leader is leaving, it counts as damaged, and its ``successors`` need not prove that they stay.
         """
         self.see(now, available, present.voters)
-        seating = seating._replace(seniors=self.seniors(seating.seniors))
-        gone = [name for name in present.members if name not in self._there_since]
+        voter_plan = voter_plan._replace(past_voters=self.past_voters(voter_plan.past_voters))
+        gone = [name for name in present.members if name not in self._up_since]
         self._gone_since = {name: self._gone_since.get(name, now) for name in gone}
         fit = [node for node in self._relayed.marked(now, available, present.voters) if node.name not in damaged]
-        if heirs is None:
-            settled = [node for node in fit if node.name in present.voters or self._has_settled(now, node, seating)]
-            proven = [node for node in settled if self._has_stayed(now, node, present, available, seating)]
+        if successors is None:
+            settled = [node for node in fit if node.name in present.voters or self._has_settled(now, node, voter_plan)]
+            proven = [node for node in settled if self._has_stayed(now, node, present, available, voter_plan)]
         else:
-            settled = proven = [node for node in fit if node.name in heirs]
-        count = self.wish[0]
-        soon = choose_voters(proven, seating, count)
-        wanted = list(dict.fromkeys((*soon, *choose_voters(settled, seating, count))))
-        members = self._members(now, present, wanted, settled, damaged, seating)
+            settled = [node for node in fit if node.name in successors]
+            proven = settled
+        count = self.requested_count[0]
+        soon = choose_voters(proven, voter_plan, count)
+        desired = list(dict.fromkeys((*soon, *choose_voters(settled, voter_plan, count))))
+        members = self._members(now, present, desired, settled, damaged, voter_plan)
         if missing := [name for name in members if name not in present.members]:  # they get the log before they vote
             return PlannedMembers(present.voters, (*present.learners, *missing))
         ready = [node.name for node in proven if is_ready.get(node.name) and (node.name in soon or not node.is_relayed)]
         able = [node for node in proven if node.name in present.voters or node.name in ready]
-        voters = choose_voters(able, seating, count)
+        voters = choose_voters(able, voter_plan, count)
         if not voters and any(name in damaged for name in present.voters):
             voters = [node.name for node in fit if node.name in present.voters][:1]
             if not voters:
                 return None
-        elif not voters or self._should_wait(now, present, voters, soon, damaged, seating):
+        elif not voters or self._should_wait(now, present, voters, soon, damaged, voter_plan):
             voters = list(present.voters)
-        elif len(present.voters) == 1 and len(voters) > FEWEST and heirs is None:
+        elif len(present.voters) == 1 and len(voters) > MIN_VOTERS and successors is None:
             # The majority of five would be three nodes that have never voted. With three, one of those is enough.
-            voters = voters[:FEWEST]
+            voters = voters[:MIN_VOTERS]
             self._grown_at = now
         elif len(voters) > len(present.voters) and now < self._grown_at + self._settings.settle_s:
             voters = list(present.voters)
@@ -261,52 +283,55 @@ class VoterPlanner:
         voters: Sequence[str],
         soon: Sequence[str],
         damaged: Container[str],
-        seating: VoterPlan,
+        voter_plan: VoterPlan,
     ) -> bool:
         """Whether the votes stay where they are, since a voter may come back or a successor is getting the log."""
         gone = [name for name in present.voters if name in self._gone_since]
-        if any(name in damaged for name in present.voters) or any(map(seating.is_removed, gone)):
+        if any(name in damaged for name in present.voters) or any(map(voter_plan.is_removed, gone)):
             return False
         is_fewer = len(voters) < len(present.voters)
         is_early = is_fewer and len(soon) > len(voters)
-        is_asked = any(map(seating.is_removed, present.voters)) or any(
-            seating.is_added(name) and name not in present.voters for name in voters
+        is_asked = any(map(voter_plan.is_removed, present.voters)) or any(
+            voter_plan.is_added(name) and name not in present.voters for name in voters
         )
         if not gone or is_asked:
             return is_early
         gone_s = now - max(self._gone_since[name] for name in gone)
         # Three voters that are all up outlast a failure, and three of five do not.
-        is_safer = len(voters) >= FEWEST and 2 * (len(gone) + 1) > len(present.voters)
+        is_safer = len(voters) >= MIN_VOTERS and 2 * (len(gone) + 1) > len(present.voters)
         return gone_s < (self._settings.drop_after_s if is_fewer and not is_safer else self._settings.replace_after_s)
 
     def _members(
         self,
         now: float,
         present: Configuration,
-        wanted: Sequence[str],
+        desired: Sequence[str],
         settled: Sequence[AvailableNode],
         damaged: Container[str],
-        seating: VoterPlan,
+        voter_plan: VoterPlan,
     ) -> list[str]:
         """The nodes that should have a copy: those that will vote, those that have one, and enough others."""
         gone_s = {name: now - since for name, since in self._gone_since.items()}
-        kept = [
+        remaining = [
             name
             for name in present.members
             if name not in damaged
             and gone_s.get(name, 0.0) < self._settings.drop_after_s
-            and not (name in gone_s and seating.is_removed(name))
+            and not (name in gone_s and voter_plan.is_removed(name))
         ]
-        members = [name for name in kept if gone_s.get(name, 0.0) < self._settings.replace_after_s]
-        members = list(dict.fromkeys((*wanted, *members)))[:MAX_MEMBERS]
-        while len(members) < FEWEST and (rest := [node for node in settled if node.name not in members]):
+        members = [name for name in remaining if gone_s.get(name, 0.0) < self._settings.replace_after_s]
+        members = list(dict.fromkeys((*desired, *members)))[:MAX_MEMBERS]
+        while len(members) < MIN_VOTERS:
+            others = [node for node in settled if node.name not in members]
+            if not others:
+                break
             used = [node.machine for node in settled if node.name in members]
-            best = min(rest, key=lambda node: (node.machine in used, node.is_relayed, node.rank, node.incarnation))
+            best = min(others, key=lambda node: (node.machine in used, node.is_relayed, node.rank, node.incarnation))
             members.append(best.name)
-        return members + [name for name in kept if name not in members][: max(0, FEWEST - len(members))]
+        return members + [name for name in remaining if name not in members][: max(0, MIN_VOTERS - len(members))]
 
-    def _has_settled(self, now: float, node: AvailableNode, seating: VoterPlan) -> bool:
-        return seating.is_added(node.name) or now - self._there_since[node.name] >= self._settings.settle_s
+    def _has_settled(self, now: float, node: AvailableNode, voter_plan: VoterPlan) -> bool:
+        return voter_plan.is_added(node.name) or now - self._up_since[node.name] >= self._settings.settle_s
 
     def _has_stayed(
         self,
@@ -314,65 +339,70 @@ class VoterPlanner:
         node: AvailableNode,
         present: Configuration,
         available: Sequence[AvailableNode],
-        seating: VoterPlan,
+        voter_plan: VoterPlan,
     ) -> bool:
         """Whether a node is no short program. Two of those with a vote each would be a majority, lost with them."""
-        if node.name in present.voters or seating.is_added(node.name):
+        if node.name in present.voters or voter_plan.is_added(node.name):
             return True
         is_alone = not any(other.machine == node.machine and other.name in present.voters for other in available)
-        return (node.voter_preference == VoterPreference.STAYS and is_alone) or self._unproven_s(
-            now, node.name, seating
-        ) <= 0
+        if node.voter_preference == VoterPreference.STAYS and is_alone:
+            return True
+        return self._unproven_s(now, node.name, voter_plan) <= 0
 
-    def _unproven_s(self, now: float, name: str, seating: VoterPlan) -> float:
+    def _unproven_s(self, now: float, name: str, voter_plan: VoterPlan) -> float:
         """How much longer a node must stay: in all, as long as this one had been up before it came, or ``stay_s``."""
-        since = self._there_since[name]
+        since = self._up_since[name]
         needed_s = since - (self._began_at or 0.0)
-        if name in seating.seniors:
-            needed_s = self._away_s.get(name, needed_s) / RETURN_SHARE
+        if name in voter_plan.past_voters:
+            needed_s = self._away_s.get(name, needed_s) / PROBATION_DIVISOR
         return min(self._settings.stay_s, needed_s) - (now - since)
 
     # -- on a voter that leaves ----------------------------------------------------------------------------------------
 
-    def heirs(
-        self, now: float, own: AvailableNode, others: Sequence[AvailableNode], voters: Sequence[str], seating: VoterPlan
+    def trusted_successors(
+        self,
+        now: float,
+        own: AvailableNode,
+        others: Sequence[AvailableNode],
+        voters: Sequence[str],
+        voter_plan: VoterPlan,
     ) -> list[str]:
         """The nodes that may vote once this one has left. With a short program, the vote would be lost for longer."""
         self.see(now, [own, *others], voters)
-        seating = seating._replace(seniors=self.seniors(seating.seniors))
+        voter_plan = voter_plan._replace(past_voters=self.past_voters(voter_plan.past_voters))
         own, *others = self._relayed.marked(now, [own, *others], voters)
 
         def is_trusted(node: AvailableNode) -> bool:
-            if node.is_relayed and not (own.is_relayed or seating.is_added(node.name)):
+            if node.is_relayed and not (own.is_relayed or voter_plan.is_added(node.name)):
                 return False  # it may be asleep when this one returns
             if (
-                node.name in seating.seniors
-                or seating.is_added(node.name)
+                node.name in voter_plan.past_voters
+                or voter_plan.is_added(node.name)
                 or node.voter_preference == VoterPreference.STAYS
             ):
                 return True
             is_lesser = node.rank > own.rank and (
                 node.machine == own.machine or node.voter_preference == VoterPreference.WORKER
             )
-            return not is_lesser and self._unproven_s(now, node.name, seating) <= self._settings.together_s
+            return not is_lesser and self._unproven_s(now, node.name, voter_plan) <= self._settings.together_s
 
-        return [node.name for node in others if seating.may_vote(node) and is_trusted(node)]
+        return [node.name for node in others if voter_plan.may_vote(node) and is_trusted(node)]
 
 
-def choose_voters(nodes: Sequence[AvailableNode], seating: VoterPlan, count: int) -> list[str]:
+def choose_voters(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, count: int) -> list[str]:
     """An odd number of these nodes: with one more, each decision would need another vote, and outlast no more failures.
 
-    ``count`` is the most, or 0 for the default. Each machine has one vote. Votes on two machines would outlast the loss
-    of only one of them, as votes on one do; so with fewer than three machines, all votes are on the first. Relayed
+    ``count`` is the maximum, or 0 for the default. Each machine has one vote. Votes on two machines would outlast the
+    loss of only one of them, as votes on one do; so with fewer than three machines, all votes are on the first. Relayed
     nodes vote only if no other can, or as an operator has chosen.
     """
     allowed = sorted(
-        filter(seating.may_vote, nodes),
+        filter(voter_plan.may_vote, nodes),
         key=lambda node: (
-            not seating.is_added(node.name),
+            not voter_plan.is_added(node.name),
             node.is_relayed,
             node.voter_preference != VoterPreference.STAYS,
-            seating.seniority(node.name),
+            voter_plan.seniority(node.name),
             node.rank,
             node.incarnation,
             node.name,
@@ -380,7 +410,7 @@ def choose_voters(nodes: Sequence[AvailableNode], seating: VoterPlan, count: int
     )
     if not allowed:
         return []
-    added = [node for node in allowed if seating.is_added(node.name)]
+    added = [node for node in allowed if voter_plan.is_added(node.name)]
     rank = allowed[0].rank  # nodes that are less likely to stay get no vote beside this one
     has_direct = not all(node.is_relayed for node in allowed)
     usable = [node for node in allowed if node in added or not (node.is_relayed and has_direct)]
@@ -389,34 +419,38 @@ def choose_voters(nodes: Sequence[AvailableNode], seating: VoterPlan, count: int
         for node in usable
         if node in added
         or node.rank <= max(rank, RANKS[VoterPreference.UNNAMED])
-        or seating.seniority_of_machine(node.name) < MAX_SENIORS  # a server with only workers loses no vote to a laptop
+        or voter_plan.seniority_of_machine(node.name)
+        < MAX_PAST_VOTERS  # a server with only workers loses no vote to a laptop
     ]
-    chosen = _one_of_each_machine(candidates, seating, count or SPREAD_VOTERS)
-    if len(chosen) < FEWEST:
+    chosen = _one_of_each_machine(candidates, voter_plan, count or SPREAD_VOTERS)
+    if len(chosen) < MIN_VOTERS:
         first = chosen[0]
         chosen = [node for node in candidates if node.machine == first.machine and node.rank <= first.rank]
-        chosen = chosen[: count or FEWEST]
-    size = max(_odd(len(chosen)), len(added) | 1)
-    spare = _one_of_each_machine(candidates, seating, size) if len(added) > 1 else []
+        chosen = chosen[: count or MIN_VOTERS]
+    size = max(_odd(len(chosen)), _odd(len(added) + 1))  # the number of added nodes is rounded up
+    spare = _one_of_each_machine(candidates, voter_plan, size) if len(added) > 1 else []
     names = list(dict.fromkeys(node.name for node in (*added, *chosen, *spare, *allowed)))
     return names[: _odd(min(size, len(names)))]
 
 
-def _one_of_each_machine(nodes: Sequence[AvailableNode], seating: VoterPlan, most: int) -> list[AvailableNode]:
+def _one_of_each_machine(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, max_count: int) -> list[AvailableNode]:
     """The first node of each machine. Machines that have had a vote come first, then those in other zones."""
     firsts: dict[str, AvailableNode] = {}
     seniority: dict[str, int] = {}
     for node in nodes:
         firsts.setdefault(node.machine, node)
-        seniority[node.machine] = min(seniority.get(node.machine, MAX_SENIORS), seating.seniority_of_machine(node.name))
-    rest = list(firsts.values())
+        seniority[node.machine] = min(
+            seniority.get(node.machine, MAX_PAST_VOTERS), voter_plan.seniority_of_machine(node.name)
+        )
+    others = list(firsts.values())
     chosen = list[AvailableNode]()
-    while rest and len(chosen) < most:
+    while others and len(chosen) < max_count:
         zones = [node.zone for node in chosen]
         best = min(
-            rest, key=lambda node: (not seating.is_added(node.name), seniority[node.machine], zones.count(node.zone))
+            others,
+            key=lambda node: (not voter_plan.is_added(node.name), seniority[node.machine], zones.count(node.zone)),
         )
-        rest.remove(best)
+        others.remove(best)
         chosen.append(best)
     return chosen
 
@@ -425,11 +459,11 @@ def _odd(number: int) -> int:
     return number if number % 2 else number - 1
 
 
-def refusal_of(name: str, vote: bool | None, nodes: Sequence[AvailableNode], seating: VoterPlan) -> str:
+def refusal_of(name: str, vote: bool | None, nodes: Sequence[AvailableNode], voter_plan: VoterPlan) -> str:
     """Why an operator cannot give a node a vote, or take it away; "" if that is safe. ``nodes`` may hold the store."""
     if vote is None:
         return ""
-    after = seating._replace(choices={**seating.choices, name: vote})
+    after = voter_plan._replace(choices={**voter_plan.choices, name: vote})
     voters = choose_voters(nodes, after, 0)
     if not vote:
         return "" if voters else f"no other node that may vote is up: start one, or keep the vote of {name}"

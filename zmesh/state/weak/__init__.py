@@ -1,1 +1,20 @@
-"""weak."""
+"""The weak store: shards of CRDTs that any node can write, and that converge by anti-entropy.
+
+Each shard is stored on three nodes, its *replicas*. Any other node that uses the shard keeps a temporary copy. A write
+changes the local copy in memory, is committed to the disk with the other writes of the next milliseconds, and only then
+is sent to the other copies. Copies also compare digests periodically, which repairs whatever was lost. The algorithms
+are in ``state/protocol``; this package connects them to the network, the disk and the mesh's policy.
+
+- ``store``: ``WeakStore``, which opens and closes everything, and gives users the copy to read or write
+- ``usage``: the shards that local users have open, and the keys that they watch
+- ``replicator``: drives anti-entropy: messages, connections and effects
+- ``committer``: group commit of all shards to the disk
+- ``shard_map``: which nodes store each shard, as this node knows it
+- ``placement_epochs``: agreement on that placement, through the strong store
+- ``recovery``: what a node does if its disk is empty, damaged or rolled back
+- ``rollback_detection``: the records from which it notices that
+- ``access_check``: the mesh's policy for calls and messages
+- ``redaction``: keeps values that this node may not read off its disk
+- ``disk``: the interface of the disk, in a file or in memory
+- ``tables``: the SQLite tables of ``state.sqlite``
+"""

@@ -27,7 +27,7 @@ from zmesh.state.protocol.anti_entropy import (
     PageRequest,
     Push,
     ReadAnswer,
-    ReplicaTransfer,
+    ReplicaIdTransfer,
     ShardCopy,
     ShardPage,
     Unobserve,
@@ -40,7 +40,11 @@ LATE_S: Final = 10.0  # by which the same policy may come into force later here 
 
 
 class WeakAccessCheck:
-    """Applies the mesh's policy to the weak store. Used on the event loop's thread."""
+    """Applies the mesh's policy to the weak store. Used on the event loop's thread.
+
+    Local calls are checked by key. Messages carry many keys, so they are filtered: ``admit`` reduces an incoming one to
+    what its sender may write, and ``may_get`` and ``as_sent`` apply to outgoing ones.
+    """
 
     def __init__(
         self, access: AccessControl, clock: Callable[[], float], dots_of: Callable[[int, str], Iterable[Dot]]
@@ -57,16 +61,18 @@ class WeakAccessCheck:
         """Whether every node may do everything: there is no policy, or it is only observed."""
         return self._access.enforced is None
 
-    def policy_changed(self, keepers: Iterable[str]) -> None:
+    def policy_changed(self, replicas: Iterable[str]) -> None:
         """Let the nodes that held copies until now hand them over for ``HAND_OVER_S``."""
         now = self._clock()
         self._former = {node: until for node, until in self._former.items() if now < until}
-        self._former |= dict.fromkeys(keepers, now + HAND_OVER_S)
+        self._former |= dict.fromkeys(replicas, now + HAND_OVER_S)
 
-    def note_own_writes(self, machine: str, copies: Mapping[int, ShardCopy]) -> None:
+    def find_unwritable_dots(self, machine: str, copies: Mapping[int, ShardCopy]) -> None:
         """Find this machine's writes that other nodes would refuse now."""
         self._unwritable = {}
-        for number, copy in copies.items() if not self.may_write(ANYTHING) else ():
+        if self.may_write(ANYTHING):
+            return
+        for number, copy in copies.items():
             keys = (key for key in copy.shard.all_keys() if not self.may_write(key))
             if dots := [dot for key in keys for dot in copy.shard.items(key) if _is_of(machine, dot.replica_id)]:
                 self._unwritable[number] = dots
@@ -79,7 +85,10 @@ class WeakAccessCheck:
             return replace(message, context=message.context.without(self._unwritable.get(message.shard, ())))
         if isinstance(message, Digest) and self._clock() >= self._former.get(node_id, -inf) - LATE_S:
             dots_of = self._unwritable.get
-            shards = (replace(told, context=told.context.without(dots_of(told.shard, ()))) for told in message.shards)
+            shards = (
+                replace(reported, context=reported.context.without(dots_of(reported.shard, ())))
+                for reported in message.shards
+            )
             return replace(message, shards=tuple(shards))
         return message
 
@@ -103,6 +112,10 @@ class WeakAccessCheck:
         """Whether this node may read a key."""
         return self._access.allows(Act.READ, key)
 
+    def explain_unreadable(self, node_id: str, key: str) -> str:
+        """Why a node may not read a key."""
+        return self._access.explain(node_id, Act.READ, key)
+
     def shows(self, key: str) -> bool:
         """See ``AccessControl.shows``."""
         return self._access.shows(key)
@@ -112,7 +125,7 @@ class WeakAccessCheck:
         """Whether there are keys that this node may not read."""
         return not self._access.allows(Act.READ, ANYTHING)
 
-    def may_keep(self, node_id: str) -> bool:
+    def may_replicate(self, node_id: str) -> bool:
         """Whether a node may hold shards."""
         return self._access.may_replicate_state(node_id)
 
@@ -128,12 +141,12 @@ class WeakAccessCheck:
         """The part of a message that the policy allows, or None if it allows nothing."""
         if self._access.must_wait(node_id):
             return None
-        if self.is_open or self.may_keep(node_id):
+        if self.is_open or self.may_replicate(node_id):
             return message
         if self._clock() < self._former.get(node_id, 0.0):
             return message
-        # A node that lets nothing in for now must not take that for a refusal, which would remove the writes.
-        if not self.may_have(node_id) or isinstance(message, ReplicaTransfer) or self._access.is_suspended:
+        # While access is suspended, drop the whole message: filtering it would remove the writes at their source.
+        if not self.may_have(node_id) or isinstance(message, ReplicaIdTransfer) or self._access.is_suspended:
             return None
         return self._own_part(node_id, message)
 
@@ -143,7 +156,7 @@ class WeakAccessCheck:
             delta = self._admit_delta(node_id, message.shard, message.delta)
             return replace(message, delta=delta, tickets=message.tickets if delta == message.delta else ())
         if isinstance(message, Digest):
-            shards = (replace(told, context=_own_context(machine, told.context)) for told in message.shards)
+            shards = (replace(reported, context=_own_context(machine, reported.context)) for reported in message.shards)
             return replace(message, shards=tuple(shards))
         if isinstance(message, ShardPage):
             keys = tuple(self._admit_listing(node_id, listed) for listed in message.keys)
@@ -164,8 +177,8 @@ class WeakAccessCheck:
         admitted = []
         for change in delta:
             if self._may_write(node_id, change.key):
-                there = set(self._dots_of(shard, change.key))
-                removed = tuple(dot for dot in change.removed if dot in there or _is_of(machine, dot.replica_id))
+                present = set(self._dots_of(shard, change.key))
+                removed = tuple(dot for dot in change.removed if dot in present or _is_of(machine, dot.replica_id))
                 admitted.append(KeyDelta(change.key, _own_items(machine, change.added), removed))
         return tuple(admitted)
 
@@ -177,7 +190,7 @@ class WeakAccessCheck:
 
 
 def _is_of(machine: str, replica_id: str) -> bool:
-    """Whether a replica belongs to a node of this machine, as "desk~1a2b" and "desk/cli-3~1a2b" belong to "desk"."""
+    """Whether a replica id belongs to a node of this machine, as "desk~1a2b" and "desk/cli-3~1a2b" belong to "desk"."""
     return machine_of(replica_id.partition("~")[0]) == machine
 
 

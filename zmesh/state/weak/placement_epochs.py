@@ -1,7 +1,7 @@
 """Placement epochs: the nodes that hold the shards, on which all nodes agree in the strong store.
 
-``state/protocol/placement.py`` plans them. Beside the epoch, the store has three notes of each holder: that it has its
-shards, that it leaves, and the serial of its disk (``set_back.py``).
+``state/protocol/placement.py`` plans them. Beside the epoch, the store has three keys for each replica: the last epoch
+in which it had all its shards, whether it is leaving, and the serial of its disk (``rollback_detection.py``).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
-from typing import Final, Protocol
+from typing import Final
 
 import msgspec
 
@@ -20,18 +20,19 @@ from zmesh.base.process.timers import Timers
 from zmesh.errors import MinorityPartition, NetworkError
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Get, KeyValue, Put, Relation, Txn
 from zmesh.state.protocol.placement import (
-    FEWEST,
+    MIN_NODES,
     Epoch,
     EpochPlanner,
     EpochPlannerSettings,
     MoveProgress,
     Placement,
-    PlacementCandidate,
-    holders_in,
     lose_majority,
+    replicas_in,
 )
 from zmesh.state.strong.store import Lock, StrongStore
 from zmesh.state.weak.access_check import WeakAccessCheck
+from zmesh.state.weak.recovery import RollbackRecovery
+from zmesh.state.weak.shard_map import ShardMap
 
 logger = logging.getLogger("zmesh.state")
 
@@ -40,41 +41,18 @@ READY_PREFIX: Final = "~ready/"
 LEAVING_PREFIX: Final = "~leaving/"
 SERIAL_PREFIX: Final = "~serial/"  # never deleted: a node may return after years
 PLANNER_LOCK: Final = "~mover/"
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 ANSWER_S: Final = 5.0
 TTL_S: Final = 10.0
 STEP_DOWN_S: Final = 3.0  # how long a leaving node waits until others hold its shards, if they need to
 STEP_S: Final = 0.05  # between two checks whether they do
-LAST_WORD_S: Final = 1.0  # for the last serial of a leaving node
+FINAL_SERIAL_S: Final = 1.0  # for the last serial of a leaving node
 SERIAL_S: Final = 1.0  # at least, between two serials of one node
 SERIALS_PER_S: Final = 20  # at most, of the whole mesh
-MAX_FORGOTTEN: Final = 100  # notes of former holders to delete in one transaction
+MAX_FORGOTTEN: Final = 100  # keys of former replicas to delete in one transaction
 
 _encode_epoch = msgspec.msgpack.Encoder().encode
 _decode_epoch = msgspec.msgpack.Decoder(Epoch).decode
-
-
-class Copies(Protocol):
-    """The copies of shards on this node, as ``EpochFollower`` needs them."""
-
-    def places(self) -> Sequence[PlacementCandidate]:
-        """The nodes that are up and may hold shards."""
-
-    def barred(self) -> Container[str]:
-        """The nodes that are up, and may not hold shards."""
-
-    def check_serial(self, witnessed: int) -> None:
-        """Take the serial that the strong store has of this node's disk. It comes once, before the first epoch."""
-
-    async def next_serial(self) -> int:
-        """A new serial that is on the disk, or 0 if there can be none now."""
-
-    def set_epoch(self, epoch: Epoch) -> None:
-        """Use the placement of a new epoch."""
-
-    @property
-    def is_catching_up(self) -> bool:
-        """Whether copies lack writes that this node has acknowledged, and that other nodes may still have."""
 
 
 class EpochFollower:
@@ -90,25 +68,27 @@ class EpochFollower:
         strong: StrongStore,
         own: str,
         is_client: bool,
-        copies: Copies,
+        shard_map: ShardMap,
+        recovery: RollbackRecovery,
         incarnation_of: Callable[[str], int],
-        guard: WeakAccessCheck,
+        access_check: WeakAccessCheck,
         incidents: IncidentLog,
         timers: Timers,
     ) -> None:
         self._timers = timers
-        self._guard = guard
+        self._access_check = access_check
         self._incarnation_of = incarnation_of
         self._strong = strong
         self._own = own
         self._is_client = is_client
-        self._copies = copies
-        self._places = copies.places
+        self._shard_map = shard_map
+        self._recovery = recovery
+        self.on_epoch: list[Callable[[Epoch], None]] = []  # called with each new epoch
         self._tasks = Tasks(incidents)
         self._planning = Tasks(incidents)
         self._is_checked = False  # whether the disk's serial was compared
-        self._has_stored = asyncio.Event()  # set if the disk has changed since its last serial
-        self._news = asyncio.Event()  # set when the next epoch begins
+        self._disk_has_changed = asyncio.Event()  # set if the disk has changed since its last serial
+        self._epoch_began = asyncio.Event()  # set when the next epoch begins
         self._progress: MoveProgress | None = None
         self._epoch: Epoch | None = None
         self._is_closed = False
@@ -120,7 +100,7 @@ class EpochFollower:
             self._tasks.supervise("placement", self._follow)
             if not self._is_client:
                 self._planning.supervise("epoch planner", self._plan)
-                self._planning.supervise("serial of the disk", self._note_serials)
+                self._planning.supervise("serial of the disk", self._publish_serials)
 
     async def close(self) -> None:
         """Stop following the epochs."""
@@ -136,16 +116,16 @@ class EpochFollower:
     async def wait_for(self, number: int) -> None:
         """Wait for this epoch or a later one."""
         while self.number < number:
-            await self._news.wait()
+            await self._epoch_began.wait()
 
     async def wait_for_first(self, timeout_s: float) -> int:
         """The present epoch's number. If there is none yet, begin the first one. Raises ``MinorityPartition``."""
         if self._epoch is None:
-            places = tuple(sorted(self._places()))
-            if not places:
+            candidates = tuple(sorted(self._shard_map.find_candidates()))
+            if not candidates:
                 raise MinorityPartition("no node that holds shared state is in the mesh now")
-            if self._guard.may_keep(self._own):
-                await self.write(None, Epoch(1, places), timeout_s)
+            if self._access_check.may_replicate(self._own):
+                await self.write(None, Epoch(1, candidates), timeout_s)
             # this read creates the strong store, and a node that may hold shards then writes the epoch: see ``_plan``
             else:
                 await self._strong.read((Get(EPOCH_KEY),), timeout_s)
@@ -157,7 +137,7 @@ class EpochFollower:
         return self.number
 
     async def _follow(self) -> None:
-        await self._timers.until(lambda: self._strong.exists, LOOK_S)
+        await self._timers.until(lambda: self._strong.exists, POLL_S)
         while True:
             if self._strong.exists:
                 with suppress(NetworkError):  # cut off, or too far behind: start again
@@ -165,17 +145,17 @@ class EpochFollower:
                     async with aclosing(self._strong.watch(Get(EPOCH_KEY), revision + 1)) as watch:
                         async for changes in watch:
                             self._take(changes)
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
 
     async def _read(self) -> int:
-        """Read the epoch, and return the store's revision. A holder answers no quorum before it knows an epoch."""
+        """Read the epoch, and return the store's revision. A replica answers no quorum before it knows an epoch."""
         done = await self._strong.read((Get(EPOCH_KEY), Get(f"{SERIAL_PREFIX}{self._own}")), ANSWER_S)
         epoch, serial = (() if isinstance(found, int) else found.items for found in done.answers)
         if not self._is_checked and not self._is_client:
             self._is_checked = True
-            self._copies.check_serial(int(serial[0].value) if serial else 0)
+            self._recovery.check_serial(int(serial[0].value) if serial else 0)
             if epoch:  # so that a disk from before this start is noticed, whatever this node acknowledges next
-                await self._note_serial(ANSWER_S)
+                await self._publish_serial(ANSWER_S)
         self._take(epoch)
         return done.revision
 
@@ -185,101 +165,108 @@ class EpochFollower:
             if epoch is None or epoch.number <= self.number:
                 continue
             self._epoch = epoch
-            moves = zip(Placement(epoch.before).all_holders(), Placement(epoch.nodes).all_holders(), strict=True)
+            moves = zip(Placement(epoch.before).all_replicas(), Placement(epoch.nodes).all_replicas(), strict=True)
             self._progress = MoveProgress(self._own, epoch.number, list(moves))
             if self._progress.is_done:
-                self._say_ready(epoch)
-            self._copies.set_epoch(epoch)  # this may call ``synchronised`` at once
-            news = self._news
-            self._news = asyncio.Event()
-            news.set()
+                self._announce_ready(epoch)
+            for call in self.on_epoch:
+                call(epoch)  # this may call ``synchronised`` at once
+            self._epoch_began.set()
+            self._epoch_began = asyncio.Event()
 
     def synchronised(self, shard: int, node: str, epoch: int) -> None:
-        """Note that this node has all data that ``node`` had of a shard when it knew this epoch."""
+        """Record that this node has all data that ``node`` had of a shard when it knew this epoch."""
         if self._progress is not None and self._progress.synchronised(shard, node, epoch) and self._epoch is not None:
-            self._say_ready(self._epoch)
+            self._announce_ready(self._epoch)
 
-    def _say_ready(self, epoch: Epoch) -> None:
-        """Tell the other nodes, through the strong store, that this one has all shards that it should hold."""
-        if any(place.node == self._own for place in epoch.nodes):
+    def _announce_ready(self, epoch: Epoch) -> None:
+        """Announce in the strong store that this node has all shards that it should hold."""
+        if any(candidate.node == self._own for candidate in epoch.nodes):
             self._tasks.spawn(self._write_ready(epoch.number))
 
     async def _write_ready(self, number: int) -> None:
         while self.number == number:
-            if not self._copies.is_catching_up:  # else the former holders would no longer be asked for what it lacks
+            if not self._recovery.is_catching_up:  # else the former replicas would no longer be asked for what it lacks
                 with suppress(NetworkError):
                     ready = Put(f"{READY_PREFIX}{self._own}", str(number).encode())
                     await self._strong.transact(Txn((), (*await self._serial(), ready)), ANSWER_S)
                     return
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
 
     # -- the serial of the disk ----------------------------------------------------------------------------------------
 
-    def stored(self) -> None:
-        """Note that the disk has changed."""
-        self._has_stored.set()
+    def disk_changed(self) -> None:
+        """Record that the disk has changed."""
+        self._disk_has_changed.set()
 
     async def _serial(self) -> tuple[Put, ...]:
-        serial = await self._copies.next_serial()
+        serial = await self._recovery.next_serial()
         return (Put(f"{SERIAL_PREFIX}{self._own}", b"%d" % serial),) if serial else ()
 
-    async def _note_serial(self, timeout_s: float) -> None:
-        """Tell the store a new serial, so that a disk from before now is noticed. After a failure it stays due."""
-        if not self._guard.may_keep(self._own):
+    async def _publish_serial(self, timeout_s: float) -> None:
+        """Write a new serial to the strong store, so that an older disk is noticed. After a failure it stays due."""
+        if not self._access_check.may_replicate(self._own):
             return
-        self._has_stored.clear()
+        self._disk_has_changed.clear()
         try:
             if puts := await self._serial():
                 await self._strong.transact(Txn((), puts), timeout_s)
         except NetworkError:
-            self._has_stored.set()
+            self._disk_has_changed.set()
 
-    async def _note_serials(self) -> None:
+    async def _publish_serials(self) -> None:
         await self.wait_for(1)
         while True:
-            await self._has_stored.wait()
-            await self._note_serial(ANSWER_S)
-            await asyncio.sleep(max(SERIAL_S, len(self._places()) / SERIALS_PER_S))
+            await self._disk_has_changed.wait()
+            await self._publish_serial(ANSWER_S)
+            await asyncio.sleep(max(SERIAL_S, len(self._shard_map.find_candidates()) / SERIALS_PER_S))
 
     # -- planning ------------------------------------------------------------------------------------------------------
 
     async def _plan(self) -> None:
         """While this node holds the planner's lock, begin each next epoch when it is due."""
         while True:
-            await asyncio.sleep(LOOK_S)
-            await self._timers.until(self._may_plan, LOOK_S)
+            await asyncio.sleep(POLL_S)
+            await self._timers.until(self._may_plan, POLL_S)
             if self._epoch is None:
                 with suppress(NetworkError):
-                    await self.write(None, Epoch(1, tuple(sorted(self._places()))), ANSWER_S)
+                    await self.write(None, Epoch(1, tuple(sorted(self._shard_map.find_candidates()))), ANSWER_S)
                 continue
             with suppress(NetworkError):
                 async with Lock(self._strong, PLANNER_LOCK, TTL_S, None, b"") as lock:
                     planner = EpochPlanner(EpochPlannerSettings())
                     while lock.is_held:
                         await self._begin_next(planner)
-                        await asyncio.sleep(LOOK_S)
+                        await asyncio.sleep(POLL_S)
 
     def _may_plan(self) -> bool:
         """The first epoch is planned only on behalf of nodes that may not hold shards, and so cannot begin it."""
-        is_wanted = self._epoch is not None or (not self._guard.is_open and self._strong.exists)
-        return is_wanted and self._guard.may_keep(self._own)
+        is_needed = self._epoch is not None or (not self._access_check.is_open and self._strong.exists)
+        return is_needed and self._access_check.may_replicate(self._own)
 
     async def _begin_next(self, planner: EpochPlanner) -> None:
         ready = await self._numbers(READY_PREFIX)
-        noted = await self._numbers(LEAVING_PREFIX)
+        announced = await self._numbers(LEAVING_PREFIX)
         now = self._strong.clock()
         epoch = self._epoch
-        following = planner.next_epoch(now, epoch, self._places(), ready, self._leaving(noted), self._copies.barred())
+        following = planner.next_epoch(
+            now,
+            epoch,
+            self._shard_map.find_candidates(),
+            ready,
+            self._leaving(announced),
+            self._shard_map.excluded_nodes(),
+        )
         if following is None and epoch is not None:
-            await self._forget_others(epoch, ready, noted)
+            await self._forget_others(epoch, ready, announced)
         elif following is not None and epoch is not None and await self.write(epoch, following, ANSWER_S):
-            logger.info("shared state is on %s now", ", ".join(place.node for place in following.nodes))
+            logger.info("shared state is on %s now", ", ".join(candidate.node for candidate in following.nodes))
 
-    async def _forget_others(self, epoch: Epoch, ready: Iterable[str], noted: Iterable[str]) -> None:
-        """Delete the notes of nodes that no longer hold shards."""
-        names = {place.node for place in (*epoch.nodes, *epoch.before)}
+    async def _forget_others(self, epoch: Epoch, ready: Iterable[str], announced: Iterable[str]) -> None:
+        """Delete the keys of nodes that no longer hold shards."""
+        names = {candidate.node for candidate in (*epoch.nodes, *epoch.before)}
         keys = [f"{READY_PREFIX}{node}" for node in ready if node not in names]
-        keys += [f"{LEAVING_PREFIX}{node}" for node in noted if node not in names]
+        keys += [f"{LEAVING_PREFIX}{node}" for node in announced if node not in names]
         if keys:
             await self._strong.transact(Txn((_is_still(epoch),), tuple(map(Delete, keys[:MAX_FORGOTTEN]))), ANSWER_S)
 
@@ -291,18 +278,23 @@ class EpochFollower:
     # -- leaving -------------------------------------------------------------------------------------------------------
 
     async def step_down(self, least_wait_s: float) -> None:
-        """Wait until this node can leave without any shard losing the majority of its holders, and plan no more.
+        """Wait until this node can leave without any shard losing the majority of its replicas, and plan no more.
 
         Of several nodes that leave at the same time, each takes into account those that have announced it before.
         """
         self._is_closed = True
-        await self._hand_over(FEWEST, least_wait_s)
+        await self._hand_over(MIN_NODES, least_wait_s)
         await self._planning.close()
-        if self._epoch is not None and not self._is_client and self._has_stored.is_set() and not self._strong.absence:
-            await self._note_serial(LAST_WORD_S)
+        if (
+            self._epoch is not None
+            and not self._is_client
+            and self._disk_has_changed.is_set()
+            and not self._strong.absence
+        ):
+            await self._publish_serial(FINAL_SERIAL_S)
 
     async def hand_over_to_last(self, least_wait_s: float) -> None:
-        """Hand the shards over even to a single node. Call this only if the strong store goes on without this one.
+        """Hand the shards over even to a single node. Call this only if the strong store continues without this one.
 
         If the store stays with this node, the other one is a visitor, such as a script, and QUORUM must not depend on
         its return.
@@ -310,38 +302,38 @@ class EpochFollower:
         if self._must_hand_over([self._own], 1) and not self._has_waited and not self._strong.absence:
             await self._hand_over(1, least_wait_s)
 
-    async def _hand_over(self, fewest: int, least_wait_s: float) -> None:
-        """Move shards to other nodes as far as they need it, if at least ``fewest`` of them stay."""
-        if self._epoch is None or self._is_client or not self.is_enough_without([self._own], fewest):
+    async def _hand_over(self, min_nodes: int, least_wait_s: float) -> None:
+        """Move shards to other nodes as far as they need it, if at least ``min_nodes`` of them stay."""
+        if self._epoch is None or self._is_client or not self.is_enough_without([self._own], min_nodes):
             return
-        planner = EpochPlanner(EpochPlannerSettings(fewest=fewest))
+        planner = EpochPlanner(EpochPlannerSettings(min_nodes=min_nodes))
         self._has_waited = True
         with suppress(NetworkError, TimeoutError):
             async with asyncio.timeout(max(STEP_DOWN_S, least_wait_s)):
-                note = Put(f"{LEAVING_PREFIX}{self._own}", str(self._incarnation_of(self._own)).encode())
-                await self._strong.transact(Txn((), (note,)), ANSWER_S)
-                while self._must_hand_over(self._leaving(await self._numbers(LEAVING_PREFIX)), fewest):
+                announcement = Put(f"{LEAVING_PREFIX}{self._own}", str(self._incarnation_of(self._own)).encode())
+                await self._strong.transact(Txn((), (announcement,)), ANSWER_S)
+                while self._must_hand_over(self._leaving(await self._numbers(LEAVING_PREFIX)), min_nodes):
                     await self._begin_next(planner)
                     await asyncio.sleep(STEP_S)
                     await self._read()  # the watch may have been served by this node's own member
             self._has_waited = False
 
-    def _leaving(self, noted: Mapping[str, int]) -> list[str]:
+    def _leaving(self, announced: Mapping[str, int]) -> list[str]:
         """The nodes that have announced since their last start that they leave."""
-        return [node for node, run in noted.items() if run == self._incarnation_of(node)]
+        return [node for node, incarnation in announced.items() if incarnation == self._incarnation_of(node)]
 
-    def is_enough_without(self, leaving: Container[str], fewest: int = FEWEST) -> bool:
+    def is_enough_without(self, leaving: Container[str], min_nodes: int = MIN_NODES) -> bool:
         """Whether enough nodes are up, apart from those in ``leaving``, to hold all shards."""
-        return sum(place.node not in leaving for place in self._places()) >= fewest
+        return sum(candidate.node not in leaving for candidate in self._shard_map.find_candidates()) >= min_nodes
 
-    def _must_hand_over(self, leaving: Container[str], fewest: int) -> bool:
+    def _must_hand_over(self, leaving: Container[str], min_nodes: int) -> bool:
         """Whether others should take over shards of this node before it leaves, and enough of them are up."""
         epoch = self._epoch
-        if epoch is None or not self.is_enough_without(leaving, fewest):
+        if epoch is None or not self.is_enough_without(leaving, min_nodes):
             return False
-        there = {place.node for place in self._places()}
-        groups = [group for group in (*holders_in(epoch.nodes), *holders_in(epoch.before)) if self._own in group]
-        return lose_majority(groups, there, leaving)
+        up = {candidate.node for candidate in self._shard_map.find_candidates()}
+        groups = [group for group in (*replicas_in(epoch.nodes), *replicas_in(epoch.before)) if self._own in group]
+        return lose_majority(groups, up, leaving)
 
     async def write(self, present: Epoch | None, following: Epoch, timeout_s: float) -> bool:
         """Write the next epoch, unless another node was quicker."""

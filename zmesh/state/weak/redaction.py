@@ -12,12 +12,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from itertools import chain
+from typing import Final
 
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.security.policy.enforcer import AccessControl
+from zmesh.security.policy.rules import Actor
 from zmesh.state.protocol.anti_entropy import Digest, ShardCopy
 from zmesh.state.protocol.crdt import CausalContext, Commit, Dot, ItemRow, Shard
+from zmesh.state.weak.access_check import HAND_OVER_S, WeakAccessCheck
+from zmesh.state.weak.disk import ShardsDisk
 
-_Place = tuple[str, int, bytes]  # of a row: its key, kind and name
-_Dots = dict[_Place, tuple[Dot, ...]]
+WEAK_STORE: Final = "shards"  # the source of the incident while unreadable values stay on the disk
+
+_Cell = tuple[str, int, bytes]  # of a row: its key, kind and name
+_Dots = dict[_Cell, tuple[Dot, ...]]
 
 
 class _ShardOnDisk:
@@ -41,11 +49,14 @@ class UnreadableValues:
 
     def rights_changed(self, copies: Mapping[int, ShardCopy], *, is_restricted: bool) -> None:
         """Have the next commit write all rows again that belong on the disk now, or no longer."""
-        self.has_deleted = self.must_rewrite = self.is_restricted = is_restricted
+        self.is_restricted = is_restricted
+        self.has_deleted = is_restricted
+        self.must_rewrite = is_restricted
         for number, copy in copies.items():
-            if (state := self._shards.get(number)) is None and not is_restricted:
+            state = self._shards.get(number)
+            if state is None and not is_restricted:
                 continue
-            filtered = {place[0] for place in chain(state.omitted, state.staying)} if state is not None else set()
+            filtered = {cell[0] for cell in chain(state.omitted, state.staying)} if state is not None else set()
             for key in copy.shard.all_keys():
                 if self._may_read(key) == (key in filtered):
                     copy.shard.store_again(key)
@@ -61,9 +72,9 @@ class UnreadableValues:
         return commit._replace(rows=rows, context=commit.context.without(chain(*state.omitted.values())))
 
     def _row_to_store(self, state: _ShardOnDisk, shard: Shard, row: ItemRow) -> ItemRow:
-        place = row.key, row.kind, row.name
-        omitted = set(state.omitted.pop(place, ()))
-        stayed = state.staying.pop(place, ())
+        cell = row.key, row.kind, row.name
+        omitted = set(state.omitted.pop(cell, ()))
+        stayed = state.staying.pop(cell, ())
         if self._may_read(row.key):
             return row
         dots = [item.dot for item in row.items]
@@ -74,32 +85,135 @@ class UnreadableValues:
             self.has_deleted = True
             self.must_rewrite = self.must_rewrite or any(dot.replica_id != shard.replica_id for dot in deleted)
         if staying:
-            state.staying[place] = tuple(dot for dot in dots if dot in staying)
+            state.staying[cell] = tuple(dot for dot in dots if dot in staying)
         if len(staying) < len(dots):
-            state.omitted[place] = tuple(dot for dot in dots if dot not in staying)
+            state.omitted[cell] = tuple(dot for dot in dots if dot not in staying)
         return row._replace(items=tuple(item for item in row.items if item.dot in staying))
 
     def stored_elsewhere(self, digest: Digest, copies: Mapping[int, ShardCopy]) -> None:
-        """Note what a node has that may store everything, and have the next commit delete that here."""
-        for told in digest.shards:
-            if (copy := copies.get(told.shard)) is not None:
-                state = self._shards.setdefault(told.shard, _ShardOnDisk())
-                state.elsewhere.join(told.context)
+        """Record the writes in a full replica's digest, and have the next commit delete the unreadable ones here."""
+        for reported in digest.shards:
+            if (copy := copies.get(reported.shard)) is not None:
+                state = self._shards.setdefault(reported.shard, _ShardOnDisk())
+                state.elsewhere.join(reported.context)
                 for (key, _, _), dots in state.staying.items():
                     if any(map(state.elsewhere.covers, dots)):
                         copy.shard.store_again(key)
 
     def dropped(self, numbers: Iterable[int]) -> None:
-        """Note that shards are deleted from the disk."""
+        """Record that shards are deleted from the disk."""
         for number in numbers:
             state = self._shards.pop(number, None)
             if self.is_restricted and (state is None or state.staying):
-                self.has_deleted = self.must_rewrite = True
+                self.has_deleted = True
+                self.must_rewrite = True
 
     def failed(self) -> None:
-        """Note that a commit or a scrub has failed: what it should have removed is still there."""
-        self.has_deleted = self.must_rewrite = self.is_restricted
+        """Record that a commit or a scrub has failed: what it should have removed is still there."""
+        self.has_deleted = self.is_restricted
+        self.must_rewrite = self.is_restricted
 
     def staying(self) -> set[str]:
         """The keys that this node may not read, and that are still on its disk."""
-        return {place[0] for state in self._shards.values() for place in state.staying}
+        return {cell[0] for state in self._shards.values() for cell in state.staying}
+
+
+class DiskRedactor:
+    """Applies this node's read rights to its disk. Used on the event loop's thread.
+
+    It filters each commit through ``UnreadableValues``. SQLite leaves the bytes of deleted rows in the file, so it also
+    scrubs the file after deletions. If unreadable values must stay because no other node has them, it reports that.
+    """
+
+    def __init__(
+        self,
+        own: str,
+        access: AccessControl,
+        access_check: WeakAccessCheck,
+        clock: Callable[[], float],
+        incidents: IncidentLog,
+        file_name: str,
+    ) -> None:
+        """``file_name`` is the source of the incident if a scrub fails."""
+        self._own = own
+        self._access = access
+        self._access_check = access_check
+        self._clock = clock
+        self._incidents = incidents
+        self._file_name = file_name
+        self._unreadable = UnreadableValues(access_check.may_read)
+        self._reader: Actor | None = None  # this node, when its rights were last applied to the disk
+        self._rights_since = 0.0
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether this node's rights have changed without a new policy, because its agents have other capabilities."""
+        return self._access.enforced is not None and self._reader != self._access.actor_of(self._own)
+
+    @property
+    def needs_checks(self) -> bool:
+        """Whether ``scrub`` and ``report_leftovers`` must be called periodically."""
+        return self._access.enforced is not None or self._unreadable.has_deleted
+
+    @property
+    def is_restricted(self) -> bool:
+        """Whether some keys must be kept off the disk."""
+        return self._unreadable.is_restricted
+
+    def apply_rights(self, disk: ShardsDisk, copies: Mapping[int, ShardCopy]) -> None:
+        """Make the next commit add the rows that this node may read now, and delete those that it may not."""
+        self._reader = self._access.actor_of(self._own)
+        self._rights_since = self._clock()
+        if disk.is_ephemeral:
+            return
+        if any(copy.is_replica for copy in copies.values()):
+            self._access.count_replica_refusal()
+        self._unreadable.rights_changed(copies, is_restricted=self._access_check.is_restricted)
+
+    def stored_elsewhere(self, digest: Digest, copies: Mapping[int, ShardCopy]) -> None:
+        """See ``UnreadableValues.stored_elsewhere``."""
+        self._unreadable.stored_elsewhere(digest, copies)
+
+    def filter_commits(
+        self, commits: Mapping[int, Commit], dropped: Iterable[int], copies: Mapping[int, ShardCopy]
+    ) -> dict[int, Commit]:
+        """The part of a transaction that may be written. The transaction also deletes the shards ``dropped``."""
+        unreadable = self._unreadable
+        unreadable.dropped(dropped)
+        return {number: unreadable.to_store(number, copies[number].shard, commit) for number, commit in commits.items()}
+
+    def commit_failed(self) -> None:
+        """Record that the rows which the last commit should have deleted are still on the disk."""
+        self._unreadable.failed()
+
+    def scrub(self, disk: ShardsDisk) -> None:
+        """Overwrite the remains of unreadable values in the background, if any were deleted since the last call."""
+        unreadable = self._unreadable
+        if unreadable.has_deleted:
+            rewrites = unreadable.must_rewrite
+            unreadable.has_deleted = False
+            unreadable.must_rewrite = False
+            disk.scrub(self._scrubbed, rewrites=rewrites)
+
+    def _scrubbed(self, error: Exception | None) -> None:
+        if error is None:
+            self._incidents.end(IncidentKind.FORBIDDEN_STATE_KEPT, source=self._file_name)
+            return
+        self._unreadable.failed()
+        reason = f"the file still has remains of shared values that this node may not read: {error}"
+        self._incidents.begin(IncidentKind.FORBIDDEN_STATE_KEPT, source=self._file_name, reason=reason)
+
+    def report_leftovers(self, now: float) -> None:
+        """Report unreadable values that are still on the disk after the time for handing them over."""
+        keys = []
+        if now >= self._rights_since + HAND_OVER_S:
+            keys = [key for key in self._unreadable.staying() if not self._access_check.may_write(key)]
+        if keys:
+            reason = (
+                f"this node may not read {len(keys)} shared keys, and still stores them, since no node that may store "
+                "everything has them: start one. If one runs, apply a policy that lets this node read and write "
+                "everything, and then the present one again"
+            )
+            self._incidents.begin(IncidentKind.FORBIDDEN_STATE_KEPT, source=WEAK_STORE, reason=reason)
+        else:
+            self._incidents.end(IncidentKind.FORBIDDEN_STATE_KEPT, source=WEAK_STORE)

@@ -1,7 +1,8 @@
-"""What keeps a weak store honest whose disk may be empty, or older than its last run (docs/design/10-shared-state.md).
+"""Detects that the weak store's disk is empty, or was rolled back (docs/design/10-shared-state.md).
 
 Such a node has forgotten writes that it has acknowledged, and dots that it has used. ``DiskHistory`` finds out whether
-that may be so, and ``IncompleteShards`` keeps its copies out of quorums until they have caught up.
+that may be so, and ``IncompleteShards`` keeps its copies out of quorums until they have caught up. ``recovery.py``
+drives both.
 """
 
 from __future__ import annotations
@@ -17,34 +18,40 @@ from zmesh.state.protocol.anti_entropy import Digest, Message, Push, ReadRequest
 from zmesh.state.protocol.placement import Placement, PlacementCandidate, majority
 
 MAX_PARTNERS: Final = 192  # as many as can hold shards
-PARTNER_STARTS: Final = 8  # of this node without a partner, after which that one counts as gone for good
-# Each fresh replica stays in the contexts for ever, so a program that starts all the time gets only so many.
+PARTNER_STARTS: Final = 8  # a partner that was absent for so many starts of this node counts as permanently gone
+# Each fresh replica id stays in the contexts forever, so a program that starts all the time gets only so many.
 FRESH_AT_ONCE: Final = 16
 FRESH_EVERY_MS: Final = 86_400_000
 
 OnDone = Callable[[Exception | None], None]
-Groups = Sequence[tuple[str, ...]]  # the holders of a shard and, while it moves, its former holders
+Groups = Sequence[tuple[str, ...]]  # the replicas of a shard and, while it moves, its former replicas
 
 
 class MarkerDisk(Protocol):
-    """The place of a ``DiskMarker``: with the shards, so that it is set back whenever they are."""
+    """Stores a ``DiskMarker`` together with the shards, so that it is rolled back whenever they are."""
 
     marker: bytes  # when the disk was opened; empty if there was none
 
     def write_marker(self, marker: bytes, on_done: OnDone) -> None:
-        """Replace the note, after all earlier writes."""
+        """Replace the marker, after all earlier writes."""
 
 
 class DiskMarker(msgspec.Struct, array_like=True, frozen=True):
+    """A few bytes in the weak store's file about the file itself."""
+
     serial: int = 0  # grows with the contents; the strong store has the same or an earlier one
     partners: tuple[
         tuple[PlacementCandidate, int], ...
     ] = ()  # each with the starts of this node since it was last seen
-    fresh_until_ms: int = 0  # the fresh replicas so far are paid for by then
+    fresh_until_ms: int = 0  # a leaky bucket: when the fresh replica ids so far have drained from it
 
 
 class DiskHistory:
-    """What a disk says about its own past."""
+    """Reads and updates the ``DiskMarker``.
+
+    Its serial is also written to the strong store, so a disk with a lower one was rolled back. Its partners are the
+    nodes that may know dots of this node.
+    """
 
     def __init__(self, own: str, disk: MarkerDisk, wall_ms: Callable[[], int]) -> None:
         self._own = own
@@ -54,72 +61,76 @@ class DiskHistory:
             marker = msgspec.msgpack.decode(disk.marker, type=DiskMarker)
         except msgspec.DecodeError:
             marker = DiskMarker()
-        self.former = [place for place, starts in marker.partners if starts < PARTNER_STARTS]  # of earlier runs
-        aged = tuple((place, starts + 1) for place, starts in marker.partners if starts < PARTNER_STARTS)
-        self._note = replace(marker, partners=aged)
+        # from earlier starts
+        self.former = [candidate for candidate, starts in marker.partners if starts < PARTNER_STARTS]
+        aged = tuple((candidate, starts + 1) for candidate, starts in marker.partners if starts < PARTNER_STARTS)
+        self._marker = replace(marker, partners=aged)
         self._witnessed = 0  # the serial that the strong store had at the start
         self._is_fresh_paid = False
         if marker.partners:
             self._store()
 
     def _store(self, on_done: OnDone = lambda _error: None) -> None:
-        self._disk.write_marker(msgspec.msgpack.encode(self._note), on_done)
+        self._disk.write_marker(msgspec.msgpack.encode(self._marker), on_done)
 
     # -- acknowledged writes -------------------------------------------------------------------------------------------
 
     def is_behind(self, witnessed: int) -> bool:
         """Whether the disk is older than the one whose serial the strong store has."""
         self._witnessed = witnessed
-        return witnessed > self._note.serial
+        return witnessed > self._marker.serial
 
     async def next_serial(self) -> int:
         """Store a new serial for the strong store, or return 0 if the disk fails. The disk must be up to date."""
-        serial = max(self._note.serial, self._witnessed) + 1
-        self._note = replace(self._note, serial=serial)
+        serial = max(self._marker.serial, self._witnessed) + 1
+        self._marker = replace(self._marker, serial=serial)
         stored: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._store(lambda error: None if stored.done() else stored.set_result(error is None))
         return serial if await stored else 0
 
     # -- dots ----------------------------------------------------------------------------------------------------------
 
-    def meet(self, places: Iterable[PlacementCandidate]) -> None:
+    def meet(self, candidates: Iterable[PlacementCandidate]) -> None:
         """Remember the nodes that may get this node's writes now."""
-        partners = dict(self._note.partners)
-        if new := [place for place in places if place.node != self._own and partners.get(place) != 0]:
+        partners = dict(self._marker.partners)
+        if new := [
+            candidate for candidate in candidates if candidate.node != self._own and partners.get(candidate) != 0
+        ]:
             latest = sorted((partners | dict.fromkeys(new, 0)).items(), key=lambda partner: partner[1])
-            self._note = replace(self._note, partners=tuple(latest[:MAX_PARTNERS]))
+            self._marker = replace(self._marker, partners=tuple(latest[:MAX_PARTNERS]))
             self._store()
 
-    def misses_holder(self, shard: int, places: Sequence[PlacementCandidate]) -> bool:
+    def misses_replica(self, shard: int, candidates: Sequence[PlacementCandidate]) -> bool:
         """Whether a node is away that may have dots of this one in a shard, which no node that is up has."""
-        there = {place.node: place for place in places}
-        away = [place for place in self.former if place.node not in there]
-        return bool(away) and any(node not in there for node in Placement((*places, *away)).holders(shard))
+        up = {candidate.node: candidate for candidate in candidates}
+        away = [candidate for candidate in self.former if candidate.node not in up]
+        return bool(away) and any(node not in up for node in Placement((*candidates, *away)).replicas(shard))
 
     @property
     def may_write_fresh(self) -> bool:
-        """Whether this run may write as a replica of its own."""
-        return self._is_fresh_paid or self._note.fresh_until_ms < self._wall_ms() + FRESH_AT_ONCE * FRESH_EVERY_MS
+        """Whether this process may write under a fresh replica id."""
+        return self._is_fresh_paid or self._marker.fresh_until_ms < self._wall_ms() + FRESH_AT_ONCE * FRESH_EVERY_MS
 
     def wrote_fresh(self) -> None:
         if not self._is_fresh_paid:
             self._is_fresh_paid = True
-            paid_until_ms = max(self._note.fresh_until_ms, self._wall_ms()) + FRESH_EVERY_MS
-            self._note = replace(self._note, fresh_until_ms=paid_until_ms)
+            paid_until_ms = max(self._marker.fresh_until_ms, self._wall_ms()) + FRESH_EVERY_MS
+            self._marker = replace(self._marker, fresh_until_ms=paid_until_ms)
             self._store()
 
 
 class IncompleteShards:
     """Shards whose copy lacks writes that this node had acknowledged: its file is damaged, restored, older or new.
 
-    Such a copy does not count for quorums until it has been synchronised with enough other holders that every quorum
+    Such a copy does not count for quorums until it has been synchronised with enough other replicas that every quorum
     contains at least one of them.
     """
 
     def __init__(self, own: str) -> None:
         self._own = own
         self._shards: dict[int, None] = {}
-        # By shard: the nodes that it was synchronised with since the start. That may precede the news of a set-back.
+        # By shard: the nodes that it was synchronised with since the start. That may happen before a rollback is
+        # noticed.
         self._read: dict[int, dict[str, None]] = {}
 
     def __contains__(self, shard: int) -> bool:
@@ -139,7 +150,7 @@ class IncompleteShards:
         return isinstance(message, ReadRequest | Push) and message.shard in self
 
     def disclaimed(self, digest: Digest) -> list[Digest]:
-        """The digest, with no epoch for these shards: so no new holder takes them for all that a quorum has."""
+        """The digest, with no epoch for these shards: so no new replica takes them for all that a quorum has."""
         if not self._shards:
             return [digest]
         whole = tuple(each for each in digest.shards if each.shard not in self)
@@ -148,15 +159,15 @@ class IncompleteShards:
         return [part for part in parts if part.shards] or [digest]
 
     def synchronised(self, shard: int, node: str) -> None:
-        """Note that the copy now has everything that ``node`` had."""
+        """Record that the copy now has everything that ``node`` had."""
         read = self._read.setdefault(shard, {})
         if len(read) < MAX_PARTNERS or shard in self:
             read[node] = None
 
     def awaited(self, shard: int, groups: Groups) -> list[str]:
-        """The holders that the copy still has to be synchronised with: all of them, or some."""
+        """The replicas that the copy still has to be synchronised with: all of them, or some."""
         if not any(self._own in group for group in groups):
-            return []  # if it becomes a holder, it gets the shard as any new one does
+            return []  # if it becomes a replica, it gets the shard as any new one does
         read = self._read.get(shard, {})
         awaited = dict[str, None]()
         for group in groups:

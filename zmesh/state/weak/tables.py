@@ -34,7 +34,8 @@ _PUT: Final = BulkStatement("INSERT OR REPLACE INTO items VALUES ", "(?, ?, ?)")
 _DELETE: Final = BulkStatement("DELETE FROM items WHERE place IN (", "?", ")")
 _BLOB_BITS: Final = 32
 
-_Row = tuple[bytes, bytes, int]  # place: one byte for the shard, then the key; the row without a key has the context
+# the row key (column ``place``) is one byte for the shard, then the key; a row without a key has the context
+_Row = tuple[bytes, bytes, int]
 
 
 class ShardChange(NamedTuple):
@@ -60,7 +61,7 @@ class Shards:
     ``journal.journal_id`` is part of the name under which this node writes.
 
     A context covers all writes that were ever seen. If it covers an item that is missing, the item was removed. So a
-    damaged row must not simply be left out: all other holders would remove an item that is only unreadable here.
+    damaged row must not simply be left out: all other replicas would remove an item that is only unreadable here.
     Therefore, opening the file drops each shard with a damaged row completely. In the same transaction the file gets a
     new id, because the counter that numbered this node's writes in the shard is lost too. Calls are
     ``DependentWrites``: after a failure, all later ones fail too.
@@ -70,7 +71,7 @@ class Shards:
         self._journal = journal
         self._chain = DependentWrites(journal)
         self.incomplete = journal.run(lambda connection: read_marks(connection, SHARDS))
-        self.marker = journal.run(_read_note)  # see ``write_marker``; empty if there is none, or it is damaged
+        self.marker = journal.run(_read_marker)  # see ``write_marker``; empty if there is none, or it is damaged
 
     def write_marker(self, marker: bytes, done: Done[None] | None = None) -> None:
         """Replace a few bytes that the node keeps about the file itself. Versions without them leave them alone."""
@@ -86,14 +87,14 @@ class Shards:
         gone: list[tuple[bytes]] = []
         for shard, context, items in changes:
             first = _first(shard)
-            put.append(_seal(first, context))
+            put.append(_pack_row(first, context))
             for key, blob in items.items():
-                place = first + key.encode()
-                check(len(place) > 1, "a key that is not empty")
+                row_key = first + key.encode()
+                check(len(row_key) > 1, "a key that is not empty")
                 if blob is None:
-                    gone.append((place,))
+                    gone.append((row_key,))
                 else:
-                    put.append(_seal(place, blob))
+                    put.append(_pack_row(row_key, blob))
 
         def write(connection: sqlite3.Connection) -> None:
             _DELETE.run(connection, gone)  # first, as it makes room for the rest
@@ -109,7 +110,7 @@ class Shards:
         The new context must contain this node's own counter, so that the node can write to the shard again under the
         same id.
         """
-        left = [] if context is None else [_seal(_first(shard), context)]
+        left = [] if context is None else [_pack_row(_first(shard), context)]
 
         def write(connection: sqlite3.Connection) -> None:
             connection.execute(_DROP, _bounds(shard))
@@ -129,17 +130,17 @@ class Shards:
     def _load(self, connection: sqlite3.Connection, shard: int) -> StoredShard:
         context = b""
         items = {}
-        for place, blob, checksum in connection.execute(_LOAD, _bounds(shard)):
-            if not _is_whole(place, blob, checksum):
+        for row_key, blob, checksum in connection.execute(_LOAD, _bounds(shard)):
+            if not _is_whole(row_key, blob, checksum):
                 raise JournalError(f"shard {shard} of {self._journal.path} was damaged while it was open: restart")
-            if len(place) == 1:
+            if len(row_key) == 1:
                 context = blob
             else:
-                items[place[1:].decode()] = blob
+                items[row_key[1:].decode()] = blob
         return StoredShard(context, items)
 
 
-def _read_note(connection: sqlite3.Connection) -> bytes:
+def _read_marker(connection: sqlite3.Connection) -> bytes:
     rows = connection.execute("SELECT value, checksum FROM meta WHERE name = 'note'")
     return next((value for value, checksum in rows if isinstance(value, bytes) and crc32(value) == checksum), b"")
 
@@ -153,53 +154,56 @@ def _bounds(shard: int) -> tuple[bytes, bytes]:
     return _first(shard), bytes((shard + 1,))
 
 
-def _seal(place: bytes, blob: bytes) -> _Row:
-    """Build a row with its checksum: 31 bits of the place's own CRC-32, and the CRC-32 of place and blob.
+def _pack_row(row_key: bytes, blob: bytes) -> _Row:
+    """Build a row with its checksum: 31 bits of the row key's CRC-32, and the CRC-32 of row key and blob.
 
     So the shard of a damaged blob is still known, and most damage is in blobs.
     """
-    placed = crc32(place)
-    return place, blob, placed >> 1 << _BLOB_BITS | crc32(blob, placed)
+    key_crc = crc32(row_key)
+    return row_key, blob, key_crc >> 1 << _BLOB_BITS | crc32(blob, key_crc)
 
 
-def _is_whole(place: object, blob: object, checksum: object) -> bool:
-    if not (isinstance(place, bytes) and isinstance(blob, bytes)):
+def _is_whole(row_key: object, blob: object, checksum: object) -> bool:
+    if not (isinstance(row_key, bytes) and isinstance(blob, bytes)):
         return False
-    placed = crc32(place)  # as in ``_seal``; this saves a call and a tuple for each of 100,000 rows
-    return placed >> 1 << _BLOB_BITS | crc32(blob, placed) == checksum
+    key_crc = crc32(row_key)  # as in ``_pack_row``; this saves a call and a tuple for each of 100,000 rows
+    return key_crc >> 1 << _BLOB_BITS | crc32(blob, key_crc) == checksum
 
 
-def is_placed(place: object, checksum: object) -> bool:
-    """Whether the row was stored at this place, even if its blob is damaged."""
-    if not (isinstance(place, bytes) and isinstance(checksum, int)):
+def has_intact_key(row_key: object, checksum: object) -> bool:
+    """Whether the row was stored under this key, even if its blob is damaged."""
+    if not (isinstance(row_key, bytes) and isinstance(checksum, int)):
         return False
-    return crc32(place) >> 1 == checksum >> _BLOB_BITS
+    return crc32(row_key) >> 1 == checksum >> _BLOB_BITS
 
 
 def _damaged(rows: Iterator[tuple[Any, Any, Any]]) -> tuple[dict[int, None], int]:
     """Find the shards with damaged rows, and count those rows. Raises ``Unreadable``.
 
-    If a row's place is damaged too, its shard lies between those of its neighbours.
+    If a row's key is damaged too, its shard lies between those of its neighbours.
     """
     shards: dict[int, None] = {}
     count = 0
     before = b"\0"
     is_unsure = False
-    for place, blob, checksum in rows:
-        is_whole = _is_whole(place, blob, checksum)
-        count += not is_whole
-        if not is_whole and not is_placed(place, checksum):
+    for row_key, blob, checksum in rows:
+        is_whole = _is_whole(row_key, blob, checksum)
+        if not is_whole:
+            count += 1
+        if not is_whole and not has_intact_key(row_key, checksum):
             is_unsure = True
             continue
-        if place < before:
+        if row_key < before:
             raise Unreadable("its keys are out of order")
         if is_unsure:
-            shards |= dict.fromkeys(range(before[0], place[0] + 1))
+            shards |= dict.fromkeys(range(before[0], row_key[0] + 1))
         if not is_whole:
-            shards[place[0]] = None
-        before = place
+            shards[row_key[0]] = None
+        before = row_key
         is_unsure = False
-    return shards | (dict.fromkeys(range(before[0], SHARDS)) if is_unsure else {}), count
+    if is_unsure:
+        shards |= dict.fromkeys(range(before[0], SHARDS))
+    return shards, count
 
 
 def _check(connection: sqlite3.Connection) -> list[JournalLoss]:

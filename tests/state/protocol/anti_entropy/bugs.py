@@ -27,7 +27,7 @@ from zmesh.state.protocol.crdt import CausalContext, CrdtItem, Delta, Dot, ItemK
 Patch = pytest.MonkeyPatch
 
 
-def tells_before_the_commit(patch: Patch) -> None:
+def sends_before_the_commit(patch: Patch) -> None:
     patch.setattr(StoreProcess, "waits_for_commit", False)
 
 
@@ -45,7 +45,7 @@ def forgets_a_failed_commit(patch: Patch) -> None:
     patch.setattr(Shard, "failed", Shard.committed)
 
 
-def begins_anew_where_it_had_a_copy(patch: Patch) -> None:
+def restarts_its_counter_where_it_had_a_copy(patch: Patch) -> None:
     patch.setattr(anti_entropy, "Shard", lambda replica, last_counter=0: Shard(replica))
 
 
@@ -53,7 +53,7 @@ def drops_a_copy_at_once(patch: Patch) -> None:
     patch.setattr(ShardCopy, "is_safe_with", lambda copy, node, epoch: True)
 
 
-def believes_who_was_no_holder_then(patch: Patch) -> None:
+def believes_a_node_that_was_no_replica_then(patch: Patch) -> None:
     original = ShardCopy.is_safe_with
 
     def is_safe_with(copy: ShardCopy, node: str, epoch: int) -> bool:
@@ -162,9 +162,9 @@ def never_compares(patch: Patch) -> None:
 
 def gives_a_replica_away_and_keeps_it(patch: Patch) -> None:
     def take(copy: ShardCopy) -> Dot | None:
-        return next(filter(copy.shard.committed_context.ends_with, copy.free_replicas), None)
+        return next(filter(copy.shard.committed_context.ends_with, copy.free_replica_ids), None)
 
-    patch.setattr(ShardCopy, "take_free_replica", take)
+    patch.setattr(ShardCopy, "take_free_replica_id", take)
     patch.setattr(Shard, "_skip_forgotten", lambda *_: None)  # else one of the two notices
 
 

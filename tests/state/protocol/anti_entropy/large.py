@@ -29,12 +29,14 @@ def compare(keys: int) -> tuple[int, float]:
     for number in range(DIFFERENT):
         _write(mesh, "ab"[number % 2], f"new/{number}", bytes(100))
     mesh.settle()
-    before, mesh.sent_bytes = time.process_time(), 0
+    before = time.process_time()
+    mesh.sent_bytes = 0
     mesh.connect("b")
     mesh.run_for(3.0)
     used_s = time.process_time() - before
     for number in range(SHARDS):
-        one, other = mesh.shard("a", number), mesh.shard("b", number)
+        one = mesh.shard("a", number)
+        other = mesh.shard("b", number)
         assert (one.committed_context, one.hashes.buckets()) == (other.committed_context, other.hashes.buckets())
     return mesh.sent_bytes, used_s
 

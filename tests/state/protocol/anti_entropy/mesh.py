@@ -15,11 +15,12 @@ DEFAULTS = AntiEntropySettings()
 
 
 class Mesh:
-    """``holders`` of all shards; who is cut off hears nothing and is not heard."""
+    """``replicas`` of all shards; who is cut off hears nothing and is not heard."""
 
-    def __init__(self, names: Iterable[str], holders: Holders, settings: AntiEntropySettings = DEFAULTS) -> None:
+    def __init__(self, names: Iterable[str], replicas: Holders, settings: AntiEntropySettings = DEFAULTS) -> None:
         self.now = 0.0
-        self.settings, self.holders = settings, holders
+        self.settings = settings
+        self.replicas = replicas
         self.machines = {name: AntiEntropy(name, f"{name}~1", settings) for name in names}
         self.effects: dict[str, list[Effect]] = {name: [] for name in self.machines}  # all but messages
         self.sent: list[tuple[str, str, Message]] = []
@@ -29,7 +30,7 @@ class Mesh:
         self._silent: dict[str, None] = {}
         self._under_way: deque[tuple[str, str, bytes]] = deque()
         self.epoch = 0
-        self.place(holders)
+        self.place(replicas)
         for name in self.machines:
             self.connect(name)
 
@@ -37,7 +38,7 @@ class Mesh:
         """One more, nothing of which outlives its process."""
         self.machines[name] = machine = AntiEntropy(name, f"{name}~1", self.settings, is_ephemeral=True)
         self.effects[name] = []
-        self.do(name, machine.place(self.now, self.epoch, self.holders))
+        self.do(name, machine.place(self.now, self.epoch, self.replicas))
         self.connect(name)
         return machine
 
@@ -51,10 +52,11 @@ class Mesh:
         assert shard is not None
         return shard
 
-    def place(self, holders: Holders, before: Holders = (), names: Iterable[str] = ()) -> None:
-        self.epoch, self.holders = self.epoch + 1, holders
+    def place(self, replicas: Holders, before: Holders = (), names: Iterable[str] = ()) -> None:
+        self.epoch = self.epoch + 1
+        self.replicas = replicas
         for name in names or self.machines:
-            self.do(name, self.machines[name].place(self.now, self.epoch, holders, before))
+            self.do(name, self.machines[name].place(self.now, self.epoch, replicas, before))
 
     def connect(self, name: str) -> None:
         """To all others, and they to it."""

@@ -11,7 +11,8 @@ from typing import ClassVar
 from tests.subjects.replication import SHARDS_USED, ReplicationSubject, StoreProcess
 from zmesh.testing.scenario import Fault, Scenario, Settings, names_of, run_trial
 
-CUT_AT_S, CUT_S = 4.0, 60.0
+CUT_AT_S = 4.0
+CUT_S = 60.0
 
 
 class Calm(StoreProcess):

@@ -7,7 +7,7 @@ import pytest
 from tests.state.protocol.anti_entropy import bugs
 from tests.state.protocol.anti_entropy.mesh import Mesh, only
 from zmesh.state.protocol import crdt
-from zmesh.state.protocol.anti_entropy import AntiEntropy, AntiEntropySettings, ReplicaTransfer, Synchronised
+from zmesh.state.protocol.anti_entropy import AntiEntropy, AntiEntropySettings, ReplicaIdTransfer, Synchronised
 from zmesh.state.protocol.crdt import CausalContext, Dot, put_versioned, shard_of, siblings
 
 KEY = "jobs"
@@ -45,7 +45,7 @@ def test_without_that_it_never_is(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def is_kept_for_a_new_holder() -> bool:
-    """``c`` has had a copy for its own use, and drops it as it becomes the holder; ``b`` hears of that first."""
+    """``c`` has had a copy for its own use, and drops it as it becomes the replica; ``b`` hears of that first."""
     mesh = Mesh("abc", only(NUMBER, "a", "b"), AntiEntropySettings(linger_s=0.0))
     mesh.do("c", mesh.machines["c"].observe(NUMBER))
     mesh.run_for(1.0)
@@ -63,23 +63,23 @@ def is_kept_for_a_new_holder() -> bool:
     return "jobs" in mesh.shard("c", NUMBER).all_keys()
 
 
-def test_a_copy_is_kept_until_its_holder_of_this_epoch_has_said_that_it_has_it() -> None:
+def test_a_copy_is_kept_until_its_replica_of_this_epoch_has_confirmed_its_data() -> None:
     assert is_kept_for_a_new_holder()
 
 
-def test_what_the_holder_said_before_it_was_one_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
-    bugs.believes_who_was_no_holder_then(monkeypatch)
+def test_a_digest_from_before_its_sender_was_a_replica_does_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    bugs.believes_a_node_that_was_no_replica_then(monkeypatch)
     assert not is_kept_for_a_new_holder()
 
 
-def test_a_stand_in_keeps_a_copy_before_it_knows_that_the_holder_is_gone() -> None:
+def test_a_fallback_replica_keeps_a_copy_before_it_knows_that_the_replica_is_gone() -> None:
     mesh = Mesh("ab", only(NUMBER, "a"), AntiEntropySettings(linger_s=1.0))
     client = mesh.add_client("c")
     mesh.do("c", client.observe(NUMBER))
     mesh.run_for(0.5)
     mesh.cut("a")
     assert not client.hand_over(lambda node: node != "a")  # there is nobody to ask: the driver must see to that
-    mesh.do("c", client.place(mesh.now, mesh.epoch, mesh.holders, (), {NUMBER: ("b",)}))
+    mesh.do("c", client.place(mesh.now, mesh.epoch, mesh.replicas, (), {NUMBER: ("b",)}))
     mesh.shard("c", NUMBER).count(KEY, 1)
     for _ in range(3):
         mesh.settle()
@@ -134,7 +134,7 @@ def test_a_hundred_programs_leave_what_one_does() -> None:
 def restart(mesh: Mesh, name: str) -> None:
     """What was left to it is in no file; the copy is."""
     leave(mesh, name)
-    assert not mesh.machines[name].copies[NUMBER].free_replicas
+    assert not mesh.machines[name].copies[NUMBER].free_replica_ids
     mesh.cut(name)
     mesh.run_for(1.0)
     mesh.connect(name)
@@ -154,12 +154,12 @@ def names_after_restarts() -> int:
     return len(mesh.shard("a", NUMBER).context.vector)
 
 
-def test_replicas_survive_when_holders_restart_one_after_another() -> None:
+def test_replica_ids_survive_when_replicas_restart_one_after_another() -> None:
     assert names_after_restarts() <= len(HOLDERS)
 
 
 def test_without_sharing_each_restart_leaves_a_name(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(AntiEntropy, "share_replicas", lambda machine, copy, node: None)
+    monkeypatch.setattr(AntiEntropy, "share_replica_ids", lambda machine, copy, node: None)
     assert names_after_restarts() == 20
 
 
@@ -200,7 +200,7 @@ def test_a_client_that_writes_after_it_left_is_a_new_replica() -> None:
 
 
 def test_a_replica_with_writes_that_nobody_has_is_not_given_away() -> None:
-    """It ends while it is cut off: nobody may go on as it, since it wrote what nobody has."""
+    """It ends while it is cut off: nobody may continue under its id, since it wrote what nobody has."""
     mesh = Mesh(HOLDERS, only(NUMBER, *HOLDERS))
     come(mesh, "d")
     mesh.cut("d")
@@ -218,7 +218,7 @@ def second_value_is_kept(mesh: Mesh) -> bool:
     put_versioned(mesh.shard("d", NUMBER), KEY, b"first", 1)
     mesh.settle()
     for name in others:
-        mesh.do(name, mesh.machines[name].receive(mesh.now, "d", ReplicaTransfer(NUMBER, Dot("d~1", 1))))
+        mesh.do(name, mesh.machines[name].receive(mesh.now, "d", ReplicaIdTransfer(NUMBER, Dot("d~1", 1))))
     mesh.cut("d")
     mesh.cut(home)
     come(mesh, "e")

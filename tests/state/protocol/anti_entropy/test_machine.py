@@ -1,4 +1,4 @@
-"""Which copies get which messages, what is found after a break, what is dropped, and what quorums are told."""
+"""Which copies get which messages, what is found after a break, what is dropped, and how quorums are answered."""
 
 from __future__ import annotations
 
@@ -84,9 +84,10 @@ def test_an_observer_whose_home_is_lost_finds_another_and_what_it_missed() -> No
     assert [read(mesh, name) for name in rest] == [b"2", b"2"]
 
 
-def test_a_node_that_leaves_asks_until_all_holders_have_what_it_has() -> None:
+def test_a_node_that_leaves_asks_until_all_replicas_have_what_it_has() -> None:
     mesh = Mesh(NAMES, only(NUMBER, "a", "b", "c"))
-    a, there = mesh.machines["a"], dict.fromkeys("abc")
+    a = mesh.machines["a"]
+    there = dict.fromkeys("abc")
     assert a.hand_over(there.__contains__) == []  # there is nothing to have
     mesh.run_for(3.0)
     mesh.cut("c")
@@ -107,7 +108,7 @@ def test_a_node_that_leaves_asks_until_all_holders_have_what_it_has() -> None:
     assert read(mesh, "c") == b"1"
 
 
-def test_an_observer_that_leaves_is_content_with_one_holder() -> None:
+def test_an_observer_that_leaves_is_content_with_one_replica() -> None:
     mesh = Mesh(NAMES, only(NUMBER, "a", "b", "c"))
     mesh.do("d", mesh.machines["d"].observe(NUMBER))
     mesh.run_for(3.0)
@@ -118,7 +119,7 @@ def test_an_observer_that_leaves_is_content_with_one_holder() -> None:
     assert mesh.machines["d"].hand_over(lambda name: name in "abc") == []
 
 
-def test_a_copy_that_is_not_used_goes_when_all_holders_have_it() -> None:
+def test_a_copy_that_is_not_used_goes_when_all_replicas_have_it() -> None:
     mesh = Mesh(NAMES, only(NUMBER, "a", "b"))
     write(mesh, "a", b"1")
     mesh.settle()
@@ -144,13 +145,13 @@ def test_before_there_is_an_epoch_nothing_is_dropped() -> None:
     assert read(mesh, "a") == read(mesh, "b") == b"1"
 
 
-def test_a_new_holder_gets_everything_in_pages_and_goes_on_after_a_break() -> None:
+def test_a_new_replica_gets_everything_in_pages_and_continues_after_a_break() -> None:
     mesh = Mesh(["a", "b"], only(NUMBER, "a"), AntiEntropySettings(piece_bytes=2000))
     keys = [f"k{number}" for number in range(200)]
     for key in keys:
         mesh.shard("a", NUMBER).put(key, ItemKind.REGISTER, b"", bytes(100), 1)
     mesh.settle()
-    mesh.is_committing = False  # b's disk stands still: nothing more is asked for
+    mesh.is_committing = False  # b's disk is stalled: nothing more is asked for
     mesh.place(only(NUMBER, "a", "b"))
     mesh.run_for(1.0)
     assert len([message for _, _, message in mesh.sent if isinstance(message, ShardPage)]) == 1
@@ -240,7 +241,7 @@ def is_found_before_a_client_has_gone() -> bool:
     return dots(mesh, "a") == [Dot("c~1", 3)]
 
 
-def test_holders_find_what_a_break_has_hidden() -> None:
+def test_replicas_find_what_a_break_has_hidden() -> None:
     assert is_found_between_holders()
 
 
@@ -295,7 +296,7 @@ def test_a_write_is_acknowledged_when_it_is_on_the_disk(writer: str) -> None:
     assert sorted(held(mesh, writer)) == [name for name in "abc" if name != writer]
 
 
-def test_acks_are_requested_again_from_a_holder_that_comes_back() -> None:
+def test_acks_are_requested_again_from_a_replica_that_comes_back() -> None:
     mesh = Mesh(["a", "b", "c"], only(NUMBER, "a", "b", "c"))
     mesh.cut("c")
     write(mesh, "a", b"1")
@@ -362,7 +363,7 @@ def test_a_node_refuses_that_knows_a_later_epoch_or_holds_nothing() -> None:
 
 
 def test_what_is_committed_after_the_next_epoch_has_begun_is_refused() -> None:
-    """The new holders may have synchronised with this one before, and lack it."""
+    """The new replicas may have synchronised with this one before, and lack it."""
     mesh = Mesh(["a", "b"], only(NUMBER, "a", "b"))
     mesh.do("a", [SendShardMessage("b", Push(NUMBER, (), 1, (3,)))])
     mesh.settle()
@@ -378,7 +379,7 @@ def test_what_is_committed_after_the_next_epoch_has_begun_is_refused() -> None:
     assert [(type(answer), answer.ticket) for answer in answers] == [(Acked, 3), (QuorumRefused, 4)]
 
 
-def test_a_node_that_became_a_holder_between_two_pieces_of_a_write_does_not_count() -> None:
+def test_a_node_that_became_a_replica_between_two_pieces_of_a_write_does_not_count() -> None:
     """It had no copy when the first piece came, and acknowledges the last one."""
     mesh = Mesh(["a", "b"], only(NUMBER, "a"), AntiEntropySettings(piece_bytes=300))
     mesh.settle()
@@ -392,7 +393,7 @@ def test_a_node_that_became_a_holder_between_two_pieces_of_a_write_does_not_coun
     first, last = (message for _, _, message in mesh.sent[sent:])
     mesh.lose_messages()
     mesh.do("b", mesh.machines["b"].receive(mesh.now, "a", first))
-    mesh.do("b", mesh.machines["b"].place(mesh.now, mesh.epoch, mesh.holders))
+    mesh.do("b", mesh.machines["b"].place(mesh.now, mesh.epoch, mesh.replicas))
     mesh.do("b", mesh.machines["b"].receive(mesh.now, "a", last))
     mesh.settle()
     assert not [effect for effect in mesh.effects["a"] if isinstance(effect, Acked)]
@@ -401,11 +402,11 @@ def test_a_node_that_became_a_holder_between_two_pieces_of_a_write_does_not_coun
     assert [effect.ticket for effect in mesh.effects["a"] if isinstance(effect, Acked)] == [4]
 
 
-def test_what_a_quorum_asks_before_a_holder_knows_the_epoch_is_answered_then() -> None:
+def test_what_a_quorum_asks_before_a_replica_knows_the_epoch_is_answered_then() -> None:
     mesh = Mesh(["a"], only(NUMBER, "a", "b"))
     b = mesh.machines["b"] = AntiEntropy("b", "b~1")
     mesh.effects["b"] = []
-    mesh.do("b", b.place(mesh.now, 0, mesh.holders))
+    mesh.do("b", b.place(mesh.now, 0, mesh.replicas))
     mesh.connect("b")
     write(mesh, "a", b"1")
     mesh.do("a", mesh.machines["a"].request_acks(3, NUMBER, KEY))
@@ -413,7 +414,7 @@ def test_what_a_quorum_asks_before_a_holder_knows_the_epoch_is_answered_then() -
     mesh.settle()
     assert read(mesh, "b") == b"1"
     assert not [effect for effect in mesh.effects["a"] if isinstance(effect, Acked | ReadAnswered | QuorumRefused)]
-    mesh.do("b", b.place(mesh.now, 1, mesh.holders))
+    mesh.do("b", b.place(mesh.now, 1, mesh.replicas))
     mesh.settle()
     answers = [effect for effect in mesh.effects["a"] if isinstance(effect, Acked | ReadAnswered)]
     assert sorted(answer.ticket for answer in answers) == [3, 4]

@@ -27,11 +27,11 @@ def test_all_copies_become_what_was_written(seed: int) -> None:
 @pytest.mark.parametrize(
     ("bug", "known"),
     [
-        (bugs.tells_before_the_commit, 7),
+        (bugs.sends_before_the_commit, 7),
         (bugs.answers_with_what_is_not_committed, 2),
         (bugs.amends_what_is_being_committed, 2),
         (bugs.forgets_a_failed_commit, 10),
-        (bugs.begins_anew_where_it_had_a_copy, 1),
+        (bugs.restarts_its_counter_where_it_had_a_copy, 1),
         (bugs.drops_a_copy_at_once, 6),
         (bugs.joins_the_context_with_the_first_page, 0),
         (bugs.joins_the_context_of_the_last_page, 16),

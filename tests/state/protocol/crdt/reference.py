@@ -34,7 +34,8 @@ class Replica:
 
     def write(self, number: int, kind: ItemKind, name: bytes, is_removal: bool) -> None:
         """The number is the value, the amount and the stamp."""
-        key, shard = KEYS[kind], self.shard
+        key = KEYS[kind]
+        shard = self.shard
         name = name if kind in NAMED else b""
         is_removal = is_removal and kind != ItemKind.COUNTER
         written = Write(number, kind, name, number, is_removal, self.heard)
@@ -49,7 +50,7 @@ class Replica:
         self.heard |= {written}
 
     def commit(self) -> Delta:
-        """What may be told."""
+        """What may be sent."""
         return self.shard.committed().delta if self.shard.begin_commit() is not None else ()
 
     def join(self, other: Replica) -> None:
@@ -101,7 +102,9 @@ def _expected(kind: ItemKind, heard: list[Write]) -> Value:
     if kind == ItemKind.MAP:
         return {name: writes[-1] for name, writes in live.items()}
     values = live.get(b"", [])
-    return (values[-1] if values else None) if kind == ItemKind.REGISTER else values
+    if kind != ItemKind.REGISTER:
+        return values
+    return values[-1] if values else None
 
 
 def _live(writes: Iterable[Write]) -> list[bytes]:

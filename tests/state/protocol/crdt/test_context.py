@@ -38,7 +38,8 @@ def test_it_covers_what_was_added_in_one_form_alone(dots: list[Dot]) -> None:
 
 @given(SETS, SETS)
 def test_join_and_includes_are_those_of_sets(some: list[Dot], others: list[Dot]) -> None:
-    one, other = context_of(some), context_of(others)
+    one = context_of(some)
+    other = context_of(others)
     assert one.includes(other) == (set(others) <= set(some))
     one.join(other)
     assert one == context_of([*some, *others])
@@ -69,14 +70,16 @@ def test_stamps_grow_whatever_the_wall_clock_does() -> None:
 
 
 def test_a_write_is_later_than_what_its_writer_has_seen() -> None:
-    clock, ahead = HybridClock(), HybridClock()
+    clock = HybridClock()
+    ahead = HybridClock()
     stamp = ahead.tick(9000)
     assert clock.observe(stamp, 1000)
     assert clock.tick(1000) > stamp
 
 
 def test_a_clock_that_is_far_ahead_is_not_followed() -> None:
-    clock, wrong = HybridClock(), HybridClock()
+    clock = HybridClock()
+    wrong = HybridClock()
     assert not clock.observe(wrong.tick(1000 + MAX_SKEW_MS + 1), 1000)
     assert clock.observe(wrong.tick(1000 + MAX_SKEW_MS - 1) - (2 << 16), 1000)
     assert milliseconds_of(clock.tick(1000)) == 1000 + MAX_SKEW_MS - 1

@@ -24,8 +24,9 @@ STEPS = st.lists(WRITE | JOIN | COMMIT, max_size=40)
 
 
 def run(steps: list[tuple[object, ...]]) -> tuple[list[Replica], list[Delta]]:
-    """Three replicas that write, commit or fail to, and join each other; with all deltas that they told."""
-    replicas, told = [Replica(name) for name in NAMES], []
+    """Three replicas that write, commit or fail to, and join each other; with all deltas that they sent."""
+    replicas = [Replica(name) for name in NAMES]
+    told = []
     for number, (what, who, *rest) in enumerate(steps, start=1):
         replica = replicas[who]
         if what == "write":
@@ -49,7 +50,8 @@ def run(steps: list[tuple[object, ...]]) -> tuple[list[Replica], list[Delta]]:
 
 def settle(replica: Replica) -> list[Delta]:
     """End the commit that may be under way, and commit the rest."""
-    shard, told = replica.shard, []
+    shard = replica.shard
+    told = []
     while not shard.is_clean:
         shard.begin_commit()  # nothing, where one is under way
         told.append(shard.committed().delta)
@@ -70,13 +72,14 @@ def test_each_replica_has_what_it_has_heard_of_and_all_agree(steps: list[tuple[o
 
 @given(STEPS, st.randoms(use_true_random=False))
 @settings(max_examples=40)
-def test_deltas_in_any_order_and_number_equal_the_full_state(steps: list[tuple[object, ...]], chance: object) -> None:
+def test_deltas_in_any_order_and_number_equal_the_full_state(steps: list[tuple[object, ...]], rng: object) -> None:
     replicas, told = run(steps)
-    whole, pieces = Shard("whole"), Shard("pieces")
+    whole = Shard("whole")
+    pieces = Shard("pieces")
     for replica in replicas:
         join(whole, replica.shard)
     deltas = [*told, *told]
-    chance.shuffle(deltas)
+    rng.shuffle(deltas)
     for delta in deltas:
         pieces.join(delta)
     assert state(pieces) == state(whole)
@@ -102,7 +105,8 @@ def test_join_is_commutative_associative_and_idempotent(steps: list[tuple[object
 
 def test_a_removal_is_known_by_its_context() -> None:
     """So whoever waits until its copy covers a vector sees what was removed, too."""
-    one, other = Replica("a"), Replica("b")
+    one = Replica("a")
+    other = Replica("b")
     one.write(1, ItemKind.SET, b"x", False)
     settle(one)
     other.join(one)

@@ -1,4 +1,4 @@
-"""What a shard promises: nothing is told before its commit, and no dot gets two contents. Versioned values."""
+"""What a shard promises: nothing is sent before its commit, and no dot gets two contents. Versioned values."""
 
 from __future__ import annotations
 
@@ -59,7 +59,8 @@ def test_a_counter_between_two_commits_is_one_item_under_one_dot() -> None:
 
 
 def test_what_is_not_committed_is_seen_here_and_by_nobody_else() -> None:
-    shard, other = Shard("a"), Shard("b")
+    shard = Shard("a")
+    other = Shard("b")
     written = shard.put("x", *register(b"1"))
     assert crdt.latest(shard.items("x"), 0) == written
     join(other, shard)
@@ -71,7 +72,9 @@ def test_what_is_not_committed_is_seen_here_and_by_nobody_else() -> None:
 
 
 def test_what_is_being_committed_is_not_amended() -> None:
-    shard, first, second = Shard("a"), Dot("a", 1), Dot("a", 2)
+    shard = Shard("a")
+    first = Dot("a", 1)
+    second = Dot("a", 2)
     shard.put("x", *register(b"1"))
     shard.put("x", *register(b"2"))
     shard.begin_commit()
@@ -83,7 +86,8 @@ def test_what_is_being_committed_is_not_amended() -> None:
 
 
 def test_a_failed_commit_is_tried_again_with_all_that_came_since() -> None:
-    shard, other = Shard("a"), Shard("b")
+    shard = Shard("a")
+    other = Shard("b")
     shard.put("x", *register(b"1"))
     shard.put("y", *register(b"1"))
     assert shard.after_commit("note") is False
@@ -99,11 +103,11 @@ def test_a_failed_commit_is_tried_again_with_all_that_came_since() -> None:
     delta, notes = shard.committed()
     assert notes == ("note",)
     other.join(delta)
-    assert state(other) == state(shard)  # every dot that was used has been told: the context has no holes
+    assert state(other) == state(shard)  # every dot that was used has been sent: the context has no holes
     assert other.context == CausalContext({"a": 4})
 
 
-def test_a_note_comes_back_when_what_was_there_is_committed() -> None:
+def test_a_follow_up_is_returned_when_the_earlier_changes_are_committed() -> None:
     shard = Shard("a")
     assert shard.after_commit("nothing to wait for")
     shard.put("x", *register(b"1"))
@@ -113,8 +117,8 @@ def test_a_note_comes_back_when_what_was_there_is_committed() -> None:
     shard.put("x", *register(b"2"))
     assert not shard.after_commit("third")
     assert shard.begin_commit() is None
-    assert shard.committed().notes == ("first", "second")
-    assert commit(shard).notes == ("third",)
+    assert shard.committed().follow_ups == ("first", "second")
+    assert commit(shard).follow_ups == ("third",)
     assert shard.is_clean
 
 
@@ -134,7 +138,8 @@ def test_a_shard_continues_from_its_rows() -> None:
 
 
 def test_a_dropped_shard_never_uses_a_dot_again_and_forgets_no_count() -> None:
-    old, other = Shard("a"), Shard("b")
+    old = Shard("a")
+    other = Shard("b")
     old.count("jobs", 5)
     commit(old)
     join(other, old)
@@ -152,7 +157,9 @@ def test_a_dropped_shard_never_uses_a_dot_again_and_forgets_no_count() -> None:
 
 
 def test_a_sum_whose_removal_was_missed_is_not_counted_twice() -> None:
-    shard, other, deltas = Shard("a"), Shard("b"), []
+    shard = Shard("a")
+    other = Shard("b")
+    deltas = []
     for _ in range(3):
         shard.count("jobs", 1)
         deltas.append(commit(shard).delta)
@@ -162,7 +169,8 @@ def test_a_sum_whose_removal_was_missed_is_not_counted_twice() -> None:
 
 
 def test_an_expired_item_is_not_seen_and_then_removed_by_every_copy() -> None:
-    shard, other = Shard("a"), Shard("b")
+    shard = Shard("a")
+    other = Shard("b")
     shard.put("x", *register(b"1", expires_ms=1000))
     shard.put("x", *register(b"2", expires_ms=2000))
     commit(shard)
@@ -187,7 +195,8 @@ def test_an_item_that_was_amended_to_last_does_not_expire() -> None:
 
 
 def test_an_item_that_arrives_after_its_removal_stays_removed() -> None:
-    shard, other = Shard("a"), Shard("b")
+    shard = Shard("a")
+    other = Shard("b")
     shard.put("x", *register(b"1"))
     added = commit(shard).delta
     shard.delete("x")
@@ -221,7 +230,8 @@ def test_what_does_not_fit_into_a_sum_is_not_counted(sign: int, is_read_between:
 
 def test_a_sum_stays_an_integer_of_64_bits() -> None:
     """Also where somebody removes what had made room for it."""
-    shard, other = Shard("a"), Shard("b")
+    shard = Shard("a")
+    other = Shard("b")
     shard.count("jobs", -5)
     commit(shard)
     join(other, shard)
@@ -354,7 +364,8 @@ def versions(shard: Shard, now_ms: int = 0) -> list[bytes | int]:
 
 
 def test_concurrent_writes_are_siblings_until_somebody_who_has_seen_them_writes() -> None:
-    one, other = Shard("a"), Shard("b")
+    one = Shard("a")
+    other = Shard("b")
     put_versioned(one, "x", b"1", 1)
     put_versioned(other, "x", b"2", 2)
     commit(one)
@@ -380,7 +391,8 @@ def test_a_write_replaces_what_its_clock_covers_and_no_more() -> None:
 
 
 def test_a_value_that_another_write_has_seen_is_hidden_when_it_arrives() -> None:
-    one, other = Shard("a"), Shard("b")
+    one = Shard("a")
+    other = Shard("b")
     first = put_versioned(one, "x", b"1", 1)
     commit(one)
     put_versioned(other, "x", b"2", 2, seen=clock_of([first]))
@@ -390,7 +402,8 @@ def test_a_value_that_another_write_has_seen_is_hidden_when_it_arrives() -> None
 
 def test_a_write_brings_the_siblings_that_its_replica_had() -> None:
     """Otherwise somebody who has seen the second alone would replace the first, unseen, when it arrives."""
-    one, other = Shard("a"), Shard("b")
+    one = Shard("a")
+    other = Shard("b")
     put_versioned(one, "x", b"1", 1)
     commit(one)
     put_versioned(one, "x", b"2", 2, seen={})

@@ -34,16 +34,16 @@ def places(zones: dict[str, str]) -> list[PlacementCandidate]:
 def test_the_same_nodes_hold_the_same_shards_whatever_came_and_went(epochs: list[dict[str, str]]) -> None:
     placement = Placement()
     for zones in epochs:
-        before = placement.all_holders()
+        before = placement.all_replicas()
         moved = placement.move_to(places(zones))
-        assert moved == [shard for shard in range(SHARDS) if placement.holders(shard) != before[shard]]
-        assert placement.all_holders() == Placement(reversed(places(zones))).all_holders()
+        assert moved == [shard for shard in range(SHARDS) if placement.replicas(shard) != before[shard]]
+        assert placement.all_replicas() == Placement(reversed(places(zones))).all_replicas()
 
 
 @given(NODES)
 @settings(max_examples=40)
 def test_replicas_are_in_different_zones_as_far_as_possible(zones: dict[str, str]) -> None:
-    for nodes in Placement(places(zones)).all_holders():
+    for nodes in Placement(places(zones)).all_replicas():
         assert len(set(nodes)) == len(nodes) == min(REPLICAS, len(zones))
         assert len({zones[node] for node in nodes}) == min(REPLICAS, len(set(zones.values())))
 
@@ -51,16 +51,16 @@ def test_replicas_are_in_different_zones_as_far_as_possible(zones: dict[str, str
 def test_a_new_node_takes_its_share_and_nothing_else_moves() -> None:
     zones = {f"n{number}": "" for number in range(20)}
     placement = Placement(places(zones))
-    before = placement.all_holders()
+    before = placement.all_replicas()
     placement.move_to(places(zones | {"new": ""}))
-    for old, new in zip(before, placement.all_holders(), strict=True):
+    for old, new in zip(before, placement.all_replicas(), strict=True):
         assert len(set(new) - set(old)) <= 1
         assert set(new) - set(old) <= {"new"}
     held = Counter(node for nodes in before for node in nodes)
     assert max(held.values()) <= 2.5 * SHARDS * REPLICAS / 20
 
 
-def test_a_join_among_many_looks_at_the_holders_alone() -> None:
+def test_a_join_among_many_nodes_compares_only_the_present_replicas() -> None:
     zones = {f"n{number}": f"z{number % 7}" for number in range(1000)}
     placement = Placement(places(zones))
     seen: list[int] = []
@@ -106,7 +106,7 @@ def test_a_quorum_that_cannot_be_reached_is_known_at_once() -> None:
     assert not QuorumTally([()]).can_be_done(lambda node: True)
 
 
-def test_a_new_holder_counts_when_it_has_read_a_majority_of_the_old_that_know_of_it() -> None:
+def test_a_new_replica_counts_when_it_has_read_a_majority_of_the_old_that_know_of_it() -> None:
     progress = MoveProgress("d", 7, [(THREE, ("b", "c", "d")), (THREE, THREE)])
     assert not progress.is_done
     assert not progress.synchronised(0, "a", 6)  # a does not know yet that d counts, and acknowledges without it
@@ -121,7 +121,7 @@ def test_a_node_that_held_the_shard_before_has_it() -> None:
     assert MoveProgress("d", 1, [((), ("b", "c", "d"))]).is_done  # nobody held it: there is nothing to have
 
 
-def test_the_only_holder_that_is_left_asks_the_others_for_what_they_acknowledged() -> None:
+def test_the_only_replica_that_is_left_asks_the_others_for_what_they_acknowledged() -> None:
     progress = MoveProgress("a", 7, [(THREE, ("a",))])
     assert not progress.is_done  # b and c may have acknowledged something without it
     assert progress.synchronised(0, "b", 7)
@@ -129,7 +129,7 @@ def test_the_only_holder_that_is_left_asks_the_others_for_what_they_acknowledged
     assert MoveProgress("a", 7, [(THREE, ("a", "b"))]).is_done  # both are asked from now on
 
 
-def test_one_of_two_old_holders_is_enough_for_a_new_one() -> None:
+def test_one_of_two_old_replicas_is_enough_for_a_new_one() -> None:
     assert MoveProgress("c", 7, [(("a", "b"), THREE)]).synchronised(0, "a", 7)
 
 
@@ -144,19 +144,22 @@ def without(*names: str) -> tuple[PlacementCandidate, ...]:
 
 
 def test_one_that_leaves_is_replaced_after_some_time_as_it_may_come_back() -> None:
-    planner, epoch = EpochPlanner(SETTINGS), Epoch(1, FOUR)
+    planner = EpochPlanner(SETTINGS)
+    epoch = Epoch(1, FOUR)
     assert planner.next_epoch(0.0, epoch, FOUR, {}, ["d"]) is None
     assert planner.next_epoch(1.0, epoch, without("d"), {}) is None
     assert planner.next_epoch(1.0 + SETTINGS.gone_s, epoch, without("d"), {}) == Epoch(2, without("d"), FOUR)
 
 
 def test_a_second_one_is_replaced_before_it_leaves() -> None:
-    planner, epoch = EpochPlanner(SETTINGS), Epoch(1, FOUR)
+    planner = EpochPlanner(SETTINGS)
+    epoch = Epoch(1, FOUR)
     assert planner.next_epoch(0.0, epoch, without("d"), {}, ["c"]) == Epoch(2, without("c", "d"), FOUR)
     assert planner.next_epoch(0.0, epoch, FOUR, {}, ["c", "d"]) == Epoch(2, without("c", "d"), FOUR)
 
 
 def test_nothing_moves_early_where_that_helps_nobody() -> None:
-    planner, epoch = EpochPlanner(SETTINGS), Epoch(1, FOUR)
-    assert planner.next_epoch(0.0, epoch, without("c", "d"), {}) is None  # the old holders are gone already
+    planner = EpochPlanner(SETTINGS)
+    epoch = Epoch(1, FOUR)
+    assert planner.next_epoch(0.0, epoch, without("c", "d"), {}) is None  # the old replicas are gone already
     assert planner.next_epoch(0.0, epoch, FOUR, {}, ["b", "c", "d"]) is None  # one node would be no replacement

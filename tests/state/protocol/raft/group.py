@@ -1,4 +1,4 @@
-"""A group in one process, driven by hand: messages and writes wait until the test lets them go on."""
+"""A group in one process, driven by hand: messages and writes wait until the test releases them."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ class Member:
 
     def __init__(self, name: str, hard_state: HardState, point: SnapshotPoint, entries: Sequence[Entry]) -> None:
         self.name = name
-        self.hard_state, self.point = hard_state, point
+        self.hard_state = hard_state
+        self.point = point
         self.entries = {point.index + 1 + i: entry for i, entry in enumerate(entries)}
         self.snapshot: list[bytes] = []
         self.pieces: dict[int, bytes] = {}
@@ -66,7 +67,8 @@ class Member:
         elif isinstance(effect, StorePiece):
             self.pieces[effect.number] = effect.data
         else:
-            self.point, self.entries = effect.point, {}
+            self.point = effect.point
+            self.entries = {}
             self.snapshot = [self.pieces[number] for number in sorted(self.pieces)]
 
 
@@ -92,7 +94,7 @@ class Group:
         terms: Iterable[int] = (),
         point: SnapshotPoint | None = None,
     ) -> Raft:
-        """A node with a log of commands of these terms, each named for its place and term."""
+        """A node with a log of commands of these terms, each named for its index and term."""
         point = point or SnapshotPoint(0, 0, *self.configuration)
         entries = [(at, EntryKind.COMMAND, f"{i}.{at}".encode()) for i, at in enumerate(terms, point.index + 1)]
         self.members[name] = Member(name, HardState(term, vote), point, entries)
@@ -132,7 +134,8 @@ class Group:
         elif isinstance(effect, Compact):
             member.entries = {index: entry for index, entry in member.entries.items() if index > effect.index}
         elif isinstance(effect, ReadPiece):
-            piece, is_last = member.snapshot[effect.number], effect.number == len(member.snapshot) - 1
+            piece = member.snapshot[effect.number]
+            is_last = effect.number == len(member.snapshot) - 1
             raft = self.rafts[name]
             self.do(name, raft.piece_read(self.now, effect.to, effect.point, effect.number, piece, is_last=is_last))
 
@@ -194,7 +197,8 @@ class Group:
 
     def snapshot(self, name: str, pieces: int = 1) -> None:
         """A node stores a snapshot of its state machine."""
-        member, raft = self.members[name], self.rafts[name]
+        member = self.members[name]
+        raft = self.rafts[name]
         member.point = raft.snapshot_point()
         size = -(-len(member.applied) // pieces)
         member.snapshot = [b" ".join(member.applied[i * size : (i + 1) * size]) for i in range(pieces)]

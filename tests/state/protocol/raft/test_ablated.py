@@ -14,7 +14,9 @@ from zmesh.state.protocol.raft.leader import Leader, Peer
 from zmesh.state.protocol.raft.log import DiskState, RaftState
 from zmesh.state.protocol.raft.node import Follower
 
-truncate, handle_vote_request, follow_sender = RaftState.truncate, Raft.handle_vote_request, Raft.follow_sender
+truncate = RaftState.truncate
+handle_vote_request = Raft.handle_vote_request
+follow_sender = Raft.follow_sender
 
 
 def keep_configurations(self: RaftState, first: int) -> None:
@@ -30,8 +32,9 @@ def take_over_any_term(self: Raft, now: float, sender: str, message: VoteRequest
 
 
 def match_what_is_said(self: Peer, match: int) -> bool:
-    is_news, self.match = match != self.match, match
-    return is_news
+    is_new = match != self.match
+    self.match = match
+    return is_new
 
 
 def follow_quietly(self: Raft, now: float, sender: str, term: int) -> Follower | None:
@@ -41,7 +44,8 @@ def follow_quietly(self: Raft, now: float, sender: str, term: int) -> Follower |
 
 
 def forget_the_writes_under_way(self: DiskState, first: int) -> None:
-    self.stable, self.written = min(self.stable, first - 1), min(self.written, first - 1)
+    self.stable = min(self.stable, first - 1)
+    self.written = min(self.written, first - 1)
 
 
 @pytest.mark.parametrize(
@@ -65,7 +69,7 @@ def forget_the_writes_under_way(self: DiskState, first: int) -> None:
             RaftState,
             "may_lead",
             property(lambda self: self.configuration.is_voter(self.name)),
-            test_thesis.test_who_is_out_but_has_a_log_that_is_needed_may_still_lead,
+            test_thesis.test_a_removed_node_whose_log_is_needed_may_still_lead,
             id="who is out may still have to lead",
         ),
         pytest.param(
@@ -86,7 +90,7 @@ def forget_the_writes_under_way(self: DiskState, first: int) -> None:
             Raft,
             "follow_sender",
             follow_quietly,
-            test_thesis.test_a_leader_of_an_earlier_term_is_told_by_who_has_gone_on_without_it,
+            test_thesis.test_a_leader_of_an_earlier_term_is_rejected_by_nodes_in_a_later_one,
             id="earlier leaders are answered",
         ),
         pytest.param(

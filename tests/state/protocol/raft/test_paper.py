@@ -63,7 +63,7 @@ def disk_only(_: str, sender: str, __: object) -> bool:
 
 
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE, Role.LEADER])
-def test_who_sees_a_later_term_takes_it_over_and_follows(role: Role) -> None:
+def test_a_node_that_sees_a_later_term_adopts_it_and_follows(role: Role) -> None:
     group = Group("abc")
     raft = group.rafts["a"]
     if role is Role.LEADER:
@@ -76,7 +76,7 @@ def test_who_sees_a_later_term_takes_it_over_and_follows(role: Role) -> None:
     assert (raft.role, raft.leader, raft.status(0.0).term) == (Role.FOLLOWER, "c", 7)
 
 
-def test_what_comes_from_an_earlier_term_is_refused_and_told_the_present_one() -> None:
+def test_a_message_of_an_earlier_term_is_rejected_with_the_present_term() -> None:
     group = Group("abc")
     raft = group.add("a", term=5)
     effects = group.tell("a", "b", append(4, (0, 0), entries(4, b"x")))
@@ -95,7 +95,7 @@ def test_a_leader_that_hears_of_a_later_term_leads_no_more() -> None:
 # -- P 5.2: elections --------------------------------------------------------------------------------------------------
 
 
-def test_who_hears_no_leader_for_an_election_timeout_wants_to_lead() -> None:
+def test_a_follower_that_hears_no_leader_for_an_election_timeout_campaigns() -> None:
     group = Group("abc")
     least_s, most_s = group.settings.election_timeout_s
     assert least_s <= group.rafts["a"].next_deadline() <= most_s
@@ -103,7 +103,7 @@ def test_who_hears_no_leader_for_an_election_timeout_wants_to_lead() -> None:
     assert group.rafts["a"].role is Role.PRE_CANDIDATE
 
 
-def test_timeouts_are_drawn_anew_each_time() -> None:
+def test_timeouts_are_drawn_again_each_time() -> None:
     group = Group("abc")
     group.cut = {"b": None, "c": None}
     waits = []
@@ -184,7 +184,7 @@ def test_a_vote_is_remembered_by_the_next_process() -> None:
     assert votes(group, "a", "c", ask_for_vote(3)) == [False]
 
 
-def test_a_vote_is_told_only_when_it_is_on_the_disk() -> None:
+def test_a_vote_is_sent_only_when_it_is_on_the_disk() -> None:
     group = Group("abc")
     group.do("a", group.tell("a", "b", ask_for_vote(3)))
     assert [sender for _, sender, _ in group.waiting] == [DISK]
@@ -192,7 +192,7 @@ def test_a_vote_is_told_only_when_it_is_on_the_disk() -> None:
     assert [what for _, _, what in group.waiting] == [VoteAnswer(GROUP_ID, 3, True, False)]
 
 
-def test_a_candidate_follows_who_leads_in_its_term() -> None:
+def test_a_candidate_follows_the_leader_of_its_term() -> None:
     group = Group("abc")
     group.time_out("a")
     group.do("a", group.tell("a", "b", VoteAnswer(GROUP_ID, 1, True, True)))
@@ -333,7 +333,8 @@ def test_one_refusal_is_enough_for_each_term_in_which_the_logs_differ() -> None:
     group.now += group.settings.heartbeat_s
     group.time_out("a")
     while group.waiting:
-        refusals += isinstance(group.waiting[0][2], Rejected)
+        if isinstance(group.waiting[0][2], Rejected):
+            refusals += 1
         group.step()
     assert refusals <= 3
     assert group.members["b"].entries == group.members["a"].entries
@@ -369,7 +370,7 @@ def test_what_is_proposed_to_a_follower_is_not_taken_and_it_says_who_leads() -> 
 
 
 @pytest.mark.parametrize(
-    ("ours", "theirs", "is_granted"),
+    ("ours", "tsuccessors", "is_granted"),
     [
         ((1,), (1, 1), True),
         ((1,), (2, 1), True),
@@ -380,12 +381,12 @@ def test_what_is_proposed_to_a_follower_is_not_taken_and_it_says_who_leads() -> 
     ],
 )
 def test_nobody_votes_for_a_log_that_may_lack_something(
-    ours: tuple[int, ...], theirs: tuple[int, int], is_granted: bool
+    ours: tuple[int, ...], tsuccessors: tuple[int, int], is_granted: bool
 ) -> None:
     group = Group("abc")
     group.add("a", term=2, terms=ours)
-    assert votes(group, "a", "b", ask_for_vote(3, theirs)) == [is_granted]
-    assert votes(group, "a", "b", ask_for_vote(4, theirs, is_pre_vote=True)) == [is_granted]
+    assert votes(group, "a", "b", ask_for_vote(3, tsuccessors)) == [is_granted]
+    assert votes(group, "a", "b", ask_for_vote(4, tsuccessors, is_pre_vote=True)) == [is_granted]
 
 
 def test_entries_of_earlier_terms_are_not_committed_by_counting() -> None:

@@ -58,11 +58,14 @@ STEPS = st.lists(
 
 @given(STEPS)
 def test_the_log_is_a_list_of_entries(steps: list[tuple[str, int, float]]) -> None:
-    log, plain, term = Log(), PlainLog(), 1
+    log = Log()
+    plain = PlainLog()
+    term = 1
     for number, (what, size, share) in enumerate(steps):
         index = plain.base[0] + int(share * len(plain.entries))
         if what == "append" and size:
-            term += size == 5
+            if size == 5:
+                term += 1
             kind = EntryKind(size % 2)
             payloads = [f"{number}.{i}".encode() * i for i in range(size)]
             log.append(term, kind, payloads)
@@ -72,7 +75,8 @@ def test_the_log_is_a_list_of_entries(steps: list[tuple[str, int, float]]) -> No
             del plain.entries[index - plain.base[0] :]
         elif what == "compact":
             log.compact(index)
-            gone, before = index - plain.base[0], plain.term_at(index)
+            gone = index - plain.base[0]
+            before = plain.term_at(index)
             plain.base = (index, before or 0)
             del plain.entries[:gone]
         assert_same(log, plain)
@@ -135,7 +139,8 @@ def log_of(*terms: int) -> Log:
 
 
 def test_a_promise_leaves_when_everything_before_it_is_on_the_disk() -> None:
-    disk, log = DiskState(HardState(), 0), log_of(1, 1)
+    disk = DiskState(HardState(), 0)
+    log = log_of(1, 1)
     send = Send("b", TimeoutNow(GROUP_ID, 1))
     assert disk.hold([send]) == [send], "there is nothing to wait for"
     first = disk.write(1, "", log)
@@ -149,7 +154,8 @@ def test_a_promise_leaves_when_everything_before_it_is_on_the_disk() -> None:
 
 
 def test_what_has_not_changed_is_not_written() -> None:
-    disk, log = DiskState(HardState(1, "a"), 2), log_of(1, 1)
+    disk = DiskState(HardState(1, "a"), 2)
+    log = log_of(1, 1)
     assert disk.write(1, "a", log) is None
     write = disk.write(2, "", log)
     assert write is not None
@@ -157,7 +163,8 @@ def test_what_has_not_changed_is_not_written() -> None:
 
 
 def test_an_entry_that_was_cut_off_while_it_was_written_is_not_stable() -> None:
-    disk, log = DiskState(HardState(1), 0), log_of(1, 1, 1)
+    disk = DiskState(HardState(1), 0)
+    log = log_of(1, 1, 1)
     old = disk.write(1, "", log)
     log.truncate(2)
     disk.truncated(2)
@@ -173,7 +180,8 @@ def test_an_entry_that_was_cut_off_while_it_was_written_is_not_stable() -> None:
 
 
 def test_after_a_failure_everything_is_written_again() -> None:
-    disk, log = DiskState(HardState(1), 0), log_of(1, 1)
+    disk = DiskState(HardState(1), 0)
+    log = log_of(1, 1)
     first = disk.write(1, "", log)
     log.append(1, EntryKind.COMMAND, [b"more"])
     second = disk.write(1, "b", log)

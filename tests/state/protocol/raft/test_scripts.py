@@ -2,7 +2,7 @@
 (tests/state/protocol/raft/scripts).
 
 A script is a list of commands, each with what came of it. ``REWRITE_SCRIPTS=1 pytest
-tests/state/protocol/raft/test_scripts.py`` writes anew what comes of them; the difference is what is to be reviewed.
+tests/state/protocol/raft/test_scripts.py`` rewrites their results; the difference is what is to be reviewed.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ class Script:
             group.do(name, group.rafts[name].persist_failed(group.now, write.token))
 
     def _settle(self) -> None:
-        """Everything under way arrives, and what follows from it; it is not told."""
+        """Everything under way arrives, and what follows from it; it is not printed."""
         self.group.run()
         self.group.lines = []
 
@@ -161,7 +161,8 @@ class Script:
 
 def played(text: str) -> str:
     """The script again, with what comes of its commands now: their lines begin with a blank."""
-    script, lines = Script(), []
+    script = Script()
+    lines = []
     for line in text.splitlines():
         if line.startswith("  "):
             continue

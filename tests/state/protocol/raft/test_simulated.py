@@ -61,10 +61,17 @@ class Bug(NamedTuple):
 TICKETS = itertools.count(1)  # of reads that ask nobody
 
 # The right ones, which the wrong ones make use of.
-persist, vote, count_vote = RaftFile.persist, Raft.answer_candidate, Candidate.count_vote
-answer, append, merge = Follower.answer, Follower.append, RaftState.merge
-sent, advance_commit, asked = Peer.sent, Leader.advance_commit, PendingReads.asked
-majority_value, receive = Configuration.majority_value, SnapshotReceiver.receive
+persist = RaftFile.persist
+vote = Raft.answer_candidate
+count_vote = Candidate.count_vote
+answer = Follower.answer
+append = Follower.append
+merge = RaftState.merge
+sent = Peer.sent
+advance_commit = Leader.advance_commit
+asked = PendingReads.asked
+majority_value = Configuration.majority_value
+receive = SnapshotReceiver.receive
 
 
 # -- votes -------------------------------------------------------------------------------------------------------------
@@ -107,8 +114,10 @@ def say_at_once(self: RaftState, to: str, message: Any) -> None:
 
 
 def answer_before_the_disk(self: Follower) -> None:
-    disk, replica = self.state.disk, self.state
-    disk.stable, disk.hard_state = replica.log.last_index, HardState(replica.term, replica.vote)
+    disk = self.state.disk
+    replica = self.state
+    disk.stable = replica.log.last_index
+    disk.hard_state = HardState(replica.term, replica.vote)
     answer(self)
 
 
@@ -118,7 +127,8 @@ def count_own_log_at_once(self: Leader, now: float) -> None:
 
 
 def count_older_terms(self: Leader, now: float) -> None:
-    first_index, self.first_index = self.first_index, 0
+    first_index = self.first_index
+    self.first_index = 0
     advance_commit(self, now)
     self.first_index = first_index
 
@@ -170,7 +180,8 @@ def read_at_once(self: Raft, now: float) -> tuple[int, list[RaftEffect]]:
 
 def read_within_a_lease(self: Raft, now: float) -> tuple[int, list[RaftEffect]]:
     """The leader trusts its followers for as long as they wait before they elect another."""
-    status, lease_s = self.status(now), self.state.settings.election_timeout_s[0]
+    status = self.status(now)
+    lease_s = self.state.settings.election_timeout_s[0]
     following = [self.state.name, *(peer.name for peer in status.peers if peer.silent_s < lease_s)]
     return read_at_once(self, now) if status.configuration.has_majority(following.__contains__) else (0, [])
 
@@ -203,7 +214,8 @@ def reached_by_the_new(self: Configuration, values: Mapping[str, int]) -> int:
 
 
 def compact_before_the_snapshot(self: RaftProcess) -> None:
-    point, state = self.machine.snapshot_point(), self.state
+    point = self.machine.snapshot_point()
+    state = self.state
     self.is_storing = True
     self.perform(self.machine.snapshot_stored(self.host.now, point))
     self.host.after(0.05, self.file.store_snapshot, (point, state), lambda _: setattr(self, "is_storing", False))

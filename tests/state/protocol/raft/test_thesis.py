@@ -68,7 +68,7 @@ def of_kind(group: Group, kind: type) -> list[Any]:
 # -- 3.10: handing over ------------------------------------------------------------------------------------------------
 
 
-def test_a_leader_hands_over_to_who_has_the_whole_log() -> None:
+def test_a_leader_hands_over_to_a_voter_with_the_whole_log() -> None:
     group = Group("abc")
     raft = group.elect("a")
     group.write("a", "x")
@@ -80,7 +80,7 @@ def test_a_leader_hands_over_to_who_has_the_whole_log() -> None:
     assert group.members["b"].applied == [b"x"]
 
 
-def test_a_leader_whose_heir_does_not_answer_goes_on() -> None:
+def test_a_leader_whose_successor_does_not_answer_keeps_leading() -> None:
     group = Group("abc")
     group.elect("a")
     group.cut = {"b": None}
@@ -214,7 +214,7 @@ def test_a_leader_that_is_out_hands_over_when_that_is_committed() -> None:
     assert members(group.rafts["a"]) == ("bc", "", "")
 
 
-def test_who_is_out_but_has_a_log_that_is_needed_may_still_lead() -> None:
+def test_a_removed_node_whose_log_is_needed_may_still_lead() -> None:
     """Section 4.2.2: the others lack the entry that puts it out, and could elect nobody."""
     group = Group("abcd")
     group.elect("a")
@@ -231,7 +231,7 @@ def test_who_is_out_but_has_a_log_that_is_needed_may_still_lead() -> None:
     assert members(group.rafts["b"]) == ("b", "", "")
 
 
-def test_who_is_out_disturbs_nobody() -> None:
+def test_a_removed_node_disturbs_nobody() -> None:
     group = Group("abcd")
     raft = group.elect("a")
     group.cut = {"d": None}
@@ -300,7 +300,7 @@ def test_a_new_leader_answers_no_read_before_it_has_committed_something() -> Non
     assert ready(group, "a") == [ticket]
 
 
-def test_who_leads_no_more_answers_no_read_and_says_so() -> None:
+def test_a_deposed_leader_reports_its_reads_as_lost() -> None:
     group = Group("abc")
     raft = group.elect("a")
     group.cut = {"a": None}
@@ -336,7 +336,7 @@ def test_a_pre_vote_changes_nobodys_term_and_needs_no_disk() -> None:
     assert group.rafts["b"].status(0.0).term == 0
 
 
-def test_who_comes_back_from_a_partition_deposes_nobody() -> None:
+def test_a_node_that_returns_from_a_partition_deposes_nobody() -> None:
     group = Group("abc")
     raft = group.elect("a")
     group.cut = {"c": None}
@@ -346,7 +346,7 @@ def test_who_comes_back_from_a_partition_deposes_nobody() -> None:
     assert (group.leaders, raft.status(0.0).term) == (["a"], 1)
 
 
-def test_a_leader_of_an_earlier_term_is_told_by_who_has_gone_on_without_it() -> None:
+def test_a_leader_of_an_earlier_term_is_rejected_by_nodes_in_a_later_one() -> None:
     """Otherwise a node with a later term would hear a leader that it cannot follow, and nobody would elect it."""
     group = Group("abc")
     group.elect("a")
@@ -402,7 +402,7 @@ def behind(pieces: int) -> Group:
         group.write("a", f"{number}")
         group.run()
     assert raft.is_snapshot_due(group.now)
-    assert not raft.is_snapshot_due(group.now, least_entries=100)
+    assert not raft.is_snapshot_due(group.now, min_entries=100)
     group.snapshot("a", pieces)
     assert not raft.is_snapshot_due(group.now)
     group.write("a", "after")
@@ -412,7 +412,7 @@ def behind(pieces: int) -> Group:
 
 
 @pytest.mark.parametrize("pieces", [1, 4])
-def test_who_needs_what_is_gone_gets_the_snapshot_in_pieces(pieces: int) -> None:
+def test_a_follower_that_needs_compacted_entries_gets_the_snapshot_in_pieces(pieces: int) -> None:
     group = behind(pieces)
     group.pass_time(1.0)
     assert group.members["c"].applied == group.members["a"].applied
@@ -423,7 +423,7 @@ def test_who_needs_what_is_gone_gets_the_snapshot_in_pieces(pieces: int) -> None
     ]
 
 
-def test_who_parts_from_the_log_where_it_begins_gets_the_snapshot() -> None:
+def test_a_follower_that_diverges_at_the_start_of_the_log_gets_the_snapshot() -> None:
     """It has the entry before the leader's first one, of another term: there is nothing earlier to compare."""
     group = Group("abc", settings=SMALL)
     begin = SnapshotPoint(5, 2, *group.configuration)
@@ -437,7 +437,7 @@ def test_who_parts_from_the_log_where_it_begins_gets_the_snapshot() -> None:
     assert group.members["c"].applied == group.members["a"].applied == [b"1", b"2", b"3", b"4", b"5", b"6.2"]
 
 
-def test_a_snapshot_goes_on_with_the_piece_that_was_lost() -> None:
+def test_a_snapshot_continues_with_the_piece_that_was_lost() -> None:
     group = behind(4)
     sent: list[int] = []
 
@@ -504,7 +504,7 @@ def test_members_are_in_the_snapshot() -> None:
     assert members(group.restart("c")) == ("a", "bc", "")
 
 
-def test_who_has_what_is_in_the_snapshot_does_not_take_it() -> None:
+def test_a_follower_that_has_the_entries_of_a_snapshot_does_not_install_it() -> None:
     group = Group("abc")
     group.elect("a")
     group.write("a", "x")

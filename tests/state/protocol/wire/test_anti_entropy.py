@@ -28,7 +28,7 @@ from zmesh.state.protocol.anti_entropy import (
     QuorumRefusal,
     ReadAnswer,
     ReadRequest,
-    ReplicaTransfer,
+    ReplicaIdTransfer,
     ShardDigest,
     ShardPage,
     Unobserve,
@@ -108,7 +108,7 @@ MESSAGES = st.one_of(
     st.builds(QuorumRefusal, TICKETS, NUMBERS),
     st.builds(Observe, SHARDS, st.booleans()),
     st.builds(Unobserve, SHARDS),
-    st.builds(ReplicaTransfer, SHARDS, DOTS),
+    st.builds(ReplicaIdTransfer, SHARDS, DOTS),
     st.builds(KeepCopy, SHARDS),
 )
 

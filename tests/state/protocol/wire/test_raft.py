@@ -94,7 +94,7 @@ def test_histories_follow_a_message_that_reads_the_same_without_them() -> None:
 
 
 @given(MESSAGES)
-def test_what_is_said_is_understood(message: RaftMessage) -> None:
+def test_commands_and_answers_survive_encoding(message: RaftMessage) -> None:
     understood = decode_raft(encode_raft(message))
     assert (type(understood), understood) == (type(message), message)
 

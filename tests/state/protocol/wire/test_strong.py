@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.state.protocol.strong.test_against_reference import COMMANDS, LOGS
+from tests.state.protocol.kv_store.test_against_reference import COMMANDS, LOGS
 from tests.support.wire.ends import check_ends
 from tests.support.wire.vectors import accepted, refused
 from zmesh.errors import MessageTooLarge, ProtocolViolation, UsageError
@@ -122,7 +122,7 @@ def test_no_bytes_raise_anything_else(data: bytes) -> None:
         (SessionCommand(1, 1, 1, GrantLease(0)), UsageError, "a lease lasts"),
     ],
 )
-def test_who_asks_for_too_much_is_told(wrong: Command, error: type[UsageError], text: str) -> None:
+def test_a_command_over_a_limit_raises_an_error(wrong: Command, error: type[UsageError], text: str) -> None:
     with pytest.raises(error, match=text):
         encode_command(wrong)
 

@@ -36,7 +36,11 @@ class ChangeResult(enum.Enum):
 
 
 class Leader:
-    """One term as leader. If ``is_over``, the node must become a follower."""
+    """The state of a node during one term as leader. If ``is_over``, the node must become a follower.
+
+    The leader appends proposals to its log, and tracks in a ``Peer`` how much of the log each other member has. An
+    entry is committed once a majority of the voters has it on disk.
+    """
 
     def __init__(self, state: RaftState, now: float, ticket: int) -> None:
         """``ticket`` is the last one that this node gave to a read, in any term."""
@@ -68,21 +72,21 @@ class Leader:
         if self._catch_up_at is not None and now >= self._catch_up_at:
             self._catch_up_at = None
             self._replicate()
-            self._tell_commit()
+            self._send_commit()
         if now < self._heartbeat_at:
             return
         self._heartbeat_at = now + self.state.settings.heartbeat_s
         if self._successor and now >= self._successor_until:
             self._successor = ""
         self.send_heartbeats(now)
-        self._hand_over()
+        self._send_timeout_now()
         self.is_over = not self.hears_majority(now)
 
     def hears_majority(self, now: float) -> bool:
         peers = self.peers
-        patience_s = self.state.settings.election_timeout_s[0]
+        timeout_s = self.state.settings.election_timeout_s[0]
         return self.state.configuration.has_majority(
-            lambda name: name == self.state.name or (name in peers and now - peers[name].heard_at < patience_s)
+            lambda name: name == self.state.name or (name in peers and now - peers[name].heard_at < timeout_s)
         )
 
     # -- entries and commits -------------------------------------------------------------------------------------------
@@ -115,7 +119,8 @@ class Leader:
         needed = len(configuration.voters) // 2
         for peer in sorted(self.peers.values(), key=lambda peer: (-peer.match, peer.is_spare)):
             is_needed = needed > 0 and peer.name in configuration.voters
-            needed -= is_needed
+            if is_needed:
+                needed -= 1
             peer.is_spare = not is_needed and not configuration.outgoing
 
     def _catch_up_soon(self, now: float) -> None:
@@ -181,8 +186,8 @@ class Leader:
                 return message, end
         end = log.end_within(first, state.settings.append_bytes)
         previous_term = log.term_at(first - 1) or 0
-        runs = log.batches(first, end)
-        message = Append(state.group_id, state.term, self.round, first - 1, previous_term, state.commit, runs)
+        batches = log.batches(first, end)
+        message = Append(state.group_id, state.term, self.round, first - 1, previous_term, state.commit, batches)
         self._last_append = message, end, log.last_index
         return message, end
 
@@ -211,7 +216,7 @@ class Leader:
         peer.commit = state.commit
         state.send(peer.name, Append(state.group_id, state.term, self.round, previous, term, state.commit, ()))
 
-    def _tell_commit(self) -> None:
+    def _send_commit(self) -> None:
         """Send the commit index to peers that have not received it with entries."""
         for peer in self.peers.values():
             if peer.commit < min(peer.match, self.state.commit):
@@ -220,7 +225,10 @@ class Leader:
     # -- answers -------------------------------------------------------------------------------------------------------
 
     def heard(self, now: float, sender: str, round_number: int) -> Peer | None:
-        """Note a peer's answer in this term. None if it is no peer, or an earlier process of that name has answered."""
+        """Record a peer's answer in this term.
+
+        None if it is no peer, or an earlier process of that name has answered.
+        """
         peer = self.peers.get(sender)
         if peer is None or round_number < peer.first_round:
             return None
@@ -239,14 +247,14 @@ class Leader:
             peer.leaves_at = before.leaves_at
 
     def appended(self, now: float, peer: Peer, match: int) -> None:
-        """Note that a peer's disk has the log up to ``match``. Raises ``ProtocolViolation``."""
+        """Record that a peer's disk has the log up to ``match``. Raises ``ProtocolViolation``."""
         if match > self.state.log.last_index:
             raise ProtocolViolation("impossible_match", f"{peer.name} has {match} of {self.state.log.last_index}")
         if peer.matched(match):
             self.advance_commit(now)
         self._replicate_to(peer)
         if peer.name == self._successor:
-            self._hand_over()
+            self._send_timeout_now()
 
     def rejected(self, peer: Peer, message: Rejected) -> None:
         """Go back to where the logs can agree: the peer lacks the entry before those that it was sent.
@@ -259,7 +267,8 @@ class Leader:
         if is_late or peer.state is PeerState.SNAPSHOT:
             return
         shared, term = self.state.log.find_conflict_by_term(message.hint_index, message.hint_term)
-        shared -= term > message.hint_term  # the logs differ before this one begins: only the snapshot helps
+        if term > message.hint_term:  # the logs differ before this one begins: only the snapshot helps
+            shared -= 1
         next_index = max(min(shared, message.hint_index), peer.match) + 1
         if next_index < peer.next:
             peer.probe(next_index)
@@ -269,10 +278,8 @@ class Leader:
 
     def is_sending_snapshot(self, now: float) -> bool:
         """Whether a responsive peer is receiving the present snapshot."""
-        patience_s = self.state.settings.election_timeout_s[1]
-        return any(
-            peer.state is PeerState.SNAPSHOT and now - peer.heard_at < patience_s for peer in self.peers.values()
-        )
+        timeout_s = self.state.settings.election_timeout_s[1]
+        return any(peer.state is PeerState.SNAPSHOT and now - peer.heard_at < timeout_s for peer in self.peers.values())
 
     def piece_read(self, now: float, to: str, point: SnapshotPoint, number: int, data: bytes, *, is_last: bool) -> None:
         """Send a piece if the peer still needs it."""
@@ -345,9 +352,9 @@ class Leader:
         if configuration.is_joint:
             self._append_configuration(now, Configuration(configuration.voters, configuration.learners))
         elif not configuration.is_voter(self.state.name):
-            self._tell_commit()
+            self._send_commit()
             self._successor = self.most_advanced()
-            self._hand_over()
+            self._send_timeout_now()
             self.is_over = True
 
     def _update_peers(self, now: float) -> None:
@@ -402,9 +409,10 @@ class Leader:
 
     def transfer(self, now: float, successor: str) -> None:
         """Hand over to another voter as soon as it has the whole log. Until then no proposals are accepted."""
-        self._successor, self._successor_until = successor, now + self.state.settings.election_timeout_s[0]
+        self._successor = successor
+        self._successor_until = now + self.state.settings.election_timeout_s[0]
         self._replicate()
-        self._hand_over()
+        self._send_timeout_now()
 
     def most_advanced(self) -> str:
         """The voter with most of the log, which is the best successor; "" if there is no other voter."""
@@ -413,7 +421,7 @@ class Leader:
         voters = [peer for peer in peers if peer.name in configuration.voters]
         return max(voters, key=lambda peer: (peer.match, peer.heard_at)).name if voters else ""
 
-    def _hand_over(self) -> None:
+    def _send_timeout_now(self) -> None:
         peer = self.peers.get(self._successor)
         if peer is not None and peer.match == self.state.log.last_index:
             self.state.send(peer.name, TimeoutNow(self.state.group_id, self.state.term))
@@ -473,7 +481,7 @@ class Peer:
         return self.state is PeerState.PROBE and not self.is_probed
 
     def sent(self, end: int) -> None:
-        """Note that entries up to ``end`` (exclusive) were sent."""
+        """Record that entries up to ``end`` (exclusive) were sent."""
         if self.state is PeerState.REPLICATE:
             self.in_flight.append(end - 1)
             self.next = end
@@ -481,9 +489,9 @@ class Peer:
             self.is_probed = True
 
     def matched(self, match: int) -> bool:
-        """Note that its disk has the log up to ``match``, which never decreases. Returns whether that is new."""
-        is_news = match > self.match
-        if is_news:
+        """Record that its disk has the log up to ``match``, which never decreases. Returns whether that is new."""
+        is_new = match > self.match
+        if is_new:
             self.match = match
             while self.in_flight and self.in_flight[0] <= match:
                 self.in_flight.popleft()
@@ -491,7 +499,7 @@ class Peer:
         if self.state is PeerState.PROBE or has_snapshot:
             self._become(PeerState.REPLICATE, self.match + 1)
         self.next = max(self.next, self.match + 1)
-        return is_news
+        return is_new
 
     def probe(self, next_index: int) -> None:
         """Search from ``next_index`` on, because the peer lacks an entry before ``next``."""
@@ -544,8 +552,9 @@ class PendingReads:
         return self.ticket > self._asked and self._asked == self._ready
 
     def asked(self, round_number: int) -> None:
-        """Note a question that was sent after all present reads began."""
-        self._round, self._asked = round_number, self.ticket
+        """Record a question that was sent after all present reads began."""
+        self._round = round_number
+        self._asked = self.ticket
 
     def confirmed(self, round_number: int) -> ReadsReady | None:
         """Process a majority's answers to the questions up to this one."""

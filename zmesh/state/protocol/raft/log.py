@@ -61,12 +61,12 @@ class RaftState:
 
     def _load(self, stored: StoredState) -> None:
         first = stored.first
-        for run in stored.batches:
-            end = first + len(run.payloads)
+        for batch in stored.batches:
+            end = first + len(batch.payloads)
             known = max(self.log.last_index + 1 - first, 0)  # entries that the snapshot contains
-            if known < len(run.payloads):
+            if known < len(batch.payloads):
                 check(first <= self.log.last_index + 1, f"the file lacks what is before entry {first}")
-                self.append(run.term, run.kind, run.payloads[known:])
+                self.append(batch.term, batch.kind, batch.payloads[known:])
             first = end
 
     @property
@@ -98,15 +98,15 @@ class RaftState:
             self.configurations += [(i, Configuration.from_bytes(data)) for i, data in enumerate(payloads, first)]
         self.log.append(term, kind, payloads)
 
-    def merge(self, first: int, run: EntryBatch) -> None:
+    def merge(self, first: int, batch: EntryBatch) -> None:
         """Add the leader's entries from ``first`` on. The message may be old: only another term truncates the log."""
         log = self.log
-        known = log.count_known(first, run) if first <= log.last_index else 0
-        if known == len(run.payloads):
+        known = log.count_known(first, batch) if first <= log.last_index else 0
+        if known == len(batch.payloads):
             return
         if first + known <= log.last_index:
             self.truncate(first + known)
-        self.append(run.term, run.kind, run.payloads[known:] if known else run.payloads)
+        self.append(batch.term, batch.kind, batch.payloads[known:] if known else batch.payloads)
 
     def truncate(self, first: int) -> None:
         """Drop entries that the leader does not have, including their configurations."""
@@ -122,10 +122,10 @@ class RaftState:
         New entries are given to the disk first, so that their write does not wait for the state machine.
         """
         self._write()
-        runs = self.log.batches(self.commit + 1, index + 1)
-        self.effects.append(Apply(self.commit + 1, runs))
+        batches = self.log.batches(self.commit + 1, index + 1)
+        self.effects.append(Apply(self.commit + 1, batches))
         self.commit = index
-        return sum([sum(map(len, run.payloads)) for run in runs])
+        return sum([sum(map(len, batch.payloads)) for batch in batches])
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
         """Whether a log that ends there has everything that this node may know to be committed (the paper, 5.4.1)."""
@@ -140,7 +140,7 @@ class RaftState:
         return SnapshotPoint(self.commit, self.log.term_at(self.commit) or 0, *configuration)
 
     def snapshot_stored(self, point: SnapshotPoint, *, needs_room: bool) -> None:
-        """Note this node's new snapshot on the disk, and drop earlier entries that no follower is likely to need."""
+        """Record this node's new snapshot on the disk, and drop earlier entries that no follower is likely to need."""
         if point.index <= self.snapshot.index:
             return
         self.snapshot = point
@@ -198,8 +198,8 @@ class RaftState:
 class Log:
     """The entries from ``base_index`` + 1 to ``last_index``. A snapshot replaces the earlier ones.
 
-    All payloads are in one list; separate lists tell where each section of one term and kind begins. So an entry costs
-    only its place in the list, and messages, files and the state machine get slices of it.
+    All payloads are in one list; separate lists record where each section of one term and kind begins. So an entry
+    costs only its slot in the list, and messages, files and the state machine get slices of it.
     """
 
     __slots__ = ("_firsts", "_kinds", "_payloads", "base_index", "base_term", "last_index", "last_term", "size_bytes")
@@ -287,11 +287,11 @@ class Log:
         sizes = list(accumulate(len(payload) + ENTRY_BYTES for payload in payloads))
         return first + max(bisect_right(sizes, limit_bytes), 1)
 
-    def count_known(self, first: int, run: EntryBatch) -> int:
-        """How many entries of a run that begins at ``first`` are in the log already."""
+    def count_known(self, first: int, batch: EntryBatch) -> int:
+        """How many entries of a batch that begins at ``first`` are in the log already."""
         index = first
-        end = first + len(run.payloads)
-        while index < end and (index <= self.base_index or self.term_at(index) == run.term):
+        end = first + len(batch.payloads)
+        while index < end and (index <= self.base_index or self.term_at(index) == batch.term):
             index += 1
         return index - first
 
@@ -354,19 +354,19 @@ class DiskState:
         return self._token
 
     def truncated(self, first: int) -> None:
-        """Note that the log was truncated at ``first``: the disk's entries from there on no longer belong to it."""
+        """Record that the log was truncated at ``first``: the disk's entries from there on no longer belong to it."""
         self.stable = min(self.stable, first - 1)
         self.written = min(self.written, first - 1)
         for write in self._writes:
             write.last = min(write.last, first - 1)
 
     def covered(self, index: int) -> None:
-        """Note that a snapshot on the disk covers everything up to ``index``."""
+        """Record that a snapshot on the disk covers everything up to ``index``."""
         self.stable = max(self.stable, index)
         self.written = max(self.written, index)
 
     def restarted(self, index: int) -> None:
-        """Note that the disk has a snapshot up to ``index``, and no log."""
+        """Record that the disk has a snapshot up to ``index``, and no log."""
         self.stable = self.written = self._end = index
         for write in self._writes:
             write.last = min(write.last, index)

@@ -129,20 +129,20 @@ class RaftLogEnd(NamedTuple):
     entries: Number
 
 
-def count_entries(runs: Iterable[EntryBatch]) -> int:
-    return sum([len(run.payloads) for run in runs])
+def count_entries(batches: Iterable[EntryBatch]) -> int:
+    return sum([len(batch.payloads) for batch in batches])
 
 
-def numbered(first: int, runs: Iterable[EntryBatch]) -> Iterator[tuple[int, int, EntryKind, bytes]]:
+def numbered(first: int, batches: Iterable[EntryBatch]) -> Iterator[tuple[int, int, EntryKind, bytes]]:
     """The single entries: index, term, kind, payload."""
-    for term, kind, payloads in runs:
+    for term, kind, payloads in batches:
         for index, payload in enumerate(payloads, first):
             yield index, term, kind, payload
         first += len(payloads)
 
 
 def grouped(entries: Iterable[tuple[int, int, bytes]]) -> tuple[EntryBatch, ...]:
-    """Group single entries (term, kind, payload) into runs."""
+    """Group single entries (term, kind, payload) into batches."""
     return tuple(
         EntryBatch(term, EntryKind(kind), [payload for _, _, payload in group])
         for (term, kind), group in groupby(entries, lambda entry: entry[:2])

@@ -72,8 +72,8 @@ class Raft:
         self._last_ticket = 0  # of the last read that arrived while this node was the leader
         if self.state.configuration.electorate == (name,):
             self._role.deadline = now  # there is no other voter to wait for
-        self._told = RoleChanged(Role.FOLLOWER, self.state.term, "")
-        self._told_role: Follower | Candidate | Leader = self._role
+        self._reported = RoleChanged(Role.FOLLOWER, self.state.term, "")
+        self._reported_role: Follower | Candidate | Leader = self._role
 
     # -- requests of users ---------------------------------------------------------------------------------------------
 
@@ -194,24 +194,24 @@ class Raft:
         return (self.state.log.last_term, self.state.log.last_index) >= end
 
     @property
-    def kept(self) -> tuple[int, int]:
+    def durable_position(self) -> tuple[int, int]:
         """The term on the disk, and its last committed entry. Neither ever decreases, also not after a restart."""
         state = self.state
         return state.disk.hard_state.term, min(state.commit, state.disk.stable)
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
-    def is_snapshot_due(self, now: float, least_entries: int = 0) -> bool:
+    def is_snapshot_due(self, now: float, min_entries: int = 0) -> bool:
         """Whether the log has grown enough for a snapshot. None is due while a peer is receiving the last one.
 
-        A large state machine passes ``least_entries``, so that each entry's share of a snapshot stays small.
+        A large state machine passes ``min_entries``, so that each entry's share of a snapshot stays small.
         """
         state = self.state
         role = self._role
         settings = state.settings
         waiting = state.commit - state.snapshot.index
         is_large = state.log.size_bytes > settings.snapshot_bytes
-        is_due = waiting >= max(settings.snapshot_entries, least_entries) or (waiting > 0 and is_large)
+        is_due = waiting >= max(settings.snapshot_entries, min_entries) or (waiting > 0 and is_large)
         return is_due and not (isinstance(role, Leader) and role.is_sending_snapshot(now))
 
     def snapshot_point(self) -> SnapshotPoint:
@@ -219,7 +219,7 @@ class Raft:
         return self.state.snapshot_point()
 
     def snapshot_stored(self, now: float, point: SnapshotPoint, *, needs_room: bool = False) -> list[RaftEffect]:
-        """Note that a snapshot of the state machine at ``point`` is on the disk, and has replaced the last one.
+        """Record that a snapshot of the state machine at ``point`` is on the disk, and has replaced the last one.
 
         With ``needs_room``, no earlier entries are kept for followers.
         """
@@ -281,7 +281,8 @@ class Raft:
             self._last_ticket = role.reads.ticket
             if role.reads.are_open:
                 state.effects.append(ReadsLost(self._last_ticket))
-        self._role = follower = Follower(state, now)
+        follower = Follower(state, now)
+        self._role = follower
         return follower
 
     def _campaign(self, now: float, *, is_transfer: bool = False) -> None:
@@ -295,7 +296,8 @@ class Raft:
         elif is_transfer:
             self._become_candidate(now, is_transfer=True)
         else:
-            state.urgent_attempts += bool(state.urgent_attempts)
+            if state.urgent_attempts:
+                state.urgent_attempts += 1
             self._role = Candidate(state, now, is_pre_vote=True)
 
     def _become_candidate(self, now: float, *, is_transfer: bool) -> None:
@@ -315,12 +317,12 @@ class Raft:
         role = self._role
         if (isinstance(role, Candidate) and role.is_lost) or (isinstance(role, Leader) and role.is_over):
             role = self.become_follower(now, state.term)
-        told = self._told
-        if role is not self._told_role or state.term != told.term or role.leader != told.leader:
-            self._told_role = role
-            self._told = RoleChanged(self.role, state.term, role.leader)
-            if self._told != told:
-                state.effects.append(self._told)
+        reported = self._reported
+        if role is not self._reported_role or state.term != reported.term or role.leader != reported.leader:
+            self._reported_role = role
+            self._reported = RoleChanged(self.role, state.term, role.leader)
+            if self._reported != reported:
+                state.effects.append(self._reported)
         return state.take_effects()
 
     # -- messages ------------------------------------------------------------------------------------------------------
@@ -363,15 +365,16 @@ class Raft:
         is_granted = is_up_to_date and state.vote in ("", sender)
         if is_granted:
             state.vote = sender
-            # Two writes and two messages are needed before the candidate can be heard as the leader.
-            state.urgent_attempts += 2 * bool(state.urgent_attempts)
+            if state.urgent_attempts:
+                # Two writes and two messages are needed before the candidate can be heard as the leader.
+                state.urgent_attempts += 2
             self.become_follower(now, term)
         state.send_when_persisted(sender, VoteAnswer(state.group_id, state.term, is_granted, False))
 
     def _handle_vote_answer(self, now: float, sender: str, message: VoteAnswer) -> None:
         state = self.state
         role = self._role
-        asked = state.term + message.is_pre_vote
+        asked = state.term + 1 if message.is_pre_vote else state.term
         if message.term > state.term and not (message.is_pre_vote and message.is_granted):
             self.become_follower(now, message.term)
         elif not isinstance(role, Candidate) or role.is_pre_vote != message.is_pre_vote:
@@ -406,7 +409,8 @@ class Raft:
     def follow_sender(self, now: float, sender: str, term: int) -> Follower | None:
         """Follow the sender of a leader's message.
 
-        Returns None if the sender's term is over, which it is told, or if a snapshot is replacing this node's log.
+        Returns None if the sender's term is over (it gets a ``Rejected``), or if a snapshot is replacing this node's
+        log.
         """
         state = self.state
         role = self._role
@@ -472,7 +476,7 @@ class Follower:
         self.deadline = now + self._timeout_s
 
     def hear(self, now: float, leader: str) -> None:
-        """Note a message from the leader."""
+        """Record a message from the leader."""
         if self.leader != leader or self.state.urgent_attempts:
             self.leader = leader
             self.state.urgent_attempts = 0
@@ -501,9 +505,9 @@ class Follower:
             state.send(self.leader, Rejected(state.group_id, state.term, self._round, previous, *hint))
             return
         first = previous + 1
-        for run in message.batches:
-            state.merge(first, run)
-            first += len(run.payloads)
+        for batch in message.batches:
+            state.merge(first, batch)
+            first += len(batch.payloads)
         self._agreed = max(self._agreed, previous + count_entries(message.batches))
         if min(message.commit, self._agreed) > state.commit:
             state.commit_to(min(message.commit, self._agreed))
@@ -512,13 +516,13 @@ class Follower:
             self.answer()
 
     def drop_after(self, index: int) -> None:
-        """Drop later entries, of which no leader was told. It sends them again."""
+        """Drop later entries, which were not reported to any leader. The leader sends them again."""
         if index < self.state.log.last_index:
             self.state.truncate(index + 1)
             self._agreed = min(self._agreed, index)
 
     def agreed_up_to(self, index: int) -> None:
-        """Note that the log, or a snapshot that replaces it, has everything up to ``index``, which is committed."""
+        """Record that the log, or a snapshot that replaces it, has everything up to ``index``, which is committed."""
         self._agreed = max(self._agreed, index)
         self._must_answer = True
         self.answer()
@@ -546,7 +550,7 @@ class Candidate:
         self.state = state
         self.votes: dict[str, bool] = {}
         self.count_own_vote()
-        term = state.term + is_pre_vote
+        term = state.term + 1 if is_pre_vote else state.term
         last_index = state.log.last_index
         last_term = state.log.last_term
         request = VoteRequest(state.group_id, term, last_index, last_term, is_pre_vote, is_transfer)

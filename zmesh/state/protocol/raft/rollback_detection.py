@@ -1,4 +1,4 @@
-"""What the members of a group remember of each other's disks, so that one whose disk was set back can be told.
+"""Detects a member whose disk was rolled back, from what the other members remember of that disk.
 
 Raft relies on each member to keep its term, its vote and its log. An older copy of its disk looks like a member that is
 only behind. But other members have heard of starts and of entries that the copy lacks (docs/spec/09-raft.md, 7).
@@ -30,15 +30,21 @@ History = Annotated[
 HistoryTable = Annotated[dict[NodeName, History], Meta(max_length=MAX_MEMBERS)]
 
 
-def covers(history: History, mark: DiskPosition) -> bool:
-    """Whether a disk with this history has everything that it had at ``mark``, as far as the history goes back."""
-    if mark.start < history[0].start:
+def covers(history: History, position: DiskPosition) -> bool:
+    """Whether a disk with this history has everything that it had at ``position``, as far as the history goes back."""
+    if position.start < history[0].start:
         return True
-    return any(one.start == mark.start and one.term >= mark.term and one.entries >= mark.entries for one in history)
+    return any(
+        one.start == position.start and one.term >= position.term and one.entries >= position.entries for one in history
+    )
 
 
 class RollbackDetector:
-    """The history of this member's disk, and those that it has heard of other members."""
+    """The history of this member's disk, and those that it has heard of other members.
+
+    A history lists how far a disk had come in each of its last starts. Members attach their tables of histories to Raft
+    messages. If a table shows this disk further than it is, the disk was rolled back, and the member must not vote.
+    """
 
     def __init__(self, name: str, stored: Mapping[str, History], term: int, last_index: int) -> None:
         """``term`` and ``last_index`` are those on the disk at this start."""
@@ -49,7 +55,7 @@ class RollbackDetector:
         self._found = term, last_index
         before = stored.get(name, ())
         self.is_log_older = bool(before) and (before[-1].term > term or before[-1].entries > last_index)
-        # The last start may have come further than it has stored here, and have told the others.
+        # The last start may have come further than it has stored here, and have reported that to the others.
         self._own = (*before[:-1], DiskPosition(before[-1].start, term, last_index)) if before else ()
         self._has_begun = False
 
@@ -60,7 +66,7 @@ class RollbackDetector:
         self.version += 1
 
     def reached(self, term: int, index: int) -> None:
-        """Note that the disk has this term, and the committed entries up to ``index``."""
+        """Record that the disk has this term, and the committed entries up to ``index``."""
         last = self._own[-1] if self._has_begun else None
         if last is not None and (term > last.term or index > last.entries):
             self._own = (*self._own[:-1], DiskPosition(last.start, max(term, last.term), max(index, last.entries)))
@@ -77,20 +83,24 @@ class RollbackDetector:
         """Whether another member's table shows that this disk has lost something."""
         if self._name not in table:
             return False
-        mark = table[self._name][-1]
+        position = table[self._name][-1]
         if self._own:
-            return not covers(self._own, mark)
-        return mark.term > self._found[0] or mark.entries > self._found[1]
+            return not covers(self._own, position)
+        return position.term > self._found[0] or position.entries > self._found[1]
 
     def merge(self, sender: str, table: Mapping[str, History]) -> None:
-        """Take the later histories. Of two that contradict each other keep the earlier: it proves the set-back."""
-        for name, told in table.items():
+        """Take the later histories. Of two that contradict each other keep the earlier: it proves the rollback."""
+        for name, reported in table.items():
             known = self._others.get(name)
-            if name == self._name or (known is not None and covers(known, told[-1])):
+            if name == self._name or (known is not None and covers(known, reported[-1])):
                 continue
-            if known is None or covers(told, known[-1]) or (name != sender and told[-1].start < known[-1].start):
-                self._others[name] = told
-                self.has_new_start |= known is None or known[-1].start != told[-1].start
+            if (
+                known is None
+                or covers(reported, known[-1])
+                or (name != sender and reported[-1].start < known[-1].start)
+            ):
+                self._others[name] = reported
+                self.has_new_start |= known is None or known[-1].start != reported[-1].start
                 self.version += 1
         while len(self._others) >= MAX_MEMBERS:
             del self._others[min(self._others, key=lambda name: self._others[name][-1].start)]

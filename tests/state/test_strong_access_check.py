@@ -37,7 +37,9 @@ from zmesh.state.protocol.kv_store import (
 from zmesh.state.strong.access_check import PLACING, StrongAccessCheck, needs_of
 from zmesh.state.strong.store import enter
 
-READ, WRITE, LOCK = Act.READ, Act.WRITE, Act.LOCK
+READ = Act.READ
+WRITE = Act.WRITE
+LOCK = Act.LOCK
 POLICY = read_policy(
     b"""
 must-be-sealed = ["secrets.>"]
@@ -114,7 +116,8 @@ def submit(*commands: object) -> SubmitCommands:
 
 
 def test_one_command_that_is_not_allowed_stops_the_message() -> None:
-    allowed, other = enter("~lock/washing/", 5), enter("~lock/doors/", 5)
+    allowed = enter("~lock/washing/", 5)
+    other = enter("~lock/doors/", 5)
     assert guard().is_allowed("phone", submit(GrantLease(1000), SessionCommand(5, 1, 1, allowed)))
     refused = submit(allowed, SessionCommand(5, 1, 1, other))
     assert guard().is_allowed("phone", refused) is False
@@ -137,7 +140,8 @@ def does(*operations):
 
 
 def test_reads_and_watches_need_all_keys_that_they_cover():
-    hall, door = encode_command(does(Get("rooms.hall"))), encode_command(does(Get("door")))
+    hall = encode_command(does(Get("rooms.hall")))
+    door = encode_command(does(Get("door")))
     assert guard().is_allowed("phone", SubmitReads(1, [hall])) is True
     assert guard().is_allowed("phone", SubmitReads(1, [hall, door])) is False
     assert guard().is_allowed("phone", WatchKeys(1, "rooms.hall", False, 0)) is True
@@ -167,7 +171,7 @@ def test_a_value_that_must_be_sealed_is_refused_in_either_branch(txn):
     assert guard().is_allowed("sensor", submit(does(Put("secrets.a", MAGIC)))) is True
 
 
-def test_only_a_node_that_may_keep_shared_state_places_it():
+def test_only_a_node_that_may_store_shared_state_changes_its_placement():
     placing = does(Put("~placement", b""))
     assert guard("phone").is_allowed("hub", submit(placing)) is True
     assert guard().is_allowed("sensor", submit(placing)) is False

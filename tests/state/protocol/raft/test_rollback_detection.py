@@ -1,4 +1,4 @@
-"""What members remember of each other's disks shows a set-back, and accuses no ordinary restart."""
+"""What members remember of each other's disks shows a rollback, and accuses no ordinary restart."""
 
 import pytest
 
@@ -17,7 +17,7 @@ def started(stored, start, term=2, last_index=9):
     ("remembered", "is_forgotten"),
     [
         (DiskPosition(10, 1, 5), False),
-        (DiskPosition(20, 2, 9), False),  # told, and not stored in the history before the power failed
+        (DiskPosition(20, 2, 9), False),  # reported, and not stored in the history before the power failed
         (DiskPosition(3, 9, 99), False),  # before the history begins, as before an admission
         (DiskPosition(20, 2, 10), True),
         (DiskPosition(20, 3, 7), True),
@@ -47,8 +47,9 @@ def test_member_that_was_away_for_many_starts_accuses_nobody():
 
 
 @pytest.mark.parametrize("sender", ["a", "c"])
-def test_later_start_of_a_disk_that_was_set_back_does_not_erase_the_proof(sender):
-    proof, restored = started(STORED, 30).table(with_own=True), started(STORED, 40)
+def test_later_start_of_a_disk_that_was_rolled_back_does_not_erase_the_proof(sender):
+    proof = started(STORED, 30).table(with_own=True)
+    restored = started(STORED, 40)
     witness = RollbackDetector("b", proof, 0, 0)
     witness.merge(sender, restored.table(with_own=True))
     assert restored.has_forgotten(witness.table(with_own=False))

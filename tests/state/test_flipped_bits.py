@@ -33,7 +33,8 @@ def flipped(path: Path, whole: bytes) -> Iterator[tuple[Path, str]]:
         if offset in VERSION_BYTES:
             continue
         damaged = bytearray(whole)
-        damaged[offset] ^= 1 << (bit := choice.randrange(8))
+        bit = choice.randrange(8)
+        damaged[offset] ^= 1 << bit
         shutil.rmtree(path, ignore_errors=True)
         path.mkdir()
         (path / "j").write_bytes(damaged)
@@ -145,7 +146,7 @@ def test_without_minding_where_a_row_was_a_shard_is_served_that_lacks_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its context covers the item that has moved away: all replicas would remove it."""
-    monkeypatch.setattr(shards, "is_placed", lambda place, checksum: True)
+    monkeypatch.setattr(shards, "has_intact_key", lambda place, checksum: True)
     filled(tmp_path / "j")
     raw(tmp_path / "j", MOVED)
     _, found, incomplete, _ = weak_content(tmp_path / "j")

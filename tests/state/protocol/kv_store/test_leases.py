@@ -46,8 +46,10 @@ class World:
     """``violations``: how often the lease ended while its holder relied on it. ``ended``: how often it did at all."""
 
     def __init__(self, seed: int, rules: Rules) -> None:
-        self.random, self.rules = Random(seed), rules
-        self.now, self.order = 0.0, 0
+        self.random = Random(seed)
+        self.rules = rules
+        self.now = 0.0
+        self.order = 0
         self.agenda: list[tuple[float, int, Callable[[], None]]] = []
         self.store = KeyValueStore()
         self.store.apply(1, GrantLease(int(TTL_S * 1000)))
@@ -202,7 +204,7 @@ def test_an_expire_that_was_lost_is_proposed_again_until_it_is_applied() -> None
     assert not leases.renew(9.0, 1)
 
 
-def test_many_that_are_due_go_in_turns() -> None:
+def test_many_due_leases_expire_in_batches() -> None:
     leases = LeaseTimers(0.0, dict.fromkeys(range(1, 2 * DUE_AT_ONCE + 2), 1))
     assert [len(leases.due(1.0)) for _ in range(4)] == [DUE_AT_ONCE, DUE_AT_ONCE, 1, 0]
 

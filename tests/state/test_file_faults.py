@@ -41,7 +41,8 @@ def test_a_torn_log_gives_what_was_committed_before(
         store.put([3, 4], size=10)
         settle(journal)
         copy = copy_of(path, quick_directory / "copy")
-    main, log = copy.read_bytes(), Path(f"{copy}-wal").read_bytes()
+    main = copy.read_bytes()
+    log = Path(f"{copy}-wal").read_bytes()
     torn = quick_directory / "torn"
     for cut in range(begin, len(log) + 1):
         if cut % 3 and (cut - begin + 1) % FRAME_BYTES > 26:
@@ -79,9 +80,7 @@ def marks_of(store: Store) -> set[str]:
 
 
 @each_state
-def test_a_start_killed_between_setting_aside_and_making_anew_leaves_the_same(
-    tmp_path: Path, kind: type[Store]
-) -> None:
+def test_a_start_killed_between_setting_aside_and_recreating_leaves_the_same(tmp_path: Path, kind: type[Store]) -> None:
     (tmp_path / "j.corrupt-1").write_bytes(b"what there was")
     with opened(tmp_path / "j", schema=kind.schema) as journal:
         assert marks_of(kind(journal))
@@ -89,7 +88,7 @@ def test_a_start_killed_between_setting_aside_and_making_anew_leaves_the_same(
         assert not marks_of(kind(journal))
 
 
-# Two transactions of three, each told before the next. There is one process for each sync, so the package is taken
+# Two transactions of three, each confirmed before the next. There is one process for each sync, so the package is taken
 # without all that it exports, which takes longer to import than this takes.
 WRITER = """
 import os, sys, threading, types
@@ -113,7 +112,7 @@ os.write(1, b"end\\n")
 
 
 def killed_at(path: Path, name: str, count: int) -> int | None:
-    """Kill the writer as it is about to sync for the so-manieth time; what it was told, None if it lived."""
+    """Kill the writer as it is about to sync for the so-manieth time; what was confirmed to it, None if it lived."""
     inject = ("-e", "trace=fdatasync,fsync", "-e", f"inject=fdatasync,fsync:signal=KILL:when={count}")
     child = in_a_child(WRITER, path, name, prefix=("strace", "-f", "-o", os.devnull, *inject))
     out, err = child.communicate(timeout=120)
@@ -126,8 +125,9 @@ def killed_at(path: Path, name: str, count: int) -> int | None:
 @pytest.mark.slow
 @pytest.mark.skipif(not can_trace(), reason="strace is not installed, or may not trace")
 @pytest.mark.parametrize("name", ["weak", "strong"])
-def test_what_was_told_is_there_after_a_kill_at_every_sync(quick_directory: Path, name: str) -> None:
-    kind, points = KINDS[name], 0
+def test_confirmed_writes_survive_a_kill_at_every_sync(quick_directory: Path, name: str) -> None:
+    kind = KINDS[name]
+    points = 0
     while True:
         path = quick_directory / f"j-{points}"
         with opened(path, schema=kind.schema):

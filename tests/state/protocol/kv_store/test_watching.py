@@ -1,4 +1,4 @@
-"""Events since a revision, who has to be told of one, and the order of keys behind ranges."""
+"""Events since a revision, the watchers to notify of one, and the order of keys behind ranges."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def test_a_watcher_gets_what_it_watches_from_where_it_was() -> None:
     assert seen(5, Range("")) == []
 
 
-def test_old_events_go_and_whoever_wants_them_is_told() -> None:
+def test_old_events_are_dropped_and_reported_as_compacted() -> None:
     history = EventHistory(0)
     for revision in range(1, HISTORY_EVENTS + 11):
         history.add(event(revision))
@@ -74,8 +74,9 @@ def test_large_values_go_earlier() -> None:
     st.lists(st.tuples(st.integers(0, 5), st.one_of(st.builds(Get, TEXTS), st.builds(Range, TEXTS)) | st.none())),
     TEXTS,
 )
-def test_whoever_watches_a_key_is_found(steps: list[tuple[int, Read | None]], key: str) -> None:
-    watchers, expected = Watchers(), dict[int, Read]()
+def test_every_watcher_of_a_key_is_found(steps: list[tuple[int, Read | None]], key: str) -> None:
+    watchers = Watchers()
+    expected = dict[int, Read]()
     for watcher, watched in steps:
         watchers.remove(watcher)
         expected.pop(watcher, None)
@@ -97,7 +98,8 @@ def test_keys_are_in_order(block: int, monkeypatch: pytest.MonkeyPatch) -> None:
     @given(st.lists(TEXTS.filter(bool), max_size=40), TEXTS, TEXTS)
     @settings(max_examples=40)
     def check(keys: list[str], prefix: str, after: str) -> None:
-        ordered, expected = OrderedKeys(), dict[str, None]()
+        ordered = OrderedKeys()
+        expected = dict[str, None]()
         for key in keys:
             if key in expected:
                 ordered.remove(key)
@@ -112,7 +114,8 @@ def test_keys_are_in_order(block: int, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_history_that_many_watches_search_gives_the_same_changes() -> None:
-    history, events = EventHistory(0), []
+    history = EventHistory(0)
+    events = []
     for revision in range(1, 1200):
         for key in (f"{revision % 7}/{revision % 3}", f"{revision % 5}"):
             events.append(event(revision, key))

@@ -1,4 +1,4 @@
-"""Copies that are made while commits go on, and what a restored one must not take for granted."""
+"""Copies that are made while commits continue, and what a restored one must not take for granted."""
 
 from __future__ import annotations
 
@@ -29,7 +29,9 @@ class Busy:
     """Stores one number after the other: each commit submits the next, so the journal is never without work."""
 
     def __init__(self, store: Store, first: int) -> None:
-        self.store, self.last, self.is_over = store, first - 1, False
+        self.store = store
+        self.last = first - 1
+        self.is_over = False
         self.ended = threading.Event()
 
     def __call__(self, value: Any, error: Exception | None) -> None:
@@ -42,10 +44,11 @@ class Busy:
 
 
 @each_kind
-def test_a_copy_is_whole_and_commits_go_on_meanwhile(
+def test_a_copy_is_whole_and_commits_continue_meanwhile(
     quick_directory: Path, kind: type[Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    commits, copy = [], Journal.copy
+    commits = []
+    copy = Journal.copy
 
     def counted(self: Journal, target: Any) -> Exception | None:
         commits.append(self.commits)
@@ -75,7 +78,8 @@ def test_a_copy_is_whole_and_commits_go_on_meanwhile(
 
 def test_a_journal_that_is_closed_leaves_no_half_copy(quick_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(journals, "COPIED_PAGES", 1)
-    began, errors = threading.Event(), []
+    began = threading.Event()
+    errors = []
     journal = Journal(quick_directory / "j", MESSAGES_FILE)
     OutboxTable(journal)
 
@@ -177,7 +181,8 @@ def test_a_restored_log_can_be_the_begin_of_a_new_group(tmp_path: Path) -> None:
 @each_kind
 def test_an_incomplete_copy_changes_nothing(tmp_path: Path, kind: type[Store]) -> None:
     copy = copied(tmp_path, kind)
-    whole, before = copy.read_bytes(), (tmp_path / "j").read_bytes()
+    whole = copy.read_bytes()
+    before = (tmp_path / "j").read_bytes()
     for content in (b"", b"hello", whole[:-8192], whole[:100] + bytes(8000) + whole[8100:]):
         copy.write_bytes(content)
         with pytest.raises(JournalError, match="take another one"):
@@ -207,7 +212,8 @@ def test_a_copy_with_a_damaged_table_of_contents_is_refused(tmp_path: Path, kind
 
 def test_a_copy_with_a_damaged_row_is_refused(tmp_path: Path) -> None:
     for kind, table in (("weak", "items"), ("strong", "entries")):
-        (directory := tmp_path / kind).mkdir()
+        directory = tmp_path / kind
+        directory.mkdir()
         copy = copied(directory, KINDS[kind])
         raw(copy, f"UPDATE {table} SET {'blob' if kind == 'weak' else 'data'} = x'00'")  # noqa: S608  # names of ours
         with pytest.raises(JournalError, match=r"fail.* checksum.*take another one"):

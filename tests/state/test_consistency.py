@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from zmesh.errors import ProtocolViolation
 from zmesh.state.consistency import (
     CAUSES_BYTES,
-    NOTE_BYTES,
+    PART_BYTES,
     CausalPast,
     decode_causes,
     encode_causes,
@@ -37,10 +37,11 @@ def test_a_hundred_and_fifty_nodes_that_write_everywhere_find_room_in_a_value() 
 @pytest.mark.parametrize("shards", [1, 2, pytest.param(64, marks=pytest.mark.slow)])
 def test_however_much_was_seen_goes_ahead_of_messages(shards: int) -> None:
     vectors = {shard: {f"node-{n}~0123abcd": 1 << 40 for n in range(5000)} for shard in range(shards)}
-    notes, seen = list(encode_causes_in_frames(vectors)), CausalPast()
-    assert max(map(len, notes)) <= NOTE_BYTES
-    for note in notes:
-        seen.add(decode_causes(note))
+    parts = list(encode_causes_in_frames(vectors))
+    seen = CausalPast()
+    assert max(map(len, parts)) <= PART_BYTES
+    for part in parts:
+        seen.add(decode_causes(part))
     assert seen.vectors == vectors
 
 

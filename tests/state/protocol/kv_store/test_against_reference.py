@@ -72,7 +72,8 @@ LOGS = st.lists(COMMANDS, max_size=30).map(lambda commands: [GrantLease(1), Gran
 @given(LOGS)
 @settings(max_examples=66)
 def test_it_answers_as_the_reference_does(log: list[Command]) -> None:
-    store, reference = KeyValueStore(), Reference()
+    store = KeyValueStore()
+    reference = Reference()
     for index, command in enumerate(log, 1):
         assert store.apply(index, command) == reference.apply(command)
         assert store.revision == reference.revision
@@ -92,7 +93,8 @@ def events_of(store: KeyValueStore) -> tuple[KeyValue, ...]:
 @given(LOGS, st.integers(0, 32))
 @settings(max_examples=40)
 def test_a_replica_made_of_a_snapshot_is_like_one_that_read_the_whole_log(log: list[Command], cut: int) -> None:
-    whole, other = KeyValueStore(), KeyValueStore()
+    whole = KeyValueStore()
+    other = KeyValueStore()
     for index, command in enumerate(log, 1):
         if index - 1 == cut:
             other = load_snapshot(other.freeze().pieces())
@@ -106,7 +108,8 @@ def test_a_snapshot_does_not_see_what_is_applied_after_it(log: list[Command], la
     store = KeyValueStore()
     for index, command in enumerate(log, 1):
         store.apply(index, command)
-    before, frozen = list(store.freeze().pieces()), store.freeze()
+    before = list(store.freeze().pieces())
+    frozen = store.freeze()
     for index, command in enumerate(later, len(log) + 1):
         store.apply(index, command)
     assert list(frozen.pieces()) == before
@@ -122,7 +125,8 @@ def test_without_an_order_replicas_end_leases_in_different_ways(monkeypatch: pyt
     ]
 
     def ends(log: list[Command]) -> list[list[str]]:
-        whole, other = KeyValueStore(), KeyValueStore()
+        whole = KeyValueStore()
+        other = KeyValueStore()
         for index, command in enumerate(log, 1):
             if isinstance(command, ExpireLeases):
                 other = load_snapshot(other.freeze().pieces())

@@ -16,7 +16,7 @@ from zmesh.state.protocol.anti_entropy import (
     Observe,
     Push,
     ReadAnswer,
-    ReplicaTransfer,
+    ReplicaIdTransfer,
     ShardDigest,
     ShardPage,
 )
@@ -43,7 +43,8 @@ nodes = ["radio"]
 may.subscribe-to = ["news"]
 """
 )
-OWN, OTHERS = Dot("phone/2~ab", 1), Dot("hub~cd", 7)
+OWN = Dot("phone/2~ab", 1)
+OTHERS = Dot("hub~cd", 7)
 
 
 class Everybody:
@@ -108,16 +109,16 @@ def test_what_it_has_seen_of_others_does_not_count(guard: WeakAccessCheck) -> No
 
 def test_a_name_to_write_in_is_neither_given_nor_taken(guard: WeakAccessCheck) -> None:
     assert guard.admit("phone", Observe(3, True)) == Observe(3, False)
-    assert guard.admit("phone", ReplicaTransfer(3, OTHERS)) is None
+    assert guard.admit("phone", ReplicaIdTransfer(3, OTHERS)) is None
 
 
 @pytest.mark.parametrize("message", [Observe(3, False), push("rooms.hall", OWN)])
-def test_who_may_neither_read_nor_write_gets_nothing(guard: WeakAccessCheck, message: Message) -> None:
+def test_a_node_that_may_neither_read_nor_write_gets_nothing(guard: WeakAccessCheck, message: Message) -> None:
     assert guard.admit("radio", message) is None
     assert not guard.may_have("radio")
 
 
-def test_who_has_kept_copies_hands_them_over_first(guard: WeakAccessCheck, now: list[float]) -> None:
+def test_a_former_replica_hands_its_copies_over_first(guard: WeakAccessCheck, now: list[float]) -> None:
     guard.policy_changed(["phone"])
     message = push("doors.front", OTHERS)
     assert guard.admit("phone", message) == message
@@ -127,7 +128,7 @@ def test_who_has_kept_copies_hands_them_over_first(guard: WeakAccessCheck, now: 
 
 
 def test_a_node_that_only_reads_gets_copies_and_changes_nothing(guard):
-    assert (guard.may_have("screen"), guard.may_keep("screen")) == (True, False)
+    assert (guard.may_have("screen"), guard.may_replicate("screen")) == (True, False)
     assert guard.admit("screen", push("rooms.hall", Dot("screen~ab", 1), OTHERS)) == Push(3, (), 0, ())
 
 
@@ -158,5 +159,6 @@ def test_a_page_lists_the_writes_of_others_without_their_values(guard):
 def test_an_observed_policy_takes_nothing_away():
     access = AccessControl("hub", Everybody(), lambda node, certificate: ())
     access.install(POLICY, is_observing=True)
-    guard, message = WeakAccessCheck(access, lambda: 0.0, lambda shard, key: []), push("doors.front", OTHERS)
+    guard = WeakAccessCheck(access, lambda: 0.0, lambda shard, key: [])
+    message = push("doors.front", OTHERS)
     assert (guard.is_open, guard.admit("radio", message)) == (True, message)

@@ -51,7 +51,7 @@ def test_a_shard_is_dropped_by_itself_and_its_counter_may_stay(tmp_path: Path) -
     assert found == {6: whole, 7: StoredShard(b"mine: 5", {}), 8: whole, 63: StoredShard(b"", {})}
 
 
-def test_a_shard_of_a_lost_file_is_incomplete_until_it_is_mended(tmp_path: Path) -> None:
+def test_a_shard_of_a_lost_file_is_incomplete_until_it_is_marked_complete(tmp_path: Path) -> None:
     (tmp_path / "j").write_bytes(b"hello")
     with opened(tmp_path / "j", schema=SHARDS_FILE) as journal:
         store = Shards(journal)

@@ -1,4 +1,4 @@
-"""The strong store's file: ``RaftLog`` and its ``Snapshots``."""
+"""The strong store's file: ``RaftLog`` and its ``SnapshotTable``."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_a_log_has_neither_holes_nor_entries_twice(tmp_path: Path) -> None:
     assert [type(error) for error in told.errors] == [InternalError] * 2
 
 
-def test_a_snapshot_takes_the_place_of_the_log_that_it_has(tmp_path: Path) -> None:
+def test_a_snapshot_replaces_the_entries_that_it_contains(tmp_path: Path) -> None:
     with opened(tmp_path / "j", schema=RAFT_FILE) as journal:
         log = RaftLog(journal)
         log.write(entries(1, 2), hard_state=STATE)
@@ -98,9 +98,7 @@ def test_a_snapshot_takes_the_place_of_the_log_that_it_has(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(("last_index", "last_term"), [(20, 5), (4, 2)], ids=["ahead", "other history"])
-def test_a_snapshot_of_what_the_log_has_not_takes_the_place_of_all(
-    tmp_path: Path, last_index: int, last_term: int
-) -> None:
+def test_a_snapshot_beyond_the_log_replaces_the_whole_log(tmp_path: Path, last_index: int, last_term: int) -> None:
     with opened(tmp_path / "j", schema=RAFT_FILE) as journal:
         log = RaftLog(journal)
         log.write(entries(1, 9), hard_state=STATE)
@@ -113,7 +111,8 @@ def test_a_snapshot_of_what_the_log_has_not_takes_the_place_of_all(
 def test_entries_are_written_again_just_after_a_snapshot_has_overtaken_them(tmp_path: Path) -> None:
     """Their first write has failed on a full disk, and the node has not heard yet that its snapshot is stored."""
     with opened(tmp_path / "j", schema=RAFT_FILE) as journal:
-        log, told = RaftLog(journal), Told()
+        log = RaftLog(journal)
+        told = Told()
         log.write(entries(1, 3, term=5), hard_state=STATE)
         own = snapshot(log, 7, 5, b"one")
         log.write(entries(4, 9, term=5), truncate_from=4, done=told)
@@ -132,7 +131,8 @@ def test_a_second_snapshot_of_the_same_entry_keeps_the_log(tmp_path: Path) -> No
             assert log.load_now() == StoredLog(STATE, stored, entries(last_index + 1, 9))
 
 
-COMES, MADE = [b"comes 0", b"comes 1"], [b"made"]
+COMES = [b"comes 0", b"comes 1"]
+MADE = [b"made"]
 
 
 @pytest.mark.parametrize(("own", "present", "pieces"), [(5, 7, COMES), (8, 8, MADE)], ids=["earlier", "later"])
@@ -154,7 +154,7 @@ def test_two_snapshots_at_the_same_time_do_not_mix(tmp_path: Path, own: int, pre
             assert [log.incoming.piece_now(stored, piece) for piece in range(len(pieces))] == pieces
 
 
-def test_a_snapshot_that_lacks_a_piece_takes_no_place(tmp_path: Path) -> None:
+def test_a_snapshot_that_lacks_a_piece_replaces_nothing(tmp_path: Path) -> None:
     told = Told()
     with opened(tmp_path / "j", schema=RAFT_FILE) as journal:
         log = RaftLog(journal)
@@ -194,7 +194,8 @@ def damaged(path: Path) -> Path:
 
 
 def test_a_damaged_log_is_used_again_once_it_was_reset(tmp_path: Path) -> None:
-    told, admitted = Told(), StoredHardState(9, "leader", 0, b"group", "me")
+    told = Told()
+    admitted = StoredHardState(9, "leader", 0, b"group", "me")
     path = damaged(tmp_path / "j")
     for losses in ({"corrupt_log": 1}, {}):
         with opened(path, schema=RAFT_FILE) as journal:
@@ -236,7 +237,7 @@ def test_damage_is_no_basis_of_a_new_group(tmp_path: Path) -> None:
 
 
 def test_without_the_mark_a_vote_is_given_a_second_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The file that takes a lost one's place knows no vote: stored in it, a second one of that term would be sent."""
+    """The file that replaces a lost one knows no vote: stored in it, a second one of that term would be sent."""
     told = Told()
     (tmp_path / "j").write_bytes(b"lost")
     with opened(tmp_path / "j", schema=RAFT_FILE) as journal:

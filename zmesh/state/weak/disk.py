@@ -1,0 +1,176 @@
+"""The disk of the weak store: a SQLite file on a node, memory on a client, or a disk of the simulator.
+
+``ShardsDisk`` is what the store needs from any of them. It takes commits of whole shards, and writes in the background.
+``tables.py`` has the SQL behind ``FileDisk``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final, Protocol
+
+from zmesh.base.sqlite.files import JournalLoss
+from zmesh.base.sqlite.journal import Journal
+from zmesh.errors import JournalError
+from zmesh.state.protocol.anti_entropy_codec import decode_context, decode_items, encode_context, encode_items
+from zmesh.state.protocol.crdt import SHARDS, CausalContext, Commit, Shard, key_of_row
+from zmesh.state.weak.rollback_detection import MarkerDisk, OnDone
+from zmesh.state.weak.tables import SHARDS_FILE, ShardChange, Shards
+
+ID_CHARS: Final = 8  # hex digits of the file's id in a replica id
+
+
+def fresh_replica_id(node_id: str, incarnation: int) -> str:
+    """A replica id that only one process of a node writes under."""
+    return f"{node_id}~{incarnation:x}"
+
+
+class ShardsDisk(MarkerDisk, Protocol):
+    """Stores this node's copies. ``shards`` and ``last_counters`` have the contents that it had when it was opened."""
+
+    replica_id: str  # the name under which this node writes
+    is_ephemeral: bool  # it stores nothing beyond the end of the process
+    shards: dict[int, Shard]
+    last_counters: dict[int, int]  # of shards that were dropped
+    incomplete: Mapping[int, str]  # shards that may lack acknowledged writes, with the reason
+
+    def store(self, commits: Mapping[int, Commit], dropped: Mapping[int, int], on_done: OnDone) -> None:
+        """Write all changes in one transaction. ``dropped`` has the last counters of shards to delete."""
+
+    def mark_complete(self, shard: int) -> None:
+        """Mark a shard as complete: it has all writes again that this node ever acknowledged."""
+
+    def scrub(self, on_done: OnDone, *, rewrites: bool) -> None:
+        """See ``Journal.scrub``."""
+
+    def close(self) -> None:
+        """Wait until everything is written, and close. Blocks."""
+
+
+class ShardsStorage(Protocol):
+    """The location of a ``ShardsDisk``, which may not exist yet. Its ``str`` is shown to the user."""
+
+    def exists(self) -> bool:
+        """Whether this node has stored something before."""
+
+    def open(self, node_id: str, call: Callable[..., object], on_loss: Callable[[JournalLoss], None]) -> ShardsDisk:
+        """Open the disk, or create it. ``call`` runs the callbacks of finished writes on the event loop's thread.
+
+        Blocks. Raises ``JournalError``.
+        """
+
+
+class MemoryDisk:
+    """The ``ShardsDisk`` of a client: it stores nothing, so each start of the client has a new replica id."""
+
+    def __init__(self, node_id: str, incarnation: int) -> None:
+        self.replica_id = fresh_replica_id(node_id, incarnation)
+        self.marker = b""
+        self.is_ephemeral = True
+        self.shards: dict[int, Shard] = {}
+        self.last_counters: dict[int, int] = {}
+        self.incomplete: Mapping[int, str] = {}
+
+    def store(self, commits: Mapping[int, Commit], dropped: Mapping[int, int], on_done: OnDone) -> None:
+        asyncio.get_running_loop().call_soon(on_done, None)
+
+    def write_marker(self, marker: bytes, on_done: OnDone) -> None:
+        on_done(None)
+
+    def mark_complete(self, shard: int) -> None:
+        """See ``ShardsDisk``. No shard is ever incomplete."""
+
+    def scrub(self, on_done: OnDone, *, rewrites: bool) -> None:
+        on_done(None)
+
+    def close(self) -> None:
+        """See ``ShardsDisk``."""
+
+
+class FileDisk:
+    """A ``ShardsDisk`` in a file. Opening it reads everything, which blocks. Raises ``JournalError``."""
+
+    def __init__(
+        self, path: Path, node_id: str, call: Callable[..., object], on_loss: Callable[[JournalLoss], None]
+    ) -> None:
+        self.is_ephemeral = False
+        self._journal = Journal(path, SHARDS_FILE, call=call, on_loss=on_loss)
+        try:
+            self._file = Shards(self._journal)
+            self.replica_id = f"{node_id}~{self._journal.journal_id.hex()[:ID_CHARS]}"
+            self.incomplete: Mapping[int, str] = self._file.incomplete
+            self.marker = self._file.marker
+            self.shards: dict[int, Shard] = {}
+            self.last_counters: dict[int, int] = {}
+            for number in range(SHARDS):
+                stored = self._file.load_now(number)
+                if stored.context:
+                    restore(self, number, stored.context, stored.items)
+        except BaseException:
+            self._journal.close()
+            raise
+
+    def store(self, commits: Mapping[int, Commit], dropped: Mapping[int, int], on_done: OnDone) -> None:
+        """See ``ShardsDisk``. Deletes the dropped shards first, since ``commits`` may contain them again."""
+        try:
+            for number, last_counter in dropped.items():
+                self._file.drop(number, encode_context(CausalContext(), last_counter))
+            self._file.store(changes_of(commits), lambda _, error: on_done(error))
+        except JournalError as error:
+            on_done(error)
+
+    def write_marker(self, marker: bytes, on_done: OnDone) -> None:
+        try:
+            self._file.write_marker(marker, lambda _, error: on_done(error))
+        except JournalError as error:
+            on_done(error)
+
+    def mark_complete(self, shard: int) -> None:
+        if shard in self.incomplete:
+            self._file.mark_complete([shard])
+
+    def scrub(self, on_done: OnDone, *, rewrites: bool) -> None:
+        self._journal.scrub(lambda _, error: on_done(error), rewrites=rewrites)
+
+    def close(self) -> None:
+        self._journal.close()
+
+
+class StoredShards:
+    """The path of a ``FileDisk``."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+
+    def __str__(self) -> str:
+        return str(self._path)
+
+    def exists(self) -> bool:
+        return self._path.exists()
+
+    def open(self, node_id: str, call: Callable[..., object], on_loss: Callable[[JournalLoss], None]) -> FileDisk:
+        return FileDisk(self._path, node_id, call, on_loss)
+
+
+def restore(disk: ShardsDisk, number: int, stored_context: bytes, items: Mapping[str, bytes]) -> None:
+    """Decode a stored shard into ``disk.shards``, or into ``disk.last_counters`` if it was dropped."""
+    context, last_counter = decode_context(stored_context)
+    if not context and not items:
+        disk.last_counters[number] = last_counter
+        return
+    shard = disk.shards[number] = Shard(disk.replica_id, last_counter)
+    shard.restore(context, [(key_of_row(row_key), decode_items(blob)) for row_key, blob in items.items()])
+
+
+def changes_of(commits: Mapping[int, Commit]) -> list[ShardChange]:
+    """Encode commits for storage."""
+    return [
+        ShardChange(
+            number,
+            encode_context(commit.context, commit.last_counter),
+            {row.row_key: encode_items(row.items) if row.items else None for row in commit.rows},
+        )
+        for number, commit in commits.items()
+    ]

@@ -1,0 +1,166 @@
+"""Recovery of the weak store from a disk that is empty, damaged or rolled back (docs/design/10-shared-state.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.state.protocol.crdt import SHARDS, Commit, Dot, Shard
+from zmesh.state.weak.disk import MemoryDisk, ShardsDisk, fresh_replica_id
+from zmesh.state.weak.rollback_detection import DiskHistory, IncompleteShards
+from zmesh.state.weak.shard_map import ShardMap
+from zmesh.state.weak.tables import RESTORED
+
+QUORUMS: Final = "quorums"  # the source of the incident while copies catch up
+
+
+class RollbackRecovery:
+    """Keeps a node whose disk has lost data from harming the other replicas.
+
+    A virtual machine that is restored from a snapshot has forgotten two things:
+
+    - Writes that it has acknowledged. Its copies are ``incomplete``, and count for no quorum, until they have caught
+      up with enough other replicas.
+    - Dots that it has used. A dot must never identify two writes, so after a restart each shard is *unverified* until
+      another replica has confirmed the last counter. If none can, the shard is written under a fresh replica id.
+    """
+
+    def __init__(
+        self, own: str, incarnation: int, shard_map: ShardMap, wall_ms: Callable[[], int], incidents: IncidentLog
+    ) -> None:
+        self._own = own
+        self._fresh_id = fresh_replica_id(own, incarnation)
+        self._shard_map = shard_map
+        self._wall_ms = wall_ms
+        self._incidents = incidents
+        self._disk: ShardsDisk = MemoryDisk(own, incarnation)
+        self._history = DiskHistory(own, self._disk, wall_ms)
+        self._is_open = False
+        self.incomplete = IncompleteShards(own)
+        self.unverified: dict[int, bool] = {}  # shards not used since the start: whether another copy was merged
+        self._own_counters: dict[int, int] = {}  # of the disk's replica id, in shards written under the fresh one
+        self._is_behind = False  # according to the serial in the strong store, until all shards have caught up
+        self._has_reported = False
+
+    def open(self, disk: ShardsDisk) -> None:
+        """Read what the disk has recorded about its own past."""
+        self._disk = disk
+        self.incomplete.add(disk.incomplete)
+        self._history = DiskHistory(self._own, disk, self._wall_ms)
+        self.unverified = dict.fromkeys(range(SHARDS) if self._history.former else (), False)
+        self._is_open = True
+
+    def close(self) -> None:
+        """Store no further serials, because the disk is about to be closed."""
+        self._is_open = False
+
+    def synchronised(self, number: int, node_id: str) -> None:
+        """Record that this node's copy of a shard has everything that another node had."""
+        if number in self.unverified:
+            self.unverified[number] = True
+        self.incomplete.synchronised(number, node_id)
+
+    def check_rollback(self, shard: Shard) -> None:
+        """Report it, once, if another node knew dots of this node that the disk lacks."""
+        if shard.was_rolled_back and not self._has_reported:
+            self._report_rollback()
+
+    def _report_rollback(self) -> None:
+        self._has_reported = True
+        reason = (
+            "this node's files are older than its last run, as after a virtual machine was set back to a snapshot: "
+            "what it has lost of shared state comes back from other nodes. Restore copies of 'zmesh state backup' "
+            "instead"
+        )
+        self._incidents.report(IncidentKind.DISK_SET_BACK, source="", reason=reason)
+
+    # -- acknowledged writes -------------------------------------------------------------------------------------------
+
+    def check_serial(self, witnessed: int) -> None:
+        """Compare the disk's serial with the one in the strong store. Call this once, before the first epoch."""
+        if self._history.is_behind(witnessed):
+            self._is_behind = True
+            self.incomplete.add(range(SHARDS))
+
+    async def next_serial(self) -> int:
+        """Store a new serial on the disk, and return it; 0 if that is not possible now.
+
+        A disk that is behind keeps its serial, so that a restart finds it behind again.
+        """
+        if self._is_behind or not self._is_open:
+            return 0
+        return await self._history.next_serial()
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether copies lack writes that this node has acknowledged, and that other nodes may still have.
+
+        A copy that was restored together with the strong store does not count: it is all that is left of its mesh.
+        """
+        return self._is_behind or any(self._disk.incomplete.get(number) != RESTORED for number in self.incomplete)
+
+    def mark_caught_up(self, numbers: Iterable[int]) -> bool:
+        """Let these incomplete shards count for quorums again, if they have caught up. That needs an epoch.
+
+        Returns True if the recovery has just ended, so that no replica is awaited any more.
+        """
+        incomplete = self.incomplete
+        if self._shard_map.epoch is None or not incomplete:
+            return False
+        groups = self._shard_map.all_quorum_groups()
+        for number in numbers:
+            if incomplete.mark_complete(number, groups[number]):
+                self._disk.mark_complete(number)
+        awaited = {node for number in incomplete for node in incomplete.awaited(number, groups[number])}
+        if not awaited:
+            self._is_behind = False
+            self._incidents.end(IncidentKind.DISK_SET_BACK, source=QUORUMS)
+            return True
+        if self._is_behind:
+            reason = (
+                "this node's disk is empty, or older than its last run, so it does not count for QUORUM until it has "
+                f"caught up with {', '.join(sorted(awaited))}: start them. If one is lost for good, start a new node "
+                "of its name; what only it had is lost"
+            )
+            self._incidents.begin(IncidentKind.DISK_SET_BACK, source=QUORUMS, reason=reason)
+        return False
+
+    # -- used dots -----------------------------------------------------------------------------------------------------
+
+    def record_partners(self) -> None:
+        """Record on the disk which nodes may receive this node's writes, so that the next start can ask them."""
+        self._history.meet(self._shard_map.storing_candidates())
+
+    def misses_replica(self, number: int) -> bool:
+        """Whether a node is down that may be the only one to know some of this node's dots in a shard."""
+        return self._history.misses_replica(number, self._shard_map.candidates)
+
+    def choose_replica_id(self, number: int, shard: Shard, *, is_missing: bool) -> None:
+        """Switch an unverified shard to the fresh replica id, unless the stored id's last counter is confirmed.
+
+        ``is_missing`` is the result of ``misses_replica`` from before the caller waited for another copy.
+        """
+        if number not in self.unverified:
+            return
+        was_merged = self.unverified.pop(number)
+        is_unknown = not was_merged and not self._shard_map.is_alone(number)
+        if (is_missing or is_unknown) and self._history.may_write_fresh:
+            self._own_counters[number] = shard.last_counter
+            shard.continue_as(Dot(self._fresh_id, 0))
+
+    def counter_to_store(self, number: int, last_counter: int) -> int:
+        """The last counter of the disk's replica id in a shard whose copy has ``last_counter``."""
+        return self._own_counters.get(number, last_counter)
+
+    def to_store(self, number: int, commit: Commit) -> Commit:
+        """A commit with the counter of the disk's replica id, from which the next start continues."""
+        if number not in self._own_counters:
+            return commit
+        if commit.last_counter:
+            self._history.wrote_fresh()
+        known = commit.context.last_of(self._disk.replica_id)
+        if known > self._own_counters[number]:
+            self._own_counters[number] = known
+            self._report_rollback()
+        return commit._replace(last_counter=self._own_counters[number])

@@ -1,0 +1,330 @@
+"""The driver of anti-entropy: it connects ``state/protocol/anti_entropy.py`` to the network and the disk."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable, Mapping
+from math import inf
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.timers import Timers
+from zmesh.state.channel import Channel, Service
+from zmesh.state.protocol.anti_entropy import (
+    Acked,
+    AntiEntropy,
+    Digest,
+    Dropped,
+    Effect,
+    KeysChanged,
+    Message,
+    QuorumRefusal,
+    QuorumRefused,
+    ReadAnswered,
+    ReadRequest,
+    SendShardMessage,
+    ShardCopy,
+    ShardDigest,
+    ShardPage,
+    Synchronised,
+)
+from zmesh.state.protocol.anti_entropy_codec import decode_anti_entropy, encode_anti_entropy
+from zmesh.state.protocol.crdt import MAX_SKEW_MS, SHARDS, CausalContext, HybridClock, Shard
+from zmesh.state.protocol.placement import Epoch
+from zmesh.state.weak.access_check import WeakAccessCheck
+from zmesh.state.weak.committer import Committer
+from zmesh.state.weak.disk import ShardsDisk
+from zmesh.state.weak.placement_epochs import EpochFollower
+from zmesh.state.weak.recovery import RollbackRecovery
+from zmesh.state.weak.redaction import DiskRedactor
+from zmesh.state.weak.shard_map import ShardMap
+from zmesh.state.weak.usage import KeyWatchers, ShardUse
+
+QuorumAnswer = Acked | QuorumRefused | ReadAnswered
+
+POLL_S: Final = 0.03  # between two checks whether other nodes have all writes of this one
+
+
+class Replicator:
+    """Keeps this node's copies of shards in step with those of other nodes. Used on the event loop's thread.
+
+    The ``AntiEntropy`` machine decides what to send, and does no I/O. This class feeds it with messages, connections,
+    the shard map and time, and ``perform`` carries out the effects that it returns. Every message, in or out, passes
+    the access check first. ``machine`` is None until the store is open, and after it is closed.
+    """
+
+    def __init__(
+        self,
+        own: str,
+        channel: Channel,
+        *,
+        access_check: WeakAccessCheck,
+        shard_map: ShardMap,
+        epochs: EpochFollower,
+        recovery: RollbackRecovery,
+        redactor: DiskRedactor,
+        watchers: KeyWatchers,
+        clock: Callable[[], float],
+        wall_ms: Callable[[], int],
+        incidents: IncidentLog,
+        timers: Timers,
+    ) -> None:
+        self._own = own
+        self._channel = channel
+        self._access_check = access_check
+        self._shard_map = shard_map
+        self._epochs = epochs
+        self._recovery = recovery
+        self._redactor = redactor
+        self._watchers = watchers
+        self._clock = clock
+        self._wall_ms = wall_ms
+        self._incidents = incidents
+        self._timers = timers
+        self.machine: AntiEntropy | None = None
+        self.committer = Committer(recovery, redactor, epochs, self.perform, clock, incidents, timers)
+        self.uses = [ShardUse(number) for number in range(SHARDS)]
+        self.stamps = HybridClock()
+        self.has_left = False
+        self.on_full_replica_digest: list[Callable[[Digest], None]] = []  # of a node that may store every key
+        self._connected: dict[str, bool] = {}  # by node: whether the registry has listed it as up since
+        self._quorum_answers: dict[int, Callable[[QuorumAnswer], None]] = {}  # by ticket
+        self._message_arrived = asyncio.Event()  # set and replaced for each message
+        channel.on_lost.append(self._connection_lost)
+        epochs.on_epoch.append(self._set_epoch)
+
+    def open(self, machine: AntiEntropy, disk: ShardsDisk) -> None:
+        """Start to drive a machine that has loaded the copies on this disk."""
+        self.machine = machine
+        self.committer.open(machine, disk)
+
+    @property
+    def copies(self) -> Mapping[int, ShardCopy]:
+        """This node's copies by shard number. Empty until the store is open."""
+        return self.machine.copies if self.machine is not None else {}
+
+    # -- placement and connections -------------------------------------------------------------------------------------
+
+    def _set_epoch(self, epoch: Epoch) -> None:
+        self._shard_map.set_epoch(epoch)
+        self._mark_caught_up(self._recovery.incomplete)
+        self.update_placement(force=True)
+
+    def update_placement(self, *, force: bool = False) -> None:
+        """Update the shard map, and pass it to the machine if it has changed."""
+        shard_map = self._shard_map
+        if self.machine is None or not shard_map.update(force=force):
+            return
+        self._recovery.record_partners()
+        epoch = shard_map.epoch.number if shard_map.epoch is not None else 0
+        effects = self.machine.place(
+            self._clock(), epoch, shard_map.replicas, shard_map.previous_replicas, shard_map.fallback_replicas
+        )
+        self.perform(effects)
+        self.connect_partners()
+
+    def connect_partners(self) -> None:
+        """Connect to the nodes to synchronise with. Drop those that are down, since their links may last for long."""
+        is_up = self._shard_map.is_up
+        down = [node for node, was_up in self._connected.items() if was_up and not is_up(node)]
+        for node in down:
+            self._connection_lost(node)
+        if self.machine is None:
+            return
+        for node in self.machine.partners:
+            if is_up(node):
+                self._connect(node)
+                self._connected[node] = True
+
+    def _connect(self, node_id: str) -> None:
+        """Notify the machine that another node is connected. The registry may not list that node yet."""
+        if self.machine is not None and node_id not in self._connected:
+            self._connected[node_id] = False
+            self.perform(self.machine.connected(self._clock(), node_id))
+
+    def _connection_lost(self, node_id: str) -> None:
+        """Notify the machine that the last messages to a node may be lost."""
+        if self.machine is not None and self._connected.pop(node_id, None) is not None:
+            self.perform(self.machine.lost(self._clock(), node_id))
+
+    # -- messages ------------------------------------------------------------------------------------------------------
+
+    def receive(self, node_id: str, payload: bytes) -> None:
+        """Handle another node's anti-entropy message. Raises ``ProtocolViolation``."""
+        machine = self.machine
+        if machine is None:
+            return
+        self._connect(node_id)
+        received = decode_anti_entropy(payload)
+        message = self._access_check.admit(node_id, received)
+        if isinstance(received, Digest):
+            self._use_digest_for_redaction(machine, node_id, received, is_admitted=message is not None)
+        if message is None:
+            return
+        if self._recovery.incomplete.has(message):
+            tickets = (message.ticket,) if isinstance(message, ReadRequest) else message.tickets
+            if tickets:
+                self.send(node_id, QuorumRefusal(tickets, 0))
+            if isinstance(message, ReadRequest):
+                return
+            message = replace(message, tickets=())
+        self.perform(machine.receive(self._clock(), node_id, message))
+        if isinstance(message, ShardPage):
+            self.committer.schedule()  # the page may contain only removals, which must be committed too
+        self._message_arrived.set()
+        self._message_arrived = asyncio.Event()
+
+    def _use_digest_for_redaction(
+        self, machine: AntiEntropy, node_id: str, digest: Digest, *, is_admitted: bool
+    ) -> None:
+        """Show a node that may have no copies what it can delete, and learn what this node can delete."""
+        if not is_admitted:
+            if not digest.is_answer and self._access_check.may_replicate(self._own):
+                self.perform(machine.describe(node_id, digest))
+        elif not self._access_check.is_open and any(each.node == node_id for each in self._shard_map.candidates):
+            for call in self.on_full_replica_digest:
+                call(digest)
+            if self._redactor.is_restricted:
+                self._redactor.stored_elsewhere(digest, self.copies)
+                if not self.committer.is_clean:
+                    self.committer.schedule()
+
+    def query_full_replicas(self, numbers: Collection[int], disk: ShardsDisk) -> None:
+        """Have ``on_full_replica_digest`` called for these shards. Those with a copy here are compared anyway."""
+        self.update_placement()
+        empty_hash = Shard(disk.replica_id).hashes.total()
+        lacking = tuple(
+            ShardDigest(number, CausalContext(), empty_hash) for number in numbers if number not in self.copies
+        )
+        for candidate in self._shard_map.candidates:
+            if candidate.node != self._own:
+                if lacking:
+                    self.send(candidate.node, Digest(0, lacking, is_answer=False))  # epoch 0 moves no shard
+            elif not disk.is_ephemeral:
+                stored = [copy for number, copy in self.copies.items() if number in numbers and copy.is_replica]
+                own = tuple(ShardDigest(copy.number, copy.shard.committed_context, empty_hash) for copy in stored)
+                for call in self.on_full_replica_digest:
+                    call(Digest(0, own, is_answer=True))
+
+    async def wait_for_message(self) -> None:
+        """Wait for the next message of any node."""
+        await self._message_arrived.wait()
+
+    def send(self, node_id: str, message: Message) -> None:
+        """Send a message at once, because a caller waits for its answer."""
+        if self._shard_map.is_up(node_id):  # observed shards may get their updates from any connected node
+            self._connect(node_id)
+        self.perform((SendShardMessage(node_id, message, is_urgent=True),))
+
+    def handle_timeout(self, now: float) -> float:
+        """Run the machine's timers. Returns when to call this again."""
+        if self.machine is None or self.has_left:
+            return inf
+        if now >= self.machine.next_deadline():
+            self.perform(self.machine.handle_timeout(now))
+        return self.machine.next_deadline()
+
+    # -- effects -------------------------------------------------------------------------------------------------------
+
+    def perform(self, effects: Iterable[Effect]) -> None:
+        """Carry out the machine's effects, in order."""
+        self._timers.wake()
+        for effect in effects:
+            if isinstance(effect, SendShardMessage):
+                self._transmit(effect)
+            elif isinstance(effect, KeysChanged):
+                self._keys_changed(effect)
+            elif isinstance(effect, Synchronised):
+                self._synchronised(effect)
+            elif isinstance(effect, Dropped):
+                self.committer.drop(effect.shard, effect.last_counter)
+                self.uses[effect.shard].drop()
+                self.committer.schedule()
+            elif effect.ticket in self._quorum_answers:
+                self._quorum_answers[effect.ticket](effect)
+
+    def _transmit(self, effect: SendShardMessage) -> None:
+        if not self._access_check.may_get(effect.node, effect.message):
+            return
+        message = self._access_check.as_sent(effect.node, effect.message)
+        parts = self._recovery.incomplete.disclaimed(message) if isinstance(message, Digest) else (message,)
+        for part in parts:
+            self._channel.send(effect.node, Service.SHARDS, encode_anti_entropy(part), is_urgent=effect.is_urgent)
+
+    def _keys_changed(self, effect: KeysChanged) -> None:
+        if not self.stamps.observe(effect.stamp, self._wall_ms()):
+            skew_s = MAX_SKEW_MS // 1000
+            reason = f"another node's clock is over {skew_s} s ahead of this one's: check both clocks"
+            self._incidents.report(IncidentKind.CLOCK_SKEW, source="", reason=reason)
+        self._watchers.notify(effect.keys)
+        self.committer.schedule()
+
+    def _synchronised(self, effect: Synchronised) -> None:
+        self._recovery.check_rollback(self.copies[effect.shard].shard)
+        use = self.uses[effect.shard]
+        if not use.is_synchronised:
+            use.is_synchronised = True
+            use.synchronised.set()
+        self._recovery.synchronised(effect.shard, effect.node)
+        if effect.shard in self._recovery.incomplete:
+            self._mark_caught_up((effect.shard,))
+        self._epochs.synchronised(effect.shard, effect.node, effect.epoch)
+
+    def _mark_caught_up(self, numbers: Iterable[int]) -> None:
+        if self._recovery.mark_caught_up(numbers):
+            self._epochs.disk_changed()  # the disk may get a new serial again
+
+    # -- quorums -------------------------------------------------------------------------------------------------------
+
+    def expect_answers(self, ticket: int, take: Callable[[QuorumAnswer], None]) -> None:
+        """Call ``take`` with each replica's answer to this ticket, until ``forget`` is called."""
+        self._quorum_answers[ticket] = take
+
+    def forget(self, ticket: int) -> None:
+        """Ignore further answers to this ticket."""
+        del self._quorum_answers[ticket]
+        if self.machine is not None:
+            self.machine.forget(ticket)
+
+    @property
+    def open_quorums(self) -> int:
+        """The unfinished QUORUM operations: tickets that wait for answers, and requests for acknowledgements."""
+        ack_requests = len(self.machine.ack_requests) if self.machine is not None else 0
+        return len(self._quorum_answers) + ack_requests
+
+    # -- handing over --------------------------------------------------------------------------------------------------
+
+    async def wait_until_replicated(self, machine: AntiEntropy, timeout_s: float, *, is_needed: bool) -> bool:
+        """Wait until other nodes have stored all writes of this one. Returns whether they have, or no such node is up.
+
+        With ``is_needed``, also wait while all nodes that could store the writes are silent.
+        """
+        shard_map = self._shard_map
+        deadline = self._clock() + timeout_s
+        try:
+            async with asyncio.timeout(timeout_s):
+                await self.committer.wait_until_committed()
+        except TimeoutError:
+            return False
+        while True:
+            self.update_placement()  # the shards of a replica that went down meanwhile have other replicas now
+            self.connect_partners()
+            questions = machine.hand_over(shard_map.is_up)
+            is_done = not questions and not (is_needed and not shard_map.candidates and shard_map.is_any_silent())
+            if is_done or self._clock() >= deadline:
+                return is_done
+            self.perform(questions)
+            await asyncio.sleep(POLL_S)
+
+    def leave(self) -> None:
+        """Give this node's free replica ids to other nodes, and stop synchronising."""
+        if self.machine is not None:
+            self.perform(self.machine.leave())
+        self.has_left = True
+
+    def close(self) -> None:
+        """Stop driving the machine."""
+        self.machine = None
+        self.committer.close()

@@ -1,0 +1,127 @@
+"""This node's view of which nodes store each shard."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import chain, zip_longest
+
+from zmesh.base.model import NodeStatus
+from zmesh.registry.registry import Registry
+from zmesh.state.protocol.anti_entropy import NOBODY
+from zmesh.state.protocol.crdt import shard_of
+from zmesh.state.protocol.placement import Epoch, Placement, PlacementCandidate
+from zmesh.state.weak.access_check import WeakAccessCheck
+
+ReplicasByShard = Sequence[tuple[str, ...]]  # by shard number: the names of its replicas
+
+
+class ShardMap:
+    """Maps each shard to its replicas, the nodes that store it.
+
+    The map follows the placement epoch that all nodes agree on. Before the first epoch, it places the shards on the
+    nodes that the registry lists as up. While a shard moves, both its present and its previous replicas store it. If
+    all of those are down, fallback replicas accept its writes until one returns.
+    """
+
+    def __init__(self, own: str, registry: Registry, access_check: WeakAccessCheck) -> None:
+        self._own = own
+        self._registry = registry
+        self._access_check = access_check
+        self._placement = Placement()
+        self.epoch: Epoch | None = None
+        self.is_leaving = False  # then this node is no fallback replica
+        # The result of the last ``update``:
+        self.candidates: list[PlacementCandidate] = []
+        self.replicas: ReplicasByShard = ()
+        self.previous_replicas: ReplicasByShard = ()  # empty unless shards are moving
+        self.fallback_replicas: Mapping[int, tuple[str, ...]] = NOBODY
+        self._present_and_previous: ReplicasByShard = ()
+
+    # -- nodes, as the registry lists them now -------------------------------------------------------------------------
+
+    def find_candidates(self) -> list[PlacementCandidate]:
+        """The nodes that are up and may store shards, sorted by name."""
+        records = sorted(self._registry.records_up(), key=lambda record: record.node_id)
+        return [
+            PlacementCandidate(record.node_id, record.zone)
+            for record in records
+            if not record.client and self._access_check.may_replicate(record.node_id)
+        ]
+
+    def excluded_nodes(self) -> list[str]:
+        """The nodes that are up, and that the policy does not allow to store shards."""
+        records = self._registry.records_up()
+        return [record.node_id for record in records if not self._access_check.may_replicate(record.node_id)]
+
+    def is_up(self, node_id: str) -> bool:
+        """Whether the registry lists a node as up. Silent nodes are not."""
+        return any(record.node_id == node_id for record in self._registry.records_up())
+
+    def is_any_silent(self) -> bool:
+        """Whether a node other than a client is silent. It may return at any time."""
+        return any(not node.is_client for node in self._registry.nodes(NodeStatus.INACTIVE))
+
+    # -- replicas ------------------------------------------------------------------------------------------------------
+
+    def replicas_of(self, key: str) -> tuple[str, ...]:
+        """The nodes that store a key."""
+        return self._placement.replicas(shard_of(key))
+
+    def quorum_groups(self, number: int) -> list[tuple[str, ...]]:
+        """The replicas of a shard and, while it moves, its previous ones. A quorum needs a majority of each group."""
+        previous: tuple[str, ...] = ()
+        if self.epoch and self.epoch.before:
+            previous = Placement(self.epoch.before).replicas(number)
+        return [self._placement.replicas(number), previous]
+
+    def all_quorum_groups(self) -> list[tuple[tuple[str, ...], tuple[str, ...]]]:
+        """The ``quorum_groups`` of every shard, by shard number."""
+        previous = Placement(self.epoch.before if self.epoch is not None else ())
+        return list(zip(self._placement.all_replicas(), previous.all_replicas(), strict=True))
+
+    def is_alone(self, number: int) -> bool:
+        """Whether no other node that is up could have more of this shard."""
+        replicas = self._present_and_previous[number] if self._present_and_previous else ()
+        others = (*replicas, *self.fallback_replicas.get(number, ()))
+        return not any(node != self._own and self.is_up(node) for node in others)
+
+    def storing_candidates(self) -> list[PlacementCandidate]:
+        """The candidates that store at least one shard, and so may receive this node's writes."""
+        storing = set(chain(*self._present_and_previous, *self.fallback_replicas.values()))
+        return [candidate for candidate in self.candidates if candidate.node in storing]
+
+    # -- changes -------------------------------------------------------------------------------------------------------
+
+    def set_epoch(self, epoch: Epoch) -> None:
+        """Adopt a new epoch. Call ``update`` with ``force`` afterwards."""
+        self.epoch = epoch
+        self._placement.move_to(epoch.nodes)
+
+    def update(self, *, force: bool = False) -> bool:
+        """Compute the map again if the candidates have changed. Returns whether it was computed."""
+        candidates = self.find_candidates()
+        if not force and candidates == self.candidates:
+            return False
+        self.candidates = candidates
+        epoch = self.epoch
+        if epoch is None:
+            self._placement.move_to(candidates)
+        self.replicas = self._placement.all_replicas()
+        if epoch is not None:
+            self.previous_replicas = Placement(epoch.before).all_replicas() if epoch.before else ()
+            staying = [each for each in candidates if not (self.is_leaving and each.node == self._own)]
+            self.fallback_replicas = choose_fallback_replicas(staying, self.replicas, self.previous_replicas)
+        pairs = zip_longest(self.replicas, self.previous_replicas, fillvalue=())
+        self._present_and_previous = [(*present, *previous) for present, previous in pairs]
+        return True
+
+
+def choose_fallback_replicas(
+    candidates: Sequence[PlacementCandidate], replicas: ReplicasByShard, previous: ReplicasByShard
+) -> dict[int, tuple[str, ...]]:
+    """For each shard whose replicas are all down, the candidates that take it over."""
+    up = {candidate.node for candidate in candidates}
+    pairs = zip_longest(replicas, previous, fillvalue=())
+    orphaned = [number for number, groups in enumerate(pairs) if up.isdisjoint(chain(*groups))]
+    placement = Placement(candidates if orphaned else ())
+    return {number: placement.replicas(number) for number in orphaned}

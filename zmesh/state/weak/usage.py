@@ -1,0 +1,141 @@
+"""What the users on this node do with the weak store: the shards that they have open, and the keys that they watch."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from itertools import chain
+
+from zmesh.base.incidents import IncidentLog
+from zmesh.errors import Refused
+from zmesh.security.policy.enforcer import PausedWatches
+from zmesh.state.protocol.crdt import Shard
+from zmesh.state.weak.access_check import WeakAccessCheck
+
+
+class ShardUse:
+    """The handle through which users on this node reach one shard. Shared values keep it, to skip the lookup."""
+
+    __slots__ = ("is_synchronised", "is_touched", "number", "shard", "synchronised", "used_at", "watchers", "writable")
+
+    def __init__(self, number: int) -> None:
+        self.number = number
+        self.shard: Shard | None = None  # None while the shard is not in use
+        self.writable: Shard | None = None  # the same copy, once it may be written to
+        self.is_touched = False  # since the last check for idle shards
+        self.used_at = 0.0
+        self.watchers = 0  # watches, which keep the shard in use
+        self.is_synchronised = False  # another node's copy has been merged into this one
+        self.synchronised: asyncio.Event = asyncio.Event()
+
+    async def wait_until_synchronised(self, timeout_s: float) -> bool:
+        """Wait until another node's copy has been merged into this one. Returns whether that happened in time."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await self.synchronised.wait()
+        except TimeoutError:
+            return False
+
+    def drop(self) -> None:
+        """Forget the copy. The next one starts empty."""
+        self.shard = None
+        self.writable = None
+        self.is_synchronised = False
+        self.synchronised.clear()
+
+
+class KeyWatchers:
+    """The watches of keys and prefixes on this node.
+
+    A watch is an event that is set when a key changes. There is no queue of values: a slow reader gets the latest
+    value, and skips those in between. A watch pauses while the mesh's policy forbids this node to read its keys.
+    """
+
+    def __init__(self, own: str, access_check: WeakAccessCheck, incidents: IncidentLog) -> None:
+        self._own = own
+        self._access_check = access_check
+        self._pauses = PausedWatches(incidents)
+        self._keys: dict[str, dict[asyncio.Event, None]] = {}
+        self._prefixes: dict[asyncio.Event, tuple[str, dict[str, None]]] = {}
+        self.rights_version = 0  # grows whenever this node's rights may have changed
+        self._is_closed = False
+
+    def __bool__(self) -> bool:
+        return bool(self._keys or self._prefixes)
+
+    def add(self, key: str) -> asyncio.Event:
+        """An event that is set whenever the key may have changed."""
+        event = asyncio.Event()
+        self._keys.setdefault(key, {})[event] = None
+        return event
+
+    def add_prefix(self, prefix: str) -> tuple[asyncio.Event, dict[str, None]]:
+        """An event for all keys with a prefix, and a dict that collects the keys that have changed."""
+        event = asyncio.Event()
+        keys: dict[str, None] = {}
+        self._prefixes[event] = prefix, keys
+        return event, keys
+
+    def remove(self, key: str, event: asyncio.Event) -> None:
+        """Remove an event that ``add`` returned."""
+        events = self._keys.get(key)
+        if events is not None:
+            events.pop(event, None)
+            if not events:
+                del self._keys[key]
+
+    def remove_prefix(self, event: asyncio.Event) -> None:
+        """Remove an event that ``add_prefix`` returned."""
+        self._prefixes.pop(event, None)
+        self._pauses.end(event)
+
+    def notify(self, keys: Iterable[str]) -> None:
+        """Set the events of keys that may have changed."""
+        for key in keys:
+            for event in self._keys.get(key, ()):
+                event.set()
+            for event, (prefix, changed) in self._prefixes.items():
+                if key.startswith(prefix):
+                    changed[key] = None
+                    event.set()
+
+    async def changed(self, event: asyncio.Event) -> bool:
+        """Wait for the event of a watch. Returns False if the node leaves."""
+        await event.wait()
+        event.clear()
+        return not self._is_closed
+
+    async def changed_and_readable(self, event: asyncio.Event, key: str) -> bool:
+        """Like ``changed``, for one key. While the policy does not let this node read the key, the watch pauses."""
+        try:
+            while await self.changed(event):
+                if self._access_check.may_read(key):
+                    return True
+                reason = self._access_check.explain_unreadable(self._own, key)
+                self._pauses.begin(event, f"watch of the key {key}", reason)
+        finally:
+            self._pauses.end(event)
+        return False
+
+    def update_pause(self, event: asyncio.Event, prefix: str) -> None:
+        """Report the watch of a prefix as paused while this node may read no key with the prefix."""
+        try:
+            self._access_check.check_prefix(prefix)
+        except Refused as error:
+            self._pauses.begin(event, f"watch of the keys {prefix}...", str(error))
+        else:
+            self._pauses.end(event)
+
+    def rights_changed(self) -> None:
+        """Wake all watches, so that each checks whether it must pause or may continue."""
+        self.rights_version += 1
+        self._wake_all()
+
+    def close(self) -> None:
+        """End all watches, because the node leaves."""
+        self._is_closed = True
+        self._wake_all()
+
+    def _wake_all(self) -> None:
+        for event in (*chain(*self._keys.values()), *self._prefixes):
+            event.set()
