@@ -99,8 +99,8 @@ async def test_the_strong_store_reports_its_status_and_changes_its_leader(
     home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A transfer is given up after these times, and a slow disk may need longer.
-    patient = partial(RaftSettings, election_timeout_s=(PATIENCE_S, 2 * PATIENCE_S))
-    monkeypatch.setattr("zmesh.state.state.RaftSettings", patient)
+    slow_elections = partial(RaftSettings, election_timeout_s=(PATIENCE_S, 2 * PATIENCE_S))
+    monkeypatch.setattr("zmesh.state.state.RaftSettings", slow_elections)
     async with Mesh(home) as mesh:
         nodes = [await mesh.node(name) for name in "abc"]
         client = await mesh.node(None, client=True)
@@ -108,7 +108,7 @@ async def test_the_strong_store_reports_its_status_and_changes_its_leader(
         with pytest.raises(zmesh.UsageError, match="no strong store yet"):
             await client.state.strong_snapshot()
         with monkeypatch.context() as patch:
-            patch.setattr(VoterPlanner, "reconcile", lambda *_: None)  # the others get no vote yet
+            patch.setattr(VoterPlanner, "plan_next", lambda *_: None)  # the others get no vote yet
             await client.state.strong("boss", timeout_s=PATIENCE_S).put(b"ann")
             with pytest.raises(zmesh.UsageError, match="has one voter: start more nodes"):
                 await client.state.strong_transfer()
@@ -120,11 +120,11 @@ async def test_the_strong_store_reports_its_status_and_changes_its_leader(
         members = [node_of(node).state_host.strong.replica for node in nodes]
         assert all(member.status().snapshot_index >= before.commit_index for member in members)
 
-        heir = next(name for name in "abc" if name != before.leader)
-        after = await client.state.strong_transfer(heir, timeout_s=PATIENCE_S)
-        assert (after.leader, after.term > before.term) == (heir, True)
-        assert (await client.state.strong_transfer(heir)).leader == heir
-        assert (await client.state.strong_transfer(timeout_s=PATIENCE_S)).leader != heir
+        successor = next(name for name in "abc" if name != before.leader)
+        after = await client.state.strong_transfer(successor, timeout_s=PATIENCE_S)
+        assert (after.leader, after.term > before.term) == (successor, True)
+        assert (await client.state.strong_transfer(successor)).leader == successor
+        assert (await client.state.strong_transfer(timeout_s=PATIENCE_S)).leader != successor
         with pytest.raises(zmesh.UsageError, match="'x' has no vote in the strong store, and cannot lead it"):
             await client.state.strong_transfer("x")
         assert await client.state.strong("boss").get() == b"ann"
