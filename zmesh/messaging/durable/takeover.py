@@ -205,16 +205,16 @@ class WaitingMessages:
         for source, reason in stuck.items():
             self._incidents.begin(IncidentKind.HANDLERS_STUCK, source=source, reason=reason)
 
-    def _find(self, of_inbox: set[int], of_outbox: set[int]) -> dict[int, list[StoredSpan]]:
+    def _find(self, received: set[int], unsent: set[int]) -> dict[int, list[StoredSpan]]:
         """The spans for these agents, without copies for group members: those may be away, and the copies expire."""
         waiting: dict[int, list[StoredSpan]] = {}
-        if of_inbox:
+        if received:
             for span in self._inbox.spans.by_row.values():
-                if span.to_agent in of_inbox and (span.target or not (span.group and span.expires_ms)):
+                if span.to_agent in received and (span.target or not (span.group and span.expires_ms)):
                     waiting.setdefault(span.to_agent, []).append(span)
-        if of_outbox:
+        if unsent:
             for span in self._outbox.all_stored():
-                if span.to_agent in of_outbox and (span.target or not span.group):
+                if span.to_agent in unsent and (span.target or not span.group):
                     waiting.setdefault(span.to_agent, []).append(span)
         return waiting
 
