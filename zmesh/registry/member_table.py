@@ -152,7 +152,7 @@ def agent_status(node: NodeStatus, healthy: bool) -> NodeStatus:
     return NodeStatus.INACTIVE if is_up and not healthy else node
 
 
-class MemberTable:
+class MeshMemberTable:
     """The nodes that this node knows, with their agents: the state behind ``Registry``.
 
     The control plane decides who is a member. The coordinator applies each of its changes to this table, on the event

@@ -1,6 +1,6 @@
 """``Registry``: the public view of the nodes and agents of the mesh, and of the node that an agent's messages go to.
 
-It only reads. The state is in a ``MemberTable`` (``member_table.py``).
+It only reads. The state is in a ``MeshMemberTable`` (``member_table.py``).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from zmesh.base.model import AgentNode, NodeInfo, NodeStatus, check_timeout
 from zmesh.base.public import exported_from
 from zmesh.base.records import AgentRecord, NodeRecord
 from zmesh.errors import PeerLost, UnknownAgent, UsageError
-from zmesh.registry.member_table import MemberTable, RegistryEvent, RegistryEventKind, agent_status
+from zmesh.registry.member_table import MeshMemberTable, RegistryEvent, RegistryEventKind, agent_status
 
 logger = logging.getLogger("zmesh.registry")
 
@@ -51,7 +51,7 @@ class Registry:
         ``connection_to`` is that of the ``Transports``. ``why_not_dialled`` explains why a peer cannot dial this
         node.
         """
-        self.table = MemberTable(last_heard_ms, wall_ms, shared_id, connection_to, why_not_dialled)
+        self.table = MeshMemberTable(last_heard_ms, wall_ms, shared_id, connection_to, why_not_dialled)
 
     # -- listing, watching and waiting ---------------------------------------------------------------------------------
 
