@@ -260,7 +260,7 @@ PROVING_MESSAGES: Final = 50
 PROVING_S: Final = 10.0
 
 
-class _Sample(NamedTuple):
+class _AgentSample(NamedTuple):
     """An agent's messages and failures between two checks."""
 
     at: float
@@ -273,12 +273,12 @@ class _AgentHistory:
 
     def __init__(self) -> None:
         self.delivered = self.failed = 0  # at the last check
-        self.samples: list[_Sample] = []
+        self.samples: list[_AgentSample] = []
 
     def recent(self, now: float, delivered: int, failed: int) -> tuple[int, int]:
         """Take the present counts. Returns the number of recent messages, and of their failures."""
         if (delivered, failed) != (self.delivered, self.failed):
-            self.samples.append(_Sample(now, delivered - self.delivered, failed - self.failed))
+            self.samples.append(_AgentSample(now, delivered - self.delivered, failed - self.failed))
             self.delivered = delivered
             self.failed = failed
         messages = failures = kept = 0
