@@ -139,7 +139,7 @@ class Clients:
         self.name = place.name
         self.life = host.run
         self.network = place.network
-        self.rng = place.random("clients")
+        self.chance = place.random("clients")
         self._calls = 0
         self._leaving = asyncio.Event()
         self._is_to_hand_over = False
@@ -182,11 +182,11 @@ class Clients:
     async def _repeat(self, act: Callable[[], Awaitable[None]]) -> None:
         while not self.book.is_calm:
             await self._try(act)
-            await asyncio.sleep(self.rng.uniform(0.0, self.book.pace_s))
+            await asyncio.sleep(self.chance.uniform(0.0, self.book.pace_s))
 
     async def _try(self, act: Callable[[], Awaitable[None]]) -> None:
         """Make one call, sometimes with a timeout too short for the answer."""
-        timeout_s = self.rng.choice(TIMEOUTS_S) if self.rng.random() < 0.1 else None
+        timeout_s = self.chance.choice(TIMEOUTS_S) if self.chance.random() < 0.1 else None
         try:
             async with asyncio.timeout(timeout_s):
                 await act()
@@ -205,9 +205,9 @@ class Clients:
         if self._is_to_hand_over:
             self._is_to_hand_over = False
             await self._hand_over()
-        key = self.rng.choice(KEYS)
+        key = self.chance.choice(KEYS)
         client = self._new_name()
-        rng = self.rng.random()
+        rng = self.chance.random()
         value = self.network.state.strong(key)
         if rng < 0.4:
             await self.read(client, value)
@@ -234,10 +234,10 @@ class Clients:
         return found
 
     async def _use_lists(self) -> None:
-        keys = self.rng.sample(LISTS, 2)
+        keys = self.chance.sample(LISTS, 2)
         client = self._new_name()
         steps: list[Any] = [ReadList(key) for key in keys]
-        if self.rng.random() < 0.7:
+        if self.chance.random() < 0.7:
             steps += [Append(key, client) for key in keys]
 
         async def change(transaction: Running) -> list[tuple[str, ...]]:
@@ -264,7 +264,7 @@ class Clients:
             else:
                 call.fail()  # it came when the lease was over, and its holder knows
         try:
-            await asyncio.sleep(self.rng.uniform(0.0, self.rng.choice(HELD_S)))
+            await asyncio.sleep(self.chance.uniform(0.0, self.chance.choice(HELD_S)))
         finally:
             await lock.release()
 
@@ -272,7 +272,7 @@ class Clients:
 
     async def add_element(self) -> None:
         state = self.network.state
-        element = self.rng.getrandbits(60)
+        element = self.chance.getrandbits(60)
         self.book.begun[element] += 1
         await state.counter("count").add()
         await state.set("elements").add(element)
@@ -283,12 +283,12 @@ class Clients:
         """Each node writes to a key of its own, and reads any."""
         state = self.network.state
         client = self._new_name()
-        if self.rng.random() < 0.5:
+        if self.chance.random() < 0.5:
             key = f"latest/{self.name}"
             with self.book.latest.call(client, Put(key, client.encode())):
                 await state.put(key, client.encode(), consistency=QUORUM)
         else:
-            await self._read_quorum(client, f"latest/{self.rng.choice(self.nodes)}")
+            await self._read_quorum(client, f"latest/{self.chance.choice(self.nodes)}")
 
     async def _read_quorum(self, client: str, key: str) -> bytes | None:
         with self.book.latest.call(client, Get(key)) as call:
