@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.mistakes.plant import mistakes
+
 TESTS = Path(__file__).parents[1]
 PAGE = (TESTS.parent / "docs" / "guarantees.md").read_text(encoding="utf-8")
 SHOWN_BY: dict[str, dict[str, list[str]]] = tomllib.loads((TESTS / "promises.toml").read_text(encoding="utf-8"))
@@ -23,12 +25,12 @@ def test_every_promise_is_shown_by_tests_and_these_show_nothing_else() -> None:
 
 
 def missing_tests(names: Iterable[str]) -> list[str]:
-    """Those of ``FILE::TEST`` that are not there."""
+    """Those of ``FILE``, ``FILE::TEST`` or ``FILE::TEST[CASE]`` that do not exist."""
     missing = []
     for named in names:
-        file, _, test = named.partition("::")
+        file, _, test = named.partition("[")[0].partition("::")
         source = (TESTS / file).read_text(encoding="utf-8") if (TESTS / file).exists() else ""
-        if not re.search(rf"^((async )?def {test}\(|{test} = )", source, re.MULTILINE):
+        if not re.search(rf"^((async )?def {test or 'test_.*'}\(|{test} = )", source, re.MULTILINE):
             missing.append(named)
     return missing
 
@@ -36,6 +38,17 @@ def missing_tests(names: Iterable[str]) -> list[str]:
 @pytest.mark.parametrize("section", SHOWN_BY)
 def test_every_test_that_shows_a_promise_is_there(section: str) -> None:
     assert missing_tests({each for tests in SHOWN_BY[section].values() for each in tests}) == []
+
+
+def test_every_listed_mistake_can_still_be_planted() -> None:
+    """``make mistakes`` is too slow for CI, and its entries go stale when code or tests are renamed."""
+    stale = [
+        name
+        for name, mistake in mistakes().items()
+        if (TESTS.parent / mistake["file"]).read_text(encoding="utf-8").count(mistake["right"]) != 1
+    ]
+    assert stale == []
+    assert missing_tests(test for mistake in mistakes().values() for test in mistake.get("tests", ())) == []
 
 
 def test_each_protection_has_its_test() -> None:

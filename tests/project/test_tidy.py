@@ -105,6 +105,34 @@ def test_nothing_is_left_for_later() -> None:
     assert marks == []
 
 
+def test_no_class_name_is_used_twice() -> None:
+    """The patterns and the simulator have public vocabularies of their own."""
+    files_by_name: dict[str, list[str]] = {}
+    for path in SHIPPED:
+        if not _name(path).startswith(("patterns/", "zmesh/testing/")):
+            for node in _nodes(path):
+                if isinstance(node, ast.ClassDef) and not node.name.startswith("_"):
+                    files_by_name.setdefault(node.name, []).append(_name(path))
+    assert {name: files for name, files in files_by_name.items() if len(files) > 1} == {}
+
+
+def _assigns_independent_values(node: ast.AST) -> bool:
+    """``a, b = x, y``, unless a value uses one of the targets, as in a swap."""
+    if not isinstance(node, ast.Assign):
+        return False
+    if not (isinstance(node.targets[0], ast.Tuple) and isinstance(node.value, ast.Tuple)):
+        return False
+    targets = {ast.unparse(target) for target in node.targets[0].elts}
+    return targets.isdisjoint(ast.unparse(part) for part in ast.walk(node.value) if isinstance(part, ast.expr))
+
+
+def test_each_line_has_one_assignment() -> None:
+    found = [
+        f"{_name(path)}:{node.lineno}" for path in SHIPPED for node in _nodes(path) if _assigns_independent_values(node)
+    ]
+    assert found == []
+
+
 def test_unit_tests_wait_for_conditions_and_not_for_time() -> None:
     """``sleep(0)`` gives others a turn. Tests that use the simulator sleep on its virtual clock."""
     sources = {path: path.read_text(encoding="utf-8") for path in sorted((ROOT / "tests").rglob("test_*.py"))}
