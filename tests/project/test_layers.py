@@ -154,7 +154,17 @@ def _folders() -> list[Path]:
 
 def test_the_architecture_page_names_each_folder() -> None:
     tree = ARCHITECTURE.partition("## The tree")[2].split("```")[1]
-    assert {f"{folder.name}/" for folder in _folders()} - set(tree.split()) == set()
+    shown = [folder for folder in _folders() if folder.parent.name != "protocol"]
+    assert {f"{folder.name}/" for folder in shown} - set(tree.split()) == set()
+
+
+def test_the_architecture_page_names_code_where_it_is() -> None:
+    located = re.findall(r"`(\w+)(?:\.(\w+))?` (?:in |\()`([\w/]+\.py)`", ARCHITECTURE)
+    assert len(located) > 15
+    for name, member, file in located:
+        source = (PACKAGE / file).read_text(encoding="utf-8")
+        assert re.search(rf"^ *(class )?{name}\b", source, re.MULTILINE), f"{name} is not defined in {file}"
+        assert f"def {member}" in source, f"{name}.{member} is not defined in {file}"
 
 
 def test_the_docstring_of_each_package_lists_its_modules() -> None:

@@ -70,7 +70,8 @@ def test_every_link_leads_somewhere(name: str) -> None:
 
 
 PATHS = re.compile(
-    r"(?<![\w/.~-])((?:docs|zmesh|tests|perf|examples|tools|patterns|core|messaging|storage)/[\w/.-]*\w)"
+    r"(?<![\w/.~-])((?:docs|zmesh|tests|perf|examples|tools|patterns|base|coordinator|functions|gateway|messaging|node"
+    r"|registry|security|state|transport)/[\w/.-]*\w)"
 )
 
 
@@ -128,7 +129,7 @@ def options_of(parser: argparse.ArgumentParser) -> set[str]:
 
 def script_options() -> set[str]:
     """Those of the scripts and of ``python -m zmesh.testing``, as their sources name them."""
-    sources = [*(ROOT / "perf").glob("*.py"), ROOT / "zmesh/testing/__main__.py", ROOT / "docs/reference.py"]
+    sources = [*(ROOT / "perf").rglob("*.py"), ROOT / "zmesh/testing/__main__.py", ROOT / "docs/reference.py"]
     sources.append(ROOT / "tests/security/policy/reference.py")
     return {
         each for source in sources for each in re.findall(r'"(--[a-z][a-z-]+)"', source.read_text(encoding="utf-8"))
@@ -225,7 +226,7 @@ OF_THE_PROMPT = {"admit", "drained", "help", "joined", "left_group", "maintenanc
 
 
 def test_every_json_event_is_listed() -> None:
-    sources = "".join(file.read_text(encoding="utf-8") for file in (ROOT / "zmesh/tools").glob("*.py"))
+    sources = "".join(file.read_text(encoding="utf-8") for file in (ROOT / "tools").rglob("*.py"))
     events = set(re.findall(r'(?:Report|_in_rows)\(\s*"([a-z_]+)"', sources))
     listed = set(re.findall(r"`([a-z_]+)`", text_of("docs/commands.md").partition("## Output for programs")[2]))
     assert len(events) > 40
