@@ -78,7 +78,8 @@ from zmesh.messaging.rpc.requester import RequestOptions
 from zmesh.messaging.rpc.streams import Stream
 from zmesh.node.admin.connectivity import DialCheck
 from zmesh.node.admin.pairing import JoinRequest, NearbyMesh
-from zmesh.node.assembly import AuthorityMember, NetworkInfo
+from zmesh.node.administrator import AuthorityMember
+from zmesh.node.assembly import NetworkInfo
 from zmesh.node.blocking.client import BlockingClient, connect
 from zmesh.node.blocking.remotes import BlockingJob, BlockingNamedRemote, BlockingRemote, BlockingRemoteStream
 from zmesh.node.network import AgentNetwork, Context

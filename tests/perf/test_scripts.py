@@ -231,7 +231,7 @@ def test_a_short_soak_loses_nothing() -> None:
 
 @pytest.mark.slow
 def test_a_queue_over_five_nodes_loses_nothing() -> None:
-    """The storms of ``tests/messaging/durable/simulated/test_durable_shared.py`` kill nodes, too."""
+    """The storms of ``tests/messaging/durable/simulated/test_work_queue.py`` kill nodes, too."""
     said = run("durable.py", "--queue", 250)
     assert "| lost | 0 |" in said
     assert "| doubled | 0 |" in said

@@ -23,7 +23,8 @@ SIMULATED += sorted((ROOT / "tests" / "subjects").glob("*.py"))
 # The rest of a simulated AgentNetwork, without ``network`` and ``model``, which have calls that only real nodes make.
 FILES = """
     base/backoff base/decoders base/incidents base/limits base/records base/statistics base/wildcards
-    coordinator/drain coordinator/member_events node/assembly node/environment node/peer_cache
+    coordinator/drain coordinator/member_events
+    node/administrator node/assembly node/environment node/joining node/own_record node/peer_cache node/peer_finder
     transport/interfaces transport/relay/codec
 """
 SIMULATED += [ROOT / f"zmesh/{name}.py" for name in FILES.split()]

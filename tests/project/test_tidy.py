@@ -33,7 +33,7 @@ PRIVATE = re.compile(r"_(?!replace$|fields$)[a-zA-Z]\w*")  # those two are publi
 PRIVATE_NAMES_IN_TESTS = 11  # lower it when there are fewer, and never raise it
 # Files that start tasks without ``Tasks``, and how many. Somebody awaits each of these, and so gets its failure.
 AWAITED_TASKS = {
-    "zmesh/node/blocking/bridge.py": 1,
+    "zmesh/node/blocking/portal.py": 1,
     "zmesh/node/real_environment.py": 1,
     "zmesh/node/admin/pairing.py": 2,
     "zmesh/coordinator/singletons.py": 1,
@@ -54,7 +54,7 @@ AWAITED_TASKS = {
     "zmesh/messaging/rpc/failover.py": 1,
     "zmesh/messaging/mailboxes/handlers.py": 2,
     "zmesh/messaging/routes/router.py": 1,
-    "zmesh/node/assembly.py": 2,
+    "zmesh/node/joining.py": 2,
     "zmesh/base/process/loop.py": 1,
     "zmesh/base/process/tasks.py": 1,
     "zmesh/registry/health.py": 1,

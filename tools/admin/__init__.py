@@ -12,5 +12,4 @@ if some have not. ``audit.py`` records these commands in the audit log.
 - ``audit.py``: ``audit``, and the recording of commands.
 - ``raft.py``: ``raft``, which manages the voters of the strong store.
 - ``backup.py``: ``backup`` and ``restore`` of a whole machine.
-- ``state_files.py``: ``state backup``, ``state restore`` and ``encrypt``, for stopped nodes.
 """

@@ -11,6 +11,7 @@ module must be imported by ``cli.py``.
   prompt.
 - ``dead_letters.py``: ``dead-letters``, ``replay`` and ``purge``.
 - ``state.py``: ``state``, which reads, writes and watches shared state.
+- ``state_files.py``: ``state backup``, ``state restore`` and ``encrypt``, for stopped nodes.
 - ``monitoring.py``: ``top``, ``events``, ``losses``, ``ping``, ``bench``, ``ready`` and ``report``.
 - ``doctor.py``: ``doctor``, which diagnoses faults.
 - ``mcp.py``: ``mcp``, the MCP server on standard input and output.

@@ -36,7 +36,7 @@ class _Done:
 _DONE: Final = _Done()
 
 
-class Call:
+class Invocation:
     """One invocation of a function, behind its ``Context``: a ``PlainCall``, or a job's ``Execution``.
 
     The same function can be called and spawned. So ``step`` and ``sleep`` work in both, and only a job records them.
@@ -85,7 +85,7 @@ class Call:
         return await (self._step_threads.call(step.call, self.thread_began()) if step.is_plain else step.call())
 
 
-class PlainCall(Call):
+class PlainCall(Invocation):
     """A call whose caller waits for it. Nothing is recorded."""
 
     def __init__(self, message: ReceivedMessage, threads: ThreadPool, step_threads: ThreadPool) -> None:
@@ -125,7 +125,7 @@ class PlainCall(Call):
 class CallContext(ContextParameter):
     """One call of a function, or one attempt of a job."""
 
-    def __init__(self, call: Call) -> None:
+    def __init__(self, call: Invocation) -> None:
         self._call = call
         self._loop_thread = get_ident()
         self._reports: deque[tuple[float | None, str]] = deque(maxlen=MAX_WAITING_REPORTS)

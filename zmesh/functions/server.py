@@ -16,7 +16,7 @@ import msgspec
 from zmesh.base.model import MessageType
 from zmesh.errors import InvalidArguments, UsageError
 from zmesh.functions.catalog import DESCRIBE, DESCRIPTION_HASH_KEY, hash_of
-from zmesh.functions.context import Call, CallContext, PlainCall
+from zmesh.functions.context import CallContext, Invocation, PlainCall
 from zmesh.functions.decorator import FunctionOptions, check_durable_name
 from zmesh.functions.encoding import is_json
 from zmesh.functions.exceptions import expected_error
@@ -35,7 +35,7 @@ _END: Final = object()
 # Within a function, while the mesh has a policy: its calls come from its own agent, and so have that agent's rights.
 SERVING: Final[ContextVar[FunctionServer | None]] = ContextVar("zmesh_serving", default=None)
 
-MakeContext = Callable[[Call], CallContext]
+MakeContext = Callable[[Invocation], CallContext]
 
 
 class FunctionServer:
@@ -137,13 +137,13 @@ class FunctionServer:
         if isinstance(error, self.raises) and not is_refusal and message.message_type is MessageType.QUERY:
             raise expected_error(error, self.raises) from error
 
-    def _bound(self, message: ReceivedMessage, arguments: dict[str, Any]) -> tuple[partial[Any], Call | None]:
+    def _bound(self, message: ReceivedMessage, arguments: dict[str, Any]) -> tuple[partial[Any], Invocation | None]:
         if not self.signature.takes_context:
             return partial(self._function, **arguments), None
         call = PlainCall(message, self.threads, self.step_threads)
         return partial(self._function, self._context(call), **arguments), call
 
-    async def run_job(self, execution: Call, arguments: dict[str, Any]) -> Any:
+    async def run_job(self, execution: Invocation, arguments: dict[str, Any]) -> Any:
         """Call the function in the task of a job, which already holds a concurrency slot."""
         SERVING.set(self if self._access.policy is not None else None)
         if self.signature.takes_context:

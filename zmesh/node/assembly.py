@@ -39,7 +39,6 @@ from zmesh.node.admin.policy import MeshPolicy
 from zmesh.node.admin.propagation import PropagationCheck
 from zmesh.node.admin.stall_detection import StallDetector
 from zmesh.node.administrator import Administrator
-from zmesh.node.administrator import AuthorityMember as AuthorityMember
 from zmesh.node.environment import Environment, NodeHome
 from zmesh.node.files.file_service import FileService
 from zmesh.node.joining import Joiner

@@ -44,7 +44,7 @@ from zmesh.base.public import exported_from
 from zmesh.base.statistics import NodeActivity, Statistics
 from zmesh.coordinator.drain import Unfinished
 from zmesh.errors import ConfigurationError, NotJoined, UsageError
-from zmesh.functions.context import Call, CallContext
+from zmesh.functions.context import CallContext, Invocation
 from zmesh.functions.remote import CallOptions, NamedRemote, Remote, RemoteStream, remote_for
 from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import FunctionInfo
@@ -95,7 +95,7 @@ R_co = TypeVar("R_co", covariant=True)
 class Context(CallContext):
     """The call or job that a function runs for. zmesh fills a first parameter of this type, unseen by callers."""
 
-    def __init__(self, network: AgentNetwork, call: Call) -> None:
+    def __init__(self, network: AgentNetwork, call: Invocation) -> None:
         super().__init__(call)
         self._network = network
 

@@ -37,8 +37,8 @@ from zmesh.state.protocol.raft import (
     numbered,
 )
 from zmesh.state.strong.disk import OnWritten
+from zmesh.state.weak.disk import ID_CHARS, changes_of, restore
 from zmesh.state.weak.rollback_detection import OnDone
-from zmesh.state.weak.store import ID_CHARS, changes_of, restore
 from zmesh.testing.world import Host
 
 T = TypeVar("T")

@@ -35,9 +35,9 @@ class SimulationFailure(AssertionError):
     kind = "failure"  # in words
 
     def __init__(self, what: str, *, at: float, host: str = "") -> None:
-        self.what = what
-        self.at = at
-        self.host = host
+        self.what = what  # the property that does not hold
+        self.at = at  # simulated time, in seconds
+        self.host = host  # the name of the host; empty if it concerns none
         where = f" at {host}" if host else ""
         super().__init__(f"{self.kind}, {at:.6f} s{where}: {what}")
 

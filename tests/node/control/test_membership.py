@@ -137,7 +137,7 @@ def wide_from_the_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
     They have not seen each other yet.
     """
     make_meshes_wide(monkeypatch, 1)
-    view.places.cache_clear()
+    view.ring_positions.cache_clear()
     monkeypatch.setattr(view, "RINGS", 1)
     mesh = Mesh(tmp_path, "lab")
     with ExitStack() as stack:
@@ -145,7 +145,7 @@ def wide_from_the_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iter
         for node in nodes[1:]:
             node.dial(nodes[0])
         yield nodes
-    view.places.cache_clear()
+    view.ring_positions.cache_clear()
 
 
 def test_in_a_wide_mesh_a_node_makes_few_handshakes_and_others_on_demand(wide_from_the_start: list[Node]) -> None:

@@ -13,7 +13,7 @@ from zmesh.node.files.redaction import StoppedFiles
 from zmesh.security import Keystore
 from zmesh.state.protocol.anti_entropy_codec import encode_context, encode_items
 from zmesh.state.protocol.crdt import CausalContext, CrdtItem, Dot, ItemKind, ItemRow
-from zmesh.state.weak.store import FileDisk
+from zmesh.state.weak.disk import FileDisk
 from zmesh.state.weak.tables import SHARDS_FILE, ShardChange, Shards
 
 DOTS = {key: Dot("desk~1", counter) for counter, key in enumerate(("copied", "open", "only here"), 1)}

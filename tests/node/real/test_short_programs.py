@@ -14,7 +14,7 @@ from zmesh import ConsistencyLevel
 from zmesh.state.protocol.placement import EpochPlannerSettings
 from zmesh.state.strong import service
 from zmesh.state.strong.store import Transaction
-from zmesh.state.weak import store as weak_store
+from zmesh.state.weak import shard_map
 
 KEYS = [f"key-{number}" for number in range(16)]  # of as many shards, nearly
 
@@ -174,7 +174,7 @@ async def test_a_node_that_leaves_hands_over_to_new_nodes_what_it_alone_holds(
         "zmesh.state.weak.placement_epochs.EpochFollower.hand_over_to_last", lambda *_: asyncio.sleep(0)
     )
     if is_ablated:
-        monkeypatch.setattr(weak_store, "stand_ins", lambda *_: {})
+        monkeypatch.setattr(shard_map, "choose_fallback_replicas", lambda *_: {})
     async with Mesh(home) as mesh:
         async with zmesh.AgentNetwork(config(home, "a")) as a:
             await a.state.put("plan", b"", consistency=ConsistencyLevel.QUORUM, timeout_s=PATIENCE_S)

@@ -46,11 +46,11 @@ def every_mesh_is_wide(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """And has one ring, so that a node watches two others; they find each other by the first alone."""
     near_size(monkeypatch, 1)
     monkeypatch.setattr(peer_finder, "MAX_LOCAL_NODES", 0)
-    view.places.cache_clear()
+    view.ring_positions.cache_clear()
     with monkeypatch.context() as patch:
         patch.setattr(view, "RINGS", 1)
         yield
-    view.places.cache_clear()
+    view.ring_positions.cache_clear()
 
 
 def heard_by(network: zmesh.AgentNetwork) -> list[str]:
@@ -129,7 +129,7 @@ async def test_an_idle_node_hears_nobody_and_its_links_to_its_neighbours_sleep(h
 
 def beside(mesh: WideMesh, node: zmesh.AgentNetwork) -> list[str]:
     """The two beside it on the one ring."""
-    ring = sorted((view.places(other.node_id), other.node_id) for other in mesh.nodes)
+    ring = sorted((view.ring_positions(other.node_id), other.node_id) for other in mesh.nodes)
     at = [name for _, name in ring].index(node.node_id)
     return sorted({ring[at - 1][1], ring[(at + 1) % len(ring)][1]})
 

@@ -132,7 +132,7 @@ def test_trees_are_built_for_the_first_broadcast_which_all_members_get_and_no_la
 ) -> None:
     monkeypatch.setitem(PRESETS, "lan", Preset(membership=MembershipSettings(near_size=1)))
     monkeypatch.setattr(view, "RINGS", 1)  # so that a broadcast takes several hops
-    monkeypatch.setattr(view, "places", view.places.__wrapped__)
+    monkeypatch.setattr(view, "ring_positions", view.ring_positions.__wrapped__)
 
     async def director(simulation: Simulation) -> None:
         mesh = Mesh(simulation, 6)

@@ -11,3 +11,7 @@ and only while its host holds its lease (docs/design/15-work-done-once.md).
 - ``runner``: starts the agents of this node's slots, gives them their turns, and stops them.
 - ``turns``: one turn of an agent, and the detection of deadlocks between agents.
 """
+
+from zmesh.base.moved import former_names
+
+__getattr__ = former_names(__name__, "zmesh", "KeyedAgents")

@@ -18,7 +18,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.tasks import Tasks, is_cancelled
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import InvalidArguments, MessageTooLarge, MinorityPartition, NetworkError
-from zmesh.functions.context import Call
+from zmesh.functions.context import Invocation
 from zmesh.functions.encoding import Mismatch, Reader, is_json
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.jobs.records import (
@@ -122,7 +122,7 @@ class WorkerContext(NamedTuple):
     max_crashes: int  # of a job's node, after which the job fails
 
 
-class Execution(Call):
+class Execution(Invocation):
     """One attempt to run a job, from a worker's claim until the job ends, is requeued or is lost.
 
     The execution loads the steps that earlier attempts have recorded, and calls the function from the top. A recorded

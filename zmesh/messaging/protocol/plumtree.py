@@ -863,17 +863,17 @@ class Rings:
             del self._names[name], self._unplaced[name]
         elif name in self._names:
             del self._names[name]
-            for ring, position in zip(self._rings, view.places(name), strict=True):
+            for ring, position in zip(self._rings, view.ring_positions(name), strict=True):
                 del ring[bisect_left(ring, (position, name))]
 
     def walks(self, name: str, steps: int) -> Iterator[Iterator[str]]:
         """The other members in both directions from a name's position on each ring, at most ``steps`` each."""
         if self._unplaced:
             for number, ring in enumerate(self._rings):
-                ring.extend((view.places(other)[number], other) for other in self._unplaced)
+                ring.extend((view.ring_positions(other)[number], other) for other in self._unplaced)
                 ring.sort()
         self._unplaced.clear()
-        for ring, position in zip(self._rings, view.places(name), strict=True):
+        for ring, position in zip(self._rings, view.ring_positions(name), strict=True):
             at = bisect_left(ring, (position, name))
             is_present = at < len(ring) and ring[at][1] == name
             own_entries = 1 if is_present else 0

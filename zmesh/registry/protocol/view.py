@@ -62,7 +62,7 @@ _Ring = list[tuple[int, str]]  # (position, name), sorted
 
 
 @lru_cache(maxsize=65536)
-def places(node_id: str) -> tuple[int, ...]:
+def ring_positions(node_id: str) -> tuple[int, ...]:
     """A name's position on each ring. Rings are ordered by position, and the first member follows the last."""
     digest = hashlib.blake2b(node_id.encode(), digest_size=8 * RINGS).digest()
     return tuple(int.from_bytes(digest[8 * i : 8 * i + 8], "big") for i in range(RINGS))
@@ -132,7 +132,7 @@ class View:
 
     def _find_ring_neighbours(self, node_id: str) -> tuple[str, ...]:
         names: dict[str, None] = {}
-        for ring, position in zip(self._rings, places(node_id), strict=True):
+        for ring, position in zip(self._rings, ring_positions(node_id), strict=True):
             at = bisect_left(ring, (position, node_id))
             is_on_ring = at < len(ring) and ring[at][1] == node_id
             after = at + 1 if is_on_ring else at
@@ -193,7 +193,7 @@ def _changed_ring(ring: _Ring, number: int, fresh: list[str], drop: list[str]) -
     """Return the changed ring. Sorting takes nearly linear time, because only the end of the list is unsorted."""
     dropped = frozenset(drop)
     kept = [entry for entry in ring if entry[1] not in dropped] if dropped else list(ring)
-    kept.extend((places(node_id)[number], node_id) for node_id in fresh)
+    kept.extend((ring_positions(node_id)[number], node_id) for node_id in fresh)
     kept.sort()
     return kept
 

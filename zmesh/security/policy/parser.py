@@ -60,8 +60,8 @@ class PolicyError(ConfigurationError):
     """A policy has errors. ``problems`` has them, in the order of the lines."""
 
     def __init__(self, file: str, problems: Iterable[PolicyProblem]) -> None:
-        self.file = file
-        self.problems = tuple(problems)
+        self.file = file  # the name of the policy's file
+        self.problems = tuple(problems)  # each with its line
         super().__init__(file, self.problems)
 
     def __str__(self) -> str:

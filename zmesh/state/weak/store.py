@@ -23,15 +23,13 @@ from zmesh.state.protocol.anti_entropy import AntiEntropy, ShardCopy
 from zmesh.state.protocol.crdt import MAX_SKEW_MS, Dot, Shard, shard_of
 from zmesh.state.strong.store import StrongStore
 from zmesh.state.weak.access_check import WeakAccessCheck
-from zmesh.state.weak.disk import ID_CHARS, FileDisk, MemoryDisk, ShardsDisk, ShardsStorage, changes_of, restore
+from zmesh.state.weak.disk import MemoryDisk, ShardsDisk, ShardsStorage
 from zmesh.state.weak.placement_epochs import EpochFollower
 from zmesh.state.weak.recovery import RollbackRecovery
 from zmesh.state.weak.redaction import DiskRedactor
 from zmesh.state.weak.replicator import Replicator
 from zmesh.state.weak.shard_map import ShardMap
 from zmesh.state.weak.usage import KeyWatchers, ShardUse
-
-__all__ = ["ID_CHARS", "FileDisk", "WeakStore", "changes_of", "restore"]
 
 FLUSH_S: Final = 3.0  # how long ``flushed`` waits for a disk that fails
 PLACEMENT_S: Final = 0.2  # between two checks which nodes are up
