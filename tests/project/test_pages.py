@@ -76,7 +76,7 @@ PATHS = re.compile(
 
 
 # What `make bench` makes, and names that only look like paths: of kinds of files, and of keys in an etcd.
-NO_PATHS = re.compile(r"perf/results|zmesh/[\w-]+/1|zmesh/MESH-ID/\w+|zmesh/nodes")
+NO_PATHS = re.compile(r"perf/results|zmesh/[\w-]+/1|zmesh/MESH-ID/\w+|zmesh/nodes|node/PROCESS/LEASE")
 
 
 def test_every_path_in_pages_and_sources_exists() -> None:
