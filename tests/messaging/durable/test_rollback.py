@@ -69,6 +69,16 @@ async def test_a_restored_sender_may_accept_more_than_it_has_forgotten_and_resta
     assert worker.done[41:] == numbers(60)
 
 
+@directed
+async def test_renumbered_messages_do_not_count_against_the_limit_once_they_are_delivered(mesh):
+    a, _ = await forget_a_batch(mesh, Worker())
+    sender = await Sender.on(a)
+    await sender.knows(9)
+    await sender.handled(*await sender.together(9, numbers(3)))
+    assert "set back" in a.incidents("disk_set_back")[-1]
+    await mesh.until(lambda: a.statistics.durable_outbox_bytes == 0, 10.0)
+
+
 @pytest.mark.slow
 @directed
 async def test_new_numbers_wait_for_room_on_the_disk(mesh):

@@ -613,7 +613,8 @@ class Renumberer:
                 continue
             shipper.receipts.move(before, sent_span(stored))
             shipper.receipts.forget(before)
-            self._spans.held_bytes += shipper.remove(before).payload_bytes
+            removed = shipper.remove(before)
+            self._spans.held_bytes += removed.payload_bytes  # the same payloads stay, under their new numbers
             shipper.apply(self._machine.withdraw(now, before))
             span = shipper.add(stored)
             shipper.apply(self._machine.append(now, [(span, stored.payload_bytes, expiry_of(stored, now, wall_ms))]))
