@@ -156,8 +156,10 @@ def _plain(value: Any, *, as_json: bool) -> Any:
     if numpy := sys.modules.get("numpy"):
         if isinstance(value, numpy.ndarray):
             return write_array(value, as_json=as_json)
-        if isinstance(value, numpy.generic) and not isinstance(value.item(), numpy.generic):
-            return value.item()
+        if isinstance(value, numpy.generic):
+            item = value.item()
+            if not isinstance(item, numpy.generic):
+                return item
     if _is_model(type(value)):
         return _fields_of(value, as_json=as_json)
     for known, convert in _CONVERSIONS:

@@ -208,9 +208,9 @@ class SlotRequester:
         candidates = self._candidates(queue) if queue.waiters else ()
         queue.candidates = dict.fromkeys(candidates)
         is_overdue = bool(queue.waiters) and now - min(queue.waiters[0].since, queue.waiters[-1].since) >= ASK_ALL_S
-        unlimited = [each for each in candidates if not each.limit]  # these always have room
-        if is_overdue and unlimited:
-            while queue.give(unlimited[next(self._rotation) % len(unlimited)], now):
+        if is_overdue:
+            unlimited = [each for each in candidates if not each.limit]  # these always have room
+            while unlimited and queue.give(unlimited[next(self._rotation) % len(unlimited)], now):
                 pass
         quotas = self._quotas([each for each in candidates if each.limit], inf if is_overdue else len(queue.waiters))
         for destination in dict.fromkeys((*queue.asks, *quotas)):
