@@ -98,9 +98,11 @@ with LazyPirateClient(ENDPOINT, timeout_s=1000.0) as client:
     client.request(b"hello")
 """,
     "asyncio": """
-import asyncio
+import asyncio, signal
 from zmesh.patterns import AsyncLazyPirateClient
 async def main():
+    # asyncio.run sleeps through a SIGINT that arrives just before epoll_wait. Any handler gives the loop a wakeup fd.
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, print)
     async with AsyncLazyPirateClient(ENDPOINT, timeout_s=1000.0) as client:
         asyncio.get_running_loop().call_soon(lambda: print("ready", flush=True))
         await client.request(b"hello")
