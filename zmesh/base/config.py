@@ -58,6 +58,30 @@ def _unless_set(value: T) -> T:
 
 
 @exported_from("zmesh")
+class Timings(Struct, frozen=True):
+    """The timeouts of a node, in seconds. The defaults are those of the preset ``lan``.
+
+    The first three apply to meshes of up to 32 nodes. Larger meshes, and processes that are stopped while their machine
+    still answers, have separate times in the preset. With your own ``Timings``, these are always the ``lan`` values,
+    even with preset="wan", or your first three where these are longer.
+
+    A ``heartbeat_interval_s`` above 1 s scales all timeouts of the control plane by that factor: those for handshakes,
+    answers and further changes. That is for many nodes on few CPUs (docs/operate.md).
+    """
+
+    heartbeat_interval_s: float = 0.25  # a 100-byte frame per peer: 4 per second are negligible on a LAN
+    suspect_after_s: float = 1.0  # of silence, four heartbeats: the node is asked for an answer, and its port is probed
+    dead_after_s: float = 2.0  # of silence, unless its machine answers the probe; a killed process is noticed at once
+    forget_after_s: float = 600.0  # how long dead nodes stay listed as DISCONNECTED
+    resume_window_s: float = 30.0  # how long a silent peer's session is kept; then its messages are reported lost
+    redial_interval_s: float = 2.0  # between connection attempts to an address that does not answer
+    redial_interval_max_s: float = 30.0  # the maximum of the exponential backoff between attempts
+    # The minimum time that a node waits for an answer from a peer or server before it continues without. With 0, each
+    # wait has its own limit, mostly of 1 to 5 s.
+    least_wait_s: float = 0.0
+
+
+@exported_from("zmesh")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NetworkConfig:
     """The settings of one node. An invalid value raises ``ConfigurationError`` at once.
@@ -232,30 +256,6 @@ class HeartbeatTimings(Struct, frozen=True):
     def __post_init__(self) -> None:
         if not 0 < self.interval_s < self.suspect_after_s < self.accuse_after_s:
             raise ConfigurationError(f"heartbeats need interval_s < suspect_after_s < accuse_after_s, not {self}")
-
-
-@exported_from("zmesh")
-class Timings(Struct, frozen=True):
-    """The timeouts of a node, in seconds. The defaults are those of the preset ``lan``.
-
-    The first three apply to meshes of up to 32 nodes. Larger meshes, and processes that are stopped while their machine
-    still answers, have separate times in the preset. With your own ``Timings``, these are always the ``lan`` values,
-    even with preset="wan", or your first three where these are longer.
-
-    A ``heartbeat_interval_s`` above 1 s scales all timeouts of the control plane by that factor: those for handshakes,
-    answers and further changes. That is for many nodes on few CPUs (docs/operate.md).
-    """
-
-    heartbeat_interval_s: float = 0.25  # a 100-byte frame per peer: 4 per second are negligible on a LAN
-    suspect_after_s: float = 1.0  # of silence, four heartbeats: the node is asked for an answer, and its port is probed
-    dead_after_s: float = 2.0  # of silence, unless its machine answers the probe; a killed process is noticed at once
-    forget_after_s: float = 600.0  # how long dead nodes stay listed as DISCONNECTED
-    resume_window_s: float = 30.0  # how long a silent peer's session is kept; then its messages are reported lost
-    redial_interval_s: float = 2.0  # between connection attempts to an address that does not answer
-    redial_interval_max_s: float = 30.0  # the maximum of the exponential backoff between attempts
-    # The minimum time that a node waits for an answer from a peer or server before it continues without. With 0, each
-    # wait has its own limit, mostly of 1 to 5 s.
-    least_wait_s: float = 0.0
 
 
 def timeout_scale_of(timings: Timings) -> float:

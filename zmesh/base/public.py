@@ -1,47 +1,47 @@
 """The decorator that gives a public class or function the name of the module that exports it."""
 
+import sys
 from collections.abc import Callable
-from functools import cache
-from typing import Any, ForwardRef, TypeVar
+from typing import Any, TypeVar
 
 Exported = TypeVar("Exported", bound=Callable[..., Any])
 
-BUILT_IN_TYPES = frozenset({"bool", "bytes", "float", "int", "str"})  # these resolve in any module
+# Most annotations are one of these, and a lookup is much quicker than an evaluation.
+BUILT_IN_TYPES = {kind.__name__: kind for kind in (bool, bytes, float, int, str)}
 
 
 def exported_from(module: str) -> Callable[[Exported], Exported]:
     """Set ``__module__`` to the public module, such as ``"zmesh"``. Put it above all other decorators.
 
     Pickles, tracebacks and ``repr`` then use the public name, so the definition can move without breaking a pickle.
+    The types of a class's fields must be defined above the class.
     """
 
     def decorate(exported: Exported) -> Exported:
         if isinstance(exported, type):
-            _bind_annotations(exported)
+            _evaluate_annotations(exported)
         exported.__module__ = module
         return exported
 
     return decorate
 
 
-def _bind_annotations(cls: type) -> None:
-    """Make the class's string annotations resolve in the module that defines it.
+def _evaluate_annotations(cls: type) -> None:
+    """Replace the class's string annotations by types, while ``__module__`` still names the file that defines it.
 
-    ``typing.get_type_hints``, msgspec and pydantic evaluate them in ``cls.__module__``, which lacks the file's imports.
+    ``typing.get_type_hints``, msgspec and pydantic would later look for their names in the public module. Since
+    Python 3.14 they even do so for a ``ForwardRef`` that names its module.
     """
-    annotations = vars(cls).get("__annotations__", {})
+    annotations = cls.__annotations__
     dataclass_fields = vars(cls).get("__dataclass_fields__", {})
     for name, annotation in annotations.items():
-        source = annotation
-        if isinstance(annotation, ForwardRef) and annotation.__forward_module__ is None:  # the field of a NamedTuple
-            source = annotation.__forward_arg__
-        if not isinstance(source, str) or source in BUILT_IN_TYPES:
+        source = getattr(annotation, "__forward_arg__", annotation)  # NamedTuple and TypedDict wrap the string
+        if not isinstance(source, str):
             continue
-        annotations[name] = _reference(source, cls.__module__)
+        if source in BUILT_IN_TYPES:
+            annotations[name] = BUILT_IN_TYPES[source]
+        else:
+            namespace = vars(sys.modules[cls.__module__])
+            annotations[name] = eval(source, namespace, {cls.__name__: cls})  # noqa: S307 - zmesh's own source
         if name in dataclass_fields:
             dataclass_fields[name].type = annotations[name]
-
-
-@cache
-def _reference(source: str, module: str) -> ForwardRef:
-    return ForwardRef(source, module=module, is_class=True)

@@ -27,7 +27,7 @@ logger = logging.getLogger("zmesh.registry.health")
 
 STOP_TIMEOUT_S: Final = 1.0  # a check that ignores its cancellation must not keep the node from leaving
 
-Check = Callable[[], "Awaitable[bool | None] | bool | None"]
+Check = Callable[[], Awaitable[bool | None] | bool | None]
 
 
 @exported_from("zmesh")

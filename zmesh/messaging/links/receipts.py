@@ -36,6 +36,30 @@ MAX_REFUSED: Final = 10_000  # refused messages of one session; the oldest are f
 MAX_SESSIONS: Final = 1000  # sessions that are over whose last numbers are remembered
 
 
+class DeliveryProgress(Protocol):
+    """Where a ``Receipt`` gets its answers: an outbox, a topic, or a durable message."""
+
+    receipt_prefix: str
+
+    def is_sent(self, number: int) -> bool:
+        """Whether the message has left."""
+
+    def sent(self, number: int) -> Awaitable[None]:
+        """Wait until it has."""
+
+    def is_acknowledged(self, number: int) -> bool:
+        """Whether every receiving node has the message."""
+
+    def acknowledged(self, number: int) -> Awaitable[None]:
+        """Wait until it has."""
+
+    def handled(self, number: int) -> Awaitable[None]:
+        """Wait until a handler has returned."""
+
+    def cause_of(self, number: int) -> str:
+        """The cause if the message has failed, as far as this node knows; else empty."""
+
+
 @exported_from("zmesh")
 class Receipt(msgspec.Struct, frozen=True, gc=False):
     """Tells how far a sent message has come. Every send returns one, which costs nothing until it is used."""
@@ -117,30 +141,6 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
 
     def __repr__(self) -> str:
         return f"Receipt({self.message_id!r}, is_delivered={self.is_delivered})"
-
-
-class DeliveryProgress(Protocol):
-    """Where a ``Receipt`` gets its answers: an outbox, a topic, or a durable message."""
-
-    receipt_prefix: str
-
-    def is_sent(self, number: int) -> bool:
-        """Whether the message has left."""
-
-    def sent(self, number: int) -> Awaitable[None]:
-        """Wait until it has."""
-
-    def is_acknowledged(self, number: int) -> bool:
-        """Whether every receiving node has the message."""
-
-    def acknowledged(self, number: int) -> Awaitable[None]:
-        """Wait until it has."""
-
-    def handled(self, number: int) -> Awaitable[None]:
-        """Wait until a handler has returned."""
-
-    def cause_of(self, number: int) -> str:
-        """The cause if the message has failed, as far as this node knows; else empty."""
 
 
 class OutcomeListener(Protocol):
