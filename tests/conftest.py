@@ -26,6 +26,7 @@ from zmq.utils import garbage
 
 from perf.harness.servers import release_ports
 from tests.run import only_computes
+from tests.selection import select, selected_names
 
 pytest_plugins = [
     "tests.support.directories",
@@ -102,6 +103,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker("system")
         if item.get_closest_marker("sweep") and any(item.callspec.indices.values()):
             item.add_marker("slow")
+    for item in select(items, selected_names()):
+        item.add_marker("quick")
 
 
 @pytest.hookimpl(wrapper=True)
