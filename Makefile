@@ -17,10 +17,10 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help
 help:
 	@echo 'make demo      install into $(VENV) and watch three nodes find each other and talk'
-	@echo 'make test      lint, types and the quick tests (5 to 7 minutes); changes nothing outside this checkout'
-	@echo 'make test-all  the same, then the slow tests and those with root, servers and a browser (15 to 20 minutes)'
+	@echo 'make test      lint, types and a test of every feature (under 3 minutes); changes nothing outside this checkout'
+	@echo 'make test-all  the same, then all other tests, also with root, servers and a browser (about 20 minutes)'
 	@echo 'make check     lint, types and import contracts'
-	@echo 'make mistakes  plant the mistakes of tests/mistakes, one at a time, and see the quick tests catch each'
+	@echo 'make mistakes  plant the mistakes of tests/mistakes, one at a time, and see their tests catch each'
 	@echo 'make mutants   mutation testing of FILES with their tests (TESTS, SINCE, SAMPLE, SEED)'
 	@echo 'make docs      write the API reference and the lists of commands from the source'
 	@echo 'make bench     measure; writes perf/results/*.json'

@@ -1,4 +1,4 @@
-"""Plants the mistakes of the files beside this one, one at a time, and sees that a test of ``make test`` fails.
+"""Plants the mistakes of the files beside this one, one at a time, and sees that one of its tests fails.
 
     python -m tests.mistakes.plant [WORD ...]      only those whose file or name holds one of the words
 

@@ -165,6 +165,11 @@ def _plain(value: Any, *, as_json: bool) -> Any:
     for known, convert in _CONVERSIONS:
         if isinstance(value, known):
             return convert(value)
+    return _plain_by_pydantic(value, as_json=as_json)
+
+
+def _plain_by_pydantic(value: Any, *, as_json: bool) -> Any:
+    """The last resort of ``_plain``. Raises ``TypeError`` if pydantic cannot serialize the value either."""
     if core := sys.modules.get("pydantic_core"):  # the fields of a model: secrets, URLs, addresses
         if hasattr(value, "get_secret_value") and not as_json:
             return value.get_secret_value()
