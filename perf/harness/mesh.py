@@ -34,7 +34,6 @@ from harness.runner import (
     latency_values,
     run_on_loop,
 )
-from zmesh.base.process.forks import direct_descriptors
 
 LISTENING = 1  # the agent id of the side that listens for the other's connection
 CONNECTING = 2  # and of the one that connects; subscribers count on from here
@@ -133,6 +132,9 @@ async def _until_way_stands(network: zmesh.AgentNetwork, way: str, patience_s: f
 
 def _tcp_connections(network: zmesh.AgentNetwork) -> dict[tuple[int, int], TcpConnection]:
     """Those of this process, by the ports of both ends."""
+    # A private name, imported late: ``cliffs.py --against`` loads this module with checkouts that have it elsewhere.
+    from zmesh.base.process.forks import direct_descriptors
+
     first_ports = [node.port for node in network.registry.nodes()]
     found = {}
     for descriptor, ports, carried_bytes in _tcp_sockets():

@@ -13,6 +13,9 @@ from typing import Any
 
 import pytest
 
+from tests.released.surface import RELEASES
+from tests.support.real_fixtures import source_of
+
 sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
 
 import latency
@@ -137,6 +140,13 @@ def test_request_costs(rows_of: Any) -> None:
 def test_cliffs(rows_of: Any) -> None:
     rows = rows_of("cliffs.py", "--case", "sends/64", "--scale", 0.001, "--row", "ttl_ms", "--row", "one traced")
     assert min(row["value"] for row in rows if row["metric"] == "times_by_id") > 0
+
+
+@pytest.mark.slow
+def test_cliffs_measures_the_last_release_too(rows_of: Any, tmp_path: Path) -> None:
+    release = source_of(RELEASES[-1].name, tmp_path)
+    rows = rows_of("cliffs.py", "--case", "sends/64", "--scale", 0.001, "--row", "by id", "--against", release)
+    assert min(row["value"] for row in rows if row["metric"] == "times_the_other") > 0
 
 
 @pytest.mark.slow
