@@ -14,6 +14,7 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterator
@@ -81,13 +82,17 @@ def _running_node(checkout: Path, *arguments: str) -> Iterator[Place]:
         (place.directory / "shout.py").write_text(SHOUT, encoding="utf-8")
         with place.start("-m", "zmesh.tools.node", "--json", *arguments) as node:
             assert node.stdout is not None
+            # The node prints a line for each program that joins, and would block once the pipe is full.
+            reader = threading.Thread(target=node.stdout.read)
             try:
                 if not node.stdout.readline():
                     raise SideFailed(f"the node of {checkout} did not start")
+                reader.start()
                 yield place
             finally:
                 node.terminate()
-                node.communicate()
+                if reader.is_alive():
+                    reader.join()
 
 
 def _measure(place: Place, program: str) -> Times:
