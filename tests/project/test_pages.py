@@ -1,8 +1,8 @@
 """The pages tell the truth, as far as a program can tell.
 
 Links, paths, names, options, variables and commands exist; the programs and snippets run, and print what is said.
-A page may have these blocks of code: ``python`` is run here, or by the tests of its own page; ``sh`` has commands of
-zmesh, whose arguments are parsed; ``py`` shows a form, and is not run.
+The arguments of zmesh's commands in ``sh`` blocks are parsed here. test_transcripts.py runs the ``python`` and
+``console`` blocks of the pages that ask for it. A ``py`` block is a fragment, and is not run.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ ROOT = Path(__file__).parents[2]
 PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
 NAMES = {str(page.relative_to(ROOT)): page for page in PAGES}
 CODE = re.compile(r"^```(\w*)[^\n]*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+MAX_GUIDE_BYTES = 15_000
 WRITTEN_BY_HAND = [name for name in NAMES if not name.startswith("docs/reference/")]
 
 
@@ -79,6 +80,13 @@ PATHS = re.compile(
 NO_PATHS = re.compile(r"perf/results|zmesh/[\w-]+/1|zmesh/MESH-ID/\w+|zmesh/nodes|node/PROCESS/LEASE")
 
 
+@pytest.mark.parametrize("folder", ["docs/tutorial", "docs/guides"])
+def test_pages_of_the_tutorial_and_the_guides_are_short(folder: str) -> None:
+    """Limits and edge cases belong in the reference, and a second topic on a second page."""
+    sizes = {page.name: page.stat().st_size for page in (ROOT / folder).glob("*.md")}
+    assert {name: size for name, size in sizes.items() if size > MAX_GUIDE_BYTES} == {}
+
+
 def test_every_path_in_pages_and_sources_exists() -> None:
     """In the sources those of pages, which move more often than they are read."""
     missing = []
@@ -115,6 +123,7 @@ OPTIONS_OF_OTHERS = {
     *("--prefix", "--zmesh-seeds", "--zmesh-first-seed"),
     *("--transport", "--header", "--url", "--bearer-token-env-var"),  # of assistants
     *("--preload", "--worker-class", "--threads", "--max-requests", "--path"),  # of gunicorn, and openapi-python-client
+    *("--editable", "--with", "--concurrency", "--loglevel", "--json", "--data"),  # of pip, uv, celery and curl
     *("--cacert", "--timeout-graceful-shutdown"),  # of curl, and uvicorn
 }
 
