@@ -322,7 +322,7 @@ def test_what_is_no_address_of_an_etcd_is_refused_without_showing_a_password(tex
 
 def test_an_etcd_without_its_extra_is_refused_with_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "aiohttp", None)
-    with pytest.raises(ConfigurationError, match=r"pip install 'zmesh-agents\[etcd\]'"):
+    with pytest.raises(ConfigurationError, match=r"install the 'etcd' extra with: .*aiohttp"):
         NetworkConfig(strong="etcd://a")
 
 
@@ -373,7 +373,7 @@ def test_discovery_without_its_extra_is_refused_with_what_to_install(
     monkeypatch: pytest.MonkeyPatch, package: str, address: str
 ) -> None:
     monkeypatch.setitem(sys.modules, package, None)
-    with pytest.raises(ConfigurationError, match=r"pip install 'zmesh-agents\[discovery\]'") as refused:
+    with pytest.raises(ConfigurationError, match=r"install the 'discovery' extra with: .*dnspython") as refused:
         NetworkConfig(discover=address)
     assert "secret" not in str(refused.value)
 

@@ -521,7 +521,7 @@ async def test_it_can_be_mounted_into_another_application(tmp_path: Path) -> Non
 def test_a_missing_library_is_named_with_what_installs_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "starlette.applications", None)
     monkeypatch.delitem(sys.modules, "zmesh.gateway.application")
-    with pytest.raises(zmesh.ConfigurationError, match=r"needs starlette: pip install 'zmesh-agents\[gateway\]'"):
+    with pytest.raises(zmesh.ConfigurationError, match=r"needs starlette; install the 'gateway' extra .*uvicorn"):
         zmesh.gateway.app(zmesh.AgentNetwork())
 
 

@@ -164,4 +164,4 @@ async def test_metrics_are_for_those_with_a_token_and_name_what_is_not_installed
         monkeypatch.setitem(sys.modules, "prometheus_client", None)
         monkeypatch.delitem(sys.modules, "zmesh.gateway.metrics")
         async with client.get("/metrics") as answer:
-            assert (answer.status, "zmesh-agents[metrics]" in await answer.text()) == (501, True)
+            assert (answer.status, "'metrics' extra with: " in await answer.text()) == (501, True)

@@ -14,6 +14,7 @@ of zmesh except ``zmesh.errors``. Put code here only if several components need 
     decoders.py     MessagePack decoders that are built on first use
     etcd_client.py  a client of etcd, for strong keys and for discovery
     public.py       gives public classes and functions the name of their public module
+    extras.py       the optional dependencies, and the command that installs them
     lazy.py         deferred imports, which keep the start of a program short
     moved.py        former module paths, so that pickles of earlier releases still load
     version.py      the version of zmesh

@@ -22,6 +22,7 @@ from urllib.parse import unquote
 
 from msgspec import Struct, structs
 
+from zmesh.base.extras import install_advice
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError
 
@@ -153,12 +154,12 @@ class NetworkConfig:
         self._check_sizes()
         _check_timings(self.effective_timings)
         if self.strong is not None and importlib.util.find_spec("aiohttp") is None:
-            raise ConfigurationError("strong: zmesh needs aiohttp to talk to etcd: pip install 'zmesh-agents[etcd]'")
+            raise ConfigurationError(f"strong: etcd support needs aiohttp; {install_advice('etcd')}")
         for address in self.discover:
             package = "dns" if isinstance(parse_discovery_address(address), DnsAddress) else "aiohttp"
             if importlib.util.find_spec(package) is None:
                 raise ConfigurationError(
-                    f"discover: {without_secrets(address)} needs more packages: pip install 'zmesh-agents[discovery]'"
+                    f"discover: {without_secrets(address)} needs more packages; {install_advice('discovery')}"
                 )
 
     @property

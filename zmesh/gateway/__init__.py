@@ -33,6 +33,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from zmesh.base.extras import install_advice
 from zmesh.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -51,7 +52,7 @@ def needed() -> Iterator[None]:
         missing = str(error.name).partition(".")[0]
         if missing == "zmesh":
             raise
-        raise ConfigurationError(f"the gateway needs {missing}: pip install 'zmesh-agents[gateway]'") from error
+        raise ConfigurationError(f"the gateway needs {missing}; {install_advice('gateway')}") from error
 
 
 def __getattr__(name: str) -> Any:

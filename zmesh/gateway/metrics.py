@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from zmesh import AgentNetwork, JobCounts, JobState
+from zmesh.base.extras import install_advice
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import NodeStatus, now_ms
 from zmesh.base.process.tasks import Tasks
@@ -37,7 +38,7 @@ try:
     from prometheus_client.exposition import choose_encoder
     from prometheus_client.registry import Collector
 except ModuleNotFoundError:
-    raise ConfigurationError("metrics need prometheus_client: pip install 'zmesh-agents[metrics]'") from None
+    raise ConfigurationError(f"metrics need prometheus_client; {install_advice('metrics')}") from None
 
 LOOP_TIMEOUT_S: Final = 5.0  # for the event loop, when another thread asks; Prometheus gives up after 10 s
 JOBS_TIMEOUT_S: Final = 2.0  # for the strong store; without its answer, a scrape has all but the numbers of jobs

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
 
 import msgspec
 
+from zmesh.base.extras import install_advice
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.base.public import exported_from
 from zmesh.errors import (
@@ -567,7 +568,7 @@ class Document:
         try:
             import pycrdt  # an extra: only programs with documents need it
         except ImportError:
-            raise ConfigurationError("documents need pycrdt: pip install 'zmesh-agents[documents]'") from None
+            raise ConfigurationError(f"documents need pycrdt; {install_advice('documents')}") from None
         self._store.access_check.check(Act.WRITE, self.key)
         doc: pycrdt.Doc[Any] = pycrdt.Doc()
         self._doc = doc

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
 from msgspec import Struct
 
 from zmesh.base.config import user_path
+from zmesh.base.extras import install_advice
 from zmesh.errors import JournalError
 
 if TYPE_CHECKING:
@@ -40,7 +41,6 @@ LEVELS: Final = 4  # directories above a file: HOME/MESH/nodes/NAME/state.sqlite
 PLAIN_HEADER: Final = b"SQLite format 3\0"
 MAX_HEADER_BYTES: Final = 1024  # of an audit log
 BYTE_VALUES: Final = 256
-INSTALL: Final = 'pip install "zmesh-agents[encryption]"'
 
 
 class StorageKey(Struct, frozen=True):
@@ -196,7 +196,7 @@ def _driver() -> ModuleType:
     try:
         from sqlcipher3 import dbapi2
     except ImportError:
-        raise JournalError(f"encrypted files need the package sqlcipher3: {INSTALL}") from None
+        raise JournalError(f"encrypted files need the package sqlcipher3; {install_advice('encryption')}") from None
     return cast("ModuleType", dbapi2)
 
 

@@ -1,0 +1,33 @@
+"""The optional dependencies of zmesh, and the command that installs them."""
+
+import importlib.util
+import shlex
+import shutil
+import sys
+from typing import Final
+
+# The same as in pyproject.toml, which is not installed with the package. A test compares the two.
+EXTRAS: Final = {
+    "discovery": ("aiohttp>=3.14", "dnspython>=2.7"),
+    "documents": ("pycrdt>=0.12",),
+    "encryption": ("sqlcipher3>=0.6.2",),
+    "etcd": ("aiohttp>=3.14",),
+    "gateway": ("starlette>=1.0", "uvicorn>=0.53", "h11>=0.16", "websockets>=15"),
+    "metrics": ("prometheus-client>=0.22",),
+}
+
+
+def install_advice(extra: str) -> str:
+    """Return the end of an error message: the shell command that installs an extra for the running interpreter.
+
+    The command names the packages, because zmesh itself is not on PyPI. It names the interpreter, because the ``pip``
+    on the user's PATH may belong to another environment, and environments that uv creates have no pip at all.
+    """
+    python = shlex.quote(sys.executable or "python3")
+    if importlib.util.find_spec("pip") is not None:
+        installer = f"{python} -m pip install"
+    elif shutil.which("uv") is not None:
+        installer = f"uv pip install --python {python}"
+    else:
+        installer = f"{python} -m ensurepip && {python} -m pip install"
+    return f"install the '{extra}' extra with: {installer} {shlex.join(EXTRAS[extra])}"
