@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
-from zmesh.base.records import VoterPreference
+from zmesh.base.records import NodeRecord, RelayAddress, StrongPart, VoterPreference
 from zmesh.security.policy.rules import ANYTHING, Act
 from zmesh.state.protocol.kv_store import Put, Txn
 from zmesh.state.protocol.raft import Configuration
@@ -20,6 +20,7 @@ from zmesh.state.strong.voters import (
     VoterPlan,
     VoterPlanner,
     VoterSettings,
+    available_nodes,
     refusal_of,
 )
 
@@ -164,6 +165,69 @@ def test_a_relayed_voter_loses_its_vote_if_another_node_can_have_it(voters: str,
     group = Group(voters)
     assert group.after(19, there) == voters
     assert group.after(4, there) == later
+
+
+def voters_without_routes(voters: str, there: str, missing_routes: str) -> str:
+    """The voters after two minutes in which some nodes cannot dial others: "a>b" means that a cannot dial b."""
+    missing = [pair.split(">") for pair in missing_routes.split()]
+    records = [
+        NodeRecord(
+            *(node.name, node.incarnation, 1, b"", node.machine, (), 1, 2, 3, 4),
+            strong=StrongPart.MEMBER,
+            voter_preference=node.voter_preference,
+            via=tuple(RelayAddress("relay", 4, 1) for _, target in missing if target == node.name),
+            relayed_members=tuple(target for caller, target in missing if caller == node.name),
+        )
+        for node in nodes_of(there)
+    ]
+    present = Configuration(tuple(voters.split()))
+    planner = VoterPlanner(VoterSettings())
+    for now in range(120):
+        leader = present.voters[0]
+        nodes = available_nodes(records, present.voters, lambda name, leader=leader: [leader, name] not in missing)
+        if plan := planner.plan_next(now, present, nodes, dict.fromkeys(present.learners, True)):
+            present = Configuration(*plan)
+    return " ".join(sorted(present.voters))
+
+
+@pytest.mark.parametrize(
+    ("voters", "there", "missing_routes"),
+    [
+        ("a b c", "a b c l!", "l>c c>l"),
+        ("c a b", "a b c l!", "l>c"),
+        ("a b c", "a b c l-", "l>a l>b"),
+        ("a b c", "a b c", "b>c c>b"),
+        ("a b c", "a b c", "a>c c>a"),
+        ("a", "a b l-", "l>a"),
+        ("a", "a b l", "l>a a>l"),
+    ],
+)
+def test_neither_a_node_without_a_vote_nor_a_partial_cut_moves_votes(
+    voters: str, there: str, missing_routes: str
+) -> None:
+    assert voters_without_routes(voters, there, missing_routes).split() == sorted(voters.split())
+
+
+@pytest.mark.parametrize(
+    ("voters", "there", "missing_routes", "later"),
+    [
+        ("a", "a b c l-", "l>c c>l", "a b c"),
+        ("a", "a b c", "a>b a>c", "a"),
+        ("a b c", "a b c", "a>b a>c b>c c>b", "a"),
+        ("c a b", "a b c d", "a>c b>c d>c", "a b d"),
+        ("a", "a b", "b>a", "b"),
+        ("a", "a b c d-", "a>b a>c b>a b>c c>a c>b d>a d>b d>c", "a b c"),
+    ],
+)
+def test_a_node_counts_as_relayed_only_if_the_voters_cannot_dial_it(
+    voters: str, there: str, missing_routes: str, later: str
+) -> None:
+    assert voters_without_routes(voters, there, missing_routes) == later
+
+
+@pytest.mark.parametrize(("asking", "later"), [("l", "a b c"), ("c", "a")])
+def test_only_the_setting_of_a_voter_reduces_the_number_of_voters(asking: str, later: str) -> None:
+    assert Group("a b c", counts={asking: 1}).after(90, "a b c l") == later
 
 
 def test_votes_stay_when_a_voter_is_relayed_for_some_seconds() -> None:

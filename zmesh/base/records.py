@@ -152,6 +152,9 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     ] = ()  # its relays, if some member cannot dial it
     # Further hosts, each with its own first port. The other ports keep their distances from the first.
     more_addresses: Annotated[tuple[tuple[Host, Port], ...], Meta(max_length=MAX_HOSTS)] = ()
+    # As a member of the strong store: the other members that it reaches only through a relay.
+    relayed_members: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()
+    strong_group: Annotated[bytes, Meta(max_length=64)] = b""  # the id of its Raft group, if a recovery created that
 
     def changed(self, **changes: Unpack[RecordChanges]) -> NodeRecord:
         """The next version, with these changes."""
@@ -174,6 +177,8 @@ class RecordChanges(TypedDict, total=False):
     authority: AuthorityPart
     via: tuple[RelayAddress, ...]
     more_addresses: tuple[tuple[str, int], ...]
+    relayed_members: tuple[str, ...]
+    strong_group: bytes
 
 
 class Contact(Struct, array_like=True, frozen=True):

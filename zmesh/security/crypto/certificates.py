@@ -28,6 +28,7 @@ from zmesh.security.crypto.keys import (
     z85_encode,
 )
 from zmesh.security.protocol.chains import (
+    EPHEMERAL_MARK,
     Certificate,
     CertificateRefused,
     RefusalReason,
@@ -299,6 +300,19 @@ def prove(
         is_by_share=len(certificates) > 1 and "/" not in certificates[-2].name,
     )
     return leaf, verified, keys
+
+
+@lru_cache(maxsize=MAX_REMEMBERED)
+def is_ephemeral(chain: bytes) -> bool:
+    """Whether a verified chain belongs to an ephemeral machine, or to one of its nodes.
+
+    The authority signs the mark into the machine's certificate, which is part of every chain of that machine. So the
+    machine cannot remove it.
+    """
+    try:
+        return any(EPHEMERAL_MARK in link.certificate.roles for link in decode_chain(chain))
+    except CertificateRefused:  # a simulated node has no certificate
+        return False
 
 
 def check_key(verified: VerifiedCertificate, curve_public: bytes) -> None:

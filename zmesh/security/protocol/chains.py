@@ -32,6 +32,7 @@ __all__ = [
 
 AUTHORITY = ""  # the ``issuer`` of a certificate signed by the mesh authority; no node can have this name
 AUTHORITY_ROLE = "authority"  # the role of a node that may certify others; only the mesh authority can give it
+EPHEMERAL_MARK = "~ephemeral"  # among the roles of an ephemeral machine; no role that users give can have this name
 KEY_BYTES = 32
 SIGNATURE_BYTES = 64
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}(/[A-Za-z0-9][A-Za-z0-9._-]{0,30})?")

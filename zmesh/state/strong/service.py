@@ -63,6 +63,8 @@ from zmesh.state.strong.voters import (
     VoterPlan,
     VoterPlanner,
     VoterSettings,
+    available_nodes,
+    relayed_members,
 )
 
 logger = logging.getLogger("zmesh.strong")
@@ -143,6 +145,7 @@ class StrongService:
         self._is_used = False  # whether this node's program has asked for a strong key, a lock or the like
         self._absent_founder = ""  # while that is reported
         self._announced: tuple[str, ...] = ()  # the voters in this node's record
+        self._announced_relayed: tuple[str, ...] = ()  # ``relayed_members`` in this node's record
         self._is_leaving = False
         self._planner = VoterPlanner(planning)
         self._reconcile_at = 0.0
@@ -228,7 +231,13 @@ class StrongService:
         return [node for node in self._available() if self._access.may_replicate_state(node.name)]
 
     def _available(self) -> list[AvailableNode]:
-        return [AvailableNode.of(record) for record in self._registry.records_up() if not record.client]
+        return available_nodes(self._registry.records_up(), self._quorum_monitor.voters, self._is_direct)
+
+    def _is_direct(self, node_id: str) -> bool:
+        return node_id == self._own or bool(self._registry.table.direct_address_of(node_id))
+
+    def _is_relayed(self, node_id: str) -> bool:
+        return bool(self._registry.table.address_of(node_id)) and not self._is_direct(node_id)
 
     # -- the store's absence -------------------------------------------------------------------------------------------
 
@@ -490,6 +499,7 @@ class StrongService:
         self._planner.see(now, available, status.configuration.voters if status is not None else ())
         self._report_differing_counts(available)
         self._announce_voters(status.configuration if status is not None and status.leader == self._own else None)
+        self._announce_relayed_members()
         if replica is None:
             return (
                 has_unconfirmed
@@ -507,6 +517,13 @@ class StrongService:
         if voters != self._announced and not self._is_leaving:
             self._announced = voters
             self._announce(voters=voters)
+
+    def _announce_relayed_members(self) -> None:
+        """Tell the leader which members this one cannot dial, so that it knows which voters are behind a NAT."""
+        relayed = relayed_members(self._registry.records_up(), self._is_relayed) if self.replica is not None else ()
+        if relayed != self._announced_relayed and not self._is_leaving:
+            self._announced_relayed = relayed
+            self._announce(relayed_members=relayed)
 
     def _report_differing_counts(self, available: Sequence[AvailableNode]) -> None:
         count, name = self._planner.requested_count
@@ -603,14 +620,14 @@ class StrongService:
     def _trusted_successors(self, replica: RaftReplica, voters: Sequence[str]) -> list[str]:
         available = self._available()
         successors = self.successors()
-        own = next(node for node in available if node.name == self._own)
+        own = next(AvailableNode.of(each) for each in self._registry.records_up() if each.node_id == self._own)
+        own = next((node for node in available if node.name == self._own), own)
         others = [node for node in available if node.name in successors]
         return self._planner.trusted_successors(self._clock(), own, others, voters, _voter_plan_in(replica))
 
     def successors(self) -> list[str]:
         """The nodes that could hold the store without this one."""
-        up = self._registry.records_up()
-        return [record.node_id for record in up if record.node_id != self._own and not record.client]
+        return [node.name for node in self._available() if node.name != self._own]
 
     async def close(self, error: NetworkError) -> None:
         """Leave the group, and close the file for the next start."""

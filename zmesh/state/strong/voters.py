@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from math import inf
 from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from zmesh.base.records import NodeRecord, VoterPreference
+from zmesh.base.records import MAX_VOTERS, NodeRecord, StrongPart, VoterPreference
+from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.state.protocol.kv_store import KeyValue
 from zmesh.state.protocol.raft import Configuration
 
@@ -47,7 +48,7 @@ class VoterSettings(Struct, frozen=True):
 
 
 class AvailableNode(NamedTuple):
-    """A node that is up, and not a client."""
+    """A node that is up, and may hold the store: it is neither a client nor on an ephemeral machine."""
 
     name: str
     zone: str
@@ -55,7 +56,7 @@ class AvailableNode(NamedTuple):
     machine: str  # nodes on the same machine fail together
     voter_preference: int = VoterPreference.NAMED
     voter_count: int = 0  # the number that it asks for; 0 for none
-    is_relayed: bool = False  # some member cannot dial it: it may be a laptop, and it depends on its relays
+    is_relayed: bool = False  # the voters cannot dial it: it may be a laptop, and it depends on its relays
 
     @classmethod
     def of(cls, record: NodeRecord) -> AvailableNode:
@@ -71,6 +72,55 @@ class AvailableNode(NamedTuple):
     @property
     def rank(self) -> int:
         return RANKS.get(self.voter_preference, NEVER_RANK)
+
+
+def available_nodes(
+    records: Sequence[NodeRecord], voters: Container[str], is_direct: Callable[[str], bool]
+) -> list[AvailableNode]:
+    """The nodes that may hold the store, of those that are up. ``is_direct``: this node reaches one without a relay.
+
+    A node takes a relay as soon as any member cannot dial it, even a passing laptop. So having a relay is not enough to
+    count as relayed: the voters must need it.
+    """
+    records = [record for record in records if not record.client and not is_ephemeral(record.certificate)]
+    voting = [record for record in records if record.node_id in voters]
+    nodes = []
+    for record in records:
+        node = AvailableNode.of(record)
+        if node.is_relayed and node.name in voters:
+            node = node._replace(is_relayed=_is_hidden(record, voting, records))
+        elif node.is_relayed:
+            is_reported = any(node.name in voter.relayed_members for voter in voting)
+            node = node._replace(is_relayed=is_reported or not is_direct(node.name))
+        nodes.append(node)
+    return nodes
+
+
+def _is_hidden(voter: NodeRecord, voting: Sequence[NodeRecord], records: Sequence[NodeRecord]) -> bool:
+    """Whether a voter is behind a NAT or a firewall: it dials another voter that cannot dial it.
+
+    If two voters cannot dial each other, the network between them is cut, and neither is the worse voter. While one
+    machine has all votes, it counts as hidden if none of the members that could vote instead can dial it.
+    """
+    others = [each for each in voting if each.machine != voter.machine]
+    if others:
+        return any(
+            voter.node_id in each.relayed_members and each.node_id not in voter.relayed_members for each in others
+        )
+    learners = [
+        each
+        for each in records
+        if each.machine != voter.machine
+        and each.strong is StrongPart.MEMBER
+        and each.voter_preference != VoterPreference.NO_VOTE
+    ]
+    return bool(learners) and all(voter.node_id in each.relayed_members for each in learners)
+
+
+def relayed_members(records: Sequence[NodeRecord], is_relayed: Callable[[str], bool]) -> tuple[str, ...]:
+    """The value of ``NodeRecord.relayed_members``. ``is_relayed``: this node reaches a node through a relay."""
+    members = [record.node_id for record in records if record.strong is StrongPart.MEMBER]
+    return tuple(sorted(filter(is_relayed, members)))[:MAX_VOTERS]
 
 
 class PlannedMembers(NamedTuple):
@@ -136,7 +186,7 @@ class _RelayedNodes:
             if node.is_relayed:
                 delay_s = self._settings.relayed_s if name in voters else 0.0
                 self._from[name] = before.get(name, now + delay_s)
-            elif name in before:
+            elif name in before and name not in voters:
                 since = direct_since.get(name, now)
                 if now - since < min(self._settings.stay_s, since - before[name]):
                     self._from[name] = before[name]
@@ -214,6 +264,13 @@ class VoterPlanner:
         """The largest number of voters that a node asks for, and that node; (0, "") if none has the setting."""
         return max(((count, name) for name, (count, _) in self._requested_counts.items()), default=(0, ""))
 
+    def _max_voters(self, voters: Sequence[str]) -> int:
+        """The ``count`` for ``choose_voters``. Only the setting of a voter can reduce the number of voters."""
+        count = self.requested_count[0]
+        if not count or any(name in self._requested_counts for name in voters):
+            return count
+        return max(count, len(voters))
+
     # -- on the leader -------------------------------------------------------------------------------------------------
 
     def past_voters(self, stored: Sequence[str]) -> tuple[str, ...]:
@@ -251,7 +308,7 @@ class VoterPlanner:
         else:
             settled = [node for node in fit if node.name in successors]
             proven = settled
-        count = self.requested_count[0]
+        count = self._max_voters(present.voters)
         soon = choose_voters(proven, voter_plan, count)
         desired = list(dict.fromkeys((*soon, *choose_voters(settled, voter_plan, count))))
         members = self._members(now, present, desired, settled, damaged, voter_plan)
@@ -469,7 +526,7 @@ def refusal_of(name: str, vote: bool | None, nodes: Sequence[AvailableNode], vot
         return "" if voters else f"no other node that may vote is up: start one, or keep the vote of {name}"
     node = next((node for node in nodes if node.name == name), None)
     if node is None:
-        return f"{name} is not up, is a client, or may not hold all keys under the mesh's policy"
+        return f"{name} is not up, is a client, is ephemeral, or may not hold all keys under the mesh's policy"
     if node.voter_preference == VoterPreference.NO_VOTE:
         return f"{name} was started with --no-voter, or voter=False: start it without that"
     added = [node.name for node in nodes if after.is_added(node.name) and after.may_vote(node)]
