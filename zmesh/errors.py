@@ -160,6 +160,9 @@ class PeerLost(PeerError):
 class RequestTimeout(PeerError):
     """No answer came before the request's deadline. The handler may have run."""
 
+    agent_id: int | None = None  # the agent that had the request and did not answer, if there was one
+    waited_s: float | None = None  # how long that agent had, or else how long the request waited for a concurrency slot
+
 
 class MinorityPartition(PeerError):
     """Too few nodes could be reached for the consistency level. Try again when they are back.

@@ -12,8 +12,6 @@ import pytest
 
 import zmesh
 from tests.support.directed import directed
-from tests.support.real_meshes import node_of
-from zmesh.base.records import RelayAddress
 from zmesh.functions.catalog import hash_of
 
 ANNOUNCED_S = 1.0
@@ -161,21 +159,32 @@ async def test_a_function_of_a_node_that_has_just_started_is_found_and_a_mistake
     assert mesh.now - began < 0.01
 
 
-@pytest.mark.parametrize("via", [(), (RelayAddress("server", 8, 1),)])
 @directed
-async def test_only_a_young_node_waits_for_a_silent_worker_and_only_for_a_relayed_one(mesh, via):
+async def test_a_call_waits_for_a_stalled_worker_until_its_own_timeout(mesh):
     b = await mesh.node("b")
     await serve(b, add)
-    await b.call(lambda: node_of(b.network).control.update_record(via=via))
     a = await mesh.node("a")
-    for is_young in (True, False):
-        await asyncio.sleep(0.5 if is_young else 5.0)
-        with mesh.paused("b"):
-            await asyncio.sleep(1.5)
-            calling = asyncio.ensure_future(call(a, add, 1))
-            await asyncio.sleep(0.2)
-        (outcome,) = await asyncio.gather(calling, return_exceptions=True)
-        assert outcome == 2 if via and is_young else "which is silent" in str(outcome)
+    await asyncio.sleep(20.0)
+    with mesh.paused("b"):
+        await asyncio.sleep(2.0)
+        with pytest.raises(zmesh.RequestTimeout, match=r"^add timed out after 0\.3 s: .* not responding \(b\)"):
+            await a.call(lambda: a.network.remote(add, timeout_s=0.3)(1))
+        calling = asyncio.ensure_future(call(a, add, 1))
+        await asyncio.sleep(0.2)
+    assert await calling == 2
+
+
+@directed
+async def test_a_function_is_unknown_once_its_stalled_worker_is_declared_dead(mesh):
+    b = await mesh.node("b")
+    await serve(b, add)
+    a = await mesh.node("a")
+    await asyncio.sleep(20.0)
+    with mesh.paused("b"):
+        await asyncio.sleep(2.0)
+        with pytest.raises(zmesh.UnknownFunction):
+            await call(a, add, 1)
+        assert [node.node_id for node in a.network.registry.nodes(zmesh.NodeStatus.DISCONNECTED)] == ["b"]
 
 
 # -- errors ------------------------------------------------------------------------------------------------------------

@@ -118,9 +118,9 @@ async def test_waiting_counts_for_the_timeout_of_a_call_but_not_of_a_map_that_mo
     assert len(await a.call(mapped, a.network, 5, timeout_s=0.5)) == 5
     only.needs_s = 10.0
     call(a, 0)
-    with pytest.raises(zmesh.RequestTimeout, match="has not run"):
+    with pytest.raises(zmesh.RequestTimeout, match=r"^work timed out after .* s: .* did not run"):
         await call(a, 1, timeout_s=0.5)
-    with pytest.raises(zmesh.RequestTimeout, match="has not run"):
+    with pytest.raises(zmesh.RequestTimeout, match=r"^work timed out after .* s: .* did not run"):
         await a.call(mapped, a.network, 5, timeout_s=0.5)
     assert a.statistics.breakers_opened == 0
 
@@ -152,3 +152,17 @@ async def test_a_worker_without_a_limit_always_has_room(mesh):
 
     await a.call(a.network.serve, work)
     assert Counter(await a.call(mapped, a.network, 8)) == {"limited": 1, "unlimited": 7}
+
+
+@directed
+async def test_a_timeout_names_the_function_and_the_timeout_that_was_set(mesh):
+    a = await mesh.node("a")
+    await worker(mesh, "desk", 24.0)
+    first = call(a, 0)
+    await asyncio.sleep(0.01)
+    with pytest.raises(zmesh.RequestTimeout, match=r"^work on desk timed out after 30 s \(24 s queued\)$"):
+        await call(a, 1)
+    assert await first == "desk"
+    await asyncio.sleep(1.0)
+    with pytest.raises(zmesh.RequestTimeout, match=r"^work on desk timed out after 2 s$"):
+        await call(a, 2, timeout_s=2)

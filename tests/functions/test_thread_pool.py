@@ -84,7 +84,7 @@ def test_a_cancelled_call_keeps_its_slot_until_its_thread_ends(tmp_path):
             first = asyncio.create_task(network.remote(work, on_progress=lambda _: begun.set())("first"))
             await begun.wait()
             first.cancel()
-            with pytest.raises(zmesh.RequestTimeout, match="had room"):
+            with pytest.raises(zmesh.RequestTimeout, match="no worker had a free concurrency slot"):
                 await network.remote(work, timeout_s=0.05)("second")
             may_end.set()
             await network.remote(work)("third")

@@ -15,12 +15,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from zmesh.base.model import NodeStatus
+from zmesh.base.model import Capability, NodeStatus
 from zmesh.errors import InvalidArguments, NetworkError, RequestTimeout, UnknownFunction, UsageError
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.context import NodeContext
-from zmesh.messaging.pending_requests import without_deadline
+from zmesh.messaging.pending_requests import DEADLINE, without_deadline
+from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 
 logger = logging.getLogger("zmesh.functions")
@@ -31,11 +32,12 @@ FETCH_S: Final = 10.0  # for the answer of one agent
 CHECK_S: Final = 0.5  # for a worker to check the arguments of a job; without its answer, they are checked at the start
 NEXT_AGENT_S: Final = 0.2  # without an answer, until another agent with the same description is asked too
 YOUNG_S: Final = 1.5  # a node that joined less long ago may serve functions that are not announced yet
-RETURN_PATH_S: Final = 5.0  # after its start, a node may still lack the relay by which workers answer it
+POLL_INTERVAL_S: Final = 0.25  # between two checks whether discovery has finished
 PARAMETERS_S: Final = 0.1  # for which calls by name rely on the parameters, without checking all workers
 MAX_ASKED: Final = 4  # agents, for one description
 MAX_DESCRIPTION_BYTES: Final = 1024 * 1024
 MAX_NAMED: Final = 10  # known functions in the text of an error
+UNRESPONSIVE: Final = (NodeStatus.INACTIVE, NodeStatus.DISCONNECTED)
 
 Version = tuple[str, str]  # a function's name, and the hash of its description
 
@@ -70,14 +72,28 @@ def unknown_function(name: str, known: Collection[str]) -> UnknownFunction:
     return UnknownFunction(f"no node serves the function {name!r:.200}{advice}")
 
 
+def timed_out(what: str, timeout_s: float) -> str:
+    """The beginning of every error about a call that has timed out."""
+    return f"{what} timed out after {round(timeout_s, 3) or timeout_s:g} s"
+
+
+def _discovery_timeout(name: str, timeout_s: float, nodes: Collection[str], *, is_served: bool) -> RequestTimeout:
+    listed = ", ".join(sorted(nodes)[:MAX_NAMED])
+    why = "its workers are not responding" if is_served else "nodes that may serve it have not responded"
+    return RequestTimeout(f"{timed_out(name, timeout_s)}: {why} ({listed}), so the call did not run")
+
+
 class Catalog:
     """The functions of the mesh, as one node sees them.
 
     The registry says which agents serve a function. This class adds a cache of their descriptions, which lists and
-    calls by name need, and the short waits for a function whose worker has only just started.
+    calls by name need, and the wait for a function whose worker is not known yet, or is slow.
     """
 
-    def __init__(self, runtime: NodeContext, registry: Registry, caller: Callable[[], Agent]) -> None:
+    def __init__(
+        self, runtime: NodeContext, registry: Registry, initial_sync: InitialSync, caller: Callable[[], Agent]
+    ) -> None:
+        self._initial_sync = initial_sync
         self._runtime = runtime
         self._registry = registry
         self._caller = caller
@@ -105,8 +121,8 @@ class Catalog:
         why = self._registry.table.why_missing()
         return UnknownFunction(f"{error} ({why})") if why else error
 
-    async def wait_for(self, name: str, timeout_s: float = inf) -> bool:
-        """Whether the function is served. If not, wait a moment for nodes that have only just started."""
+    async def _wait_for_young_nodes(self, name: str, timeout_s: float) -> None:
+        """If the function is not served, wait a moment for nodes that have only just started."""
         registry = self._registry
         if not registry.is_offered(name):
             starts_ms = [node.incarnation for node in registry.nodes() if not (node.is_self or node.is_client)]
@@ -116,23 +132,41 @@ class Catalog:
                     await registry.table.wait(
                         lambda: registry.is_offered(name), min(YOUNG_S - max(age_s, 0), timeout_s), ""
                     )
-        return registry.is_offered(name)
 
-    async def wait_until_heard(self, name: str, timeout_s: float) -> bool:
-        """Wait if all workers are silent, and may have no path to this new node yet. Returns whether one is heard."""
-        registry = self._registry
+    async def discover(self, name: str, timeout_s: float, elapsed_s: float = 0.0) -> bool:
+        """Wait until a responsive node serves the function, or it is known that none does. Returns which it is.
 
-        def is_heard() -> bool:
-            return any(not worker.is_silent for worker in self.workers(name))
+        ``timeout_s`` is that of the call, which has already used ``elapsed_s`` of it. Raises ``RequestTimeout``.
+        """
+        clock = self._runtime.clock
+        deadline = clock() + timeout_s - elapsed_s
+        inherited = DEADLINE.get()
+        if inherited is not None and inherited < deadline:
+            timeout_s -= deadline - inherited
+            deadline = inherited
+        if not self._registry.is_offered(name):
+            await self._initial_sync.wait_for_agent(Capability(name), deadline - clock())
+        await self._wait_for_young_nodes(name, max(deadline - clock(), 0.0))
+        was_waiting = False
+        while not self._is_served(name):
+            silent = {worker.node_id for worker in self.workers(name)}
+            waiting_for = silent or self._initial_sync.undiscovered()
+            left_s = deadline - clock()
+            if waiting_for and left_s <= 0:
+                raise _discovery_timeout(name, timeout_s, waiting_for, is_served=bool(silent))
+            if not waiting_for and (not was_waiting or left_s <= 0):
+                return False
+            was_waiting = bool(waiting_for)  # one more interval, in which a node that has answered names the others
+            with suppress(RequestTimeout):
+                await self._registry.table.wait(lambda: self._is_served(name), min(POLL_INTERVAL_S, left_s), "")
+        return True
 
-        workers = {worker.node_id for worker in self.workers(name)}
-        nodes = [node for node in registry.nodes() if node.is_self or node.node_id in workers]
-        age_s = (self._runtime.wall_ms() - max(node.incarnation for node in nodes if node.is_self)) / 1000
-        if is_heard() or not (workers and 0 <= age_s < RETURN_PATH_S and any(node.relays for node in nodes)):
+    def _is_served(self, name: str) -> bool:
+        """Whether an agent with this capability is on a responsive node. It may still refuse calls."""
+        if not self._registry.is_offered(name):
             return False
-        with suppress(RequestTimeout):
-            await registry.table.wait(is_heard, min(RETURN_PATH_S - age_s, timeout_s), "")
-        return is_heard()
+        responsive = {node.node_id for node in self._registry.nodes() if node.status not in UNRESPONSIVE}
+        return any(agent.node_id in responsive for agent in self._registry.agents(name))
 
     def parameters(self, name: str) -> list[str] | None:
         """The names of a function's parameters, in order; None until ``describe`` has fetched them."""
@@ -150,7 +184,7 @@ class Catalog:
         """See ``AgentNetwork.functions``. ``timeout_s`` replaces ``LIST_WAIT_S``."""
         deadline = None if timeout_s is None else self._runtime.clock() + timeout_s
         if name:
-            await self.wait_for(name, timeout_s or inf)
+            await self._wait_for_young_nodes(name, timeout_s or inf)
         versions: dict[Version, list[FunctionInstance]] = {}
         for worker in self.workers():
             versions.setdefault(worker.version, []).append(worker)

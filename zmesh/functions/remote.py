@@ -21,7 +21,6 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import aclosing
-from math import inf
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypedDict, TypeVar
 from weakref import WeakKeyDictionary
@@ -39,6 +38,7 @@ from zmesh.errors import (
     UnknownFunction,
     UsageError,
 )
+from zmesh.functions.catalog import timed_out
 from zmesh.functions.decorator import FunctionOptions, check_durable_name, function_options_of, is_unbound
 from zmesh.functions.encoding import read_untyped
 from zmesh.functions.exceptions import own_error
@@ -46,9 +46,9 @@ from zmesh.functions.server import SERVING
 from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import Signature, pack_named
 from zmesh.functions.steps import RemoteFunction
-from zmesh.messaging.pending_requests import OnProgress
+from zmesh.messaging.pending_requests import DEADLINE, OnProgress
 from zmesh.messaging.rpc.requester import MIN_TIMEOUT_S
-from zmesh.messaging.rpc.slot_requests import RESTARTS_TIMEOUT
+from zmesh.messaging.rpc.slot_requests import NO_SLOT, RESTARTS_TIMEOUT
 from zmesh.messaging.validation import check_ahead, check_destination, check_hedge, check_progress, check_seconds
 
 if TYPE_CHECKING:  # it needs shared state: see ``zmesh/state/lazy_start.py``
@@ -59,6 +59,7 @@ R = TypeVar("R")
 Positional = tuple[Any, ...] | bytes  # or all arguments, which a blocking remote has packed in its own thread
 Names = tuple[str, ...]
 MAP_AHEAD: Final = 64  # calls of ``map`` that are open, or whose results are not read yet
+MIN_QUEUED_S: Final = 0.1  # a timeout error does not mention a shorter wait for a worker
 REQUEST_OPTIONS: Final[Names] = (
     "timeout_s",
     "priority",
@@ -165,19 +166,28 @@ class BaseRemote(RemoteFunction):
         catalog = self._functions.catalog
         if (names := catalog.parameters(self.name)) is not None:
             return names
-        await node.initial_sync.wait_for_agent(Capability(self.name))
+        timeout_s = self._timeout_s(self._request_options)
+        began = node.plane.runtime.clock()
+        await node.initial_sync.wait_for_agent(Capability(self.name), timeout_s)
         node.plane.runtime.access.check_ask(self.name, self._functions.caller().agent_id)
-        await catalog.describe(self.name, self._request_options.get("timeout_s", node.config.request_timeout_s))
+        if not await catalog.discover(self.name, timeout_s, node.plane.runtime.clock() - began):
+            raise catalog.unknown(self.name)
+        await catalog.describe(self.name, timeout_s)
         if (names := catalog.parameters(self.name)) is not None:
             return names
         if not catalog.workers(self.name):
             raise catalog.unknown(self.name)
-        raise RequestTimeout(f"{self.name}: no worker has told its parameters: try again, or pass arguments by name")
+        raise RequestTimeout(
+            f"{self.name}: no worker sent the function's signature in time. Try again, or pass arguments by keyword"
+        )
 
-    async def _answer(
-        self, to: int | Capability, args: Positional, kwargs: dict[str, Any], options: dict[str, Any] | None = None
-    ) -> Any:
-        """Make one call. ``options`` are given for the second try, after a worker has just appeared."""
+    def _timeout_s(self, options: dict[str, Any]) -> float:
+        """The timeout that the user has set, or else the default."""
+        timeout_s: float | None = options.get("timeout_s", options.get("idle_timeout_s"))
+        return self._functions.node().config.request_timeout_s if timeout_s is None else timeout_s
+
+    async def _answer(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
+        """Make one call."""
         if self._signature is None or isinstance(args, bytes):
             payload = await self._pack(args, kwargs)
         else:  # the hot path: ``_pack`` inlined, which saves two calls
@@ -189,23 +199,27 @@ class BaseRemote(RemoteFunction):
         agent = self._functions.agent
         if agent is None or SERVING.get() is not None:
             agent = self._functions.caller()
-        try:
-            given = options or self._request_options
-            answer = await (agent.request(to, payload, **given) if given else agent.request(to, payload))
-        except NetworkError as error:
-            is_retry = options is not None
-            options = None if is_retry else await self._wait_for_worker(error, to, self._request_options)
-            if options is None:
-                raise self._explained(error, to) from None
-        else:
-            return self._read(answer.payload)
-        return await self._answer(to, payload, {}, options)
+        options = self._request_options
+        began = self._functions.clock()
+        while True:
+            try:
+                answer = await (agent.request(to, payload, **options) if options else agent.request(to, payload))
+            except NetworkError as error:
+                is_first = options is self._request_options
+                retry_options = await self._wait_for_worker(error, to, options, began) if is_first else None
+                if retry_options is None:
+                    raise self._explained(error, to) from None
+                options = retry_options
+            else:
+                return self._read(answer.payload)
 
     async def _items(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> AsyncGenerator[Any]:
         payload = await self._pack(args, kwargs)
         options = self._stream_options
+        agent = self._functions.caller()
+        began = self._functions.clock()
         while True:
-            items = self._functions.caller().stream(to, payload, **options)
+            items = agent.stream(to, payload, **options)
             try:
                 async with items:
                     async for item in items:
@@ -213,26 +227,30 @@ class BaseRemote(RemoteFunction):
                 return
             except NetworkError as error:
                 is_new = options is self._stream_options and not items.count
-                retry_options = await self._wait_for_worker(error, to, options) if is_new else None
+                retry_options = await self._wait_for_worker(error, to, options, began) if is_new else None
                 if retry_options is None:
                     raise self._explained(error, to) from None
                 options = retry_options
 
     async def _wait_for_worker(
-        self, error: NetworkError, to: int | Capability, options: dict[str, Any]
+        self, error: NetworkError, to: int | Capability, options: dict[str, Any], began: float
     ) -> dict[str, Any] | None:
-        """If a call has found no worker, wait a moment for one. Returns the options for another try, or None."""
+        """If a call has found no worker, wait for discovery and for slow nodes. Raises ``RequestTimeout``.
+
+        Returns the options for another attempt, or None.
+        """
         if not (isinstance(error, UnknownAgent) and isinstance(to, Capability)) or self._functions.agent is None:
             return None
-        node = self._functions.node()
-        timeout_s = options.get("timeout_s", inf)
-        began = node.plane.runtime.clock()
-        catalog = self._functions.catalog
-        wait = catalog.wait_until_heard if node.registry.is_offered(to.name) else catalog.wait_for
-        if not await wait(to.name, timeout_s):
-            return None
-        left_s = max(timeout_s - (node.plane.runtime.clock() - began), MIN_TIMEOUT_S)
-        return options | ({"timeout_s": left_s} if left_s < inf else {})
+        clock = self._functions.clock
+        timeout_s = self._timeout_s(options)
+        try:
+            if not await self._functions.catalog.discover(to.name, timeout_s, clock() - began):
+                return None
+        except RequestTimeout as timeout:
+            raise timeout from None
+        if "timeout_s" not in options and (options is self._stream_options or "idle_timeout_s" in options):
+            return dict(options)  # it has no limit on its total time
+        return options | {"timeout_s": max(timeout_s - (clock() - began), MIN_TIMEOUT_S)}
 
     async def _collect(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
         """The result of a call, or the list of a stream's items."""
@@ -249,7 +267,25 @@ class BaseRemote(RemoteFunction):
             if self._functions.node().registry.is_offered(to.name):
                 return UnknownFunction(f"no worker takes calls of {to.name!r} now: {error}")
             return self._functions.catalog.unknown(to.name)
+        if isinstance(error, RequestTimeout) and error.waited_s is not None and self._functions.agent is not None:
+            error.args = (self._describe_timeout(error.agent_id, error.waited_s),)
+            return error
         return type(error)(f"{self.name}: {error}") if type(error) in (RequestTimeout, PeerLost) else error
+
+    def _describe_timeout(self, agent_id: int | None, waited_s: float) -> str:
+        """Name the function and the timeout that the user has set, not the agent and the time that was left for it."""
+        worker = None if agent_id is None else self._functions.node().registry.home_of(agent_id)
+        what = self.name if worker is None else f"{self.name} on {worker}"
+        inherited = DEADLINE.get()
+        if inherited is not None and self._functions.clock() >= inherited - MIN_QUEUED_S:
+            return f"{what} timed out: the deadline of the calling function has passed"
+        timeout_s = self._timeout_s(self._request_options)
+        if agent_id is None:
+            return f"{timed_out(what, timeout_s)}: {NO_SLOT}"
+        queued_s = timeout_s - waited_s
+        if queued_s < MIN_QUEUED_S:
+            return timed_out(what, timeout_s)
+        return f"{timed_out(what, timeout_s)} ({round(queued_s, 1 if queued_s < 10 else None):g} s queued)"
 
     async def _map(self, columns: tuple[Any, ...], fixed: dict[str, Any]) -> AsyncGenerator[Any]:
         calls: asyncio.Queue[asyncio.Task[Any] | None] = asyncio.Queue()
@@ -287,7 +323,8 @@ class BaseRemote(RemoteFunction):
     async def _all(self, args: Positional, kwargs: dict[str, Any]) -> dict[str, Any]:
         await self._functions.node().initial_sync.wait_until_complete()
         catalog = self._functions.catalog
-        await catalog.wait_for(self.name)
+        if not catalog.workers(self.name):
+            await catalog.discover(self.name, self._timeout_s(self._request_options))
         workers = sorted(catalog.workers(self.name), key=lambda worker: (worker.node_id, worker.agent_id))
         if not workers:
             raise catalog.unknown(self.name)

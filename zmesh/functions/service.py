@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
@@ -47,6 +48,7 @@ class FunctionService:
         self._context = context
         self._network = network
         self.agent: Agent | None = None  # the caller, from the first call on
+        self.clock: Callable[[], float] = time.monotonic  # that of the caller's node, from the first call on
         self._catalog: Catalog | None = None
         self._jobs: Jobs | None = None
         self._servers: dict[FunctionServer, Agent] = {}
@@ -57,6 +59,7 @@ class FunctionService:
         server = SERVING.get()
         if self.agent is None:
             self.agent = node.agent_manager.register(None, (), lambda _: None, None, None, 1)  # it ignores broadcasts
+            self.clock = node.plane.runtime.clock
         own = None if server is None else self._servers.get(server)
         return own if own is not None and own.agent_id in node.plane.mailboxes else self.agent
 
@@ -64,7 +67,7 @@ class FunctionService:
     def catalog(self) -> Catalog:
         node = self.node()
         if self._catalog is None:
-            self._catalog = Catalog(node.plane.runtime, node.registry, self.caller)
+            self._catalog = Catalog(node.plane.runtime, node.registry, node.initial_sync, self.caller)
         return self._catalog
 
     @property

@@ -383,7 +383,10 @@ def without_deadline() -> Generator[None]:
 def no_answer(agent_id: int, timeout_s: float) -> RequestTimeout:
     """The error that a requester gets when its deadline passes."""
     shown_s = round(timeout_s, 3 if timeout_s < 10 else 1) or timeout_s  # a first request may wait for the initial sync
-    return RequestTimeout(f"agent {agent_id} did not answer within {shown_s:g} s")
+    error = RequestTimeout(f"agent {agent_id} did not answer within {shown_s:g} s")
+    error.agent_id = agent_id
+    error.waited_s = timeout_s
+    return error
 
 
 def _failure(reply: ReceivedMessage) -> NetworkError:

@@ -188,6 +188,9 @@ class ControlPlaneApi(Protocol):
         Nodes that turn out to be unreachable are not among them.
         """
 
+    def stalled_seeds(self) -> set[str]:
+        """The seed addresses that accepted the last connection but did not answer, as a frozen node does."""
+
     def statistics(self) -> ControlStatistics:
         """The counters."""
 

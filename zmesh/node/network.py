@@ -328,10 +328,16 @@ class AgentNetwork:
         """The functions of the mesh, sorted by name; with ``name``, only that one. Raises ``NotJoined``.
 
         A function is left out while none of its workers describes it within a second. If workers serve different
-        versions, the description is the one that most of them have, and of equals the oldest.
+        versions, the description is the one that most of them have, and of equals the oldest. A client that asks for a
+        ``name`` waits for nodes that are running but slow, and raises ``RequestTimeout`` after ``request_timeout_s``.
         """
         peers = self._node_on_loop.initial_sync
-        await (peers.wait_for_agent(Capability(name)) if name else peers.wait_until_complete())
+        if not name:
+            await peers.wait_until_complete()
+        elif self.config.client and not self.registry.is_offered(name):
+            await self._functions.catalog.discover(name, self.config.request_timeout_s)
+        else:
+            await peers.wait_for_agent(Capability(name))
         return await self._functions.catalog.describe(name)
 
     @property

@@ -16,6 +16,7 @@ from zmesh.node.peer_cache import PeerCache
 from zmesh.registry.discovery.addresses import Announcement
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
+from zmesh.security import RunningNode
 
 MAX_LOCAL_NODES: Final = 8  # on this machine, dialled at the start. One is enough, but some may be shutting down
 LOCAL_NODE_TIMEOUT_S: Final = 1.0  # for a node of this machine to answer
@@ -53,7 +54,12 @@ class PeerFinder:
         self._discovery: DiscoveryService | None = None
         self._peer_cache: PeerCache | None = None
         self.initial_sync = InitialSync(
-            registry, self._count_expected, self._control.awaited, runtime.clock, runtime.least_wait_s
+            registry,
+            self._count_expected,
+            self._control.awaited,
+            runtime.clock,
+            runtime.least_wait_s,
+            self._stalled_nodes,
         )
 
     async def start(self, on_other_mesh: Callable[[Announcement], None]) -> None:
@@ -98,7 +104,7 @@ class PeerFinder:
         These are the other nodes of this machine. If there are none, one node is expected if a remote address is known,
         or if the mesh has other machines and discovery is on.
         """
-        local_nodes = [node for node in self._home.local_nodes() if node.node_id != self._runtime.node_id]
+        local_nodes = self._local_peers()
         if local_nodes:
             return min(len(local_nodes), MAX_LOCAL_NODES), True
         return (1 if self._expects_remote_node() else 0), False
@@ -112,6 +118,12 @@ class PeerFinder:
             return bool(self._config.mdns or self._config.discover or self._home.remembered())
         except KeystoreError:
             return False  # no addresses are remembered; this was reported at the start
+
+    def _stalled_nodes(self) -> set[str]:
+        """The running nodes of this machine that the registry lacks, and seeds that accept connections in silence."""
+        listed = {record.node_id for record in self._registry.table.present_records()}
+        stalled = {node.node_id for node in self._local_peers()} - listed
+        return stalled | self._control.stalled_seeds() if self._registry.is_alone else stalled
 
     def _connecting_peers(self) -> set[str]:
         """The peers that were found, but are not listed yet."""
@@ -141,7 +153,10 @@ class PeerFinder:
             with suppress(RequestTimeout):
                 await self._registry.wait_for_others(self._runtime.with_min_wait(LOCAL_NODE_TIMEOUT_S))
 
+    def _local_peers(self) -> list[RunningNode]:
+        """The other nodes of this machine, with which this one should be connected."""
+        return [node for node in self._home.local_nodes() if node.node_id != self._runtime.node_id]
+
     def _dial_local_nodes(self) -> None:
-        others = [node for node in self._home.local_nodes() if node.node_id != self._runtime.node_id]
-        for node in others[:MAX_LOCAL_NODES]:
+        for node in self._local_peers()[:MAX_LOCAL_NODES]:
             self._control.dial([parse_peer_address(address) for address in node.addresses], persistent=False)

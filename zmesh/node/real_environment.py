@@ -36,7 +36,7 @@ from zmesh.base.model import now_ms
 from zmesh.base.process.forks import direct_descriptors, is_worker, listening_ports, peer_endpoints
 from zmesh.base.process.loop import outcome
 from zmesh.base.process.memory import keep_freed_memory
-from zmesh.base.process.open_files import raise_file_limit
+from zmesh.base.process.open_files import is_caused_by_file_limit, raise_file_limit
 from zmesh.base.process.portability import try_lock
 from zmesh.base.process.threads import in_thread
 from zmesh.base.process.timers import Timers
@@ -608,7 +608,12 @@ class KeystoreHome(Struct, frozen=True):
         return self.keystore.authority()
 
     def local_nodes(self) -> Sequence[RunningNode]:
-        return self.keystore._running_at_once()
+        try:
+            return self.keystore._running_at_once()
+        except KeystoreError as error:
+            if is_caused_by_file_limit(error):  # they could not be dialled either, and the list is read again
+                return ()
+            raise
 
     def remembered(self) -> tuple[str, ...]:
         return self.claim.remembered() or self.keystore.remembered()

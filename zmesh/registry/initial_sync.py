@@ -25,7 +25,8 @@ class InitialSync:
     Right after the start, the registry is empty although other nodes may be running. A call made then would fail with
     "unknown agent". So callers first wait here, in two stages: until the expected nodes have been *met* (``are_met``),
     and until those have named all others and the registry lists them (``is_complete``). Both stages end after a
-    timeout, because expected nodes may be down.
+    timeout, because expected nodes may be down. A caller with a timeout of its own can wait longer, for as long as
+    ``undiscovered`` names a node.
     """
 
     def __init__(
@@ -35,14 +36,17 @@ class InitialSync:
         awaited: Callable[[], set[str]],
         clock: Callable[[], float],
         least_wait_s: float = 0.0,
+        stalled: Callable[[], set[str]] = set,
     ) -> None:
         """``count_expected`` returns how many other nodes there should be, and whether they run on this machine.
 
-        It is only called when that matters. ``awaited`` is that of ``ControlPlaneApi``.
+        It is only called when that matters. ``awaited`` is that of ``ControlPlaneApi``. ``stalled`` returns the names
+        or addresses of nodes that are known to run, but do not answer.
         """
         self._registry = registry
         self._count_expected = count_expected
         self._awaited = awaited
+        self._stalled = stalled
         self._clock = clock
         self._began_at = clock()
         self._deadline = self._began_at + max(SLOW_PEER_TIMEOUT_S, least_wait_s)
@@ -83,6 +87,28 @@ class InitialSync:
         else:
             self._unreported = self._unreported & self._awaited()
         return not self._unreported
+
+    def undiscovered(self) -> set[str]:
+        """The names or addresses of nodes that are known to run, but whose agents are not in the registry."""
+        return self._awaited() | self._stalled()
+
+    def is_connecting(self, node_id: str) -> bool:
+        """Whether a node that is not up may only lack a route to this new node, so that it must not be called down."""
+        if self._clock() >= self._deadline:
+            return False
+        if node_id in self._awaited():
+            return True
+        is_suspected = any(node.node_id == node_id for node in self._registry.nodes(NodeStatus.INACTIVE))
+        return is_suspected and self.relay_setup_s() > 0
+
+    def relay_setup_s(self) -> float:
+        """How much longer this new node may need until its peers reach it through relays; 0 if it needs none."""
+        left_s = self._deadline - self._clock()
+        if left_s <= 0:
+            return 0.0
+        own = self._registry.table.own
+        local = [record for record in self._registry.records_up() if own and record.machine == own.record.machine]
+        return left_s if any(record.via for record in local) else 0.0
 
     async def wait(self) -> None:
         """Wait until the expected nodes have been met, or have had enough time."""

@@ -645,6 +645,10 @@ class SimulatedControl:
     def awaited(self) -> set[str]:
         return self._process.awaited()
 
+    def stalled_seeds(self) -> set[str]:
+        """None: in the simulation, a frozen node and an unreachable one look alike."""
+        return set()
+
     async def ask_to_dial(self, node_id: str) -> str | None:
         """Simulated nodes know no such question."""
         return None

@@ -26,7 +26,7 @@ from msgspec import Struct
 from zmesh.base.config import DEFAULT_PORT, PORTS_PER_NODE
 from zmesh.base.limits import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES, MAX_PART_BYTES
 from zmesh.base.process.forks import listening_ports, peer_endpoints
-from zmesh.base.process.open_files import file_limit
+from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
 from zmesh.errors import AddressInUse, ConfigurationError, ProtocolViolation
 from zmesh.security import Identity
 from zmesh.transport.interfaces import (
@@ -75,11 +75,7 @@ class NoMoreFiles(OSError):
     """This process has reached its limit of open files, of which each socket is one. Later attempts may succeed."""
 
     def __init__(self) -> None:
-        limit = file_limit()
-        super().__init__(
-            f"this process may have no more than {limit} files and connections open: close some, or start it with a "
-            "higher limit (`ulimit -n`)"
-        )
+        super().__init__(too_many_files())
 
 
 @contextmanager
@@ -88,7 +84,7 @@ def needs_files() -> Iterator[None]:
     try:
         yield
     except (OSError, zmq.ZMQError) as error:
-        if error.errno in (errno.EMFILE, errno.ENFILE):
+        if is_caused_by_file_limit(error):
             raise NoMoreFiles from error
         raise
 

@@ -1,7 +1,9 @@
-"""Raises this process's limit of open files: each connection needs one."""
+"""This process's limit of open files: raising it, and recognising that it is hit."""
 
 from __future__ import annotations
 
+import errno
+import os
 from contextlib import suppress
 from typing import Final
 
@@ -11,6 +13,7 @@ except ImportError:  # Windows has no such limit, and ``zmesh.patterns`` also ru
     resource = None  # type: ignore[assignment]  # it is a module elsewhere
 
 UNLIMITED_FILES: Final = 10_240  # OPEN_MAX of macOS, whose hard limit is infinite, and cannot be the soft one
+SPARE_FILES: Final = 8  # a connection of ZeroMQ with its monitor needs several
 
 
 def raise_file_limit() -> None:
@@ -30,3 +33,31 @@ def file_limit() -> int:
         if soft >= 0:
             return soft
     return UNLIMITED_FILES
+
+
+def too_many_files() -> str:
+    """The cause and the remedy of every error that comes from the limit."""
+    return f"this process has reached its limit of {file_limit()} open files: close some, or raise it with `ulimit -n`"
+
+
+def is_caused_by_file_limit(error: BaseException | None) -> bool:
+    """Whether the error, or one that it was raised from, says that no more files can be opened."""
+    while error is not None:
+        if getattr(error, "errno", None) in (errno.EMFILE, errno.ENFILE):
+            return True
+        error = error.__cause__
+    return False
+
+
+def is_near_file_limit() -> bool:
+    """Whether a connection could fail now for lack of file descriptors. ZeroMQ does not report that cause."""
+    opened: list[int] = []
+    try:
+        while len(opened) < SPARE_FILES:
+            opened.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
+    except OSError as error:
+        return is_caused_by_file_limit(error)
+    finally:
+        for descriptor in opened:
+            os.close(descriptor)
+    return False

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
 
 RESTARTS: Final = Backoff(0.1, 10.0)
 HEALTHY_S: Final = 60.0  # the backoff is reset for work that has run for so long
@@ -77,6 +78,9 @@ class Tasks:
 
     def failed(self, name: str, error: BaseException, outcome: str = "") -> None:
         """Report a failure of background work. The first one of each name gets its traceback into the log."""
+        if is_caused_by_file_limit(error):  # no bug, so no traceback
+            self._incidents.report(IncidentKind.NO_MORE_FILES, source=name, reason=too_many_files())
+            return
         reason = f"the background task '{name}' has failed with {error!r}{outcome}; please report this, with the log"
         if self._incidents.report(IncidentKind.INTERNAL_ERROR, source=name, reason=reason):
             asyncio.get_running_loop().call_exception_handler({"message": f"zmesh: {reason}", "exception": error})

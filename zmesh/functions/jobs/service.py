@@ -102,7 +102,7 @@ class Jobs:
         if not self._is_visible(function):
             self._runtime.access.check(Act.ASK, function)
         is_known = self._catalog.workers(function) or function in await self._function_names()
-        if not (is_known or await self._catalog.wait_for(function)):
+        if not (is_known or await self._catalog.discover(function, self._node.config.request_timeout_s)):
             raise self._catalog.unknown(function)
         if not await self._catalog.check_job(function, arguments):
             _check_is_map(function, arguments)

@@ -30,6 +30,10 @@ TIMER_STEP_S: Final = 0.001  # a timer of uvloop may be this early
 ANY_AGENT: Final = frozenset((Choice.ROUND_ROBIN, Choice.RANDOM, Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO))
 # In the tasks of ``map``, which queues many requests on purpose: the timeout restarts whenever the queue moves.
 RESTARTS_TIMEOUT: Final = ContextVar("zmesh_is_patient", default=False)
+NO_SLOT: Final = (
+    "no worker had a free concurrency slot, so the call did not run. Start more workers, or raise their concurrency "
+    "or the timeout"
+)
 
 _Key = tuple[int, str, int]  # the caller, and the node and the id of the agent that it asks
 
@@ -143,7 +147,7 @@ class SlotRequester:
                 timer = runtime.loop.call_later(left_s + TIMER_STEP_S, check_time) if left_s < inf else None
             elif not waiter.grant.done():
                 runtime.statistics.requests_timed_out += 1
-                waiter.grant.set_exception(_no_room(timeout_s))
+                waiter.grant.set_exception(_no_slot(timeout_s))
 
         check_time()
         try:
@@ -275,8 +279,7 @@ def _fail(waiters: Sequence[_Waiter], error: NetworkError) -> None:
             waiter.grant.set_exception(type(error)(*error.args))
 
 
-def _no_room(waited_s: float) -> RequestTimeout:
-    return RequestTimeout(
-        f"no worker had room within {round(waited_s, 3):g} s, so the call has not run: start more "
-        "workers, or raise their concurrency or the timeout"
-    )
+def _no_slot(waited_s: float) -> RequestTimeout:
+    error = RequestTimeout(f"the request timed out after {round(waited_s, 3):g} s: {NO_SLOT}")
+    error.waited_s = waited_s
+    return error

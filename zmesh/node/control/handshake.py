@@ -576,6 +576,7 @@ class HandshakeClient:
         self._foreign: dict[str, None] = {}  # addresses that were just reported as belonging to another mesh
         self._to_ask_again: dict[tuple[str, int], None] = {}  # addresses of nodes that refused our incarnation
         self._proved: dict[str, tuple[VerifiedCertificate, bytes]] = {}  # by name, while an answer is handled
+        self.stalled_seeds = frozenset[str]()  # see ``ControlPlaneApi``; immutable, because other threads read it
         self.completed = 0
 
     @property
@@ -785,6 +786,9 @@ class HandshakeClient:
                     self._membership.handshake_failed(node_id, reason)
                 case SeedUnanswered(host, port, reason):
                     where = endpoint(host, port)
+                    self.stalled_seeds -= {where}
+                    if reason == DialFailure.SILENT.value:
+                        self.stalled_seeds |= {where}
                     if where in self._foreign:  # just reported as another mesh
                         del self._foreign[where]
                     else:
@@ -793,6 +797,7 @@ class HandshakeClient:
 
     def _succeed(self, contact: Contact, host: str, port: int) -> None:
         verified, certificate = self._proved[contact.node_id]
+        self.stalled_seeds = frozenset()
         self.completed += 1
         # The control port is the one after the introduction port, at the address that answered (docs/spec/02).
         route = ControlAddress(host, port + 1, verified.curve_public, self._relays.path_to(host))

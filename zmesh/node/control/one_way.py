@@ -8,6 +8,7 @@ from typing import Final
 from zmesh.base.config import PORTS_PER_NODE
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import now_ms
+from zmesh.base.process.open_files import is_near_file_limit, too_many_files
 from zmesh.base.records import (
     Contact,
     addresses_of,
@@ -56,6 +57,10 @@ class OneWayDetector:
         if self._heard_ms.get(node_id, 0) < now_ms() - HEARD_MS:
             return
         if self._left_at_ms.get(node_id, 0) > now_ms() - 2 * HEARD_MS:  # its next start may have no relay yet
+            return
+        if is_near_file_limit():  # then the fault is here, and not in the peer's firewall
+            reason = f"cannot connect to {node_id}: {too_many_files()}"
+            self._incidents.report(IncidentKind.NO_MORE_FILES, source=node_id, reason=reason)
             return
         host = next((host for host, _ in addresses_of(contact)), "any address")
         reason = self._why_not_dialled(contact) or (

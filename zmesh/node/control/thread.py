@@ -27,6 +27,7 @@ from zmesh.base.config import Timings, membership_settings, timeout_scale_of
 from zmesh.base.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.base.process.memory import RETURN_S, return_freed_memory
+from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
 from zmesh.base.process.timers import IDLE_INTERVAL_S, earliest, idle_interval_s
 from zmesh.base.records import Contact, NodeRecord, RecordChanges, RelayAddress, addresses_of, contact_of
 from zmesh.base.statistics import ControlStatistics
@@ -238,6 +239,11 @@ class ControlPlane:
             return set()
         awaited = loop.membership.awaited() | loop.handshakes.answering() | loop.nat_traversal.awaited()
         return awaited.difference(self._incidents.sources(IncidentKind.NOT_DIALLED))
+
+    def stalled_seeds(self) -> set[str]:
+        """See ``zmesh.node.environment.ControlPlaneApi``."""
+        loop = self.loop
+        return set() if loop is None else set(loop.handshakes.stalled_seeds)
 
     def problems(self) -> list[Incident]:
         """The lasting faults that the control thread has found."""
@@ -654,6 +660,9 @@ class ControlLoop:
         return True
 
     def _report(self, error: Exception) -> None:
+        if is_caused_by_file_limit(error):
+            self._incidents.report(IncidentKind.NO_MORE_FILES, source="control thread", reason=too_many_files())
+            return
         what = f"{type(error).__name__}: {error}"
         reason = f"a background task of the node failed, which is a bug in zmesh: {what}"
         if self._incidents.report(IncidentKind.INTERNAL_ERROR, source=what, reason=reason):

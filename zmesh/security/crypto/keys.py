@@ -28,6 +28,7 @@ from nacl.public import PrivateKey
 from nacl.signing import SigningKey
 
 from zmesh.base.process.forks import locked_descriptors
+from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
 from zmesh.base.process.portability import full_sync
 from zmesh.base.public import exported_from
 from zmesh.base.sqlite.reserve import with_shared_reserve
@@ -351,6 +352,8 @@ def explained(action: str, path: Path) -> Iterator[None]:
 
 
 def _why(error: OSError) -> str:
+    if is_caused_by_file_limit(error):
+        return too_many_files()
     if error.errno in (errno.EACCES, errno.EPERM):
         return f"the user {_user_name(os.geteuid())!r} has no permission; give it that, {_ELSEWHERE}"
     if error.errno == errno.EROFS:

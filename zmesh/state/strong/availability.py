@@ -118,7 +118,7 @@ class QuorumMonitor:
         that has just started reports none as missing before it has met the others.
         """
         if not voters and self._is_hearsay and self.voters:
-            gone = [name for name in self.voters if not self.is_up(name)] if self._has_met_all() else []
+            gone = [name for name in self.voters if not self._may_be_up(name)] if self._has_met_all() else []
             return gone if 2 * len(gone) >= len(self.voters) else []
         voters = voters or self.voters
         names = voters or list(self._seen_at)
@@ -127,7 +127,14 @@ class QuorumMonitor:
 
     def _was_up_lately(self, node_id: str) -> bool:
         was_seen = self._clock() - self._seen_at.get(node_id, self._began_at) <= GONE_S
-        return was_seen or node_id in self._members_before or self.is_up(node_id)
+        return was_seen or node_id in self._members_before or self._may_be_up(node_id)
+
+    def _may_be_up(self, node_id: str) -> bool:
+        return self.is_up(node_id) or self._peers.is_connecting(node_id)
+
+    def relay_setup_s(self) -> float:
+        """See ``InitialSync.relay_setup_s``."""
+        return self._peers.relay_setup_s()
 
     def _has_met_all(self) -> bool:
         """Whether this node, or one on its machine that it has synchronised with, has had time to find the other

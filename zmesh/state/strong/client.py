@@ -130,10 +130,16 @@ class StrongClient(StrongStore):
         if absence := self.absence:
             raise MinorityPartition(f"{absence}; nothing was changed")
 
-    def _with_creation(self, timeout_s: float) -> float:
-        """Extend the default timeout to the minimum wait if the call creates the store: that takes about 40 fsyncs."""
-        is_default = timeout_s == TIMEOUT_S  # a limit that the program has chosen holds
-        return max(timeout_s, self._least_wait_s) if is_default and self._quorum_monitor.is_to_be_created else timeout_s
+    def _extended(self, timeout_s: float) -> float:
+        """Extend the default timeout for what a first call may have to wait for.
+
+        Creating the store takes about 40 fsyncs, and a new node behind a NAT must first get its relays.
+        """
+        if timeout_s != TIMEOUT_S:  # a limit that the program has chosen holds
+            return timeout_s
+        if self._quorum_monitor.is_to_be_created:
+            timeout_s = max(timeout_s, self._least_wait_s)
+        return timeout_s + self._quorum_monitor.relay_setup_s()
 
     # -- transactions and reads ----------------------------------------------------------------------------------------
 
@@ -151,7 +157,7 @@ class StrongClient(StrongStore):
         self._check(txn)
         if self.absence:
             await self._fail_for_absence()
-        request = self._requests.submit(SubmitReads, encode_command(txn), self._with_creation(timeout_s))
+        request = self._requests.submit(SubmitReads, encode_command(txn), self._extended(timeout_s))
         result = decode_result(await request.future)
         if isinstance(result, TxnDone):
             return result
@@ -164,7 +170,7 @@ class StrongClient(StrongStore):
         """
         if self.absence:
             await self._fail_for_absence()
-        deadline = self.clock() + self._with_creation(timeout_s)
+        deadline = self.clock() + self._extended(timeout_s)
         async with self._slots:
             while True:
                 session = await self._open_session(deadline)
@@ -223,7 +229,7 @@ class StrongClient(StrongStore):
     # -- leases --------------------------------------------------------------------------------------------------------
 
     async def grant(self, ttl_s: float, timeout_s: float, lost: Callable[[], None]) -> HeldLease:
-        lease = await self._grant(ttl_s, self.clock() + self._with_creation(timeout_s))
+        lease = await self._grant(ttl_s, self.clock() + self._extended(timeout_s))
         self.held_leases.hold(lease, lost)
         return lease
 
