@@ -354,7 +354,7 @@ def test_the_validity_of_a_renewal_grows_with_the_failure_timeout_of_the_mesh():
 def test_work_gets_its_term_only_if_it_asks_for_it():
     works = (lambda term: term, lambda: "none", lambda other="own": other, lambda **options: options)
     assert [with_term(work)("term") for work in works] == ["term", "none", "own", {}]
-    for wrong, reason in (("work", "is a function"), (lambda: (yield), "has a 'yield'")):
+    for wrong, reason in (("work", "must be a function"), (lambda: (yield), "is a generator function")):
         with pytest.raises(zmesh.UsageError, match=reason):
             with_term(wrong)
 
@@ -404,7 +404,7 @@ async def test_a_node_leaves_although_its_work_does_not_end(mesh, caplog):
     await work.offer(hub)
     await work.until_begun("hub")
     await hub.leave()
-    assert "this node leaves although its work has not ended: work" in caplog.text
+    assert "this node is shutting down with work still running: work" in caplog.text
 
 
 # -- periodic work -----------------------------------------------------------------------------------------------------
@@ -432,7 +432,7 @@ async def test_runs_keep_their_schedule_and_missed_ones_are_skipped_and_counted(
     await hub.call(hub.coordinator.every, "1s", runs.run)
     await runs.are_at(1.0, 2.0, 5.0, 6.0)
     (reason,) = hub.incidents("runs_left_out")
-    assert "left out 2 runs of run" in reason
+    assert "skipped 2 runs of run" in reason
 
 
 @directed
@@ -516,8 +516,8 @@ async def test_work_that_crashes_its_process_is_delayed_and_named(mesh, kind):
     await asyncio.sleep(4.0)
     assert [later - earlier < 3.0 for earlier, later in pairwise(begun)] == [True, False]
     (reason,) = problems(node, "work_put_off")
-    assert "job is put off" in reason
-    assert "3 attempts in a row" in reason
+    assert "job is in crash backoff" in reason
+    assert "3 consecutive attempts" in reason
     assert len(node.incidents("runs_left_out")) == (kind == "every")
 
 
@@ -603,7 +603,7 @@ async def test_the_next_node_waits_for_a_run_that_blocks_its_node_and_says_so(me
     await mesh.until(lambda: runs, 9.0)
     with mesh.paused("first"):
         await mesh.until(lambda: problems(hub, "work_goes_on"), 6.0)
-        assert "run has outlasted its lease on first" in problems(hub, "work_goes_on")[0]
+        assert "run is still running on first after its lease expired" in problems(hub, "work_goes_on")[0]
         assert len(runs) == 1
     await mesh.until(lambda: not problems(hub, "work_goes_on"), 3.0)
 
@@ -687,5 +687,5 @@ def test_intervals_are_seconds_or_have_a_unit():
 
 @pytest.mark.parametrize("interval", [0.09, "367d", True, None, "10", "10ms", float("nan")])
 def test_other_intervals_are_refused(interval):
-    with pytest.raises(zmesh.UsageError, match="an interval is"):
+    with pytest.raises(zmesh.UsageError, match="the interval must be"):
         parse_interval(interval)

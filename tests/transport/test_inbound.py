@@ -193,7 +193,7 @@ async def test_a_node_that_is_not_admitted_any_more_is_cut_off(tmp_path, way, wh
             b.zap.now_ms = lambda: 1 << 60
         await a.clock.advance(RECHECK_S + 2 * HOLD_S)
         assert b.incidents_of("refused_tls_connection" if way == "tls" else "refused_unix_connection") == [
-            f"a connection to this node's {LISTENERS[way][0]} was refused: node a may not be connected any more"
+            f"a connection to this node's {LISTENERS[way][0]} was refused: node a is no longer allowed to connect"
         ]
         await until(lambda: told == ["ended"], "it was cut")
 

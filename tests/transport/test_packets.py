@@ -120,12 +120,18 @@ async def test_frames_go_in_chunks_if_there_was_no_descriptor_for_the_memory():
 @pytest.mark.parametrize(
     ("packets", "says"),
     [
-        ([header(WAIT)[:-1]], "a packet that is no frame"),
-        ([header(IN_CHUNKS, 0, 1)], "a frame of 0 and 1 bytes"),
-        ([header(IN_CHUNKS, MAX_PART_BYTES + 1)], f"a frame of {MAX_PART_BYTES + 1} and 0 bytes"),
-        ([header(IN_CHUNKS, 1, MAX_PART_BYTES + 1)], f"a frame of 1 and {MAX_PART_BYTES + 1} bytes"),
-        ([header(IN_MEMORY, 1)], "a frame in memory that was never shared"),
-        ([header(IN_CHUNKS, 2, 1), b"ab", b"cd"], "a chunk that is longer than what was left"),
+        ([header(WAIT)[:-1]], "a packet is not a valid frame"),
+        ([header(IN_CHUNKS, 0, 1)], "invalid frame size (0 bytes of data, 1 bytes of attachment)"),
+        (
+            [header(IN_CHUNKS, MAX_PART_BYTES + 1)],
+            f"invalid frame size ({MAX_PART_BYTES + 1} bytes of data, 0 bytes of attachment)",
+        ),
+        (
+            [header(IN_CHUNKS, 1, MAX_PART_BYTES + 1)],
+            f"invalid frame size (1 bytes of data, {MAX_PART_BYTES + 1} bytes of attachment)",
+        ),
+        ([header(IN_MEMORY, 1)], "a frame refers to memory that was never shared"),
+        ([header(IN_CHUNKS, 2, 1), b"ab", b"cd"], "a chunk is longer than the rest of its frame"),
     ],
     ids=["short", "empty", "large", "large attachment", "no memory", "long chunk"],
 )

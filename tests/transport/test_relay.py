@@ -269,7 +269,11 @@ async def test_relayed_nodes_and_calls_are_limited():
         calls.append(await made.call(modest, "first"))
         assert await refusal(made.call(modest, "second")) is Reply.FULL
         assert [await echoes(each) for each in calls] == [True] * 3
-        assert [each.source for each in made.relay.incidents] == ["2 nodes", "2 connections of greedy", "3 connections"]
+        assert [each.source for each in made.relay.incidents] == [
+            "2 nodes",
+            "2 connections for greedy",
+            "3 connections",
+        ]
 
 
 @in_loop

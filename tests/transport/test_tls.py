@@ -304,7 +304,7 @@ async def test_who_says_too_much_before_he_is_known_is_hung_up_on(tmp_path: Path
         (WELCOME, CAUGHT_UP + WELCOME, ["welcomed", "caught up", "ended"]),
         (CAUGHT_UP, b"", ["ended"]),
     ],
-    ids=["many words", "an unknown word", "no welcome"],
+    ids=["many words", "unknown control message", "no welcome"],
 )
 @in_loop
 async def test_a_dialler_reads_all_that_a_listener_says(
@@ -401,7 +401,7 @@ async def test_nothing_older_than_tls_1_3_is_spoken(tmp_path: Path) -> None:
         old.maximum_version = ssl.TLSVersion.TLSv1_2
         with _connect(b) as plain, pytest.raises(ssl.SSLError):
             await asyncio.to_thread(old.wrap_socket, plain)
-        reason = "a connection to this node's TLS port was refused: it does not speak TLS 1.3"
+        reason = "a connection to this node's TLS port was refused: it does not support TLS 1.3"
         await until(lambda: b.incidents_of("refused_tls_connection") == [reason], "it is reported")
 
 
@@ -459,7 +459,7 @@ async def test_without_the_library_for_certificates_frames_come_over_zeromq(
         await until(lambda: told == ["connected"], "it is connected")
         assert a.connection_to(b) == "tcp"
         await until(lambda: b.incidents_of("no_tls"), "it is reported")
-        assert "no certificate for TLS" in b.incidents_of("no_tls")[0]
+        assert "no TLS certificate" in b.incidents_of("no_tls")[0]
 
 
 # -- somebody in between -----------------------------------------------------------------------------------------------

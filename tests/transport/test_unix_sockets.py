@@ -55,7 +55,7 @@ async def test_a_packet_of_an_unknown_kind_ends_its_connection(tmp_path: Path) -
         connection, told = await a.direct_to(b)
         connection.send((struct.pack("<BBIIQ", 0, 99, 0, 0, 0),))
         await turns()
-        assert (told, b.received.violations) == (["ended"], ["a: malformed_frame: a packet of the unknown kind 99"])
+        assert (told, b.received.violations) == (["ended"], ["a: malformed_frame: a packet has the unknown kind 99"])
 
 
 # -- who gets in -------------------------------------------------------------------------------------------------------
@@ -265,7 +265,7 @@ async def test_frames_keep_their_order_when_the_unix_socket_is_found_later(tmp_p
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as squatter:
             squatter.bind(abstract_name(b.identity.curve_public))
             b.inbound.start()
-        assert "another process has taken its name" in b.incidents_of("no_unix_socket")[0]
+        assert "another process is using its address" in b.incidents_of("no_unix_socket")[0]
         transport, told = a.open_to(b)
         await until(lambda: told, "it is connected")
         sent = [b"\x91" + bytes([number]) for number in range(40)]

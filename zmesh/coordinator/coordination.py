@@ -216,7 +216,7 @@ class Coordination:
         source = PurePath(code.co_filename).name if code is not None else ""
         name = getattr(function, "__name__", "") if name is None else name
         if not name or name == "<lambda>":
-            raise UsageError(f"{function!r:.80} has no name of its own: pass name=, the same on all nodes")
+            raise UsageError(f"{function!r:.80} has no usable name: pass name=, with the same value on all nodes")
         backoff = self._crash_backoff(name)
         wall_ms = self._runtime.wall_ms
         periodic = Periodic(name, interval_s, work, source, self._store, backoff, wall_ms, self._incidents)
@@ -233,7 +233,9 @@ class Coordination:
     async def _offer(self, name: str, singleton_work: SingletonWork, ttl_s: float) -> Singleton:
         self._check_joined()
         if checked_lock_name(name) in self._singletons and self._singletons[name].is_offered:
-            raise UsageError(f"this node offers the work {name!r} already: stop() that first, or choose another name")
+            raise UsageError(
+                f"this node has already registered the singleton {name!r}: stop() it first, or choose another name"
+            )
         tasks = self._runtime.tasks
         singleton = Singleton(
             name,
@@ -282,10 +284,14 @@ class Coordination:
         """
         self._check_joined()
         if checked_lock_name(name) in self._keyed:
-            raise UsageError(f"this node has the agents {name!r} already: use what keyed() has returned")
+            raise UsageError(
+                f"the keyed agents {name!r} are already registered on this node: use the object that keyed() returned"
+            )
         is_plain = callable(factory) and not inspect.iscoroutinefunction(factory)
         if factory is not None and not is_plain:
-            raise UsageError(f"the factory is a class or plain function of a key and its state, not {factory!r:.80}")
+            raise UsageError(
+                f"the factory must be a class or plain function that takes a key and its state, not {factory!r:.80}"
+            )
         check_seconds(idle_s=idle_s)
         keyed = KeyedAgents(
             name,
@@ -318,7 +324,7 @@ class Coordination:
     def _check_joined(self) -> None:
         self._thread.check()
         if self._has_left:
-            raise NotJoined("this node has left the mesh: join again, and offer the work then")
+            raise NotJoined("this node has left the mesh: join again, then register the work again")
 
     def renumbered(self) -> None:
         """Offer keyed agents under the node's new incarnation: with the old one, this process counts as gone."""
@@ -329,7 +335,7 @@ class Coordination:
         if not self._is_watching_nodes:
             self._is_watching_nodes = True
             self._links.on_disconnected.append(self._nodes_changed)
-            self._runtime.tasks.supervise("nodes that do work", self._watch_nodes)
+            self._runtime.tasks.supervise("monitoring of singleton hosts", self._watch_nodes)
 
     async def _watch_nodes(self) -> None:
         async for event in self._registry.watch():
@@ -375,7 +381,7 @@ class Coordination:
             if not draining.done():
                 singletons = [singleton.name for singleton in self._singletons.values() if singleton.is_running]
                 names = ", ".join(singletons + [keyed.name for keyed in self._keyed.values() if keyed.owned])
-                logger.warning("this node leaves although its work has not ended: %s", names)
+                logger.warning("this node is shutting down with work still running: %s", names)
                 draining.cancel()
         finally:  # keyed agents are stopped even if the caller no longer waits
             await finished(asyncio.gather(*(keyed.close() for keyed in self._keyed.values())))

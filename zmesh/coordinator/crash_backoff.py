@@ -104,8 +104,8 @@ class CrashBackoff:
                 await self.reload()
                 if nodes := self._hanging():
                     reason = (
-                        f"{self._name} has outlasted its lease on {', '.join(nodes)}, and has not ended: it probably "
-                        "blocks the event loop there. Put slow calls into 'await asyncio.to_thread(...)'"
+                        f"{self._name} is still running on {', '.join(nodes)} after its lease expired, probably "
+                        "because it blocks the event loop there: move slow calls into 'await asyncio.to_thread(...)'"
                     )
                     self._incidents.begin(IncidentKind.WORK_GOES_ON, source=source, reason=reason)
         finally:
@@ -125,8 +125,9 @@ class CrashBackoff:
                     return
                 nodes = ", ".join(each.node_id for each in self.earlier.values())
                 reason = (
-                    f"{self._name} is put off for {left_s:.0f} s, because {count} attempts in a row have ended their "
-                    f"process or blocked it (on {nodes}): look in the logs there, and for a lack of memory"
+                    f"{self._name} is in crash backoff for {left_s:.0f} s, because {count} consecutive attempts "
+                    f"crashed or blocked their process (on {nodes}): check the logs there, and look for out-of-memory "
+                    "kills"
                 )
                 self._incidents.begin(IncidentKind.WORK_PUT_OFF, source=self._name, reason=reason)
                 await asyncio.sleep(min(left_s, max(POLL_S, spacing_s / 100)))

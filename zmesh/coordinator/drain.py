@@ -91,7 +91,7 @@ class Drainer:
     def set(self, is_on: bool) -> None:
         """Announce that this node wants no new work, or that it wants work again. Raises ``UsageError``."""
         if is_on not in (True, False):
-            raise UsageError(f"maintenance is True or False, not {is_on!r:.100}")
+            raise UsageError(f"maintenance must be True or False, not {is_on!r:.100}")
         if is_on is not (self._since is not None):
             self._since = self._runtime.loop.time() if is_on else None
             self._update()
@@ -111,7 +111,7 @@ class Drainer:
         """See ``AgentNetwork.drain``."""
         check_timeout(timeout_s, is_optional=False)
         if not 0 <= timeout_s < inf:
-            raise UsageError(f"timeout_s={timeout_s} must be finite and not negative: nothing waits for ever")
+            raise UsageError(f"timeout_s={timeout_s} must be finite and not negative")
         self.set(True)
         loop = self._runtime.loop
         settled = loop.time() if self._since is None else self._since + self._settling_s
@@ -151,11 +151,11 @@ class Drainer:
         """Drain another node, or end its maintenance. Raises ``Refused``, ``PeerLost``, ``RequestTimeout``."""
         check_timeout(timeout_s, is_optional=False)
         if node_id not in self._registry.names():
-            raise UsageError(f"no node {node_id!r} is in the mesh{nearest(node_id, self._registry.names())}")
+            raise UsageError(f"there is no node {node_id!r} in the mesh{nearest(node_id, self._registry.names())}")
         if not self._registry.table.supports_activity(node_id):
             raise UsageError(
-                f"node {node_id} runs an earlier version of zmesh: drain it at its own prompt, or by drain() in its "
-                "program"
+                f"node {node_id} runs an older version of zmesh that cannot be drained remotely: drain it at its own "
+                "prompt, or call drain() in its program"
             )
         timeout_ms = int(timeout_s * 1000)
         wait_s = timeout_s + self._runtime.with_min_wait(ANSWER_S)
@@ -163,7 +163,11 @@ class Drainer:
             async with asyncio.timeout(wait_s):
                 report = await self._rpc.call(node_id, lambda ticket: AskDrain(ticket, is_on, timeout_ms), DrainReport)
         except TimeoutError:
-            late = f", and may still do it: 'zmesh drain {node_id} --end' puts it back into service" if is_on else ""
+            late = (
+                f", but may still start draining: 'zmesh drain {node_id} --end' puts it back into service"
+                if is_on
+                else ""
+            )
             raise RequestTimeout(f"node {node_id} did not answer within {wait_s:g} s{late}") from None
         if report.refusal:
             raise Refused(report.refusal)
@@ -180,7 +184,7 @@ class Drainer:
         if not self._runtime.access.may(node_id, Act.ADMINISTER):
             refusal = explain_refusal(node_id, Act.ADMINISTER, ANYTHING)[:MAX_DETAIL_CHARS]
         elif request.is_on:
-            logger.info("%s drains this node", node_id)
+            logger.info("%s is draining this node", node_id)
             left = asdict(await self.drain(request.timeout_ms / 1000))
         else:
             self.set(False)
@@ -191,7 +195,7 @@ class Drainer:
         """Fail all running ``drain`` calls, because the node leaves."""
         for done in self._draining:
             if not done.done():
-                done.set_exception(NotJoined("this network was left while it was being drained"))
+                done.set_exception(NotJoined("this node left the mesh while it was being drained"))
 
     def unfinished(self) -> Unfinished:
         """The present unfinished work."""

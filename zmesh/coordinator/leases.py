@@ -112,7 +112,7 @@ class AdaptiveLease:
             txn = Txn((is_held, is_last), self._validity_writes(validity_s))
             done = await self._store.transact(txn, self._lease.ttl_s)
         except NetworkError as error:
-            logger.debug("the lease of %s cannot be adapted now: %s", self._name, error)
+            logger.debug("cannot adjust the lease of %s right now: %s", self._name, error)
             await asyncio.sleep(RETRY_S)
             return False
         self._revision = done.revision
@@ -123,9 +123,9 @@ class AdaptiveLease:
 
     def _report_slowness(self) -> None:
         reason = (
-            f"the strong store needs {self._store.held_leases.renewal_s:.1f} s to renew a lease, so {self._name} is "
-            f"slow, and another node would take it over {self._lease.validity_s:g} s later: look for a blocked event "
-            "loop or a slow disk or line, here and at the leader that 'zmesh raft status' names"
+            f"the Raft store takes {self._store.held_leases.renewal_s:.1f} s to renew a lease, so {self._name} is "
+            f"slow, and failover to another node would take {self._lease.validity_s:g} s: look for a blocked event "
+            "loop, a slow disk or a slow connection, on this node and on the leader (see 'zmesh raft status')"
         )
         self._incidents.report(IncidentKind.SLOW_LEASE, source=self._name, reason=reason)
 
@@ -170,7 +170,7 @@ class LeaseValidityTable:
                 if isinstance(result, BaseException):
                     raise result
         except NetworkError as error:
-            logger.debug("%s cannot be read now: %s", self._prefix, error)
+            logger.debug("cannot read %s right now: %s", self._prefix, error)
             raise
         return [entry for entry, is_held in zip(entries, are_held, strict=True) if not is_held]
 

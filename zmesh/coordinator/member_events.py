@@ -181,18 +181,17 @@ class MemberEventHandler:
         link = self._links.get(node_id)
         if link is not None:
             reason = (
-                f"node {node_id} has fallen silent and is presumed dead; whether it acted on the request is unknown"
+                f"node {node_id} stopped responding and is presumed dead; the request may or may not have been "
+                "processed"
             )
             self._requests.fail(link, PeerLost(reason))
-            self._mailboxes.handlers.requester_lost(
-                link, "its requester's node had fallen silent and was presumed dead"
-            )
+            self._mailboxes.handlers.requester_lost(link, "the caller's node stopped responding and was presumed dead")
 
     def _schedule_giving_up(self, record: NodeRecord) -> None:
         """Keep the session with the node for ``resume_window_s``, since it may only be suspended."""
         self._cancel_removal(record.node_id)
         window_s = self._timings.resume_window_s
-        reason = f"node {record.node_id} has been silent for {window_s:g} s"
+        reason = f"node {record.node_id} has not responded for {window_s:g} s"
         self._removals[record.node_id] = self._loop.call_later(window_s, self._give_up, record.node_id, reason)
 
     def _schedule_departure(self, node_id: str, steps: int = PARTING_STEPS) -> None:
@@ -219,7 +218,7 @@ class MemberEventHandler:
             if waited_s < self._timings.resume_window_s:
                 self._unreachable_s[link] = waited_s + LINK_CHECK_INTERVAL_S
             else:
-                reason = f"node {node_id} is alive, but no connection to it could be made for {waited_s:g} s"
+                reason = f"node {node_id} is alive, but this node could not connect to it for {waited_s:g} s"
                 self._links.close(node_id, reason)
                 if node_id in self._registry.names() and self._registry.is_alive(node_id):
                     self._links.renew(node_id)

@@ -47,7 +47,7 @@ def parse_interval(interval: object) -> float:
         or not MIN_INTERVAL_S <= seconds <= MAX_INTERVAL_S
     ):
         raise UsageError(
-            "an interval is a number of seconds, or a text such as '30s', '10m', '2h' or '1d', from "
+            "the interval must be a number of seconds or a string such as '30s', '10m', '2h' or '1d', from "
             f"{MIN_INTERVAL_S:g} s to a year, not {interval!r:.80}"
         )
     return float(seconds)
@@ -110,18 +110,19 @@ class Periodic:
             if not offer.is_offered or offer.is_running:
                 return
             advice = (
-                "so it does not run here: if it is other work, give it a name of its own, with every(..., name=...)"
+                "so it will not run on this node: if it is a different task, give it a unique name with every(..., "
+                "name=...)"
             )
             if theirs.interval_ms not in (0, self._interval_ms):
                 reason = (
-                    f"{self._name} is to run every {self._interval_ms / 1000:g} s here, but another node has work of "
-                    f"this name that runs every {theirs.interval_ms / 1000:g} s, {advice}"
+                    f"{self._name} is scheduled every {self._interval_ms / 1000:g} s on this node, but another node "
+                    f"runs a task of the same name every {theirs.interval_ms / 1000:g} s, {advice}"
                 )
                 self._incidents.report(IncidentKind.INTERVAL_DIFFERS, source=self._name, reason=reason)
             elif theirs.source and self._source and theirs.source != self._source:
                 reason = (
-                    f"{self._name} is from {self._source} here, but another node has work of this name from "
-                    f"{theirs.source}, {advice}"
+                    f"{self._name} is defined in {self._source} on this node, but another node has a task of the same "
+                    f"name from {theirs.source}, {advice}"
                 )
                 self._incidents.report(IncidentKind.SHARED_WORK_NAME, source=self._name, reason=reason)
 
@@ -170,8 +171,9 @@ class Periodic:
             await self._backoff.reload()
         if len(self._backoff.earlier) >= MAX_ATTEMPTS:
             reason = (
-                f"gave up a run of {self._name}, because {len(self._backoff.earlier)} attempts in a row have ended "
-                f"their process or blocked it, the last on {last.node_id}: look in its log, and for a lack of memory"
+                f"abandoned a run of {self._name}, because {len(self._backoff.earlier)} consecutive attempts crashed "
+                f"or blocked their process, the last on {last.node_id}: check its log, and look for out-of-memory "
+                "kills"
             )
             self._incidents.report(IncidentKind.RUNS_LEFT_OUT, source=self._name, reason=reason)
             schedule = self._schedule(self._following(schedule.due_ms))
@@ -196,7 +198,7 @@ class Periodic:
         missed = (now_ms - due_ms) // interval_ms
         if missed:
             runs = "a run" if missed == 1 else f"{missed} runs"
-            reason = f"left out {runs} of {self._name}: no node was there to do it, or the run before took too long"
+            reason = f"skipped {runs} of {self._name}: no node was available, or the previous run took too long"
             self._incidents.report(IncidentKind.RUNS_LEFT_OUT, source=self._name, reason=reason)
         return due_ms + (missed + 1) * interval_ms
 
@@ -223,8 +225,8 @@ class Periodic:
 
     def _report_overdue(self) -> None:
         reason = (
-            f"a run of {self._name} has taken more than its interval of {self._interval_ms / 1000:g} s, and no other "
-            "begins until it ends: give what it waits for a timeout, or drain this node"
+            f"a run of {self._name} is taking longer than its interval of {self._interval_ms / 1000:g} s, and the "
+            "next cannot start until it ends: add a timeout to the task, or drain this node"
         )
         self._incidents.begin(IncidentKind.RUN_OVERDUE, source=self._name, reason=reason)
 

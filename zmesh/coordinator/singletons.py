@@ -87,7 +87,7 @@ class OfferRetry:
         was_refused = self._is_refused
         self._is_refused = isinstance(error, Refused)
         level = logging.WARNING if self._is_refused and not was_refused else logging.DEBUG
-        logger.log(level, "%s cannot be offered now: %s", self._name, error)
+        logger.log(level, "cannot register %s right now: %s", self._name, error)
         if self._is_refused:
             self._waited_s = await self._store.wait_after_refusal(self._waited_s)
         else:
@@ -97,16 +97,16 @@ class OfferRetry:
 def with_term(work: object) -> Work:
     """The work as a function of its term, even if it takes no argument. Raises ``UsageError``."""
     if not callable(work):
-        raise UsageError(f"the work is a function, not {work!r:.80}")
+        raise UsageError(f"the work must be a function, not {work!r:.80}")
     if inspect.isgeneratorfunction(work) or inspect.isasyncgenfunction(work):
-        raise UsageError(f"{work!r:.80} has a 'yield', so that none of it would run: write it without")
+        raise UsageError(f"{work!r:.80} is a generator function, so its body would never run: remove the 'yield'")
     try:
         parameters = inspect.signature(work).parameters.values()
     except (TypeError, ValueError):  # some built-in functions have no signature
         return work
     needed = [each for each in parameters if each.default is each.empty and each.kind is not each.VAR_KEYWORD]
     if len(needed) > 1:
-        raise UsageError(f"{work!r:.80} takes {len(needed)} arguments: the work gets its term, or nothing")
+        raise UsageError(f"{work!r:.80} takes {len(needed)} arguments, but must take either one (the term) or none")
     return work if needed else lambda _term: work()
 
 
@@ -158,7 +158,7 @@ class LeasedWork(Awaitable[T]):
         try:
             while not self._term.is_held:
                 if self._term.is_lost:
-                    return asyncio.CancelledError("the lease of this work is over")
+                    return asyncio.CancelledError("the singleton's lease has expired")
                 await asyncio.sleep(LEASE_CHECK_S / 5)
         except asyncio.CancelledError as cancelled:
             return cancelled
@@ -402,7 +402,7 @@ class Singleton:
             for entry in takewhile(lambda entry: self._is_gone(process_of(entry)), row)
         }
         for lease, process in dead.items():
-            logger.info("%s is gone, and so is its place in the queue for %s", process, self.name)
+            logger.info("%s is gone, and was removed from the candidates for %s", process, self.name)
             await self._store.revoke(lease, ANSWER_S)
 
     async def _begin(self, term: Lock) -> AdaptiveLease:
@@ -420,9 +420,9 @@ class Singleton:
         return (Put(self._marker_key, b"%s trust %g" % (self._own().encode(), validity_s)),)
 
     async def _back_off(self, failure: BaseException) -> None:
-        logger.error("the work %s has failed", self.name, exc_info=failure)
+        logger.error("the singleton %s has failed", self.name, exc_info=failure)
         reason = (
-            f"{self.name} has failed on this node, and starts again on another node, or here in {self._pause_s:g} s: "
+            f"{self.name} has failed on this node, and will restart on another node, or here in {self._pause_s:g} s: "
             f"{type(failure).__name__}: {failure}"
         )
         self._incidents.begin(IncidentKind.WORK_FAILED, source=self.name, reason=reason)
@@ -477,13 +477,16 @@ class Singleton:
             await asyncio.wait((work,), timeout=LEASE_CHECK_S)
             if not work.done() and (term.is_lost or self._store.clock() > deadline):
                 others = "may have started it" if term.is_lost else "cannot start it"
-                reason = f"{self.name} still runs here, and another node {others}: let it end when cancelled"
+                reason = (
+                    f"{self.name} is still running on this node after it was cancelled, and another node {others}: "
+                    "make it exit when it is cancelled"
+                )
                 self._incidents.begin(IncidentKind.WORK_GOES_ON, source=self.name, reason=reason)
         self._incidents.end(IncidentKind.WORK_GOES_ON, source=self.name)
         adapting.cancel()
         error = None if was_done or work.cancelled() else work.exception()
         if error is not None:
-            logger.error("the work %s has failed while it was cancelled", self.name, exc_info=error)
+            logger.error("the singleton %s raised an exception while it was being cancelled", self.name, exc_info=error)
         with suppress(NetworkError):  # then it is done before this node queues again
             await self._work.settle(RELEASE_S)
         if term.is_held:
@@ -493,9 +496,7 @@ class Singleton:
 
 def _failure_of(work: asyncio.Task[None]) -> BaseException | None:
     """The error that ended the work. During its term it is only cancelled from within, as by a task that it awaits."""
-    return (
-        asyncio.CancelledError("something that it waited for was cancelled") if work.cancelled() else work.exception()
-    )
+    return asyncio.CancelledError("something that it awaited was cancelled") if work.cancelled() else work.exception()
 
 
 def node_of(entry: KeyValue) -> str:

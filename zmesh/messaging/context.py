@@ -70,7 +70,10 @@ class NodeContext:
         self.tasks = Tasks(incidents)  # they run until the node leaves at the latest
         self.on_close: list[Callable[[], None]] = []  # called when the tasks have ended, before the links do
         self.timers = Timers(
-            loop, self.clock, lambda name, error: self.tasks.failed(name, error, ", and starts again"), idle_interval_s
+            loop,
+            self.clock,
+            lambda name, error: self.tasks.failed(name, error, ", and will be restarted"),
+            idle_interval_s,
         )
         self.timers.on_fire.append(lambda _now, late_s: self.loop_delays.add(late_s))
 
@@ -118,7 +121,7 @@ class NodeContext:
 
     def cannot_connect(self, node_id: str, error: Exception) -> None:
         """Report that no connection to a node can be made now."""
-        reason = f"no connection to node {node_id} can be made now: {error}"
+        reason = f"cannot connect to node {node_id} right now: {error}"
         self.incidents.report(IncidentKind.CANNOT_CONNECT, source=node_id, reason=reason)
 
     def refuse(self, node_id: str, violation: ProtocolViolation) -> None:
@@ -136,9 +139,9 @@ def unsealed(runtime: NodeContext, sender: str, payloads: Sequence[bytes], purpo
     A payload is accepted only from the node that has sealed it. So nobody can resend a payload that he found on a disk.
     """
     if runtime.sealer is None:
-        raise Refused("this node has no keys to open it with")
+        raise Refused("this node has no keys to decrypt it")
     opened = [runtime.sealer.open(payload, purpose) for payload in payloads]
     for each in opened:
         if each.node_id != sender:
-            raise Refused(f"{each.node_id} has sealed it, but {sender} has sent it")
+            raise Refused(f"it was sealed by {each.node_id}, but sent by {sender}")
     return [each.data for each in opened]

@@ -27,22 +27,24 @@ MAX_ASKED: Final = 100  # nodes, about a message whose id names none
 ANSWER_S: Final = 5.0
 
 _ADVICE: Final[dict[str, str]] = {
-    LossCause.PEER_LOST: "it may have been handled: send it again if that does no harm, or send with durable=True",
-    LossCause.UNKNOWN_AGENT: "see 'zmesh agents'; with durable=True it would have waited for the agent",
-    LossCause.EXPIRED: "give it a longer ttl, or find out why it had to wait",
-    LossCause.AGENT_CLOSED: "the agent was closed with messages in its mailbox: drain its node first",
-    LossCause.OVERFLOW: "the agent is too slow for what it is sent: raise its mailbox_limit, or use Overflow.BLOCK",
-    LossCause.HANDLER_ERROR: "the handler raised: its node's log has the traceback",
+    LossCause.PEER_LOST: "it may have been handled: resend it if the handler is idempotent, or send with durable=True",
+    LossCause.UNKNOWN_AGENT: "check 'zmesh agents'; with durable=True, a message waits until its agent is running",
+    LossCause.EXPIRED: "use a longer TTL, or find out what delayed the message",
+    LossCause.AGENT_CLOSED: "the agent was closed with messages in its mailbox: drain a node before you stop it",
+    LossCause.OVERFLOW: "the agent cannot keep up with its messages: raise its mailbox_limit, or use Overflow.BLOCK",
+    LossCause.HANDLER_ERROR: "the handler raised an exception: see the traceback in its node's log",
     LossCause.DEAD_LETTER: (
-        "its handler failed each time: on its node's machine, 'zmesh dead-letters list' shows the error, and "
-        "'zmesh dead-letters replay N' tries it again"
+        "the handler failed on every attempt: on the receiver's machine, 'zmesh dead-letters list' shows the error, "
+        "and 'zmesh dead-letters replay N' retries the message"
     ),
-    LossCause.DAMAGED: "the disk returned other data than was written: check the disk",
-    LossCause.TOPIC_GAP: "the subscriber was too slow or away for too long, or a policy forbade it the group",
-    LossCause.LAGGING_SUBSCRIBER: "the subscriber was too slow, or away for too long",
-    LossCause.SUPERSEDED: "that is what join_group(newest=True) asks for; the other members were not affected",
+    LossCause.DAMAGED: "the stored message is corrupt: check the disk",
+    LossCause.TOPIC_GAP: (
+        "the subscriber was too slow, was disconnected for too long, or was denied access to the group by the policy"
+    ),
+    LossCause.LAGGING_SUBSCRIBER: "the subscriber was too slow, or disconnected for too long",
+    LossCause.SUPERSEDED: "this is expected with join_group(newest=True); other subscribers were not affected",
     LossCause.TOO_LARGE: "upgrade the node, or give all nodes the same max_message_bytes",
-    LossCause.REFUSED: "'zmesh policy explain' says which line would allow it",
+    LossCause.REFUSED: "'zmesh policy explain' shows the rule that would allow it",
 }
 # If nodes report different states, the first of these counts.
 _RANKS: Final = (MessageState.HANDLED, MessageState.FAILED, MessageState.DELIVERED)
@@ -85,7 +87,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
 async def explain(plane: DataPlane, registry: Registry, rpc: NodeRpc, message_id: object) -> Explanation:
     """Ask the nodes that may know of a message. Raises ``UsageError`` if the id is no message id."""
     if not isinstance(message_id, str) or not is_text(message_id, 2 * MESSAGE_ID_BYTES):
-        raise UsageError(f"a message id is text of 1 to {2 * MESSAGE_ID_BYTES} bytes, not {message_id!r:.100}")
+        raise UsageError(f"a message id must be a string of 1 to {2 * MESSAGE_ID_BYTES} bytes, not {message_id!r:.100}")
     accounts = [await _own(plane, message_id)]
     others = _others(plane.runtime.node_id, registry, message_id)
     accounts += await asyncio.gather(*(_asked(plane, rpc, node_id, message_id) for node_id in others))
@@ -122,7 +124,7 @@ async def _asked(plane: DataPlane, rpc: NodeRpc, node_id: str, message_id: str) 
     except TimeoutError:
         return NodeAccount(node_id=node_id, state=UNKNOWN, detail=f"did not answer within {wait_s:g} s")
     except NetworkError as error:
-        return NodeAccount(node_id=node_id, state=UNKNOWN, detail=f"could not be asked: {error}")
+        return NodeAccount(node_id=node_id, state=UNKNOWN, detail=f"could not be queried: {error}")
 
 
 @exported_from("zmesh")

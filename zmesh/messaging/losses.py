@@ -198,7 +198,8 @@ class Undeliverable:
         if record_group.to_agent not in self._logged and len(self._logged) < MAX_LOGGED:
             self._logged[record_group.to_agent] = None
             logger.warning(
-                "dropped messages for agent %d, which is not on this node; more are only counted", record_group.to_agent
+                "dropped messages for agent %d, which is not on this node; further drops are counted but not logged",
+                record_group.to_agent,
             )
         text = f"agent {record_group.to_agent} is not on node {self._node_id}"
         self.refuse(outbox, record_group, first, LossCause.UNKNOWN_AGENT, UNKNOWN_AGENT, text)

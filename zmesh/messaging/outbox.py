@@ -487,7 +487,7 @@ class Outbox(SendQueue):
         """Whether an answer is too large to be sent. If so, the requester gets ``MessageTooLarge``."""
         if size > max_bytes:
             failure = answer_route(self, Kind.FAILURE, route.to_agent, route.from_agent)
-            text = f"the answer has {size} bytes, and max_message_bytes is {max_bytes}"
+            text = f"the reply has {size} bytes, but max_message_bytes is {max_bytes}"
             self.append_reply(failure, correlation, encode_failure(MessageTooLarge.__name__, text))
         return size > max_bytes
 

@@ -52,7 +52,7 @@ from zmesh.messaging.protocol.frames import (
 from zmesh.messaging.protocol.streams import StreamSink
 
 logger = logging.getLogger("zmesh.requests")
-TOO_LATE: Final = "the deadline of the request that is being handled has passed: its requester no longer waits"
+TOO_LATE: Final = "the deadline of the request being handled has passed, so its caller is no longer waiting"
 MAILBOX_FULL: Final = "MailboxFull"  # the error type of a FAILURE where the agent is too slow
 UNKNOWN_AGENT: Final = "UnknownAgent"  # and where the node does not have the agent
 REFUSED: Final = "Refused"  # and where the policy of the mesh does not allow the request
@@ -240,10 +240,10 @@ class OpenRequests:
             ended_at, stall_s = self._stall
             if stall_s > followed.idle_s / 2 and self.clock() - ended_at < followed.idle_s:
                 return RequestTimeout(
-                    f"this process stood still for {stall_s:.1f} s, and so heard nothing from agent {to} within "
-                    f"{followed.idle_s:g} s: it was suspended, or something has blocked its event loop"
+                    f"this process was stalled for {stall_s:.1f} s, so it received nothing from agent {to} within "
+                    f"{followed.idle_s:g} s: it was suspended, or its event loop was blocked"
                 )
-            return RequestTimeout(f"agent {to} was silent for {followed.idle_s:g} s: no answer, and no sign of work")
+            return RequestTimeout(f"agent {to} sent no reply and no progress for {followed.idle_s:g} s")
         if followed.timeout_s is None:
             return RequestTimeout(TOO_LATE)
         return no_answer(to, followed.timeout_s)
@@ -333,7 +333,7 @@ class FollowedRequest:
         try:
             self.on_progress(progress)
         except (Exception, asyncio.CancelledError):  # nothing here waits, so it is the callback's own
-            logger.exception("on_progress raised; the request continues")
+            logger.exception("the on_progress callback raised an exception; the request continues")
 
     def wake(self, ended: Future[AgentMessage] | None = None) -> None:
         """Wake the waiting task: an item has arrived, or the request has ``ended``."""

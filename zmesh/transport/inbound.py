@@ -232,7 +232,7 @@ class IncomingConnection(ABC):
     def _rechecked(self, node_id: str) -> None:
         if node_id != self.node_id and self.is_open:
             self._connections.refuse(
-                self.transport_name, self.node_id, f"node {self.node_id} may not be connected any more"
+                self.transport_name, self.node_id, f"node {self.node_id} is no longer allowed to connect"
             )
             self.end()
 

@@ -114,7 +114,9 @@ class SharedMemoryReader:
         """Map the memory, and close the descriptor. Raises ``ProtocolViolation``, ``OSError``."""
         try:
             if not cannot_shrink(descriptor) or os.fstat(descriptor).st_size != _TOTAL_BYTES:
-                raise ProtocolViolation("malformed_frame", "shared memory that is not sealed, or of another size")
+                raise ProtocolViolation(
+                    "malformed_frame", "the shared memory segment is not sealed, or has the wrong size"
+                )
             self._mapping = mmap.mmap(descriptor, _TOTAL_BYTES)
         finally:
             os.close(descriptor)

@@ -109,7 +109,7 @@ def dialler_context() -> ssl.SSLContext:
 
 
 def _hung_up() -> NoReturn:
-    raise ConnectionResetError("the other side has hung up")
+    raise ConnectionResetError("the peer closed the connection")
 
 
 class TlsStream:
@@ -185,7 +185,7 @@ class TlsStream:
         """The listener's certificate, for the dialler. Raises ``ConnectionError``."""
         certificate = self._tls.getpeercert(binary_form=True)
         if certificate is None:
-            raise ConnectionAbortedError("the listener has shown no certificate")
+            raise ConnectionAbortedError("the server presented no certificate")
         return certificate
 
     async def _send_all(self) -> None:
@@ -194,7 +194,7 @@ class TlsStream:
 
     async def _receive_more(self) -> None:
         if not self._allowed:
-            raise ValueError("it sent too much before it proved its identity")
+            raise ValueError("it sent too much data before authenticating")
         received = await self._loop.sock_recv(self._socket, self._allowed) or _hung_up()
         self._allowed -= len(received)
         self.received.write(received)
@@ -332,7 +332,10 @@ def frames_of(stream: TlsStream) -> Iterator[Frame | None]:
 def _check_sizes(data_bytes: int, attachment_bytes: int) -> None:
     is_marker = not data_bytes and attachment_bytes == MARKER_BYTES
     if not (is_marker or 0 < data_bytes <= MAX_PART_BYTES) or attachment_bytes > MAX_PART_BYTES:
-        raise ProtocolViolation("malformed_frame", f"a frame of {data_bytes} and {attachment_bytes} bytes")
+        raise ProtocolViolation(
+            "malformed_frame",
+            f"invalid frame size ({data_bytes} bytes of data, {attachment_bytes} bytes of attachment)",
+        )
 
 
 # -- listening ---------------------------------------------------------------------------------------------------------
@@ -547,9 +550,7 @@ class TlsListener:
         try:
             self._context = await in_thread(ListenerContext)  # on a thread, as the import would block the loop
         except (ImportError, OSError) as error:
-            reason = (
-                f"other machines send to this node over ZeroMQ only, because it has no certificate for TLS: {error}"
-            )
+            reason = f"this node has no TLS certificate, so other machines connect to it over ZeroMQ only: {error}"
             self._connections.incidents.report(IncidentKind.NO_TLS, source="this node", reason=reason)
             self.close()
             return
@@ -623,7 +624,7 @@ class TlsListener:
                     is_admitted = True
                     stream.write(WELCOME)
         except (ssl.SSLError, ValueError) as error:
-            what = "it does not speak TLS 1.3" if isinstance(error, ssl.SSLError) else str(error)
+            what = "it does not support TLS 1.3" if isinstance(error, ssl.SSLError) else str(error)
             self._connections.refuse("tls", address, what)
         except OSError:
             pass  # the client has disconnected, or was too slow
@@ -713,7 +714,7 @@ class TlsConnection:
                     proof.answer(answer, fingerprint_of_certificate(stream.listener_certificate()))
                 )
                 if await stream.receive_packet(len(WELCOME)) != WELCOME:
-                    raise ValueError("an unknown word")
+                    raise ValueError("unknown control message")
         except (OSError, ValueError):  # not reported: the transport then uses ZeroMQ, which reports the node's faults
             self._break()
             return
@@ -728,7 +729,7 @@ class TlsConnection:
                 stream.fill()
                 while True:  # read everything, because unread data would accumulate
                     if stream.read(len(CAUGHT_UP)) != CAUGHT_UP:
-                        raise ConnectionAbortedError("an unknown word, or the end")
+                        raise ConnectionAbortedError("unknown control message, or end of stream")
                     self._caught_up()
         except (BlockingIOError, ssl.SSLWantReadError):
             pass

@@ -191,20 +191,23 @@ class PacketReader:
             self._take_chunk(packet)
             return
         if len(packet) < _HEADER.size:
-            raise ProtocolViolation("malformed_frame", "a packet that is no frame")
+            raise ProtocolViolation("malformed_frame", "a packet is not a valid frame")
         _, kind, data_bytes, attachment_bytes, number = _HEADER.unpack_from(packet)
         if kind not in (IN_CHUNKS, IN_MEMORY):
             self._take_control(kind, number, packet[_HEADER.size :])
             return
         if not 0 < data_bytes <= MAX_PART_BYTES or attachment_bytes > MAX_PART_BYTES:
-            raise ProtocolViolation("malformed_frame", f"a frame of {data_bytes} and {attachment_bytes} bytes")
+            raise ProtocolViolation(
+                "malformed_frame",
+                f"invalid frame size ({data_bytes} bytes of data, {attachment_bytes} bytes of attachment)",
+            )
         if kind == IN_CHUNKS:
             self._left = data_bytes + attachment_bytes
             self._attachment_bytes = attachment_bytes
         elif self._memory is not None:
             self._take_from_memory(self._memory, number, data_bytes, attachment_bytes)
         else:
-            raise ProtocolViolation("malformed_frame", "a frame in memory that was never shared")
+            raise ProtocolViolation("malformed_frame", "a frame refers to memory that was never shared")
 
     def _take_from_memory(self, memory: SharedMemoryReader, slot: int, data_bytes: int, attachment_bytes: int) -> None:
         # Copy the frame before decoding it, because the sender could change it meanwhile.
@@ -224,7 +227,7 @@ class PacketReader:
         whole = b"".join(self._chunks)
         self._chunks = []
         if self._left:
-            raise ProtocolViolation("malformed_frame", "a chunk that is longer than what was left")
+            raise ProtocolViolation("malformed_frame", "a chunk is longer than the rest of its frame")
         border = len(whole) - self._attachment_bytes
         self._take_frame(whole[:border], whole[border:] if self._attachment_bytes else None)
 
@@ -360,8 +363,10 @@ class UnixListener:
             if listener is not None:
                 listener.close()
             is_taken = error.errno == errno.EADDRINUSE
-            why = "another process has taken its name" if is_taken else error.strerror
-            reason = f"nodes of this machine reach this one over TCP, because its Unix socket cannot be opened: {why}"
+            why = "another process is using its address" if is_taken else error.strerror
+            reason = (
+                f"this node cannot open its Unix socket, so other nodes on this machine connect to it over TCP: {why}"
+            )
             self._connections.incidents.begin(IncidentKind.NO_UNIX_SOCKET, source="this node", reason=reason)
             self._again = self._loop.call_later(LISTEN_AGAIN_S, self.start)
             return
@@ -540,7 +545,7 @@ class _IncomingUnix(IncomingConnection):
             self._has_subscribed = True
             self._subscribers.take(self, rest, wants=kind == SUBSCRIBE)
         else:
-            raise ProtocolViolation("malformed_frame", f"a packet of the unknown kind {kind}")
+            raise ProtocolViolation("malformed_frame", f"a packet has the unknown kind {kind}")
 
     def send_caught_up(self) -> None:
         self._send_packet(CAUGHT_UP)
@@ -609,7 +614,7 @@ class UnixConnection:
             connection.connect(abstract_name(server_key))
             listener = PeerProcess.of(connection)
             if not listener.is_ours:
-                raise PermissionError(errno.EACCES, "another user or container listens in the node's place")
+                raise PermissionError(errno.EACCES, "the node's Unix socket belongs to another user or container")
             self._proof = DiallerProof(MAGIC, keys, server_key)
             self._binding = _binding(os.getpid(), listener.pid)
             connection.send(self._proof.hello)
@@ -713,7 +718,7 @@ class UnixConnection:
             self._take_published(data)
 
     def _take_control(self, kind: int, _number: int, _rest: bytes) -> None:
-        raise ProtocolViolation("malformed_frame", f"a packet of the unknown kind {kind}")
+        raise ProtocolViolation("malformed_frame", f"a packet has the unknown kind {kind}")
 
 
 # -- publishing --------------------------------------------------------------------------------------------------------

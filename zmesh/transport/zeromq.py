@@ -557,7 +557,7 @@ class RouterInbound:
             return b"", int.from_bytes(last.bytes)
         while last.more:
             last = router.recv(NOBLOCK, copy=False)
-        raise ProtocolViolation("malformed_frame", "more than two parts")
+        raise ProtocolViolation("malformed_frame", "a ZeroMQ message has more than two parts")
 
     def _refuse(self, part: zmq.Frame, violation: ProtocolViolation) -> None:
         """Count a forbidden frame, and close its connection. The peer's session continues after it reconnects."""
@@ -762,10 +762,10 @@ def bind_port_block(
         sockets.close()
         if port is not None and port != 0:
             raise AddressInUse(
-                f"port {taken} of {host} is in use, and a node needs {base} to {base + PORTS_PER_NODE - 1}: "
-                "listen on another port, or name none and a free one is found"
+                f"port {taken} of {host} is in use, and a node needs ports {base} to {base + PORTS_PER_NODE - 1}: "
+                "listen on another port, or omit the port to pick a free one"
             )
-    raise AddressInUse(f"no four consecutive ports of {host} are free: listen on a port of your choice")
+    raise AddressInUse(f"could not find four consecutive free ports on {host}: specify a port to listen on")
 
 
 def connect(socket: zmq.Socket[bytes], address: str, path: NetworkPath = DIRECT) -> str:
@@ -873,5 +873,5 @@ def _explained(error: zmq.ZMQError, host: str, port: int) -> ConfigurationError:
             f"cannot listen on {host}: this machine has no such address (see `ip address`, or `ifconfig` on a Mac)"
         )
     if error.errno == errno.EACCES:
-        return ConfigurationError(f"cannot listen on port {port}: ports below 1024 need root; choose one above")
+        return ConfigurationError(f"cannot listen on port {port}: ports below 1024 need root, so choose a higher one")
     return ConfigurationError(f"cannot listen on {endpoint(host, port)}: {error.strerror}")

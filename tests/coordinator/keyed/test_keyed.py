@@ -104,7 +104,7 @@ async def test_agents_end_with_the_lease_of_their_node_and_their_requests_say_so
     await ask(first, agents)
     asking = first.call(agents.request, "key", b"2")
     with mesh.partition("first"):
-        with pytest.raises(zmesh.HandlerFailed, match="whether the agent acted on the request is unknown"):
+        with pytest.raises(zmesh.HandlerFailed, match="the request may or may not have been processed"):
             await asking
         await asyncio.sleep(1.5)
         assert agents.running == 0, "what they remember may be out of date"
@@ -247,7 +247,7 @@ async def test_an_agent_that_fails_to_stop_ends_all_the_same(mesh, caplog):
     agents = await hub.call(hub.coordinator.keyed, "clerks", lambda key, state: Stubborn(), idle_s=0.2)
     assert [await ask(hub, agents), await ask(hub, agents)] == [b"", b""]
     await mesh.until(lambda: not agents.running, 0.5)
-    assert "clerks 'key' has failed to stop" in caplog.text
+    assert "clerks 'key' raised an exception in stop()" in caplog.text
 
 
 @directed

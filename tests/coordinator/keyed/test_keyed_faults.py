@@ -220,7 +220,7 @@ async def test_a_factory_that_fails_is_reported_and_its_tasks_outlast_the_first_
     agents = await hub.call(hub.coordinator.keyed, "room", Fussy)
     with pytest.raises(zmesh.HandlerFailed, match="the handler of room 'key' raised CancelledError"):
         await ask(hub, agents)
-    assert "room 'key' has failed in the factory" in hub.incidents("keyed_failed")[0]
+    assert "room 'key' raised CancelledError in the factory" in hub.incidents("keyed_failed")[0]
     await ask(hub, agents, timeout_s=0.5)
     await mesh.until(later[0].done, 2.0)
     later[0].result()
@@ -282,7 +282,7 @@ async def test_crowded_keys_hold_up_no_other_and_keep_the_order_of_their_request
     crowd += [node.call(agents.request, f"busy {number}", b"2".ljust(200_000)) for number in range(6)]
     await asyncio.sleep(0.5)
     await ask(node, agents, key=NEIGHBOUR, timeout_s=0.5)
-    with pytest.raises(zmesh.RequestTimeout, match="other requests of this node wait for it too"):
+    with pytest.raises(zmesh.RequestTimeout, match="other requests from this node are waiting for it too"):
         await ask(node, agents, timeout_s=0.1)
     await asyncio.gather(*crowd)
     assert [order for order in rooms.handled if order in orders] == orders
@@ -345,7 +345,7 @@ async def test_a_request_outlasts_a_restart_of_the_store_and_then_names_the_mach
     mesh.kill("hub")
     await asyncio.sleep(1.0)
     for timeout_s in (6.0, 0.1):
-        with pytest.raises(zmesh.MinorityPartition, match=r"room 'key' has not got the request: .*start hub"):
+        with pytest.raises(zmesh.MinorityPartition, match=r"not delivered to room 'key': .*start hub"):
             await ask(first, theirs, timeout_s=timeout_s)
 
 

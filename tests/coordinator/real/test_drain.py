@@ -227,7 +227,7 @@ async def test_drain_raises_if_the_network_is_left_meanwhile(home: Path) -> None
         draining = asyncio.create_task(b.drain(timeout_s=10 * PATIENCE_S))
         await everywhere(NodeStatus.MAINTENANCE, "b", a)
         await b.leave_network()
-        with pytest.raises(zmesh.NotJoined, match="left while it was being drained"):
+        with pytest.raises(zmesh.NotJoined, match="left the mesh while it was being drained"):
             await draining
 
 

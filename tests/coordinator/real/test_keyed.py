@@ -116,7 +116,7 @@ async def test_misuse_raises_an_error(home: Path) -> None:
     async with Mesh(home) as mesh:
         a = await mesh.node("a", timings=QUICK)
         accounts = await a.coordinator.keyed("nobody")
-        with pytest.raises(zmesh.RequestTimeout, match="no node that offers 'nobody'"):
+        with pytest.raises(zmesh.RequestTimeout, match="no node that hosts 'nobody'"):
             await accounts.request("x", timeout_s=0.1)
         for key in ("", "\ud800"):
             with pytest.raises(zmesh.UsageError, match="1 to 255 bytes"):
@@ -124,7 +124,7 @@ async def test_misuse_raises_an_error(home: Path) -> None:
         for seconds in ("5", -1):
             with pytest.raises(zmesh.UsageError, match="timeout_s="):
                 await accounts.request("x", timeout_s=seconds)
-        with pytest.raises(zmesh.UsageError, match="payload is bytes, not str"):
+        with pytest.raises(zmesh.UsageError, match="payload must be bytes, not str"):
             await accounts.request("x", "hello")
         with pytest.raises(zmesh.UsageError, match="already"):
             await a.coordinator.keyed("nobody")
@@ -138,7 +138,7 @@ async def test_misuse_raises_an_error(home: Path) -> None:
             await a.coordinator.keyed("later", make)
         wrong = await a.coordinator.keyed("wrong", lambda key, state: None)
         texts = await a.coordinator.keyed("texts", lambda key, state: Text())
-        with pytest.raises(zmesh.HandlerFailed, match="returns bytes or None, not str"):
+        with pytest.raises(zmesh.HandlerFailed, match="must return bytes or None, not str"):
             await texts.request("x")
-        with pytest.raises(zmesh.HandlerFailed, match=r"an object with handle\(message\), not None"):
+        with pytest.raises(zmesh.HandlerFailed, match=r"an object with a handle\(message\) method, not None"):
             await wrong.request("x")

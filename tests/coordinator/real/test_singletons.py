@@ -116,7 +116,7 @@ async def test_what_cannot_work_is_refused_at_once(home: Path) -> None:
         offer = a.coordinator
         with pytest.raises(zmesh.UsageError, match="takes 2 arguments"):
             await offer.singleton("w", work)
-        with pytest.raises(zmesh.UsageError, match="has a 'yield'"):
+        with pytest.raises(zmesh.UsageError, match="is a generator function"):
             await offer.singleton("w", items)
         with pytest.raises(zmesh.UsageError, match="timeout_s="):
             await offer.holders(timeout_s="1")
@@ -127,7 +127,7 @@ async def test_what_cannot_work_is_refused_at_once(home: Path) -> None:
         with pytest.raises(zmesh.UsageError, match="'10m'"):
             await offer.every("ten minutes", print)
         stopped = await offer.singleton("w", lambda: None)
-        with pytest.raises(zmesh.UsageError, match="offers the work 'w' already"):
+        with pytest.raises(zmesh.UsageError, match="already registered the singleton 'w'"):
             await offer.singleton("w", lambda: None)
         await stopped.stop()
         await (await offer.singleton("w", lambda: None)).stop()
@@ -172,7 +172,7 @@ async def test_a_node_that_may_not_offer_work_or_agents_is_refused_each_time(
                 await a.coordinator.keyed("accounts")
             with pytest.raises(zmesh.Refused, match=r'may\.offer = \["accounts"\]'):
                 await a.coordinator.keyed("accounts", lambda key, state: None)
-    assert "cannot be offered" not in caplog.text  # the exception has said it
+    assert "cannot register" not in caplog.text  # the exception has said it
 
 
 @in_loop

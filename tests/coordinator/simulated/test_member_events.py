@@ -103,7 +103,7 @@ def test_a_node_that_stays_away_is_given_up_and_later_forgotten() -> None:
         receipt = await agent.send(1, b"lost")
         await asyncio.sleep(RESUME_S - 1.0)
         assert network.registry.agent(1) is not None
-        with pytest.raises(PeerLost, match="silent for 30 s"):
+        with pytest.raises(PeerLost, match="has not responded for 30 s"):
             await receipt.delivered(2 * DEAD_S)
         assert (network.registry.agent(1), status_of(network, "server")) == (None, NodeStatus.DISCONNECTED)
         await asyncio.sleep(FORGET_S)

@@ -49,7 +49,7 @@ async def test_what_cannot_be_stored_is_not_acknowledged_takes_no_room_and_comes
     await asyncio.sleep(0.5)
     assert ([receipt.is_delivered for receipt in receipts], held_bytes(b)) == ([False] * 3, 0)
     assert b.incidents("journal_failed")
-    assert "cannot be stored here now" in str(await sender.why(receipts[0]))
+    assert "cannot be stored on this node right now" in str(await sender.why(receipts[0]))
     free_disk(b)
     await sender.handled(*receipts)
     assert worker.done == [b"first", *numbers(3)]
@@ -64,7 +64,7 @@ async def test_a_node_whose_journal_cannot_be_made_stores_the_messages_when_it_c
     await b.agent(9, handler=worker)
     receipt = await sender.send(9, b"first")
     await mesh.until(lambda: b.incidents("journal_failed"), 2.0)
-    assert "cannot be stored here now" in str(await sender.why(receipt))
+    assert "cannot be stored on this node right now" in str(await sender.why(receipt))
     free_disk(b)
     await sender.handled(receipt, within_s=8.0)
     assert worker.done == [b"first"]
@@ -76,7 +76,7 @@ async def test_a_journal_that_cannot_be_read_at_the_start_is_opened_later(mesh):
     await (await Sender.on(a)).send(9, b"waits")
     a.host.disk.conditions.read_error = 1.0
     await a.start()
-    assert "until then its messages wait" in a.incidents("journal_failed")[0]
+    assert "messages are on hold until then" in a.incidents("journal_failed")[0]
     await a.agent(9, handler=(worker := Worker()))
     a.host.disk.conditions.read_error = 0.0
     await mesh.until(lambda: worker.done == [b"waits"], 6.0)
@@ -222,7 +222,7 @@ async def test_an_attempt_counts_if_its_process_is_killed_and_not_if_it_leaves(m
     if leaves:
         assert (worker.begun, letters) == ([b"0", b"1", b"1", b"1"], [])
     else:
-        assert (worker.begun, letters) == ([b"0", b"1", b"1", b"2"], [(2, "the process ended during attempt 2")])
+        assert (worker.begun, letters) == ([b"0", b"1", b"1", b"2"], [(2, "the process exited during attempt 2")])
 
 
 @directed
@@ -235,7 +235,7 @@ async def test_a_message_that_was_tried_before_is_not_delivered_until_its_attemp
     await b.agent(9, handler=(worker := Worker()))
     await asyncio.sleep(1.5)
     assert worker.begun == []
-    assert "cannot be handed out" in b.incidents("journal_failed")[0]
+    assert "cannot deliver a durable message" in b.incidents("journal_failed")[0]
     free_disk(b)
     await mesh.until(lambda: worker.done, 1.5)
 
@@ -248,7 +248,7 @@ async def test_ends_that_cannot_be_written_are_written_later(mesh):
     await sender.node.call(receipts[0].delivered, 2.0)
     fill_disk(b)
     await sender.handled(receipts[1])
-    assert "cannot be deleted yet" in "".join(b.incidents("journal_failed"))
+    assert "cannot delete handled messages" in "".join(b.incidents("journal_failed"))
     free_disk(b)
     await asyncio.sleep(1.5)
     await b.start()
@@ -321,7 +321,7 @@ async def test_a_handler_that_ignores_its_cancellation_is_given_up(mesh):
     sender, b = await pair(mesh, durable_attempts=1, durable_silence_s=1.0)
     await b.agent(9, handler=deaf)
     stuck, began = await sender.send(9), mesh.now
-    with pytest.raises(zmesh.MessageFailed, match="no sign of work for 1 s"):
+    with pytest.raises(zmesh.MessageFailed, match="no progress for 1 s"):
         await sender.handled(stuck, within_s=CANCEL_GRACE_S + 2.0)
     assert mesh.now - began > 1.0 + CANCEL_GRACE_S
 

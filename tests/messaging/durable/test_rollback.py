@@ -55,7 +55,7 @@ async def test_what_a_restored_sender_accepts_arrives_in_order_under_new_ids(mes
     assert [each.message_id for each in worker.messages[41:]] == [each.message_id for each in receipts]
     assert len({each.message_id for each in worker.messages}) == len(worker.messages), "once() tells them apart"
     assert (await sender.why(receipts[0])).state == "handled"
-    assert is_own or "set back" in a.incidents("disk_set_back")[-1]
+    assert is_own or "rolled back" in a.incidents("disk_set_back")[-1]
 
 
 @directed
@@ -75,7 +75,7 @@ async def test_renumbered_messages_do_not_count_against_the_limit_once_they_are_
     sender = await Sender.on(a)
     await sender.knows(9)
     await sender.handled(*await sender.together(9, numbers(3)))
-    assert "set back" in a.incidents("disk_set_back")[-1]
+    assert "rolled back" in a.incidents("disk_set_back")[-1]
     await mesh.until(lambda: a.statistics.durable_outbox_bytes == 0, 10.0)
 
 

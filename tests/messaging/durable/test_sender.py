@@ -137,7 +137,7 @@ async def test_the_limit_counts_what_waits_also_after_a_restart_and_nothing_else
     await a.start()
     sender = await Sender.on(a)
     receipt = await sender.send(9, bytes(400))
-    with pytest.raises(zmesh.JournalError, match="1000 bytes of durable messages wait"):
+    with pytest.raises(zmesh.JournalError, match="1000 bytes undelivered"):
         await sender.send(9, b"x")
     await a.agent(9, handler=Worker())
     await sender.handled(receipt)
@@ -413,7 +413,7 @@ async def test_a_node_that_returns_does_nothing_that_was_moved_meanwhile(mesh):
         await asyncio.sleep(1.0)
     await mesh.until(lambda: not b.statistics.durable_inbox_bytes, 5.0)
     assert again.begun == []
-    assert "given to another agent" in str(await b.call(b.network.why, receipts[1].message_id))
+    assert "reassigned to another agent" in str(await b.call(b.network.why, receipts[1].message_id))
 
 
 @directed

@@ -166,7 +166,7 @@ def test_a_last_number_without_a_sound_copy_is_never_made_up(tmp_path: Path) -> 
         raw(tmp_path / "j", f"UPDATE {table} SET last = 0")  # noqa: S608  # names of ours
     with opened(tmp_path / "j") as journal:
         assert journal.losses == {"corrupt_journal": 1}
-        assert "both copies of the last number" in journal.reason
+        assert "both copies of the last sequence number" in journal.reason
         assert OutboxTable(journal).last_numbers == {}
 
 
@@ -383,7 +383,7 @@ def test_a_damaged_dead_letter_is_set_aside(tmp_path: Path, column: str) -> None
         span = incoming(1, 2)
         inbox.store([span])
         bury(inbox, span, 1, 2)
-    raw(tmp_path / "j", f"UPDATE dead_letters SET {column} = x'00' || substr({column}, 2) WHERE letter = 1")  # noqa: S608  # names of ours
+    raw(tmp_path / "j", (f"UPDATE dead_letters SET {column} = x'00' || substr({column}, 2) WHERE letter = 1"))  # noqa: S608  # names of ours
     with opened(tmp_path / "j") as journal:
         inbox = InboxTable(journal)
         inbox.replay([1, 2], replayed)

@@ -172,7 +172,7 @@ def test_a_message_that_waits_is_not_called_handled() -> None:
         ask(1)
         ask(2)
         assert told == []
-        assert "held until this node knows the agent" in status.location_of(bench.outbox.origin, 1)
+        assert "on hold until this node discovers the sending agent" in status.location_of(bench.outbox.origin, 1)
         bench.tell("hub", AgentRecord(5, ("plan",)), AgentRecord(6))
         await bench.rechecked()
         assert sorted(told) == [(1, "handled"), (2, "refused")]

@@ -47,15 +47,15 @@ async def test_what_has_not_left_or_not_arrived_is_told_by_its_sender(home: Path
         receipt = await seven.send(9, b"y")
         assert node_of(a).plane.message_reports.report_of(receipt.message_id).state == "queued"
         await receipt.delivered(PATIENCE_S)
-        assert "in the mailbox of agent 9, where 2 messages wait" in str(await a.why(receipt.message_id))
+        assert "in the mailbox of agent 9 (queue length: 2)" in str(await a.why(receipt.message_id))
         for _ in range(2):
             await anext(nine)
         assert (await a.why(receipt.message_id)).state == "handled"
         next_one = receipt.message_id[:-1] + "f"
         said = await b.why(next_one)
         assert said.state == "unknown"
-        assert "no message of this number was sent" in str(said)
-        assert "it has not arrived here" in str(said)
+        assert "no message with this sequence number was sent" in str(said)
+        assert "not received by this node" in str(said)
 
 
 @in_loop
@@ -82,7 +82,7 @@ async def test_what_was_lost_with_a_node_is_told_by_its_sender(home: Path) -> No
         said = await a.why(lost.message_id)
         assert said.state in ("failed", "delivered")  # it may have left in time
         assert (await a.why(before.message_id)).state == "delivered"
-        assert "in a session that is over now" in str(await a.why(before.message_id))
+        assert "in a session that has since ended" in str(await a.why(before.message_id))
 
 
 @in_loop
@@ -119,7 +119,7 @@ async def test_within_a_node_and_by_an_id_that_its_user_chose(home: Path) -> Non
         assert local.message_id == "order 17"
         said = await b.why("order 18")
         assert (said.state, len(said.accounts)) == ("unknown", 2)
-        assert "is forgotten once it was handled" in str(said)
+        assert "are forgotten once they are handled" in str(said)
 
 
 @in_loop
@@ -130,12 +130,12 @@ async def test_a_durable_message_is_found_in_the_journals(home: Path) -> None:
         seven = await a.register_agent(7)
         receipt = await seven.send(9, b"bad", durable=True)
         said = await b.why(receipt.message_id)
-        assert (said.state, "in this journal: it waits for its agent" in str(said)) == ("queued", True)
+        assert (said.state, "in this journal: waiting for the receiving agent" in str(said)) == ("queued", True)
         await b.register_agent(9, handler=gate)
         await until(lambda: gate.begun, "its handler has begun")
         said = await a.why(receipt.message_id)
         assert said.state == "delivered"
-        assert "for agent 9, handed out 1 times so far" in str(said)
+        assert "for agent 9, delivery attempts so far: 1" in str(said)
         gate.may_go.set()
         with pytest.raises(zmesh.MessageFailed):
             await receipt.handled(PATIENCE_S)
@@ -159,7 +159,7 @@ async def test_a_durable_message_that_was_handled_is_called_so_by_the_process_th
         await receipt.handled(PATIENCE_S)
         for node in (a, b):
             said = await node.why(receipt.message_id)
-            assert (said.state, f"agent {nine.agent_id} has handled it" in str(said)) == ("handled", True)
+            assert (said.state, f"handled by agent {nine.agent_id}" in str(said)) == ("handled", True)
         stream, _, number = receipt.message_id.rpartition(":")
         assert (await a.why(f"{stream}:{int(number, 16) + 1:x}")).state == "unknown"  # it has not been sent
         assert (await a.why(receipt.message_id[:-1] + "z")).state == "unknown"
@@ -172,7 +172,7 @@ async def test_a_durable_message_that_was_handled_is_called_so_by_the_process_th
         await b.leave_network()
         b = await mesh.node("b")
         said = await b.why(receipt.message_id)
-        assert (said.state, "it was handled, unless its ttl ran out" in str(said)) == ("delivered", True)
+        assert (said.state, "it was handled, unless it expired" in str(said)) == ("delivered", True)
 
 
 @in_loop

@@ -137,7 +137,7 @@ async def test_what_is_larger_than_its_receiver_takes_is_reported_and_nothing_ha
         got: list[int] = []
         seven, _ = await agents(a, b, b_handler=lambda message: got.append(len(message.payload)))
         await (await seven.send(9, b"first")).delivered(PATIENCE_S)
-        with pytest.raises(zmesh.PeerLost, match="larger than it accepts"):
+        with pytest.raises(zmesh.PeerLost, match="exceeded its size limit"):
             await (await seven.send(9, bytes(10 * MIB))).delivered(PATIENCE_S)
         await seven.request(9, b"second", timeout_s=PATIENCE_S)
         await (await seven.send(9, bytes(2 * MIB))).delivered(PATIENCE_S)

@@ -316,6 +316,6 @@ async def test_a_timeout_that_is_none_is_refused(home: Path, timeout_s: object) 
         receipt = await seven.send(8, b"x")
         await receipt.handled(PATIENCE_S)
         for wait in (receipt.sent, receipt.delivered, receipt.handled):
-            with pytest.raises(zmesh.UsageError, match="must be a number of seconds, not negative"):
+            with pytest.raises(zmesh.UsageError, match="must be a non-negative number of seconds"):
                 await wait(timeout_s)
         await receipt.delivered(0)

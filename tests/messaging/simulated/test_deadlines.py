@@ -133,7 +133,7 @@ async def test_nothing_is_asked_once_the_deadline_has_passed(mesh: SimulatedMesh
     with contextlib.suppress(zmesh.RequestTimeout):  # an answer given at the deadline may come before it is noticed
         await seven.request(9, b"", timeout_s=0.5)
     await until(lambda: said, "the handler has asked")
-    assert said == ["the deadline of the request that is being handled has passed: its requester no longer waits"]
+    assert said == ["the deadline of the request being handled has passed, so its caller is no longer waiting"]
 
 
 # -- keepalives --------------------------------------------------------------------------------------------------------
@@ -159,7 +159,7 @@ async def test_without_the_word_that_there_is_work_it_is_not_waited_for(
     a, b = await mesh.pair()
     seven, _ = await agents(a, b, b_handler=_works)
     monkeypatch.setattr(RunningHandlers, "watch", lambda *_: None)
-    with pytest.raises(zmesh.RequestTimeout, match="silent"):
+    with pytest.raises(zmesh.RequestTimeout, match="no reply and no progress"):
         await seven.request(9, b"20000", idle_timeout_s=0.5)
     await until(lambda: b.statistics().handlers_cancelled == 1, "its handler is cancelled")
 
@@ -188,7 +188,7 @@ async def test_what_waits_for_its_handler_is_not_at_work(mesh: SimulatedMesh) ->
     seven, _ = await agents(a, b, b_handler=handler)
     first = asyncio.create_task(seven.request(9, timeout_s=PATIENCE_S, idle_timeout_s=PATIENCE_S))
     await until(lambda: b.statistics().messages_delivered == 1, "the first is at work")
-    with pytest.raises(zmesh.RequestTimeout, match="silent"):
+    with pytest.raises(zmesh.RequestTimeout, match="no reply and no progress"):
         await seven.request(9, idle_timeout_s=0.2)
     behind = asyncio.create_task(seven.request(9, timeout_s=PATIENCE_S, idle_timeout_s=PATIENCE_S))
     await until(lambda: b.statistics().messages_delivered == 3, "the last one waits for the handler")

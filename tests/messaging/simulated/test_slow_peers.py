@@ -150,7 +150,7 @@ async def test_a_stream_whose_own_process_was_stalled_does_not_blame_the_agent(m
     await asyncio.sleep(0.12)
     with mesh.paused("client"):
         await asyncio.sleep(2.0)
-    with pytest.raises(zmesh.RequestTimeout, match="this process stood still for 2"):
+    with pytest.raises(zmesh.RequestTimeout, match="this process was stalled for 2"):
         await reading
 
 

@@ -42,7 +42,7 @@ async def test_what_is_sent_to_a_node_whose_data_port_nobody_reaches_is_reported
             receipts = await asyncio.wait_for(asyncio.gather(*sending), PATIENCE_S)
             for receipt in receipts:
                 with pytest.raises(
-                    zmesh.PeerLost, match="node b is alive, but no connection to it could be made for 1 s"
+                    zmesh.PeerLost, match="node b is alive, but this node could not connect to it for 1 s"
                 ):
                     await receipt.delivered(PATIENCE_S)
             assert a.statistics().lost_peer_lost == 40

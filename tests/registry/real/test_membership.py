@@ -544,9 +544,13 @@ async def test_a_machine_whose_clock_is_wrong_is_named_on_both_sides(
         await until(lambda: inspect_node(b).incidents_of("wrong_clock"), "b has compared its clock with a's first")
         c = await mesh.node("c")
         told = [
-            (a, "b", "the clock of b is 2 days ahead of that of this machine: set the wrong one"),
-            (b, "a", "the clock of a is 2 days behind that of this machine: set the wrong one"),
-            (b, "b", "the clocks of a and c are 2 days behind that of this machine, which is wrong: set it"),
+            (a, "b", "the clock of b is 2 days ahead of this machine's clock: correct the wrong clock"),
+            (b, "a", "the clock of a is 2 days behind this machine's clock: correct the wrong clock"),
+            (
+                b,
+                "b",
+                "the clocks of a and c are 2 days behind this machine's clock, which is probably wrong: correct it",
+            ),
         ]
         for node, source, text in told:
             async with asyncio.timeout(PATIENCE_S), aclosing(node.incidents()) as incidents:

@@ -190,7 +190,7 @@ async def test_a_message_for_which_no_route_is_found_is_reported(home: Path, mon
         receipt = await mesh.agents[1].send(2, b"lost")
         with pytest.raises(zmesh.RequestTimeout):
             await mesh.agents[1].request(2, b"?", timeout_s=0.2)
-        with pytest.raises(zmesh.PeerLost, match="no connection to it could be made"):
+        with pytest.raises(zmesh.PeerLost, match="could not connect to it"):
             await receipt.delivered(PATIENCE_S)
         assert mesh.nodes[1].statistics().lost_peer_lost == 2, "the message and the request"
         assert asked.count("n2") > 1, "it was looked for again"

@@ -352,7 +352,7 @@ async def test_a_node_that_may_not_offer_a_capability_is_asked_by_nobody_and_war
         assert (await asking.request(Capability("lights"), b"")).payload == b"false"
         await apply(hub, HOME)
         assert 'it needs the line may.offer = ["lights"]' in caplog.text
-        with pytest.raises(zmesh.UnknownAgent, match="may offer it"):
+        with pytest.raises(zmesh.UnknownAgent, match="allows to serve it"):
             await asking.request(Capability("lights"), b"")
         await hub.register_agent(1, ["lights"], lambda message: b"true")
         await phone.registry.wait_for_agent(1)

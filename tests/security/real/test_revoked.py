@@ -348,7 +348,7 @@ async def test_a_mesh_of_an_earlier_version_takes_todays_node_in(tmp_path: Path,
         async with zmesh.AgentNetwork(config(tmp_path / "new", "new", join=join)) as network:
             agent = await network.register_agent()
             assert await answers(agent, network, "old") == b"hi"
-            with pytest.raises(zmesh.UsageError, match="node old runs an earlier version of zmesh"):
+            with pytest.raises(zmesh.UsageError, match="node old runs an older version of zmesh"):
                 await agent.send(zmesh.Capability("echo"), b"secret", sealed=True)  # which it could not open
             result = await asyncio.to_thread(founder.type, "members")
             assert "new" in str(result)

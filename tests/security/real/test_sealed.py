@@ -118,7 +118,7 @@ async def test_what_one_node_has_sealed_another_cannot_send(home: Path) -> None:
         sealed = node_of(a).sealer.seal(SECRET, ["b"], purpose_of_message(7, 2))
         runtime = node_of(b).plane.runtime
         assert unsealed(runtime, "a", [sealed], purpose_of_message(7, 2)) == [SECRET]
-        with pytest.raises(Refused, match="a has sealed it, but thief has sent it"):
+        with pytest.raises(Refused, match="it was sealed by a, but sent by thief"):
             unsealed(runtime, "thief", [sealed], purpose_of_message(7, 2))
         with pytest.raises(Refused, match="and not for 'message from agent 7 to agent 3'"):
             unsealed(runtime, "a", [sealed], purpose_of_message(7, 3))
@@ -422,7 +422,7 @@ async def test_what_a_group_cannot_seal_is_said(home: Path) -> None:
         with pytest.raises(UsageError, match="leave key out"):
             await agent.publish("news", SECRET, key="door", sealed=True)
         await worker.join_group("jobs", queue="workers")
-        with pytest.raises(UsageError, match="has queues, whose messages cannot be sealed"):
+        with pytest.raises(UsageError, match=r"cannot seal messages to group .* it has queue groups"):
             await agent.publish("jobs", SECRET, sealed=True)
 
 

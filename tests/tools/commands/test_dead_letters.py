@@ -278,7 +278,7 @@ def test_a_node_that_kept_nothing_has_none(tmp_path: Path) -> None:
     assert run_here("zmesh", "dead-letters", "list", "--json", home=tmp_path).stdout == b""
     assert "no dead letter 1 here (there are none)" in refusal(tmp_path, "replay", "1")
     journal = tmp_path / "none.sqlite"
-    with pytest.raises(zmesh.JournalError, match=r"there is no journal .*none\.sqlite"):
+    with pytest.raises(zmesh.JournalError, match=r"no journal at .*none\.sqlite"):
         zmesh.StoredDeadLetters(journal)
     assert not journal.exists()
 
@@ -322,7 +322,7 @@ def test_a_message_is_followed_over_the_mesh_and_at_the_prompt(tmp_path: Path) -
         assert said["accounts"][0]["node_id"] == "desk"
         text = run_here("zmesh", "why", sent["message_id"], home=tmp_path).stdout.decode()
         assert text.startswith("failed: handler error\n  node desk, 20")
-        assert text.endswith("what to do: the handler raised: its node's log has the traceback\n")
+        assert text.endswith("what to do: the handler raised an exception: see the traceback in its node's log\n")
         node.type(f"why {sent['message_id']}")
         result = node.event("result")
         assert (result["command"], result["state"], result["cause"]) == ("why", "failed", "handler_error")
@@ -350,7 +350,7 @@ def test_what_the_journal_of_a_stopped_node_knows_is_shown_without_the_mesh(fill
         text = run_here("zmesh", "why", message_id, *arguments, home=filled).stdout.decode()
         assert text.startswith("failed: dead letter\n  node desk, 20")
         assert "dead letter 1, after 1 attempts" in text
-        assert "'zmesh dead-letters replay N' tries it again" in text
+        assert "'zmesh dead-letters replay N' retries the message" in text
 
 
 def test_a_node_that_does_not_exist_or_has_nothing_is_reported(filled: Path) -> None:

@@ -66,7 +66,7 @@ def _encoded(key: object) -> bytes:
     except UnicodeEncodeError:
         data = b""
     if not 0 < len(data) <= KEY_BYTES:
-        raise UsageError(f"a key is a text of 1 to {KEY_BYTES} bytes, not {key!r:.80}")
+        raise UsageError(f"a key must be a string of 1 to {KEY_BYTES} bytes, not {key!r:.80}")
     return data
 
 
@@ -139,7 +139,7 @@ class KeyedAgents:
             slot = self._slots[crc32(data) % SLOTS]
             request = LENGTHS[len(data)] + data + payload
         except TypeError:
-            raise UsageError(f"a payload is bytes, not {type(payload).__name__}: encode it first") from None
+            raise UsageError(f"the payload must be bytes, not {type(payload).__name__}: encode it first") from None
         began = self._clock()
         used = self._open.get(key, 0)
         target = slot.target
@@ -211,14 +211,16 @@ class KeyedAgents:
     def _fail_if_unservable(self, key: str, slot: Slot) -> None:
         """Raise if a request that nobody has taken should not wait for an owner."""
         if self._store.absence and self._clock() - self._absent_since >= ABSENT_S:
-            raise MinorityPartition(f"{AgentKey(self.name, key)} has not got the request: {self._store.absence}")
+            raise MinorityPartition(
+                f"the request was not delivered to {AgentKey(self.name, key)}: {self._store.absence}"
+            )
         turn = TURN.get()
         is_own = slot.owner == self._own_agent.agent_id
         blocks_drain = self._host is not None and self._host.is_draining and turn is not None and not turn.is_over
         if (self._is_closing and is_own) or ((blocks_drain or self._is_leaving) and not self._is_offered):
             raise PeerLost(
-                f"{AgentKey(self.name, key)} has not got the request: this node is drained or leaves, and no other "
-                "node has taken the key over"
+                f"the request was not delivered to {AgentKey(self.name, key)}: this node is draining or shutting "
+                "down, and no other node has taken over the key"
             )
 
     @property
@@ -281,7 +283,7 @@ class KeyedAgents:
         scope = asyncio.timeout(None)
         wait = Wait(turn, key, scope, self._send_probe)
         timer = asyncio.get_running_loop().call_later(
-            PROBE_S, lambda: searches.append(self._tasks.spawn(wait.search(), f"circles of {self.name}"))
+            PROBE_S, lambda: searches.append(self._tasks.spawn(wait.search(), f"deadlock detection for {self.name}"))
         )
         try:
             async with scope:
@@ -333,8 +335,12 @@ class KeyedAgents:
         if self._store.absence:
             return RequestTimeout(f"{agent} did not answer {within}: {self._store.absence}")
         if (node := self.node_of(key)) is None:
-            return RequestTimeout(f"no node that offers {self.name!r} has taken the key {key!r} {within}")
-        others = "; other requests of this node wait for it too" if self._open.get(key, 0) >= KEY_WINDOW_BYTES else ""
+            return RequestTimeout(f"no node that hosts {self.name!r} took ownership of the key {key!r} {within}")
+        others = (
+            "; other requests from this node are waiting for it too"
+            if self._open.get(key, 0) >= KEY_WINDOW_BYTES
+            else ""
+        )
         return RequestTimeout(f"{agent} on {node} did not answer {within}{others}")
 
     # -- the table -----------------------------------------------------------------------------------------------------
@@ -354,7 +360,7 @@ class KeyedAgents:
         self._agent = agent
         self._store.on_absence.append(self._on_absence)
         known: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._tasks.supervise(f"table of {self.name}", lambda: self._table.follow(known, self._reconcile))
+        self._tasks.supervise(f"routing table of {self.name}", lambda: self._table.follow(known, self._reconcile))
         if self._runner is not None:
             entry = HostEntry(
                 self._process, agent.agent_id, is_resting, self._validity_s, self._validity_s, takes_probes=True
@@ -363,7 +369,7 @@ class KeyedAgents:
                 self._table, self._runner, self._store, self._incidents, entry, self._ttl_s, self._has_ended
             )
             self._runner.begin()
-            self._tasks.supervise(f"offer of {self.name}", self._host.offer)
+            self._tasks.supervise(f"registration of {self.name}", self._host.offer)
         await known
 
     def _on_absence(self, absence: str) -> None:

@@ -103,7 +103,9 @@ class KeyedHost:
                 self._lease_tasks.supervise(f"lease of {self._name}", self._adaptive_lease.adapt)
                 self.reconcile()
                 await term.lost()
-                logger.warning("this node could not renew its lease, so its agents of %r have ended", self._name)
+                logger.warning(
+                    "this node could not renew its lease, so its keyed agents of %r were stopped", self._name
+                )
             except NetworkError as error:
                 await retry.pause(error)
             finally:
@@ -207,7 +209,7 @@ class KeyedHost:
         try:
             await self._store.transact(Txn(free, puts), ANSWER_S)
         except NetworkError as error:
-            logger.debug("slots of %r could not be taken: %s", self._name, error)
+            logger.debug("could not acquire key slots of %r: %s", self._name, error)
             await asyncio.sleep(RETRY_S)
 
     async def _serve_later(self, numbers: Sequence[int]) -> None:
@@ -236,7 +238,7 @@ class KeyedHost:
             except LeaseGone:
                 return  # the other node is gone, and nothing has changed: keep the slot
             except NetworkError as error:  # the transaction may have taken effect, and does so only once
-                logger.debug("slot %d of %r could not be given away: %s", number, self._name, error)
+                logger.debug("could not hand over key slot %d of %r: %s", number, self._name, error)
                 await asyncio.sleep(RETRY_S)
         # the table does not show the change yet, but this node must not use the slot any more
         if slot.revision == revision:

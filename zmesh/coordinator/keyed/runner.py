@@ -50,8 +50,8 @@ MAX_WAITING: Final = 4096  # requests for one key; the senders of further ones t
 # the first byte of an answer from an agent, and the whole answer that says "ask again"
 SERVED = b"\0"
 NOT_HERE = b"\1"
-CUT_OFF: Final = "the agent's node was cut off: whether the agent acted on the request is unknown"
-HUNG: Final = "the handler took too long, and was cancelled: whether the agent acted on the request is unknown"
+CUT_OFF: Final = "the agent's node was disconnected; the request may or may not have been processed"
+HUNG: Final = "the handler took too long and was cancelled; the request may or may not have been processed"
 
 
 @exported_from("zmesh")
@@ -99,7 +99,7 @@ def _served(answer: object) -> bytes:
     if answer is None:
         return SERVED
     if not isinstance(answer, bytes | bytearray | memoryview):
-        raise TypeError(f"handle(message) returns bytes or None, not {type(answer).__name__}")
+        raise TypeError(f"handle(message) must return bytes or None, not {type(answer).__name__}")
     return SERVED + answer
 
 
@@ -251,7 +251,9 @@ class KeyedRunner:
         context.run(TURN.set, None)
         agent = context.run(self._factory, key, state)
         if not callable(getattr(agent, "handle", None)):
-            raise UsageError(f"the factory of {self._name!r} makes an object with handle(message), not {agent!r:.80}")
+            raise UsageError(
+                f"the factory of {self._name!r} must return an object with a handle(message) method, not {agent!r:.80}"
+            )
         return agent
 
     async def _take_turn(self, running: RunningKey, turn: Turn, work: Coroutine[Any, Any, object], term: Lock) -> bytes:
@@ -277,14 +279,16 @@ class KeyedRunner:
         """Report the first error of each type. More would be noise, since errors may be a program's way to say no."""
         error_type = type(error).__name__  # its text may quote a payload, and incidents go into the audit log
         where = "handle()" if running.agent is not None else "the factory"
-        reason = f"{running.name} has failed in {where} with {error_type}: see the log of its node"
+        reason = f"{running.name} raised {error_type} in {where}: see its node's log"
         self._incidents.report(IncidentKind.KEYED_FAILED, source=f"{self._name} {where} {error_type}", reason=reason)
 
     def _report_cancelled(self, running: RunningKey, turn: Turn, error: BaseException) -> None:
         if not is_cancelled():
             self._report_failure(running, error)
         elif (took_s := self._clock() - turn.began_at) >= self._stop_s:
-            what = f"had not answered after {took_s:.0f} s, when its requester gave up: look for what it waits for"
+            what = (
+                f"had not replied after {took_s:.0f} s, when its caller gave up: check what the handler is waiting for"
+            )
             self._report(IncidentKind.KEYED_HUNG, running, what)
 
     async def _answer_probe(self, data: bytes) -> bytes:
@@ -360,11 +364,11 @@ class KeyedRunner:
         except (Exception, asyncio.CancelledError) as error:
             if isinstance(error, asyncio.CancelledError) and is_cancelled():
                 raise
-            logger.exception("%s has failed to stop", running.name)
+            logger.exception("%s raised an exception in stop()", running.name)
             self._report(
                 IncidentKind.KEYED_FAILED,
                 running,
-                f"has failed to stop with {type(error).__name__}: see the log of its node",
+                f"raised {type(error).__name__} in stop(): see its node's log",
             )
         finally:
             self._end_turn(running, turn)
@@ -403,9 +407,12 @@ class KeyedRunner:
     def _abandon(self, running: RunningKey, turn: Turn) -> None:
         took_s = self._clock() - turn.began_at
         if turn.message is None:
-            what = f"was still in stop() after {took_s:.0f} s, and has ended without the rest of it: make it quicker"
+            what = f"was still in stop() after {took_s:.0f} s, and was terminated: make stop() faster"
         else:
-            what = f"was still in handle() after {took_s:.0f} s, and is stopped: let it end when it is cancelled"
+            what = (
+                f"was still in handle() after {took_s:.0f} s, and was terminated: make the handler exit when it is "
+                "cancelled"
+            )
             running.is_ending = True  # nobody knows what state it has left
         self._report(IncidentKind.KEYED_HUNG, running, what)
         turn.abandon()
@@ -517,8 +524,8 @@ class KeyedRunner:
                     self._interrupt(slot.awaited)
                 elif now - urgent_since >= HELD_UP_S:
                     reason = (
-                        f"{next(iter(slot.awaited)).agent} cannot move to another node, since it is still busy: its "
-                        f"handler is cancelled after {HAND_OVER_S:g} s, or when this node leaves"
+                        f"{next(iter(slot.awaited)).agent} cannot move to another node while it is busy: its handler "
+                        f"will be cancelled after {HAND_OVER_S:g} s, or when this node shuts down"
                     )
                     self._incidents.begin(IncidentKind.KEYED_HELD_UP, source=source, reason=reason)
                 await self._wait_for_turns(slot, STOPS_PAUSE_S)

@@ -233,6 +233,6 @@ def explain_deadlock(cycle: Cycle) -> str:
     first, *others = (str(step.agent) for step in cycle)
     waits = ", which waits for ".join([*others, first]) if others else "itself"
     return (
-        f"{first} waits for {waits}, and a keyed agent handles one message at a time: let agents ask each other in "
-        "one direction only, or from a task that the handler does not wait for"
+        f"deadlock: {first} waits for {waits}, and a keyed agent handles one message at a time. Make requests between "
+        "agents in one direction only, or from a task that the handler does not await"
     )

@@ -49,9 +49,9 @@ class JobBacklog:
         fitting = self.free_bytes >> size_class
         if fitting <= 0:
             raise BacklogFull(
-                f"{self._function} has {unfinished:,} unfinished jobs, which fill the {self._limit_bytes:,} "
-                "bytes for them, so this one was not stored: try again later, start more workers, or raise "
-                "durable_limit_bytes"
+                f"the job queue of {self._function} is full ({unfinished:,} unfinished jobs, limit "
+                f"{self._limit_bytes:,} bytes), so the job was not stored: try again later, start more workers, or "
+                "raise durable_limit_bytes"
             )
         self._granted[size_class] = spawned[size_class] + max(1, fitting // GRANT_DIVISOR)
 

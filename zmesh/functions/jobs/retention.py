@@ -60,7 +60,7 @@ class JobRetention:
         self._added_bytes = 0
         if self._prune_task is None or self._prune_task.done():
             with without_deadline():
-                self._prune_task = self._tasks.spawn(self._prune(), "removal of ended jobs")
+                self._prune_task = self._tasks.spawn(self._prune(), "cleanup of finished jobs")
 
     async def _prune(self) -> None:
         try:
@@ -75,7 +75,7 @@ class JobRetention:
                         if error is not None:
                             raise error
         except NetworkError as error:  # a caller that has cancelled a job may not delete its steps: a worker will
-            logger.debug("ended jobs stay for now: %s", error)
+            logger.debug("cannot remove finished jobs right now: %s", error)
 
     def _expired(self, entries: Sequence[KeyValue]) -> list[tuple[KeyValue, EndedJob]]:
         """The entries that exceed a limit or are half deleted, the oldest first."""

@@ -120,7 +120,10 @@ class _WriteRetry(StoreRetry):
         return await super().try_again(request, error)
 
     def _report(self, error: NetworkError) -> None:
-        reason = f"jobs of {self._function}, such as {self._job_id!r}, wait because they cannot be stored: {error}"
+        reason = (
+            f"jobs of {self._function}, such as {self._job_id!r}, are blocked because their state cannot be stored: "
+            f"{error}"
+        )
         self._incidents.begin(IncidentKind.JOBS_STALLED, source=self._function, reason=reason)
 
 
@@ -159,5 +162,5 @@ async def watch_forever(
         except (Refused, PeerLost, NotJoined):
             raise
         except NetworkError as error:
-            logger.debug("%s is read again: %s", prefix, error)
+            logger.debug("retrying the read of %s: %s", prefix, error)
         await asyncio.sleep(QUICK_BACKOFF.first_s)

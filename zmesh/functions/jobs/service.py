@@ -78,9 +78,11 @@ class Jobs:
         tags = dict(tags or {})
         texts = [owner, *tags, *tags.values()]
         if not all(isinstance(each, str) for each in texts) or not isinstance(arguments, bytes):
-            raise UsageError("the arguments of a job are bytes, and its owner and tags are texts")
+            raise UsageError("a job's arguments must be bytes, and its owner and tags must be strings")
         if len(owner) > MAX_OWNER_CHARS or sum(map(len, texts[1:])) > MAX_TAG_CHARS:
-            raise UsageError(f"a job's owner has up to {MAX_OWNER_CHARS} characters, and its tags {MAX_TAG_CHARS:,}")
+            raise UsageError(
+                f"a job's owner can have at most {MAX_OWNER_CHARS} characters, and its tags {MAX_TAG_CHARS:,}"
+            )
         await self._check_with_worker(function, arguments)
         job_id = _choose_job_id(function, arguments, job_id)
         store = await self._current_store_of(function)
@@ -122,7 +124,7 @@ class Jobs:
         if len(found) > 1:
             raise UsageError(f"the functions {', '.join(found)} each have a job {job_id!r}: name the function too")
         if not found:
-            why = "" if self._strong.exists else ", or no node that holds the strong store is up"
+            why = "" if self._strong.exists else ", or no node with a replica of the Raft store is running"
             raise UnknownJob(f"no function has a job {job_id!r}{why}")
         return self.get(found[0], job_id)
 
@@ -140,11 +142,11 @@ class Jobs:
         This node then keeps a copy of those functions' statuses up to date, until it is unused for some minutes.
         """
         if type(limit) is not int or not 0 < limit <= MAX_LISTED:
-            raise UsageError(f"limit={limit!r:.60} must be a number of jobs from 1 to {MAX_LISTED:,}")
+            raise UsageError(f"limit={limit!r:.60} must be an integer from 1 to {MAX_LISTED:,}")
         if not re.fullmatch("[0-9]{0,19}", str(before)):
-            raise UsageError(f"before={before!r:.60} must be the cursor of a job's status")
+            raise UsageError(f"before={before!r:.60} must be the cursor of a JobStatus")
         if state is not None and state not in tuple(JobState):
-            raise UsageError(f"a job is {', '.join(JobState)}, not {state!r:.60}")
+            raise UsageError(f"the job state must be one of {', '.join(JobState)}, not {state!r:.60}")
         if function is not None and not self._is_visible(check_durable_name(function)):
             self._runtime.access.check(Act.ASK, function)
         job_state = None if state is None else JobState(state)

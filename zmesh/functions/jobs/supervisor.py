@@ -61,15 +61,13 @@ class WorkerSupervisor:
         with without_deadline():
             if not self._is_watching_agents:
                 self._is_watching_agents = True
-                self._runtime.tasks.supervise("agents that take jobs", self._watch_agents)
+                self._runtime.tasks.supervise("job worker supervisor", self._watch_agents)
             self._start_workers()
 
     def _start_workers(self) -> None:
         for agent_id in self._contexts:
             if agent_id not in self._worker_tasks and not self._is_draining:
-                self._worker_tasks[agent_id] = self._tasks.supervise(
-                    "worker of jobs", partial(self._supervise, agent_id)
-                )
+                self._worker_tasks[agent_id] = self._tasks.supervise("job worker", partial(self._supervise, agent_id))
 
     async def _supervise(self, agent_id: int) -> None:
         """Run one worker after another for a function."""
@@ -85,7 +83,7 @@ class WorkerSupervisor:
             except (PeerLost, NotJoined):  # the node has left
                 return
             except NetworkError as error:
-                reason = f"this node takes no jobs of {function}: {error}"
+                reason = f"this node cannot accept jobs of {function}: {error}"
                 self._runtime.incidents.begin(
                     IncidentKind.JOBS_WAITING, source=incident_source(function), reason=reason
                 )
@@ -121,7 +119,7 @@ class WorkerSupervisor:
             worker_task.cancel()
             return
         worker.stop_claiming()
-        self._hand_overs[worker] = self._tasks.spawn(self._hand_over(worker, worker_task), "handing over of jobs")
+        self._hand_overs[worker] = self._tasks.spawn(self._hand_over(worker, worker_task), "job handover")
 
     async def _hand_over(self, worker: Worker, worker_task: asyncio.Task[None]) -> None:
         """The worker keeps watching the store meanwhile, so that its jobs can still be cancelled."""
@@ -170,4 +168,7 @@ class WorkerSupervisor:
         for _ in range(CLEANUP_WAITS):
             await asyncio.wait([closing], timeout=self._runtime.with_min_wait(CLEANUP_S) / CLEANUP_WAITS)
         if not closing.done():
-            logger.warning("this node leaves although a job ignores its cancellation: it records nothing any more")
+            logger.warning(
+                "this node is shutting down although a job is ignoring its cancellation; that job's further steps "
+                "will not be recorded"
+            )

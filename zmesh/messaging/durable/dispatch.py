@@ -154,7 +154,7 @@ class InboxDispatcher:
             self._runtime.tracing.follow()
         mailbox = self._mailboxes.get(stored.to_agent)
         if mailbox is None:
-            dispatched.error = "its agent was closed before it got to the message"
+            dispatched.error = "the agent was closed before it handled the message"
             dispatched.is_over = True
             self._on_progress(dispatched)
             return
@@ -228,7 +228,10 @@ class InboxDispatcher:
             silent_s = now - dispatched.seen_at
             if not dispatched.is_busy or silent_s < self._silence_s:
                 continue
-            text = f"its handler showed no sign of work for {self._silence_s:g} s: let it await message.progress()"
+            text = (
+                f"the handler reported no progress for {self._silence_s:g} s: call 'await message.progress()' during "
+                "long work"
+            )
             self._mailboxes.handlers.stop(dispatched.origin, delivery_id, text)
             if silent_s > self._silence_s + CANCEL_GRACE_S:
                 dispatched.error = text

@@ -50,7 +50,7 @@ from zmesh.security.policy.enforcer import NOBODY
 MESSAGE_BYTES: Final = 64  # what each message takes of an inbox's limit beside its payload
 SLOTS: Final = 256  # sequences that one agent's handlers may work on at once
 MAX_OUTCOMES: Final = 10_000  # messages that were reassigned or replayed, and whose outcome is remembered
-SENDER_UNKNOWN: Final = "its sender's node is not known now, and the policy of the mesh depends on it"
+SENDER_UNKNOWN: Final = "the mesh policy cannot be checked, because the sender's node is currently unknown"
 DEFAULT_OPTIONS: Final = DurableBatchOptions(0, UNKNOWN, 0)  # for batches of earlier versions
 _PAYLOAD: Final = attrgetter("payload")
 
@@ -363,7 +363,7 @@ class DurableInbox:
                     self._incidents.end(IncidentKind.JOURNAL_FAILED, source="new messages")
                 self._committed(checked, fresh)
                 return
-            reason = f"durable messages cannot be stored, and are sent again: {error}"
+            reason = f"cannot store incoming durable messages, so their senders will retry: {error}"
             self._incidents.begin(IncidentKind.JOURNAL_FAILED, source="new messages", reason=reason)
             now = self._runtime.clock()
             wall_ms = self._runtime.wall_ms()
@@ -479,7 +479,7 @@ class DurableInbox:
         elif is_intact:
             self._dispatch(DispatchedSpan(span, part.last, stored, effect.attempt, part.last))
         else:
-            self._drop(span, LossCause.DAMAGED, "its row in the receiver's journal fails its checksum")
+            self._drop(span, LossCause.DAMAGED, "the message is corrupt in the receiver's journal (checksum mismatch)")
 
     def _dispatch(self, dispatched: DispatchedSpan) -> None:
         """Give messages to their agent. Sealed ones, which share one sender, stay encrypted in the journal."""
@@ -490,7 +490,7 @@ class DurableInbox:
                 purpose = purpose_of_message(stored.senders[0], stored.to_agent)
                 dispatched.opened = unsealed(self._runtime, node_id, stored.payloads or (), purpose)
             except Refused as error:
-                text = f"a sealed message cannot be opened: {error}"
+                text = f"cannot decrypt a sealed message: {error}"
                 self._runtime.loop.call_soon(self._drop, dispatched.span, LossCause.REFUSED, text)
                 return
         self._dispatcher.dispatch(dispatched)
@@ -556,7 +556,7 @@ class DurableInbox:
                 self._refuse(span)
                 continue
             else:
-                self._record_loss(LossCause.EXPIRED, span, "its ttl ran out before it was handled")
+                self._record_loss(LossCause.EXPIRED, span, "its TTL expired before it was handled")
                 self._report_outcome(span, RemovalCause.EXPIRED.value, "")
             self._end(span)
 
@@ -624,8 +624,8 @@ class DurableInbox:
 
     def _report_dead_letter(self, message_id: str, to_agent: int, error: str) -> None:
         reason = (
-            f"message {message_id} to agent {to_agent} is a dead letter ({error[:200]!r}): "
-            "'zmesh dead-letters list' and network.dead_letters() list them; replay or purge them"
+            f"message {message_id} to agent {to_agent} was dead-lettered ({error[:200]!r}): inspect it with 'zmesh "
+            "dead-letters list' or network.dead_letters(), then replay or purge it"
         )
         self._incidents.report(IncidentKind.DEAD_LETTER, source=str(to_agent), reason=reason)
 

@@ -176,7 +176,7 @@ class Recipients:
 
         Raises ``JournalError``, ``UnknownAgent``, ``UsageError``.
         """
-        data = checked_payload(payload, ATTACHMENT_BYTES, "the limit of a durable message")
+        data = checked_payload(payload, ATTACHMENT_BYTES, "the limit for durable messages")
         if not is_sealed:
             self._runtime.access.check_publish_unsealed(group)
         nodes = await self._groups.readers(from_agent, group)
@@ -192,8 +192,8 @@ class Recipients:
         unsent = {copy: copies.pop(copy) for copy in list(copies) if not self.may_hear(copy.to_agent, group)}
         if not (copies or older):
             raise UnknownAgent(
-                f"nobody else is in group {group!r} and may hear it, or was when this node last published durably to "
-                "it: let a member join first"
+                f"cannot publish durably to group {group!r}: it has no other authorized subscriber, and had none at "
+                "this node's last durable publish. Subscribe an agent first"
             )
         self._durable.check_room(sum(map(len, copies.values())))  # all of them are stored, or none
         publish = partial(self._durable.publish, from_agent, group, is_sealed=is_sealed, priority=int(priority))
@@ -214,19 +214,19 @@ class Recipients:
     ) -> Iterator[tuple[MemberCopy, bytes]]:
         """Each copy, sealed for its member's node. It counts as lost if that node is forgotten or revoked."""
         if (sealer := self._runtime.sealer) is None:
-            raise UsageError("this node has no keys to seal with")
+            raise UsageError("cannot seal the message: this node has no keys")
         for copy in copies:
             to_agent = copy.to_agent
             try:
                 node_id = self._node_of_member(to_agent) or self._registry.table.last_home_of(to_agent)
                 if node_id is None:
-                    raise UsageError(f"nothing can be sealed for agent {to_agent}: its node is no longer known")
+                    raise UsageError(f"cannot seal a message for agent {to_agent}: its node is no longer known")
                 sealed = sealer.seal(data, [node_id], purpose_of_message(from_agent, to_agent))
             except UsageError as error:
                 lose = self._runtime.losses.record_durable
                 lose(LossCause.UNKNOWN_AGENT, group, from_agent=from_agent, to_agent=to_agent, detail=str(error))
             else:
-                yield copy, checked_payload(sealed, ATTACHMENT_BYTES, "the limit of a durable message")
+                yield copy, checked_payload(sealed, ATTACHMENT_BYTES, "the limit for durable messages")
 
     def _knows_members(self, node_id: str) -> bool:
         return node_id == self._runtime.node_id or self._registry.table.supports_policies(node_id)

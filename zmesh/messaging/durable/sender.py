@@ -207,8 +207,8 @@ class DurableOutbox:
         """Raises ``JournalError`` if the limit leaves no room for so many bytes."""
         if self.held_bytes + size > self._limit_bytes:
             raise JournalError(
-                f"{self.held_bytes} bytes of durable messages wait to be delivered, and durable_limit_bytes is "
-                f"{self._limit_bytes}: wait until their agents are there, give them a ttl, or raise the limit"
+                f"the durable outbox is full ({self.held_bytes} bytes undelivered, durable_limit_bytes is "
+                f"{self._limit_bytes}): start the receiving agents, give messages a TTL, or raise the limit"
             )
 
     def resend_dead_letter(self, letter: StoredSpan, to_agent: int, target: str) -> asyncio.Future[Receipt]:
@@ -479,7 +479,7 @@ _NUMBER: Final = attrgetter("number")
 def resent_span(letter: StoredSpan, to_agent: int, wall_ms: int, target: str = "") -> StoredSpan:
     """A dead letter as it is sent to another agent. Raises ``UsageError`` for one that is sealed."""
     if letter.message_type >= SEALED:
-        raise UsageError(f"message {letter.message_id} is sealed: agent {letter.to_agent} alone can read it")
+        raise UsageError(f"message {letter.message_id} is sealed: only agent {letter.to_agent} can read it")
     return StoredSpan(
         to_agent,
         letter.priority,
@@ -531,7 +531,9 @@ class Renumberer:
     def resolve_conflict(self, node_id: str, to_agent: int, priority: int, first: int, last: int) -> None:
         """A node has other messages under the numbers from ``first`` to ``last``. Raises ``ProtocolViolation``."""
         if last > MAX_CONFLICT:
-            raise ProtocolViolation("impossible_kept", f"has messages up to number {last}")
+            raise ProtocolViolation(
+                "impossible_kept", f"the receiver claims to have messages up to sequence number {last}"
+            )
         sequence = to_agent, priority
         if sequence in self._conflicts:
             return
@@ -540,8 +542,8 @@ class Renumberer:
             self._set_paused(sequence, is_paused=False)
             return
         reason = (
-            f"node {node_id} has durable messages from this node that this node's journal does not know: its disk was "
-            "set back. The messages that it has accepted since then get new numbers, and are delivered"
+            f"node {node_id} has durable messages from this node that are missing from this node's journal, so this "
+            "node's disk was rolled back. Messages accepted since then will be renumbered and delivered"
         )
         self._runtime.incidents.report(IncidentKind.DISK_SET_BACK, source=node_id, reason=reason)
         if not self._conflicts:
@@ -558,7 +560,7 @@ class Renumberer:
             try:
                 await self._renumber(sequence)
             except JournalError as error:
-                reason = f"durable messages need new numbers, and wait until these can be stored: {error}"
+                reason = f"durable messages are on hold until their new sequence numbers can be stored: {error}"
                 self._runtime.incidents.begin(IncidentKind.JOURNAL_FAILED, source="new numbers", reason=reason)
                 await asyncio.sleep(RETRY_S)
         self._runtime.incidents.end(IncidentKind.JOURNAL_FAILED, source="new numbers")

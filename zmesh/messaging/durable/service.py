@@ -61,7 +61,7 @@ from zmesh.messaging.validation import check_agent_id, check_destination, check_
 from zmesh.security.auditing.log import AuditEvent, record_file_change
 from zmesh.security.policy.rules import Act
 
-INBOX_FULL: Final = "the waiting messages have reached durable_inbox_limit_bytes"
+INBOX_FULL: Final = "the durable inbox is full (durable_inbox_limit_bytes)"
 RETRY_S: Final = 5.0  # between two attempts to open the journal
 FULL_S: Final = 5.0  # an inbox counts as full for so long after a batch had to wait: a busy one fills again at once
 
@@ -138,7 +138,7 @@ class DurableMessages:
             try:
                 await self._open()
             except JournalError as error:
-                reason = f"{error}; until then its messages wait"
+                reason = f"{error}; durable messages are on hold until then"
                 self._incidents.begin(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
                 self._runtime.tasks.supervise("opening the journal", self.keep_opening)
 
@@ -160,7 +160,8 @@ class DurableMessages:
                 return self.outbox, self.inbox
             if self._storage is None:
                 raise JournalError(
-                    "this node has no disk to keep durable messages on, as a client has none: send without durable=True"
+                    "durable messages need a data directory, and this node has none (client nodes never do): send "
+                    "without durable=True"
                 )
             self._journal, outbox, inbox = await in_thread(self._read, self._storage)
             self.outbox = outbox
@@ -431,9 +432,8 @@ class DurableMessages:
         self._pending.add(arrived)
         if self.inbox is not None:
             reason = (
-                f"the durable messages that wait here for agents have reached {self._inbox_limit_bytes} bytes "
-                "(durable_inbox_limit_bytes), and more wait at their senders: let the agents handle them, or raise the "
-                "limit"
+                f"the durable inbox is full ({self._inbox_limit_bytes} bytes, durable_inbox_limit_bytes), so new "
+                "messages wait at their senders: make sure that the agents are handling messages, or raise the limit"
             )
             self._full_at = self._runtime.clock()
             self._incidents.begin(IncidentKind.INBOX_FULL, source=str(self._storage), reason=reason)
@@ -463,7 +463,7 @@ class DurableMessages:
                 await self._open()
             except JournalError as error:
                 self._open_error = str(error)
-                reason = f"durable messages cannot be stored: {error}"
+                reason = f"cannot store durable messages: {error}"
                 self._incidents.begin(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
                 await asyncio.sleep(RETRY_S)
 
@@ -537,7 +537,7 @@ class DurableMessages:
         if found is not None:
             return _waits_at_receiver(*found)
         if state is not None:
-            return report_with(state, "its agent's node has it; this journal keeps a copy until it is handled")
+            return report_with(state, "delivered to the agent's node; this journal keeps a copy until it is handled")
         past = self._report_ended(inbox, message_id)  # before awaiting, because more messages may end meanwhile
         store_error = INBOX_FULL if self._pending else inbox.store_error
         # Only a message that has ended can be a dead letter that is not written yet. A full disk delays those for long.
@@ -549,7 +549,9 @@ class DurableMessages:
         """The report for a message that this node does not know, while it cannot store messages for its agent."""
         if not store_error or not is_durable_id(message_id) or int(message_id.split(":")[1], 16) not in self._agents:
             return None
-        return report_with(MessageState.SENT, f"messages for its agent cannot be stored here now: {store_error}")
+        return report_with(
+            MessageState.SENT, f"messages for this agent cannot be stored on this node right now: {store_error}"
+        )
 
     def _report_ended(self, inbox: DurableInbox, message_id: str) -> MessageReport | None:
         """Report on a message that is gone: handled, unless this process has lost it, or another agent has got it."""
@@ -573,10 +575,12 @@ class DurableMessages:
         if number > last_at_start and not loss_log.may_have_forgotten("", 0):
             return _handled_or_passed_on(to_agent)
         text = (
-            "it was stored here and is gone: it was handled, unless its ttl ran out, another agent has got it, or "
-            "it was damaged or purged"
+            "no longer in this journal: it was handled, unless it expired, was reassigned to another agent, was "
+            "corrupt, or was purged"
         )
-        return report_with(MessageState.DELIVERED, f"{text}; this node no longer knows losses from so long ago")
+        return report_with(
+            MessageState.DELIVERED, f"{text}; this node's record of lost messages does not go back that far"
+        )
 
 
 # -- batches that cannot be stored yet ---------------------------------------------------------------------------------
@@ -659,8 +663,8 @@ def once(connection: sqlite3.Connection, message: AgentMessage) -> bool:
 def _check_types(connection: object, message: object) -> None:
     if not isinstance(connection, sqlite3.Connection) or not isinstance(message, AgentMessage):
         raise UsageError(
-            "once(connection, message) takes an open sqlite3.Connection and the message that the handler was given, "
-            f"not {connection!r:.60} and {message!r:.60}"
+            "once(connection, message) takes an open sqlite3.Connection and the message passed to the handler, not "
+            f"{connection!r:.60} and {message!r:.60}"
         )
 
 
@@ -682,7 +686,7 @@ class StoredDeadLetters:
     def __init__(self, path: Path) -> None:
         if not path.exists():
             raise JournalError(
-                f"there is no journal {path}: that node has kept no durable messages, or its home is elsewhere"
+                f"no journal at {path}: that node has never stored durable messages, or uses another home directory"
             )
         self.losses: list[JournalLoss] = []  # what was found damaged
         self._journal = Journal(path, MESSAGES_FILE, on_loss=self.losses.append)
@@ -787,7 +791,7 @@ class StoredDeadLetters:
 def report_from_journal(path: Path, message_id: str) -> MessageReport | None:
     """The report on a message from the journal of a stopped node. Blocks. Raises ``JournalError``, also if it runs."""
     if not path.exists():
-        raise JournalError(f"there is no journal {path}")
+        raise JournalError(f"no journal at {path}")
     journal = Journal(path, MESSAGES_FILE)
     try:
         if any(message_id in span.ids() for span in OutboxTable(journal).load_now()):
@@ -813,10 +817,10 @@ async def report_messages_elsewhere(journals: Callable[[], Mapping[str, Path]], 
 
     for name, path in await in_thread(holding_messages):
         reason = (
-            f"durable messages wait to be sent in {path}, and the node {name!r} does not run: start it, by its name "
-            f"(node_id={name!r}, --name {name}), and give nodes that send durable messages names of their own. If they "
-            f"are for an agent that will not come, 'zmesh dead-letters list --waiting --node {name}' shows their "
-            f"receivers, and 'zmesh dead-letters purge --waiting --node {name} --to ID' deletes them"
+            f"{path} has unsent durable messages, but node {name!r} is not running: start it under that name "
+            f"(node_id={name!r}, --name {name}), and give every node that sends durable messages a fixed name. If the "
+            f"receiver is gone for good, find it with 'zmesh dead-letters list --waiting --node {name}', and delete "
+            f"its messages with 'zmesh dead-letters purge --waiting --node {name} --to ID'"
         )
         incidents.report(IncidentKind.MESSAGES_ELSEWHERE, source=name, reason=reason)
 
@@ -826,25 +830,25 @@ async def report_messages_elsewhere(journals: Callable[[], Mapping[str, Path]], 
 
 def _waits_at_sender(*, is_out: bool) -> MessageReport:
     if is_out:
-        return report_with(MessageState.SENT, "in this journal; it was sent, and is not acknowledged yet")
-    return report_with(MessageState.QUEUED, "in this journal: it waits for its agent, or for its node")
+        return report_with(MessageState.SENT, "in this journal: sent, but not acknowledged yet")
+    return report_with(MessageState.QUEUED, "in this journal: waiting for the receiving agent or its node")
 
 
 def _waits_at_receiver(to_agent: int, attempts: int) -> MessageReport:
-    progress = f"handed out {attempts} times so far" if attempts else "not handed out yet"
+    progress = f"delivery attempts so far: {attempts}" if attempts else "no delivery attempt yet"
     return report_with(MessageState.DELIVERED, f"in this journal, for agent {to_agent}, {progress}")
 
 
 def _handled_or_passed_on(handled_by: int) -> MessageReport:
     if handled_by:
-        return report_with(MessageState.HANDLED, f"it was stored here, and agent {handled_by} has handled it")
-    return report_with(MessageState.DELIVERED, "it was stored here, and was then given to another agent")
+        return report_with(MessageState.HANDLED, f"stored on this node, and handled by agent {handled_by}")
+    return report_with(MessageState.DELIVERED, "stored on this node, then reassigned to another agent")
 
 
 def _dead_letter_of(letters: Iterable[DeadLetter], message_id: str) -> MessageReport | None:
     for letter in letters:
         if letter.message.message_id == message_id:
-            detail = f"dead letter {letter.letter}, after {letter.message.attempts} attempts: {letter.error}"
+            detail = f"dead letter {letter.letter} (attempts: {letter.message.attempts}): {letter.error}"
             cause = LossCause.DEAD_LETTER
             return MessageReport(0, MessageState.FAILED, cause, letter.failed_ms, detail[:MAX_DETAIL_CHARS])
     return None

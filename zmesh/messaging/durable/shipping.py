@@ -180,7 +180,7 @@ class Shipper:
                 self.receipts.acked(span)
             else:
                 self._spans.delete_soon(stored)
-                self._lose(span, stored, LossCause.EXPIRED, "expired", "its ttl ran out before its receiver stored it")
+                self._lose(span, stored, LossCause.EXPIRED, "expired", "its TTL expired before the receiver stored it")
 
     def _assign(self, span: SentSpan, node_id: str) -> None:
         """Record that the node of the chosen agent has stored these work items."""
@@ -223,7 +223,7 @@ class Shipper:
             queue.unsent = unsent
             queue.is_busy = bool(queue.waiting or unsent)
             if queue.is_busy:
-                self._runtime.tasks.supervise("posting durable messages", partial(self._send_rest, node_id, queue))
+                self._runtime.tasks.supervise("sending durable messages", partial(self._send_rest, node_id, queue))
 
     async def _send_rest(self, node_id: str, queue: DurableBatchQueue) -> None:
         while queue.waiting or queue.unsent:
@@ -328,6 +328,12 @@ class Shipper:
     def _drop_damaged(self, span: SentSpan, after: int, stored: StoredSpan) -> None:
         """Drop a span whose row is damaged. The journal has set the row aside, and the spans behind it continue."""
         self._damaged[span.to_agent, span.priority, span.last] = after
-        self._lose(span, stored, LossCause.DAMAGED, "damaged", "its row in the sender's journal fails its checksum")
+        self._lose(
+            span,
+            stored,
+            LossCause.DAMAGED,
+            "damaged",
+            "the message is corrupt in the sender's journal (checksum mismatch)",
+        )
         self.remove(span)
         self.apply(self.machine.withdraw(self._runtime.clock(), span))

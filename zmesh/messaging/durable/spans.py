@@ -314,7 +314,7 @@ class InboxUpdates:
             try:
                 await wait_for_callback(lambda done: self.table.record_attempts(attempts, done))
             except JournalError as error:
-                reason = f"a durable message cannot be handed out: {error}"
+                reason = f"cannot deliver a durable message to its agent: {error}"
                 self._incidents.begin(IncidentKind.JOURNAL_FAILED, source="attempts", reason=reason)
             else:
                 self._incidents.end(IncidentKind.JOURNAL_FAILED, source="attempts")
@@ -367,7 +367,7 @@ class InboxUpdates:
     def deleted(self, ended: EndedMessages, error: Exception | None) -> None:
         """Finish a transaction. A failed one is repeated, or the next process would deliver the messages again."""
         if error is not None and not self.is_leaving:
-            reason = f"messages that are handled cannot be deleted yet: {error}"
+            reason = f"cannot delete handled messages from the journal yet: {error}"
             self._incidents.begin(IncidentKind.JOURNAL_FAILED, source="handled messages", reason=reason)
             self._loop.call_later(RETRY_S, self._delete_again, ended)
         elif ended is self._writing:

@@ -456,7 +456,7 @@ class InboxTable(SpanTable):
                 found[row] = count
             else:
                 connection.execute("DELETE FROM attempts WHERE row = ?", (row,))
-                detail = f"the count of attempts in row {row} of inbox was damaged, and begins again"
+                detail = f"the attempt count in inbox row {row} was corrupt, and has been reset"
                 self.journal.report_loss(JournalLoss("corrupt_attempts", detail))
         return found
 
@@ -552,7 +552,7 @@ class ProducerTable:
                 )
             else:
                 connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))  # it was read as bytes
-                detail = "the epochs of a stream were damaged, and begin again"
+                detail = "the epochs of a message stream were corrupt, and have been reset"
                 self._journal.report_loss(JournalLoss("repaired_stream", detail))
         return found
 
@@ -627,7 +627,7 @@ class MemberTable:
                 found[group, queue] = {member.agent_id: member for member in _members_decoder.decode(value)}
             else:
                 connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))  # it was read as bytes
-                detail = f"the stored members of {name!r} were damaged, and are asked for again"
+                detail = f"the stored member list of {name!r} was corrupt, and will be fetched again"
                 self._journal.report_loss(JournalLoss("corrupt_members", detail))
         return found
 
@@ -691,7 +691,10 @@ class DeadLetterTable:
         if failure.attempts:
             self._taken = None
         elif not self._has_room(connection, len(payload)):
-            detail = "there is no room for more dead letters, so refused messages are lost: replay or purge some"
+            detail = (
+                "the dead-letter queue is full, so refused messages are being dropped: replay or purge some dead "
+                "letters"
+            )
             self.journal.report_loss(JournalLoss("dead_letter_dropped", detail))
             return 0
         self._last += 1
@@ -705,7 +708,10 @@ class DeadLetterTable:
             (self._limit,),
         ).rowcount
         if dropped:
-            detail = f"more than {self._limit:,} dead letters: the oldest were deleted; replay or purge them"
+            detail = (
+                f"the dead-letter queue exceeded {self._limit:,} messages, so the oldest were deleted: replay or "
+                "purge dead letters"
+            )
             self.journal.report_loss(JournalLoss("dead_letter_dropped", detail, dropped))
         return self._last
 
@@ -823,7 +829,9 @@ class MessageTable:
             if last is None:
                 last = self.sequences.last(connection, sequence)
             if follows not in (last, UNCHECKED):
-                raise JournalError(f"number {follows} of a stream could not be stored, so nothing after it is")
+                raise JournalError(
+                    f"message {follows} of a stream could not be stored, so later messages were not stored either"
+                )
             lasts[sequence] = row & MAX_NUMBER
         self.insert(connection, rows)
 
@@ -915,7 +923,9 @@ class SequenceNumbers:
             found = [copy.get(sequence) for copy in copies]
             best = max((one for one in found if one is not None), key=lambda one: one[1], default=None)
             if best is None:
-                raise Unreadable(f"both copies of the last number of stream {sequence} are damaged ({self._tables[0]})")
+                raise Unreadable(
+                    f"both copies of the last sequence number of stream {sequence} are corrupt ({self._tables[0]})"
+                )
             if found[0] != found[1]:
                 self.repaired += 1
                 self._put(connection, sequence, *best)
@@ -930,8 +940,8 @@ class SequenceNumbers:
             sequence = self._next
             if sequence > MAX_SEQUENCES:
                 raise JournalError(
-                    f"the journal has had {MAX_SEQUENCES:,} streams (an agent and a priority each): move it away once "
-                    "it is empty, and a new one is made"
+                    f"the journal has reached its limit of {MAX_SEQUENCES:,} streams (one per agent and priority): "
+                    "once it is empty, move the file away, and a new one will be created"
                 )
             self._enter(key, sequence)
         return sequence
@@ -1201,7 +1211,7 @@ def _repair_sequences(connection: sqlite3.Connection) -> list[JournalLoss]:
         sequences = SequenceNumbers(table)
         sequences.read(connection)
         repaired += sequences.repaired
-    detail = "one of two copies of a stream's last number was damaged"
+    detail = "one of the two copies of a stream's last sequence number was corrupt"
     return [JournalLoss("repaired_stream", detail, repaired)] if repaired else []
 
 

@@ -185,7 +185,7 @@ class WaitingMessages:
             reason = _explain(agent, spans)
             has_foreign_work = any((span.from_node and span.target) or span.origin for span in spans)
             if self._access.policy is not None and has_foreign_work:
-                reason += ", on this node unless the policy lets this node send such jobs to others"
+                reason += ", on this node (unless the policy allows this node to forward such messages)"
             self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=str(agent), reason=reason)
         self._check_stuck(now)
         return self._check_at if self._since or self._inbox.has_unfinished else inf
@@ -193,8 +193,9 @@ class WaitingMessages:
     def _check_stuck(self, now: float) -> None:
         stuck = {
             f"durable messages for agent {agent}": (
-                f"durable messages wait for agent {agent}, which has shown no sign of work on {message_id} for "
-                f"{silent_s:.0f} s: give its work a timeout, let it await message.progress(), or start its reader"
+                f"durable messages are queued behind message {message_id}, on which agent {agent} has reported no "
+                f"progress for {silent_s:.0f} s: add a timeout to the handler, call 'await message.progress()' during "
+                "long work, or start reading the agent's messages"
             )
             for agent, message_id, silent_s in self._inbox.held_up(now, STUCK_S)
         }
@@ -225,7 +226,7 @@ def _explain(agent: int, spans: list[StoredSpan]) -> str:
     targets = dict.fromkeys(span.target for span in spans)
     remedy = " or ".join(_remedy(agent, target) for target in islice(targets, MAX_NAMED))
     return (
-        f"durable messages on this node's disk wait for agent {agent}, which is not there ({count:,}: "
+        f"durable messages on this node are waiting for agent {agent}, which is not running ({count:,}: "
         f"{', '.join(ids)}{', ...' if count > MAX_NAMED else ''}): start {remedy}"
     )
 
@@ -236,5 +237,5 @@ def _remedy(agent: int, encoded_target: str) -> str:
     except msgspec.DecodeError:  # "" for a message to the agent itself
         return f"an agent with the id {agent}"
     if isinstance(target, GroupQueue):
-        return f"a member of the queue {target.name!r} of the group {target.pattern!r}"
+        return f"a member of queue {target.name!r} of group {target.pattern!r}"
     return f"an agent with the capability {target.name!r}"

@@ -287,7 +287,7 @@ class BroadcastTrees:
                 self._unverified[frame.origin] = sender
                 return False
             return True
-        reason = f"it forwarded a broadcast that {frame.origin} has not signed"
+        reason = f"it forwarded a broadcast without a valid signature from {frame.origin}"
         self._runtime.refuse(sender, ProtocolViolation("forged_broadcast", reason))
         return False
 
@@ -360,10 +360,13 @@ class BroadcastTrees:
             self._own.lost(neighbour.link)
             self.machine.hold_back(node_id)
             prefix = self._origin_of(self._runtime.node_id, self._runtime.incarnation).id_prefix
-            detail = "the node accepted no broadcasts for 5 s: others do not wait for it, and it counts what it misses"
+            detail = (
+                "the node accepted no broadcasts for 5 s, so senders stopped waiting for it; it counts the messages "
+                "that it misses"
+            )
             position = self.machine.own.expected
             self._runtime.losses.record(LossCause.LAGGING_SUBSCRIBER, prefix, position, detail=detail, to_node=node_id)
-            logger.warning("node %s accepts no broadcasts: sending continues without waiting for it", node_id)
+            logger.warning("node %s is not accepting broadcasts; continuing without waiting for it", node_id)
         elif neighbour.is_held_back and neighbour.has_room:
             neighbour.is_held_back = False
             self._do(self.machine.resume(node_id))
@@ -416,7 +419,9 @@ class BroadcastTrees:
             LossCause.TOPIC_GAP, origin.id_prefix, lost.first, lost.count, from_node=lost.origin
         )
         self._local_members.report_missed(BROADCAST_TOPIC, origin, lost.first, lost.count)
-        logger.warning("lost %d broadcasts of node %s: no neighbour holds them any more", lost.count, lost.origin)
+        logger.warning(
+            "lost %d broadcast(s) from node %s: no neighbour has them buffered any more", lost.count, lost.origin
+        )
 
     def _origin_of(self, node_id: str, incarnation: int) -> Origin:
         known = self._origins.get(node_id)

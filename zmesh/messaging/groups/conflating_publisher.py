@@ -90,8 +90,8 @@ class LatestMessages:
 
 def detail_of(cause: LossCause, whom: str) -> str:
     if cause is LossCause.SUPERSEDED:
-        return f"{whom} wants only the newest message, and a newer one replaced this one"
-    return f"the newest messages of too many groups and keys waited for {whom}"
+        return f"replaced by a newer message, because {whom} subscribes to the newest message only"
+    return f"too many groups and keys had a pending message for {whom}"
 
 
 class ConflationBuffer:

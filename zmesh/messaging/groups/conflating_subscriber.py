@@ -155,7 +155,12 @@ class ConflatingSubscriber:
             if message.number <= self._seen.get(key, 0):
                 continue
             if not self._may_publish(feed, message):
-                self._lose(feed, message, LossCause.REFUSED, "its agent may not publish there")
+                self._lose(
+                    feed,
+                    message,
+                    LossCause.REFUSED,
+                    "the policy does not allow the sending agent to publish to this group",
+                )
                 continue
             self._seen[key] = message.number
             if len(self._seen) > 2 * MAX_SUBJECTS:
@@ -183,7 +188,7 @@ class ConflatingSubscriber:
             for feed in [feed for feed in by_feed if feed.topic == topic or not self.topics]:
                 for message in by_feed.pop(feed).waiting.by_subject.values():
                     if cause is not None:
-                        self._lose(feed, message, cause, "it waited for its agent, which was closed")
+                        self._lose(feed, message, cause, "the agent was closed while the message was queued")
         if self._timer is not None and not self.topics:
             self._timer.cancel()
 
@@ -267,10 +272,14 @@ class ConflatingSubscriber:
             return  # the agent has left the group
         access = runtime.access
         if self._may_publish(feed, message) is False:  # by a new policy. None: the publisher has gone
-            self._lose(feed, message, LossCause.REFUSED, "its agent may not publish there")
+            self._lose(
+                feed, message, LossCause.REFUSED, "the policy does not allow the sending agent to publish to this group"
+            )
             return
         if not access.may_here(Act.SUBSCRIBE, group):
-            self._lose(feed, message, LossCause.REFUSED, "the policy forbids this node to hear the group")
+            self._lose(
+                feed, message, LossCause.REFUSED, "the policy does not allow this node to subscribe to the group"
+            )
             return
         prefix = id_prefix_of(node_id, feed.incarnation, topic_of(group))
         origin = Origin(node_id, prefix, group, is_retained=message.is_retained)
@@ -439,7 +448,9 @@ class ConflatingSubscribers:
         """Raises ``ProtocolViolation``."""
         messages = round_.messages
         if not _fits_topic(round_) or (body is not None and len(messages) != 1):
-            raise ProtocolViolation("malformed_note", "a round with messages that were not asked for")
+            raise ProtocolViolation(
+                "malformed_note", "a batch of conflated messages contains messages that were not requested"
+            )
         if body is not None:
             round_ = replace(round_, messages=[replace(messages[0], payload=body)])
         self._take(node_id, round_, self._runtime.clock() + self._runtime.with_min_wait(UNKNOWN_S))
@@ -449,7 +460,7 @@ class ConflatingSubscribers:
         round_ = decode_unicast(data)
         may_publish = self._runtime.access.may_publish
         if not isinstance(round_, ConflatedRound) or not _fits_topic(round_):
-            raise ProtocolViolation("malformed_frame", "a conflated frame is not a round of its subscription")
+            raise ProtocolViolation("malformed_frame", "a conflated frame does not match its subscription")
         if round_.incarnation == incarnation and round_.topic in self.by_topic:
             feed = self._feed(node_id, incarnation, round_.topic, round_.priority)
             known = [one for one in round_.messages if may_publish(node_id, one.group, one.from_agent) is not None]

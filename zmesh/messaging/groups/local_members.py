@@ -117,7 +117,7 @@ def opened_record(runtime: NodeContext, origin: Origin, record: RetainedMessage)
             (payload,) = unsealed(runtime, origin.node_id, [record.payload], purpose)
             return replace(record, payload=payload)
         except Refused as error:
-            detail = f"a sealed message cannot be opened: {error}"
+            detail = f"cannot decrypt a sealed message: {error}"
     elif runtime.access.may_publish_unsealed(origin.node_id, origin.group):
         return record
     else:
@@ -363,7 +363,7 @@ class LocalMembers:
         try:
             payloads = unsealed(self._runtime, origin.node_id, record_group.payloads, purpose)
         except Refused as error:
-            self._refuse(origin, record_group, frame.first, f"a sealed message cannot be opened: {error}")
+            self._refuse(origin, record_group, frame.first, f"cannot decrypt a sealed message: {error}")
             return None
         return replace(
             frame,
@@ -375,7 +375,7 @@ class LocalMembers:
         origin: Origin,
         record_group: TopicRecordGroup,
         first: int,
-        detail: str = "its agent may not publish there",
+        detail: str = "the policy does not allow the sending agent to publish to this group",
     ) -> None:
         self._runtime.losses.record(
             LossCause.REFUSED,
@@ -418,7 +418,7 @@ class LocalMembers:
                 first_id = f"{origin.id_prefix}{first:x}"
                 callback(MissedMessages(origin.node_id, origin.group, count, first_id, was_forbidden))
         except (Exception, asyncio.CancelledError):  # nothing here waits, so it is the callback's own
-            logger.exception("the on_missed callback of agent %d raised", agent_id)
+            logger.exception("the on_missed callback of agent %d raised an exception", agent_id)
 
     def count(self, topic: bytes) -> int:
         """How many agents here receive a topic."""

@@ -97,13 +97,13 @@ def check_sealable(group: str, *, has_queues: bool, older: Sequence[str]) -> Non
     """Raises ``UsageError`` if a message to a group cannot be sealed. ``older`` are members of earlier versions."""
     if has_queues:
         raise UsageError(
-            f"group {group!r} has queues, whose messages cannot be sealed, since they may move to any member: "
-            "use agent.send(Capability(...), sealed=True)"
+            f"cannot seal messages to group {group!r}, because it has queue groups, whose messages may be redelivered "
+            "to any member: use agent.send(Capability(...), sealed=True)"
         )
     if older:
         raise UsageError(
-            f"node {older[0]} is in group {group!r}, and runs an earlier version of zmesh, which cannot open "
-            "sealed messages"
+            f"node {older[0]} subscribes to group {group!r}, but runs an older version of zmesh that cannot decrypt "
+            "sealed messages: upgrade it"
         )
 
 
@@ -259,11 +259,14 @@ class Groups:
         payload = checked_payload(payload, max(max_bytes, ATTACHMENT_BYTES))
         if group is None and len(payload) > ATTACHMENT_BYTES:
             raise MessageTooLarge(
-                f"{len(payload)} bytes: a broadcast holds at most {ATTACHMENT_BYTES}; publish larger ones to a group"
+                f"the payload has {len(payload)} bytes, but a broadcast can have at most {ATTACHMENT_BYTES}: publish "
+                "large messages to a group"
             )
         if group is not None and len(payload) > max_bytes - QUEUED_BYTES and self._queues.exist_for(group):
             room = max_bytes - len(group.encode()) - GROUP_NAME_BYTES - 2
-            checked_payload(payload, room, "max_message_bytes, less the group's name and the key for its queues,")
+            checked_payload(
+                payload, room, "the limit for queue groups (max_message_bytes minus the group name and key)"
+            )
         return payload
 
     async def _pause(self) -> None:
@@ -314,7 +317,7 @@ class Groups:
     ) -> Receipt:
         """Send a message that only the nodes with agents in the group now can read."""
         if self._runtime.sealer is None:
-            raise UsageError("this node has no keys to seal with")
+            raise UsageError("cannot seal the message: this node has no keys")
         max_bytes = max(self._runtime.max_message_bytes, ATTACHMENT_BYTES)
         payload = checked_payload(payload, max_bytes)
         topic = await self._topic_to_read(from_agent, group)
@@ -324,7 +327,7 @@ class Groups:
         check_sealable(group, has_queues=self._queues.exist_for(group), older=older)
         purpose = purpose_of_publication(from_agent, group)
         data = self._runtime.sealer.seal(payload, readers, purpose)
-        checked_payload(data, max(max_bytes, LAST_CHUNK_BYTES), "with its seal, max_message_bytes")
+        checked_payload(data, max(max_bytes, LAST_CHUNK_BYTES), "the limit after sealing (max_message_bytes)")
         receipt = Receipt(topic, topic.send_sealed(from_agent, data, self._runtime.tracing.headers(), priority))
         if self._conflating_publisher.is_watched(group) or len(data) > ATTACHMENT_BYTES:
             await self._pause()
@@ -409,14 +412,14 @@ class Groups:
                     self.publisher.forget_idle()
         if len(self._published) >= MAX_GROUPS:
             raise UsageError(
-                f"a node publishes to at most {MAX_GROUPS} groups that have members or retained messages: reuse "
-                "names, or use fewer tokens in them"
+                f"a node can publish to at most {MAX_GROUPS} groups that have subscribers or retained messages: reuse "
+                "group names, or use names with fewer tokens"
             )
 
     def retain(self, group: str, retention: Retention | None) -> None:
         """See ``AgentNetwork.retain``."""
         if retention is not None and not isinstance(retention, Retention):
-            raise UsageError(f"retention is a zmesh.Retention, or None to retain nothing, not {retention!r:.100}")
+            raise UsageError(f"retention must be a zmesh.Retention, or None to retain nothing, not {retention!r:.100}")
         self._retentions.declare(checked_group(group), retention)
         if is_pattern(group):
             topics = list(self._published.values())
@@ -443,7 +446,7 @@ class Groups:
         if type(is_conflated) is not bool:
             raise UsageError(f"newest={is_conflated!r:.60} must be True or False")
         if is_conflated and queue is not None:
-            raise UsageError("a queue gets every message: join without queue=, or without newest=True")
+            raise UsageError("queue= and newest=True cannot be combined: a queue group receives every message")
         self._runtime.access.check(Act.SUBSCRIBE, checked_group(group), agent.agent_id)
         if queue is not None:
             self._join_queue(agent, group, queue, last)
@@ -453,7 +456,7 @@ class Groups:
         feeds = await self._subscribe(agent_id, checked_group(group), last, is_conflated)
         older = [feed.node_id for feed in feeds if not feed.supports_conflation]
         if is_conflated and last and older:
-            text = "group %r: %s runs an earlier version of zmesh, whose retained messages newest=True does not bring"
+            text = "group %r: %s runs an older version of zmesh, so newest=True does not receive its retained messages"
             logger.warning(text, group, older[0])
         replays = self.subscriptions.replays
         wait_s = self._runtime.with_min_wait(GROUP_TIMEOUT_S)
@@ -467,7 +470,9 @@ class Groups:
             waited_for = [feed.node_id for feed in feeds if not feed.answered.is_set()]
             waited_for += [replay.node_id for replay in replays.of(agent_id)]
             if late := ", ".join(dict.fromkeys(waited_for)):  # after a blocked loop, answers come with the timeout
-                logger.warning("group %r: %s did not confirm within %g s; it is still being asked", group, late, wait_s)
+                logger.warning(
+                    "group %r: %s did not confirm the subscription within %g s; still retrying", group, late, wait_s
+                )
 
     async def _subscribe(self, agent_id: int, group: str, last: int, is_conflated: bool) -> list[TopicFeed]:
         """Subscribe to a group at all peers. Returns their feeds.
@@ -502,11 +507,13 @@ class Groups:
 
     def _join_queue(self, agent: GroupMember, group: str, queue: str, last: int) -> None:
         if last:
-            raise UsageError("a queue gets no retained messages: join without queue=, or without last and last_values")
+            raise UsageError(
+                "queue= cannot be combined with last or last_values: a queue group does not receive retained messages"
+            )
         group = checked_group(group)
         queue = checked_queue(queue)
         if len(agent.queues) >= MAX_QUEUES and group not in agent.queues:
-            raise UsageError(f"an agent is in {MAX_QUEUES} queues at most")
+            raise UsageError(f"an agent can be in at most {MAX_QUEUES} queue groups")
         self._unsubscribe(agent.agent_id, group)
         self._set_queues(agent, {**agent.queues, group: queue})
 
@@ -666,8 +673,8 @@ class Groups:
         if not is_heard and not heard_below:
             return None
         if identity.number < heard_below:
-            return report_with(MessageState.DELIVERED, "it was published, and this node has received it for its agents")
-        return report_with(UNKNOWN, "it may have been published, and has not arrived here")
+            return report_with(MessageState.DELIVERED, "published, and received by this node for its subscribers")
+        return report_with(UNKNOWN, "not received by this node, though it may have been published")
 
     # -- control messages and time -------------------------------------------------------------------------------------
 
@@ -941,7 +948,10 @@ class Publisher:
         for node_id, name in list(self.conflating_publisher.buffers):
             if not self._may_subscribe(node_id, group_of(name)):
                 self.conflating_publisher.unsubscribe(
-                    node_id, name, LossCause.REFUSED, f"a policy forbids node {node_id} the group"
+                    node_id,
+                    name,
+                    LossCause.REFUSED,
+                    f"the policy does not allow node {node_id} to subscribe to the group",
                 )
                 ended.append((node_id, group_of(name) or ""))
         return ended
@@ -953,10 +963,12 @@ class Publisher:
         if number >= end or (found is not None and found.receipt_prefix != prefix):
             return None
         if (node_id := self.conflating_publisher.waits_for(group_of(topic) or "", number)) is not None:
-            return report_with(MessageState.QUEUED, f"it is the newest, and waits until node {node_id} asks for it")
+            return report_with(
+                MessageState.QUEUED, f"it is the newest message, and is waiting for node {node_id} to fetch it"
+            )
         if found is None or found.is_acknowledged(number):
-            return report_with(MessageState.DELIVERED, "it was published, and all subscribed nodes have received it")
-        return report_with(MessageState.SENT, "it was published, and a subscribed node has not acknowledged it yet")
+            return report_with(MessageState.DELIVERED, "published, and received by all subscribed nodes")
+        return report_with(MessageState.SENT, "published, but not yet acknowledged by every subscribed node")
 
     def _has_room(self) -> bool:
         if len(self._topics) >= MAX_TOPICS_FOR_PEERS:
@@ -974,7 +986,7 @@ class Publisher:
         self._patterns.forget(node_id)
         for name in self.conflating_publisher.topics_of(node_id):
             self.conflating_publisher.unsubscribe(
-                node_id, name, LossCause.PEER_LOST, f"node {node_id} has gone, or has restarted"
+                node_id, name, LossCause.PEER_LOST, f"node {node_id} has left or restarted"
             )
         self._forbidden.pop(node_id, None)
         link = self._links.by_node.get(node_id)

@@ -94,7 +94,7 @@ class Queues:
             if is_sent:
                 queued.append(message)
             elif message.tried:
-                error = PeerLost(f"node {message.tried[-1].node_id} is lost, and no more can be kept for it")
+                error = PeerLost(f"node {message.tried[-1].node_id} was lost, and the buffer for redelivery is full")
                 queued.append(message)
                 self._lose(message, error)
             else:  # its only member is the publisher
@@ -221,7 +221,7 @@ class Queues:
     def node_died(self, node_id: str) -> None:
         """Send to other members what a dead node may not have handled. If the node returns, it handles that as well."""
         for outbox in [outbox for outbox in self._sent if outbox.origin.node_id == node_id]:
-            self.failed(outbox, PeerLost(f"node {node_id} is silent and presumed dead"))
+            self.failed(outbox, PeerLost(f"node {node_id} stopped responding and is presumed dead"))
 
     def _move_soon(self, message: QueuedMessage, error: NetworkError) -> None:
         message.leave_member()
@@ -247,7 +247,7 @@ class Queues:
 
     def _lose(self, message: QueuedMessage, error: NetworkError) -> None:
         group, queue = message.queue
-        text = f"no member of the queue {queue!r} of group {group!r} is left that could handle it ({error})"
+        text = f"queue {queue!r} of group {group!r} has no member left to handle the message ({error})"
         prefix = message.outbox.receipt_prefix if message.outbox is not None else ""
         self._runtime.losses.record(
             LossCause.UNKNOWN_AGENT, prefix, message.number, detail=text, from_agent=message.from_agent
@@ -334,7 +334,7 @@ class QueuedMessage(Struct, eq=False):
         if self.error is not None:
             raise self.error
         if self.is_abandoned:
-            raise PeerLost("this node has left the mesh before it heard that the message was handled")
+            raise PeerLost("this node left the mesh before the message was confirmed as handled")
 
 
 class QueuedDelivery:

@@ -36,7 +36,7 @@ class Retention(Struct, frozen=True, kw_only=True):
         for name, maximum in (("last", MAX_LAST), ("limit_bytes", MAX_LIMIT_BYTES), ("max_keys", MAX_KEYS)):
             value = getattr(self, name)
             if type(value) is not int or not 1 <= value <= maximum:
-                raise ConfigurationError(f"{name}={value!r} of a Retention is not an integer from 1 to {maximum}")
+                raise ConfigurationError(f"Retention: {name}={value!r} must be an integer from 1 to {maximum}")
 
     def new_records(self) -> RetainedStore:
         """An empty store with these limits."""

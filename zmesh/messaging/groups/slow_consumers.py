@@ -126,7 +126,7 @@ class SlowConsumers:
 
     def skip(self, agent_id: int, origin: Origin, first: int, count: int) -> None:
         """Count messages that a slow consumer has no room for."""
-        detail = f"agent {agent_id} has not taken the published messages before it, and had no room"
+        detail = f"agent {agent_id} is a slow consumer: its mailbox was still full of earlier messages"
         self._runtime.losses.record(
             LossCause.TOPIC_GAP,
             origin.id_prefix,
@@ -175,8 +175,8 @@ class SlowConsumers:
         topic = late[0][1].topic
         name = f"group {topic[1:-1].decode(errors='replace')!r}" if len(topic) > 2 else "the broadcast"
         reason = (
-            f"agent {consumer.agent_id} does not keep up with the messages of {name}, and may miss some: let it read "
-            "them or give it a handler, register it with Overflow.DROP_OLDEST, or close it"
+            f"agent {consumer.agent_id} is a slow consumer of {name}, and may miss messages: read its messages, give "
+            "it a handler, register it with Overflow.DROP_OLDEST, or close it"
         )
         self._runtime.incidents.begin(IncidentKind.LAGGING_AGENT, source=f"agent {consumer.agent_id}", reason=reason)
         if any(source.serves_other_nodes or self._receivers(credit.topic) > 1 for source, credit in late):

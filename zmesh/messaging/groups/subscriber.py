@@ -444,7 +444,11 @@ class Subscriptions:
                 prefix = feed.origin.id_prefix
                 node_id = feed.node_id
                 where = "broadcasts" if feed.origin.group is None else f"group {feed.origin.group!r}"
-                why = "the policy forbade this node to hear them" if feed.was_forbidden else "this node lagged behind"
+                why = (
+                    "the policy did not allow this node to receive them"
+                    if feed.was_forbidden
+                    else "this node fell behind"
+                )
                 self._runtime.losses.record(
                     LossCause.TOPIC_GAP,
                     prefix,
@@ -454,7 +458,7 @@ class Subscriptions:
                     from_node=node_id,
                 )
                 self._members.report_missed(feed.topic, feed.origin, expected, effect.count, feed.was_forbidden)
-                logger.warning("lost %d messages of node %s in %s: %s", effect.count, node_id, where, why)
+                logger.warning("lost %d message(s) from node %s in %s: %s", effect.count, node_id, where, why)
                 if feed.was_forbidden:
                     self._replay_missed(feed, range(expected, expected + effect.count))
                 expected += effect.count
@@ -841,7 +845,9 @@ class RetainedReplays:
         replay.ask(now)
         if replay.machine.is_done:
             if replay.machine.has_failed:
-                logger.warning("node %s does not say what it retains of %r", replay.feed.node_id, replay.feed.topic)
+                logger.warning(
+                    "node %s did not report its retained messages for %r", replay.feed.node_id, replay.feed.topic
+                )
             self._finish(replay)
 
     def _finish(self, replay: RetainedReplay) -> None:

@@ -519,14 +519,16 @@ class PublishedTopic(SendQueue):
                     LossCause.LAGGING_SUBSCRIBER,
                     self.receipt_prefix,
                     self.machine.acked,
-                    detail="its publisher no longer waits for the node, which counts what it misses",
+                    detail="the publisher stopped waiting for this slow node, which counts the messages that it misses",
                     to_node=effect.node_id,
                 )
                 logger.warning(
-                    "node %s lags behind in %r: publishing continues without waiting", effect.node_id, self.topic
+                    "node %s is falling behind on %r; publishing continues without waiting for it",
+                    effect.node_id,
+                    self.topic,
                 )
                 if effect.node_id not in self._parts.away:
-                    reason = "it is too slow for what is published here; publishing continues without waiting"
+                    reason = "the node cannot keep up with this publisher; publishing continues without waiting for it"
                     self._runtime.incidents.begin(IncidentKind.LAGGING_SUBSCRIBER, source=effect.node_id, reason=reason)
                 self.update_room()
             elif isinstance(effect, NotifySubscriber):
@@ -650,7 +652,9 @@ class PublishedTopic(SendQueue):
 
     async def handled(self, number: int) -> None:
         """Raises ``UsageError``, because subscribers do not report what they have handled."""
-        raise UsageError("subscribers do not report when they have handled a published message: await delivered()")
+        raise UsageError(
+            "subscribers do not confirm that they have handled a published message: await delivered() instead"
+        )
 
     def cause_of(self, number: int) -> str:
         """The cause if the message has failed, else ""."""

@@ -79,10 +79,10 @@ class UnicastChannel:
 
     def report_too_large(self, node_id: str, prefix: str, number: int, size: int) -> None:
         """Count a message that a node does not get, and tell the operator why."""
-        why = f"runs with max_message_bytes={self.limits[node_id]}: raise that"
+        why = f"has max_message_bytes={self.limits[node_id]}: raise that limit"
         if not self.limits[node_id]:
-            why = "runs an earlier version of zmesh, whose groups carry 1 MiB at most: upgrade it"
-        text = f"a published message has {size} bytes, and node {node_id} {why}"
+            why = "runs an older version of zmesh, which limits published messages to 1 MiB: upgrade it"
+        text = f"cannot publish a message of {size} bytes, because node {node_id} {why}"
         self._runtime.losses.record(LossCause.TOO_LARGE, prefix, number, detail=text, to_node=node_id)
         self._runtime.incidents.report(IncidentKind.OVERSIZE_MESSAGE, source=node_id, reason=text)
 

@@ -143,7 +143,7 @@ class RecordDispatcher:
             try:
                 record_group.payloads = unsealed(self._runtime, outbox.origin.node_id, record_group.payloads, purpose)
             except Refused as error:
-                text = f"a sealed message cannot be opened: {error}"
+                text = f"cannot decrypt a sealed message: {error}"
                 self._undeliverable.refuse(outbox, record_group, first, LossCause.REFUSED, REFUSED, text)
                 return 0
         make = received_messages
@@ -237,8 +237,8 @@ class RecordDispatcher:
     def peer_forgot(self, outbox: Outbox, below: int) -> None:
         """Stop waiting for answers that the peer has lost with its session: those to the records ``below`` a number."""
         reason = (
-            f"node {outbox.origin.node_id} has given up its session with this node, which it could not reach for long; "
-            "whether it acted on the request is unknown"
+            f"node {outbox.origin.node_id} closed its session with this node after a long disconnection; the request "
+            "may or may not have been processed"
         )
         self.requests.fail_below(outbox, below, PeerLost(reason))
         self.delivery_status.ask_again(outbox)

@@ -365,7 +365,7 @@ class Link(Outbox):
         try:
             await self._send_chunks(route, payload, correlation, None)
         except PeerLost as error:
-            logger.info("an answer of %d bytes did not reach its requester: %s", len(payload), error)
+            logger.info("a reply of %d bytes could not be delivered: %s", len(payload), error)
 
     async def _send_chunks(self, route: Route, payload: bytes, correlation: int | None, label: Label | None) -> int:
         view = memoryview(payload)
@@ -838,7 +838,7 @@ class InboundSession:
         if not sizes:
             raise ProtocolViolation("malformed_frame", "an attachment that belongs to no record group")
         if sum(sizes) != len(attachment):
-            raise ProtocolViolation("malformed_frame", "a bundle of another size than its attachment")
+            raise ProtocolViolation("malformed_frame", "a bundle whose size differs from that of its attachment")
         self.reassembly.check_total(max(sizes))
         left = iter(sizes)
         end = 0
@@ -881,7 +881,7 @@ class InboundSession:
             outbox.origin.id_prefix,
             first,
             record_count(record_group),
-            detail=f"its ttl of {ttl_ms} ms ran out: it waited {age_ms} ms for a connection, or on this node",
+            detail=f"its TTL of {ttl_ms} ms expired: it waited {age_ms} ms for a connection or in this node's queue",
             from_node=self._node_id,
             from_agent=record_group.from_agent,
             to_agent=record_group.to_agent,
@@ -1124,12 +1124,13 @@ class LinkTable:
         where = "ahead of" if ahead_ms > 0 else "behind"
         span = show_span(abs(ahead_ms))
         if len(alike) == 1:
-            advice = "set the wrong one, or certificates will end too early or too late"
-            text = f"the clock of {node_id} is {span} {where} that of this machine: {advice}"
+            advice = "correct the wrong clock, or certificates will expire too early or too late"
+            text = f"the clock of {node_id} is {span} {where} this machine's clock: {advice}"
             self.runtime.incidents.report(IncidentKind.WRONG_CLOCK, source=node_id, reason=text)
         elif len(alike) == 2:
             text = (
-                f"the clocks of {' and '.join(alike)} are {span} {where} that of this machine, which is wrong: set it"
+                f"the clocks of {' and '.join(alike)} are {span} {where} this machine's clock, which is probably "
+                "wrong: correct it"
             )
             self.runtime.incidents.report(IncidentKind.WRONG_CLOCK, source=self.runtime.node_id, reason=text)
 
@@ -1200,7 +1201,7 @@ class LinkTable:
         """Replace a link whose session the peer has refused, and report what was not acknowledged."""
         self.close(
             link.node_id,
-            f"node {link.node_id} has refused this session: it has restarted, or a message was larger than it accepts",
+            f"node {link.node_id} rejected this session: it has restarted, or a message exceeded its size limit",
         )
         return self._new_link(link.node_id, 0)  # 0: of whichever incarnation answers
 

@@ -131,7 +131,7 @@ class Receipt(msgspec.Struct, frozen=True, gc=False):
     async def _within(self, timeout_s: float | None, wait: Callable[[int], Awaitable[None]], what: str) -> None:
         if timeout_s is not None and (not is_number(timeout_s) or not 0 <= timeout_s < inf):
             raise UsageError(
-                f"timeout_s={timeout_s!r:.60} must be a number of seconds, not negative; None is for no limit"
+                f"timeout_s={timeout_s!r:.60} must be a non-negative number of seconds, or None for no timeout"
             )
         try:
             async with asyncio.timeout(timeout_s):
@@ -311,14 +311,14 @@ class DeliveryStatus:
         elif self.location_of(origin, number):
             self._runtime.losses.watched.add(origin, number, on_outcome)
         elif loss_log.may_have_forgotten(origin.id_prefix, number):
-            on_outcome(FORGOTTEN, "it was handled or lost, so long ago that its node no longer knows which")
+            on_outcome(FORGOTTEN, "the message was either handled or lost; its node no longer has a record of which")
         else:
             on_outcome(HANDLED, "")
 
     def location_of(self, origin: Origin, number: int) -> str:
         """Where a message waits or is being handled, in words; empty for one that was handled or lost."""
         if self._access_check.holds(origin, number):
-            return "held until this node knows the agent that sent it"
+            return "on hold until this node discovers the sending agent"
         return self._mailboxes.handlers.location_of(origin, number)
 
 

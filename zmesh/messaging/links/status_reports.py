@@ -23,8 +23,8 @@ from zmesh.messaging.protocol.loss_log import Loss
 
 UNKNOWN: Final = "unknown"
 UNKNOWN_ID: Final = (
-    "this node has no message of this id in its journal or among its losses; "
-    "a message whose id its sender chose is forgotten once it was handled"
+    "this node has no record of the message, in its journal or among lost messages; messages with a sender-chosen id "
+    "are forgotten once they are handled"
 )
 
 
@@ -66,7 +66,7 @@ class MessageReports:
                     if (found := await source(message_id)) is not None:
                         return found
             except JournalError as error:
-                return report_with(UNKNOWN, f"the journal cannot be read: {error}")
+                return report_with(UNKNOWN, f"cannot read the journal: {error}")
         return self.report_of(message_id)
 
     def report_of(self, message_id: str) -> MessageReport:
@@ -88,22 +88,22 @@ class MessageReports:
             return self._as_sender(identity, prefix)
         if identity.receiver == here:
             return self._as_receiver(identity, prefix)
-        return report_with(UNKNOWN, "the message was neither from this node nor to it")
+        return report_with(UNKNOWN, "this node is neither the sender nor the receiver of the message")
 
     def _as_sender(self, identity: MessageIdParts, prefix: str) -> MessageReport:
         link = self._links.by_node.get(identity.receiver)
         number = identity.number
         if link is None or link.receipt_prefix != prefix:
             if number < self._links.ended_sessions.sent_below(prefix):
-                return report_with(MessageState.DELIVERED, "acknowledged, in a session that is over now")
-            return report_with(UNKNOWN, "it belongs to a session that is over, and this node no longer knows it")
+                return report_with(MessageState.DELIVERED, "acknowledged, in a session that has since ended")
+            return report_with(UNKNOWN, "its session has ended, and this node no longer has a record of it")
         if number >= link.next_record:
-            return report_with(UNKNOWN, "no message of this number was sent in that session")
+            return report_with(UNKNOWN, "no message with this sequence number was sent in that session")
         if link.is_acknowledged(number):
-            return report_with(MessageState.DELIVERED, f"node {identity.receiver} has acknowledged it")
+            return report_with(MessageState.DELIVERED, f"acknowledged by node {identity.receiver}")
         if link.is_sent(number):
-            return report_with(MessageState.SENT, f"node {identity.receiver} has not acknowledged it yet")
-        why = "waits to be sent" if link.is_reachable else f"waits for a connection to node {identity.receiver}"
+            return report_with(MessageState.SENT, f"not yet acknowledged by node {identity.receiver}")
+        why = "waiting to be sent" if link.is_reachable else f"waiting for a connection to node {identity.receiver}"
         return report_with(MessageState.QUEUED, why)
 
     def _as_receiver(self, identity: MessageIdParts, prefix: str) -> MessageReport:
@@ -118,12 +118,12 @@ class MessageReports:
         if location:
             return report_with(MessageState.DELIVERED, location)
         if identity.number >= received:
-            text = "it has not arrived here" if received else "this node does not know it, or no longer"
+            text = "not received by this node" if received else "this node has no record of it"
             return report_with(UNKNOWN, text)
         if self._runtime.losses.log.may_have_forgotten(prefix, identity.number):
-            text = "it arrived here; after many losses since, this node no longer knows whether it was handled or lost"
+            text = "received by this node, which no longer has a record of whether it was handled or lost"
             return report_with(UNKNOWN, text)
-        return report_with(MessageState.HANDLED, "it was handled, or taken by a reader")
+        return report_with(MessageState.HANDLED, "handled, or read from the agent's mailbox")
 
 
 def report_with(state: str, detail: str) -> MessageReport:

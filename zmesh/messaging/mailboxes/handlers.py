@@ -89,7 +89,7 @@ def describe_error(error: BaseException) -> tuple[str, str]:
     try:
         error_text = str(error)
     except Exception as broken:  # noqa: BLE001  # a handler's exception may do anything when asked for its text
-        error_text = f"(its text cannot be had: {type(broken).__name__})"
+        error_text = f"(str() of the exception raised {type(broken).__name__})"
     error_text = encodable(error_text)  # a name of a file may have half of a surrogate pair
     # These names alone describe this agent. An exception of that name which a handler raised is about another agent.
     return (f"zmesh.{error_type}" if error_type in RESERVED_ERRORS else error_type), error_text
@@ -170,7 +170,8 @@ class EagerStarter:
             _, late = await asyncio.wait(tasks, timeout=CANCEL_GRACE_S)
             if late:
                 logger.warning(
-                    "%d handlers still run although they were cancelled; the node leaves without waiting", len(late)
+                    "%d handler(s) still running after cancellation; the node is shutting down without waiting",
+                    len(late),
                 )
 
 
@@ -248,7 +249,7 @@ class ResponseSender:
         if result is None:
             result = b""
         elif not isinstance(result, bytes | bytearray | memoryview):
-            raise TypeError(_why_not_run(result) or f"a handler returns bytes or None, not {type(result).__name__}")
+            raise TypeError(_why_not_run(result) or f"a handler must return bytes or None, not {type(result).__name__}")
         if outbox.closed is None:
             outbox.append_reply(route, message._number, bytes(result))
 
@@ -290,7 +291,10 @@ def check_no_answer(message: AgentMessage, result: object) -> None:
     is_for_all = message.message_type is MessageType.BROADCAST and message.group is None
     if is_streamed(result) and not is_for_all:
         kind = type(result).__name__
-        raise TypeError(f"a handler of messages is a function or a coroutine, not {kind}: that is for agent.stream")
+        raise TypeError(
+            f"a message handler must be a function or a coroutine function, not {kind}: generators are only for "
+            "agent.stream"
+        )
     if not_run := _why_not_run(result):
         raise TypeError(not_run)
 
@@ -299,9 +303,12 @@ def _why_not_run(result: object) -> str:
     """The error text for a result whose code, or a part of it, has not run; empty for any other."""
     if inspect.iscoroutine(result):
         result.close()  # else Python warns as well that nobody has awaited it
-        return f"a handler has returned the coroutine {result.__qualname__}, which has not run: write 'return await'"
+        return f"the handler returned the coroutine {result.__qualname__} without awaiting it: write 'return await'"
     if inspect.isgenerator(result):
-        return f"{result.__qualname__} has not run: a handler that yields is an 'async def', for agent.stream"
+        return (
+            f"{result.__qualname__} was not run: a handler that yields must be an 'async def', and be called with "
+            "agent.stream"
+        )
     return ""
 
 
@@ -343,8 +350,8 @@ async def joined_items(result: object, max_bytes: int) -> bytes:
             data.append(_checked(item, max_bytes))
             size += len(data[-1])
             if size > max_bytes:
-                text = f"the answer has more than {max_bytes} bytes (max_message_bytes)"
-                raise MessageTooLarge(f"{text}: ask for its items one by one, with agent.stream")
+                text = f"the reply exceeds {max_bytes} bytes (max_message_bytes)"
+                raise MessageTooLarge(f"{text}: use agent.stream to receive its items one by one")
     return b"".join(data)
 
 
@@ -375,10 +382,10 @@ async def _iterated(result: AsyncIterator[object]) -> AsyncIterator[object]:
 
 def _checked(item: object, max_bytes: int) -> bytes:
     if not isinstance(item, bytes | bytearray | memoryview):
-        raise TypeError(_why_not_run(item) or f"a stream's items are bytes, not {type(item).__name__}")
+        raise TypeError(_why_not_run(item) or f"stream items must be bytes, not {type(item).__name__}")
     data = item if type(item) is bytes else bytes(item)
     if len(data) > max_bytes:
-        raise MessageTooLarge(f"an item has {len(data)} bytes, and max_message_bytes is {max_bytes}")
+        raise MessageTooLarge(f"a stream item has {len(data)} bytes, but max_message_bytes is {max_bytes}")
     return data
 
 
@@ -517,7 +524,7 @@ class UnansweredRequests:
 MAX_RECENT_ERRORS: Final = 3
 # A requester gives up at its own deadline, and may say so a moment before the deadline has come on this node.
 EARLY_S: Final = 0.05
-TIMED_OUT: Final = "RequestTimeout: the agent did not answer before the requester's deadline"
+TIMED_OUT: Final = "RequestTimeout: the agent did not reply before the caller's deadline"
 
 
 class AgentFailures:

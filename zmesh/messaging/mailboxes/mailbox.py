@@ -549,7 +549,8 @@ class Mailbox:
                 return None
             if self._handler is not None:
                 logger.warning(
-                    "agent %d has a handler, which gets all its messages: iterating over it gets none", self.agent_id
+                    "agent %d has a handler, which receives all its messages: iterating over the agent yields nothing",
+                    self.agent_id,
                 )
             reader: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._readers.append(reader)
@@ -610,7 +611,7 @@ class Mailbox:
         """Tell the requesters of messages that were read: no answer can come once the agent is closed."""
         for message in self._unanswered.take_all():
             if message._reply_to is not None:
-                text = f"agent {self.agent_id} was closed before it answered"
+                text = f"agent {self.agent_id} was closed before it replied"
                 self._answers.failure(message._reply_to, message, CANCELLED, text)
 
     def close(self) -> None:
@@ -932,7 +933,7 @@ class FailureReporter:
             return
         self._statistics.handlers_failed += 1
         if isinstance(error, PeerLost) and batch.reply_to is not None and batch.reply_to.closed is not None:
-            logger.info("agent %d: the requester of a stream is gone: %s", self._agent_id, error)
+            logger.info("agent %d: the caller of a stream is gone: %s", self._agent_id, error)
             return
         self._failures.raised(*describe_error(error))
         if isinstance(error, HandledElsewhere):
@@ -952,7 +953,7 @@ class FailureReporter:
         """
         self._statistics.handlers_cancelled += 1
         if batch.reply_to is None:
-            self._lose(LossCause.AGENT_CLOSED, [message], "its node left the mesh while its handler was at work")
+            self._lose(LossCause.AGENT_CLOSED, [message], "the node shut down while the handler was running")
         self._failures.given_up(message._deadline)
         self._refuse_request(message, batch.reply_to, REFUSED if work.is_refused else CANCELLED, work.reason)
 
@@ -961,16 +962,18 @@ class FailureReporter:
         deadline = message._deadline = batch.deadline
         if deadline is not None and now > deadline:
             self._failures.given_up(deadline, int(batch.is_wanted(message)))  # else it was counted when it was given up
-            self._lose(LossCause.EXPIRED, [message], "its deadline passed in its agent's mailbox")
+            self._lose(LossCause.EXPIRED, [message], "its deadline passed while it was in the agent's mailbox")
             return False
         if batch.stream_state is not None:
             message._stream_state = batch.stream_state.pop(message._number, None)
         if message._offset and not self._is_resumable:
-            self._refuse_request(message, batch.reply_to, NOT_RESUMABLE, "its handler cannot resume from an offset")
+            self._refuse_request(
+                message, batch.reply_to, NOT_RESUMABLE, "the handler cannot resume a stream from an offset"
+            )
             return False
         if (batch.cancelled is None and batch.lost is None) or batch.is_wanted(message):
             return True
-        self._lose(LossCause.CANCELLED, [message], batch.lost or "its requester no longer waits")
+        self._lose(LossCause.CANCELLED, [message], batch.lost or "the caller is no longer waiting")
         self._refuse_request(message, batch.reply_to, CANCELLED, batch.lost)
         return False
 
@@ -982,7 +985,7 @@ class FailureReporter:
             messages = list(batch.messages)
             if batch.reply_to is not None:
                 self._failures.given_up(batch.deadline, sum(map(batch.is_wanted, messages)))
-            self._lose(LossCause.EXPIRED, messages, "its ttl ran out in its agent's mailbox")
+            self._lose(LossCause.EXPIRED, messages, "its TTL expired in the agent's mailbox")
         return left
 
     def in_time(
@@ -991,7 +994,7 @@ class FailureReporter:
         """Yield the messages that have not expired by the time that they are needed."""
         for message in messages:
             if clock() > deadline:
-                self._lose(LossCause.EXPIRED, [message], "its ttl ran out before its handler could get it")
+                self._lose(LossCause.EXPIRED, [message], "its TTL expired before it reached the handler")
             else:
                 yield message
 
@@ -1012,7 +1015,7 @@ class FailureReporter:
         rest = list(batch.messages)
         reply_to = batch.reply_to
         if rest and not batch.is_durable:
-            self._lose(LossCause.AGENT_CLOSED, rest, "it waited in the mailbox of its agent, which was closed")
+            self._lose(LossCause.AGENT_CLOSED, rest, "the agent was closed while the message was in its mailbox")
         for message in rest:
             self.report_closed(message, reply_to)
         return len(rest)
@@ -1030,7 +1033,7 @@ class FailureReporter:
         return len(rest)
 
     def report_closed(self, message: ReceivedMessage, reply_to: Outbox | None) -> None:
-        text = f"agent {self._agent_id} was closed before it got to the request"
+        text = f"agent {self._agent_id} was closed before it handled the request"
         self._refuse_request(message, reply_to, UNKNOWN_AGENT, text)
 
     def _refuse_request(
@@ -1115,10 +1118,10 @@ class RunningHandlers:
             agent_id = work.message.to_agent
             return f"being handled by agent {agent_id}{'' if agent_id in self._mailboxes else ', which is closed'}"
         if self.starting is not None and self.starting.is_starting(origin, number):
-            return f"next for the handler of agent {self.starting.agent_id}"
+            return f"next in line for the handler of agent {self.starting.agent_id}"
         for batch, _ in self.waiting.among(origin, range(number, number + 1)):
             queued = self._mailboxes[batch.agent_id].backlog.load if batch.agent_id in self._mailboxes else batch.left
-            return f"in the mailbox of agent {batch.agent_id}, where {queued} messages wait"
+            return f"in the mailbox of agent {batch.agent_id} (queue length: {queued})"
         return ""
 
     async def close(self, sparing: asyncio.Task[Any] | None) -> None:
@@ -1300,8 +1303,9 @@ class Mailboxes(dict[int, Mailbox]):
             if waited_s >= STUCK_S:
                 self._stuck[agent_id] = None
                 reason = (
-                    f"agent {agent_id} runs as many handlers as it may ({mailbox.running}), and none has returned for "
-                    f"{waited_s:.0f} s while messages wait: give their work a timeout, or raise its concurrency"
+                    f"agent {agent_id} is at its concurrency limit ({mailbox.running}), and no handler has returned "
+                    f"for {waited_s:.0f} s while messages are queued: add a timeout to the handler, or raise its "
+                    "concurrency"
                 )
                 incidents.begin(IncidentKind.HANDLERS_STUCK, source=f"agent {agent_id}", reason=reason)
         for agent_id in before:

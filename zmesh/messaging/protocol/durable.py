@@ -616,7 +616,9 @@ class DurableSender:
             self.stray_answers += 1
             return None
         if last > sequence.max_sent:
-            raise ProtocolViolation("impossible_kept", f"keeps {last}, posted up to {sequence.max_sent}")
+            raise ProtocolViolation(
+                "impossible_kept", f"the receiver has stored up to {last}, but only up to {sequence.max_sent} was sent"
+            )
         return sequence
 
     def _end_acknowledged(self, sequence: OutboundSequence, last: int, spans: list[SentSpan]) -> None:
@@ -824,8 +826,11 @@ class ReceivingAgent:
 def ended_text(attempts: int, allowed: int) -> str:
     """Explain why a message that was read from the journal gets no further attempt."""
     if attempts > allowed:
-        return f"it had {attempts} attempts before this process began, which allows {allowed} (durable_attempts)"
-    return f"the process ended during attempt {attempts}"
+        return (
+            f"the message had already had {attempts} attempts before this process started, and durable_attempts is "
+            f"{allowed}"
+        )
+    return f"the process exited during attempt {attempts}"
 
 
 ATTEMPTS: Final = 10
@@ -968,7 +973,7 @@ class DurableReceiver:
         for span in spans:
             state = self.sequences[span.sequence]
             if not state.in_flight or state.in_flight[0] != span.last:
-                check(False, f"{span} was committed, and what was judged before it in its stream was not")
+                check(False, f"{span} was committed before earlier messages of its stream")
             state.in_flight.popleft()
             state.last = span.last
             self._keep(state, PendingSpan(span, may_begin=not (span.attempts or span.is_poison_candidate)))
@@ -1333,7 +1338,7 @@ class DurableReceiver:
         sequence = self.sequences.get(span.sequence)
         pending = sequence.out if sequence is not None else None
         if sequence is None or pending is None or pending.span.last != span.last:
-            raise InternalError(f"{span} has ended, and was not handed out")
+            raise InternalError(f"{span} has ended, but was never delivered")
         return sequence, pending
 
     def _take_back(self, sequence: InboundSequence, pending: PendingSpan | None = None) -> None:

@@ -85,11 +85,11 @@ def decode_tree(data: bytes) -> TreeMessage | LeaveTree:
 def _gossip_of(message: _Gossip) -> Gossip:
     published = message.published
     if not published.startswith(TREE_TOPIC):
-        raise ProtocolViolation("malformed_tree", "a frame of another topic than the broadcast's")
+        raise ProtocolViolation("malformed_tree", "a broadcast contains a frame of another topic")
     topic_frame = decode_topic_frame(memoryview(published)[len(TREE_TOPIC) :])
     count = sum(len(record_group.payloads) for record_group in topic_frame.record_groups)
     if topic_frame.first + count > MAX_NUMBER:
-        raise ProtocolViolation("malformed_tree", "numbers beyond the last")
+        raise ProtocolViolation("malformed_tree", "sequence numbers out of range")
     data = SignedFrame(published, message.signature, topic_frame)
     frame = BroadcastFrame(message.origin, topic_frame.incarnation, topic_frame.first, count, len(published), data)
     return Gossip(frame, message.hops)

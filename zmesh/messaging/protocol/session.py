@@ -41,7 +41,10 @@ class Reassembly:
         """Raise ``ProtocolViolation`` for a message above the size limit."""
         if total > self._max_message_bytes:
             self._buffer = BytesIO()
-            raise ProtocolViolation("oversize_message", f"{total} bytes announced, {self._max_message_bytes} allowed")
+            raise ProtocolViolation(
+                "oversize_message",
+                f"a message of {total} bytes was announced, but the limit is {self._max_message_bytes}",
+            )
 
     def receive(self, total: int, offset: int, chunk: bytes | memoryview) -> bytes | memoryview | None:
         """Add one chunk. Returns the payload after its last chunk, else None; a message of one chunk is not copied.
@@ -149,7 +152,7 @@ class ReceiveSession:
         """Record that handlers have taken ``size`` bytes, which can be granted as credit again."""
         self.consumed_bytes += size
         if self.consumed_bytes > self.received_bytes:
-            check(False, "more consumed than received")
+            check(False, "more was consumed than was received")
         self._unreported_bytes += size
         if self._unreported_bytes >= self._ack_bytes:
             self.ack_at = now
@@ -251,7 +254,10 @@ class SendSession:
     def receive(self, now: float, ack: int, limit: int, rewind: bool) -> tuple[DeliveryEffect, ...]:
         """Process the ack part of a frame from the peer. Raises ``ProtocolViolation`` for an impossible ack."""
         if ack > self.next_record:
-            raise ProtocolViolation("impossible_ack", f"acknowledges {ack}, sent below {self.next_record}")
+            raise ProtocolViolation(
+                "impossible_ack",
+                f"acknowledgement of record {ack}, but only records below {self.next_record} were sent",
+            )
         if limit > self.limit:
             self.limit = limit
         if ack > self.acked:
@@ -264,7 +270,9 @@ class SendSession:
                 held.popleft()
             if self.acked != ack:
                 end = held[0].first + held[0].count
-                raise ProtocolViolation("impossible_ack", f"acknowledges {ack}, inside the frame that ends at {end}")
+                raise ProtocolViolation(
+                    "impossible_ack", f"acknowledgement of record {ack}, in the middle of the frame that ends at {end}"
+                )
             self._probe_wait_s = PROBE_WAIT.first_s
             self._probe_at = now + PROBE_WAIT.first_s if held else None
         if not rewind:

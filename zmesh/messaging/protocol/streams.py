@@ -56,7 +56,9 @@ class StreamSink:
     def receive(self, size: int) -> None:
         """Count a received item. Raises ``ProtocolViolation`` if there was no credit for it."""
         if self._received_items >= self._granted.items or self._received_bytes >= self._granted.size:
-            raise ProtocolViolation("overdrawn_stream", f"item {self._received_items} came without credit")
+            raise ProtocolViolation(
+                "overdrawn_stream", f"stream item {self._received_items} arrived without flow-control credit"
+            )
         self._received_items += 1
         self._received_bytes += size
         self._held_items += 1
@@ -101,7 +103,7 @@ class StreamSource:
 
     def sent(self, size: int) -> None:
         """Count an item of ``size`` bytes that was sent. Requires ``may_send``."""
-        check(self.may_send, "a stream's item is sent without credit")
+        check(self.may_send, "a stream item was sent without flow-control credit")
         self.sent_items += 1
         self.sent_bytes += size
 

@@ -188,7 +188,7 @@ class Router:
         if excluding or (publisher is not None and publisher in left):
             left = [one for one in left if one not in excluding and one is not publisher]
         if not left:
-            raise UnknownAgent(f"no member is left in the queue {queue[1]!r} of group {queue[0]!r}")
+            raise UnknownAgent(f"queue {queue[1]!r} of group {queue[0]!r} has no members left")
         return pool.chooser.choose(
             self._punctual(pool, left) if self.slow_peers.nodes else left, Choice.LEAST_OUTSTANDING
         )
@@ -198,7 +198,9 @@ class Router:
         found = self._registry.capable(capability)
         offered = [one for one in found if self._access.may_offer(one[1], capability)]
         if not offered:
-            raise UnknownAgent(f"no active agent has the capability {capability!r} on a node that may offer it")
+            raise UnknownAgent(
+                f"no active agent has the capability {capability!r} on a node that the policy allows to serve it"
+            )
         return offered
 
     def choose_open(self, capability: Capability, from_agent: int) -> tuple[Destination, Outbox]:
@@ -311,11 +313,11 @@ class Router:
         where = f"agent {destination.agent_id} on node {destination.node_id}"
         if breaker.is_closed:
             self._broken.pop(destination, None)
-            logger.info("%s answers again: requests by capability reach it as before", where)
+            logger.info("%s has recovered: it receives load-balanced requests again", where)
         else:
             self._broken[destination] = None
             self._statistics.breakers_opened += 1
-            logger.warning("%s fails too often: requests by capability avoid it for a while", where)
+            logger.warning("%s is failing too often: load-balanced requests will avoid it for a while", where)
 
     def _catch_up(self, choice: Choice) -> None:
         if self._sending:
@@ -397,11 +399,11 @@ def _key(capability: Capability, from_agent: int) -> str:
     """The key by which RENDEZVOUS and STICKY choose. Raises ``UsageError``."""
     key = capability.key
     if type(key) is not str or capability.choice not in CHOICES:
-        raise UsageError(f"{capability!r:.200}: choice is a zmesh.Choice, and key is a text")
+        raise UsageError(f"{capability!r:.200}: choice must be a zmesh.Choice, and key must be a string")
     if not key and capability.choice == Choice.STICKY:
         return f"agent {from_agent}"
     if not key and capability.choice == Choice.RENDEZVOUS:
-        raise UsageError(f"{capability!r:.200}: RENDEZVOUS chooses by a key: give one, or another choice")
+        raise UsageError(f"{capability!r:.200}: Choice.RENDEZVOUS needs a key: pass one, or use another choice")
     return key
 
 

@@ -131,7 +131,7 @@ class Tunnel:
         """Send pings and answer calls until this connection ends. Then release it."""
         self._unanswered = 0
         self._change(is_up=True)
-        pinging = self._tasks.spawn(self._ping(tunnel, relay), "pings to a relay")
+        pinging = self._tasks.spawn(self._ping(tunnel, relay), "relay keepalive")
         try:
             with suppress(OSError, ValueError):
                 while True:
@@ -142,7 +142,9 @@ class Tunnel:
                         self._change(is_up=True, is_busy=signal.kind is SignalKind.BUSY)
                     elif self._answering + self._pipes.of_owner[self] < MAX_ANSWERS:
                         self._answering += 1
-                        self._tasks.spawn(self._answer(relay, signal.port, signal.number), "answer to a call")
+                        self._tasks.spawn(
+                            self._answer(relay, signal.port, signal.number), "accepting a relayed connection"
+                        )
         finally:
             pinging.cancel()
             release(tunnel)
@@ -151,7 +153,7 @@ class Tunnel:
     async def _ping(self, tunnel: socket.socket, relay: ControlAddress) -> None:
         """Pings are counted, and not the time, so that a pause of this process is not taken for one of the relay."""
         in_doubt = asyncio.Event()
-        checking = self._tasks.spawn(self._check(tunnel, relay, in_doubt), "check of a tunnel")
+        checking = self._tasks.spawn(self._check(tunnel, relay, in_doubt), "relay tunnel check")
         try:
             with suppress(OSError), closing(InterfaceChanges()) as changes:
                 while self._unanswered < self._pings:
@@ -211,5 +213,5 @@ async def _answers(relay: ControlAddress) -> bool:
 
 def _explained(error: OSError) -> str:
     if isinstance(error, RelayRefused):
-        return "it has too many guests" if error.reply is Reply.FULL else "it has not admitted this node"
-    return "nothing answers there" if isinstance(error, TimeoutError) else (error.strerror or str(error)).lower()
+        return "it is at its connection limit" if error.reply is Reply.FULL else "it has not admitted this node"
+    return "it is not responding" if isinstance(error, TimeoutError) else (error.strerror or str(error)).lower()

@@ -68,7 +68,7 @@ async def receive_exactly(connection: socket.socket, size: int) -> bytes:
     received = b""
     while len(received) < size:
         if not (more := await loop.sock_recv(connection, size - len(received))):
-            raise ConnectionResetError("the other side has hung up")
+            raise ConnectionResetError("the peer closed the connection")
         received += more
     return received
 
@@ -76,7 +76,7 @@ async def receive_exactly(connection: socket.socket, size: int) -> bytes:
 def send_now(connection: socket.socket, data: bytes) -> None:
     """Send a few bytes without blocking. Raises ``OSError``, also if the socket's buffer is full."""
     if connection.send(data) < len(data):
-        raise BlockingIOError("the other side does not read")
+        raise BlockingIOError("the peer is not reading")
 
 
 async def accept_all(listener: socket.socket, take: Callable[[socket.socket, str], Awaitable[None] | None]) -> None:

@@ -84,7 +84,7 @@ class PortForwards:
             release(connection)
         else:
             forward.calling += 1
-            self._tasks.spawn(self._join(forward, connection), "call through a relay")
+            self._tasks.spawn(self._join(forward, connection), "connection through a relay")
 
     async def _join(self, forward: _PortForward, connection: socket.socket) -> None:
         try:

@@ -56,7 +56,7 @@ class RelayRefused(ConnectionRefusedError):
     """A relay has not granted a request."""
 
     def __init__(self, reply: Reply) -> None:
-        super().__init__(f"the relay has answered {reply.name}")
+        super().__init__(f"the relay replied {reply.name}")
         self.reply = reply
 
 
@@ -119,7 +119,7 @@ class RelayServer:
             raise self._full(f"{limits.pipes} connections")
         for each in names:
             if self._pipes.of_owner[each] + self._pending_by_name[each] >= limits.pipes_of_member:
-                raise self._full(f"{limits.pipes_of_member} connections of {each}")
+                raise self._full(f"{limits.pipes_of_member} connections for {each}")
         number = next(self._numbers)
         answer = self._pipes.loop.create_future()
         self._pending_calls[number] = relayed, answer
@@ -140,7 +140,10 @@ class RelayServer:
             self._pending_by_name -= names
 
     def _full(self, what: str) -> RelayRefused:
-        reason = f"this node relays for no more than {what}, and refuses further ones: let another member relay too"
+        reason = (
+            f"this relay is at its limit of {what}, and is refusing new connections: enable relaying on another node "
+            "too"
+        )
         self._incidents.report(IncidentKind.RELAY_FULL, source=what, reason=reason)
         return RelayRefused(Reply.FULL)
 

@@ -159,7 +159,7 @@ class RelayThread:
     async def call(self, host: str, port: int) -> socket.socket:
         """Implements ``Proxy``."""
         called: Future[socket.socket] = Future()
-        self._soon(lambda: self._tasks.spawn(self._call_for(called, host, port), "call through a relay"))
+        self._soon(lambda: self._tasks.spawn(self._call_for(called, host, port), "connection through a relay"))
         try:
             return await asyncio.wrap_future(called)
         except asyncio.CancelledError:
@@ -228,7 +228,7 @@ class RelayThread:
     def find_relay(self, relay: str, offset: int) -> ControlAddress:
         route = self._route_to(relay)
         if route is None or route.path.relay or route.port - 1 + offset > 65_535:
-            raise ConnectionAbortedError("this node cannot dial it")
+            raise ConnectionAbortedError("this node has no direct route to the target")
         return replace(route, port=route.port - 1 + offset)
 
     async def take_call(self, connection: socket.socket, port: int, tunnel: Tunnel) -> None:

@@ -298,9 +298,9 @@ async def test_the_limit_of_what_waits_is_reported(home: Path) -> None:
         network = await mesh.node("a", durable_limit_bytes=1000)
         seven = await network.register_agent(7)
         await seven.send(9, bytes(900), durable=True)
-        with pytest.raises(zmesh.JournalError, match=r"900 bytes of durable messages wait.*1000"):
+        with pytest.raises(zmesh.JournalError, match=r"outbox is full \(900 bytes.*1000"):
             await seven.send(9, bytes(200), durable=True)
-        with pytest.raises(zmesh.MessageTooLarge, match="the limit of a durable message is 1048576"):
+        with pytest.raises(zmesh.MessageTooLarge, match="the limit for durable messages is 1048576"):
             await seven.send(9, bytes(1048577), durable=True)
 
 
@@ -316,7 +316,7 @@ async def test_a_journal_that_cannot_be_opened_is_reported_and_the_node_continue
         assert (await read(nine, 1))[0].payload == b"as ever"
         receipt = await seven.send(9, b"x")
         for wait in (receipt.delivered, receipt.handled):
-            with pytest.raises(zmesh.UsageError, match="timeout_s='soon' must be a number of seconds"):
+            with pytest.raises(zmesh.UsageError, match="timeout_s='soon' must be a non-negative number of seconds"):
                 await wait("soon")
 
 

@@ -85,7 +85,7 @@ async def test_without_once_it_has_it_again_and_a_message_that_always_kills_is_a
         assert noted(database) == [1, 1, 1]
         process = Child("blunder", home, a, database)
         try:
-            with pytest.raises(zmesh.MessageFailed, match=r"handler_error.*the process ended during attempt 2"):
+            with pytest.raises(zmesh.MessageFailed, match=r"handler_error.*the process exited during attempt 2"):
                 await receipt.handled(PATIENCE_S)
             await asyncio.to_thread(process.leave)  # the sender is notified before the dead letter is on the disk
         finally:

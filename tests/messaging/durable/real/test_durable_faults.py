@@ -314,7 +314,7 @@ async def test_a_receiver_whose_disk_is_full_takes_them_when_there_is_space(home
         # That incident can be about deleting the first message, before any of the others has failed to be stored.
         told = ""
         async with asyncio.timeout(PATIENCE_S):
-            while "stored here now: " not in told:
+            while "stored on this node right now: " not in told:
                 told = str(await a.why(receipts[-1].message_id))
         assert not all(receipt.is_delivered for receipt in receipts), "what is not stored is not acknowledged"
         ballast.unlink()

@@ -45,7 +45,7 @@ async def test_who_has_joined_gets_what_is_published_from_then_on_and_who_has_le
             receipt = await publisher.publish(GROUP, b"%d" % number, durable=True)
             await receipt.handled(PATIENCE_S)
         await asyncio.gather(nine.leave_group("*"), ten.close())
-        with pytest.raises(zmesh.UnknownAgent, match="nobody else is in group 'jobs'"):
+        with pytest.raises(zmesh.UnknownAgent, match="group 'jobs': it has no other"):
             await publisher.publish(GROUP, b"to nobody", durable=True)
     assert sorted(heard) == [
         *((8, b"%d" % number) for number in range(3)),
@@ -141,7 +141,7 @@ async def test_what_a_node_has_lost_with_its_disk_is_sent_again(home: Path) -> N
             receipt = await seven.send(zmesh.Capability("sum"), b"%d" % number, durable=True)
             await receipt.delivered(PATIENCE_S)
         explanation = str(await a.why(receipt.message_id))
-        assert "in this journal, for agent 9, not handed out yet" in explanation
+        assert "in this journal, for agent 9, no delivery attempt yet" in explanation
         assert "this journal keeps a copy until it is handled" in explanation
         await b.leave_network()
         (home / "default" / "nodes" / "b" / "messages.sqlite").unlink()
@@ -194,7 +194,7 @@ async def test_a_member_whose_node_ignores_the_policy_counts_as_nobody(home):
         await a.apply_policy(POLICY)
         node_of(b).access.install(None)
         await member.join_group("secrets")
-        with pytest.raises(zmesh.UnknownAgent, match="may hear it"):
+        with pytest.raises(zmesh.UnknownAgent, match="no other authorized subscriber"):
             await publisher.publish("secrets", b"", durable=True)
 
 

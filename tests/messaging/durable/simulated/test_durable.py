@@ -129,7 +129,7 @@ def test_a_client_has_no_disk() -> None:
         config = zmesh.NetworkConfig(mesh="simulated", client=True)
         async with zmesh.AgentNetwork(config, place.planes) as network:
             agent = await network.register_agent(1)
-            with pytest.raises(zmesh.JournalError, match="no disk"):
+            with pytest.raises(zmesh.JournalError, match="need a data directory"):
                 await agent.send(2, b"x", durable=True)
 
     simulation = Simulation(0)

@@ -259,7 +259,7 @@ def test_what_was_taken_from_a_node_that_was_cut_off_is_reported_as_it_ended(is_
     states = {(each.state, each.cause) for each in said}
     assert states == {("handled", "") if is_done else ("failed", "dead_letter")}
     accounts = [account for each in said for account in each.accounts]
-    assert any("was then given to another agent" in account.detail for account in accounts)
+    assert any("then reassigned to another agent" in account.detail for account in accounts)
     assert is_done or all(account.state != "handled" for account in accounts)
 
 

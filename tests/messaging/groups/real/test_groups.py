@@ -99,7 +99,7 @@ async def test_a_broadcast_has_up_to_a_mebibyte(home: Path, size: int) -> None:
             await (await sent).delivered(PATIENCE_S)
             (message,) = await read(listener, 1)
             assert len(message.payload) == size
-        with pytest.raises(zmesh.MessageTooLarge, match="1048577 bytes: a broadcast holds at most 1048576"):
+        with pytest.raises(zmesh.MessageTooLarge, match="1048577 bytes, but a broadcast can have at most 1048576"):
             await publisher.broadcast(bytes(MIB + 1))
 
 

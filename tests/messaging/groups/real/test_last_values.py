@@ -228,11 +228,11 @@ async def test_wrong_wishes_are_told(home: Path) -> None:
             await agent.join_group("log", last=5, last_values=True)
         with pytest.raises(zmesh.UsageError, match="a key is text of 1 to 200 bytes"):
             await agent.publish("log", b"", key="k" * 201)
-        with pytest.raises(zmesh.ConfigurationError, match="last=0 of a Retention is not an integer from 1"):
+        with pytest.raises(zmesh.ConfigurationError, match="Retention: last=0 must be an integer from 1"):
             zmesh.Retention(last=0)
         with pytest.raises(zmesh.UsageError, match="is no name for a group"):
             a.retain("log..x")
-        with pytest.raises(zmesh.UsageError, match="retention is a"):
+        with pytest.raises(zmesh.UsageError, match="retention must be a"):
             a.retain("log", 5)
         await agent.publish("log", b"")
 

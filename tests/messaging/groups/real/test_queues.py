@@ -299,5 +299,5 @@ async def test_a_publisher_that_has_left_is_not_told_that_its_message_was_handle
         receipt = await (await a.register_agent(7)).publish(GROUP, b"work")
         await receipt.delivered(PATIENCE_S)
         await a.leave_network()
-        with pytest.raises(zmesh.PeerLost, match="before it heard"):
+        with pytest.raises(zmesh.PeerLost, match="before the message was confirmed"):
             await receipt.handled(PATIENCE_S)

@@ -67,7 +67,7 @@ async def test_a_node_of_an_earlier_version_is_in_the_same_group(tmp_path: Path,
             await camera.publish("camera", b"burst")
             assert [await asyncio.to_thread(process.stdout.readline) for _ in range(2)][1] == b"burst 1\n"
             (loss,) = [loss for loss in a.losses() if loss.cause == "too_large"]
-            assert "node old runs an earlier version" in loss.detail
+            assert "node old runs an older version" in loss.detail
             await until(lambda: a.statistics().lost_superseded >= 99, "all but the newest are dropped")
             assert [message.payload for message in await read(subscriber, 3)].count(b"99") == 1
         finally:

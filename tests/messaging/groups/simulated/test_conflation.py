@@ -218,7 +218,7 @@ async def test_a_conflating_subscriber_gets_last_values_and_can_change_its_way_a
     await b.call(agent.leave_group, "camera")
     await a.call(film, mesh, camera, 2)
     assert (eye.numbers, superseded(a, b)) == ([2, 0, 1, 2, 3], 0)
-    with pytest.raises(zmesh.UsageError, match="a queue gets every message"):
+    with pytest.raises(zmesh.UsageError, match="a queue group receives every message"):
         await b.call(agent.join_group, "camera", newest=True, queue="workers")
 
 

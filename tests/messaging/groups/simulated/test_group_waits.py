@@ -92,7 +92,7 @@ async def test_a_publisher_that_does_not_answer_is_waited_for_no_longer_than_so(
     await publish(publisher, "log", ("", b"live"))
     await joining
     await until(lambda: ear.heard == [b"live"], "what is live comes all the same")
-    assert "does not say what it retains" in caplog.text
+    assert "did not report its retained messages" in caplog.text
 
 
 # -- many names --------------------------------------------------------------------------------------------------------
@@ -105,7 +105,7 @@ async def test_there_are_limits_to_names_and_to_patterns(mesh: SimulatedMesh, mo
     agent = await a.register_agent(1)
     await member(b, 2, "1", "2", "3")
     await publish_names(agent, "1", "2", "3", "1")
-    with pytest.raises(zmesh.UsageError, match="publishes to at most 3 groups"):
+    with pytest.raises(zmesh.UsageError, match="publish to at most 3 groups"):
         await agent.publish("4", b"")
     publisher = groups_at(a).publisher
     for number in range(MAX_PATTERNS_PER_NODE + 5):

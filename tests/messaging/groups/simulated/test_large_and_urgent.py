@@ -50,7 +50,7 @@ async def test_a_node_that_takes_no_such_message_is_told_of_the_gap_and_gets_the
     await a.call(receipts[-1].delivered, 0.1)
     assert got == [b"1", 1, 1, b"2"]
     assert a.statistics.lost_too_large == b.statistics.lost_topic_gap == 2
-    assert "node b runs with max_message_bytes=1048576" in a.incidents("oversize_message")[0]
+    assert "node b has max_message_bytes=1048576" in a.incidents("oversize_message")[0]
 
 
 @directed

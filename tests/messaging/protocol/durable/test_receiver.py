@@ -193,7 +193,7 @@ def test_messages_checked_after_a_failed_one_are_undone_with_it(machine: Durable
         check_new(machine, number, number - 1)
     machine.stored(0.0, [row(1)])
     machine.undo(0.0, [row(2)])
-    with pytest.raises(InternalError, match="what was judged before it"):
+    with pytest.raises(InternalError, match="before earlier messages"):
         machine.stored(0.0, [row(3)])
     machine.undo(0.0, [row(3)])
     assert check_new(machine, 2, 1) == "new"
@@ -255,9 +255,9 @@ def test_a_message_stays_delivered_when_its_agent_goes_away(machine: DurableRece
 
 def test_a_message_that_was_not_delivered_cannot_end(machine: DurableReceiver) -> None:
     keep(machine, row(1))
-    with pytest.raises(InternalError, match="not handed out"):
+    with pytest.raises(InternalError, match="never delivered"):
         machine.handled(0.0, row(1), 1)
-    with pytest.raises(InternalError, match="not handed out"):
+    with pytest.raises(InternalError, match="never delivered"):
         machine.failed(0.0, row(1), "error")
 
 
@@ -492,7 +492,7 @@ def test_a_message_tried_more_often_than_allowed_now_is_a_dead_letter() -> None:
     tried = row(8, attempts=5)
     (bury,) = DurableReceiver(random.Random(1), 3).restore(0.0, {SEQUENCE: 9}, [tried])
     assert bury == MakeDeadLetter(
-        tried, "it had 5 attempts before this process began, which allows 3 (durable_attempts)", 5
+        tried, "the message had already had 5 attempts before this process started, and durable_attempts is 3", 5
     )
 
 
@@ -500,7 +500,7 @@ def test_a_message_that_has_killed_its_process_ten_times_is_a_dead_letter(machin
     deadly = row(8, attempts=ATTEMPTS)
     machine.serve(0.0, AGENT, 1)
     effects = machine.restore(0.0, {SEQUENCE: 9}, [deadly, row(9)])
-    assert effects == (MakeDeadLetter(deadly, "the process ended during attempt 10", 10), DeliverSpan(row(9), 1, True))
+    assert effects == (MakeDeadLetter(deadly, "the process exited during attempt 10", 10), DeliverSpan(row(9), 1, True))
 
 
 def test_a_message_that_expired_while_the_process_was_down_is_dropped(machine: DurableReceiver) -> None:

@@ -52,7 +52,7 @@ def test_an_old_ack_is_ignored(session: SendSession) -> None:
 @pytest.mark.parametrize("ack", [5, 6, 1 << 63])
 def test_an_ack_of_what_was_never_sent_is_refused(session: SendSession, ack: int) -> None:
     commit(session, 3)
-    with pytest.raises(ProtocolViolation, match="acknowledges") as refused:
+    with pytest.raises(ProtocolViolation, match="acknowledgement of record") as refused:
         session.receive(0.0, ack, 0, False)
     assert refused.value.reason == "impossible_ack"
     assert session.acked == 1
@@ -62,7 +62,7 @@ def test_an_ack_of_what_was_never_sent_is_refused(session: SendSession, ack: int
 def test_an_ack_inside_a_frame_is_refused_and_leaves_a_session_that_works(session: SendSession) -> None:
     commit(session, 2)
     second = commit(session, 3)
-    with pytest.raises(ProtocolViolation, match="inside the frame") as refused:
+    with pytest.raises(ProtocolViolation, match="in the middle of the frame") as refused:
         session.receive(0.0, 4, 0, False)
     assert refused.value.reason == "impossible_ack"
     assert (session.acked, list(session.held)) == (3, [second])

@@ -195,7 +195,7 @@ def test_an_item_of_any_size_may_be_begun_within_the_limit() -> None:
 
 
 def test_what_is_sent_without_credit_is_a_bug_of_ours() -> None:
-    with pytest.raises(InternalError, match="without credit"):
+    with pytest.raises(InternalError, match="without flow-control credit"):
         StreamSource().sent(1)
 
 

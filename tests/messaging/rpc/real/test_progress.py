@@ -25,9 +25,7 @@ async def test_a_handler_that_is_stopped_is_not_waited_for(home: Path, how: str)
             asked = asyncio.create_task(seven.request(9, b"60000", idle_timeout_s=0.5))
             if how == "stopped":
                 child.signal(signal.SIGSTOP)
-            with pytest.raises(
-                zmesh.RequestTimeout, match=r"agent 9 was silent for 0\.5 s: no answer, and no sign of work"
-            ):
+            with pytest.raises(zmesh.RequestTimeout, match=r"agent 9 sent no reply and no progress for 0\.5 s"):
                 await asked
             assert a.statistics().requests_timed_out == 1
 

@@ -271,7 +271,7 @@ async def answers_with_a_text(message: zmesh.AgentMessage) -> str:
         (raises_before_it_waits, 'raise Unlucky("thirteen")'),
         (raises_after_it_waited, 'raise Unlucky("thirteen")'),
         (yields_and_raises, 'raise Unlucky("thirteen")'),
-        (answers_with_a_text, "TypeError: a handler returns bytes or None, not str"),
+        (answers_with_a_text, "TypeError: a handler must return bytes or None, not str"),
     ],
 )
 @in_loop
@@ -323,7 +323,7 @@ async def test_an_error_whose_text_raises_is_told_all_the_same(home: Path) -> No
 async def test_a_handler_that_returns_something_else_than_bytes_is_told(home: Path) -> None:
     async with Mesh(home) as mesh:
         seven, _ = await agents(*await mesh.pair(), b_handler=lambda message: "text")
-        with pytest.raises(zmesh.HandlerFailed, match="TypeError: a handler returns bytes or None, not str"):
+        with pytest.raises(zmesh.HandlerFailed, match="TypeError: a handler must return bytes or None, not str"):
             await seven.request(9, b"")
 
 
@@ -354,7 +354,7 @@ async def test_an_answer_that_is_too_large_is_told(home: Path) -> None:
         seven, _ = await agents(a, b, b_handler=lambda message: bytes(int(message.payload)))
         local = await b.register_agent(8)
         for asker in (seven, local):
-            with pytest.raises(zmesh.HandlerFailed, match="MessageTooLarge: the answer has 100001 bytes"):
+            with pytest.raises(zmesh.HandlerFailed, match="MessageTooLarge: the reply has 100001 bytes"):
                 await asker.request(9, b"100001")
             assert len((await asker.request(9, b"100000")).payload) == 100_000
         assert a.statistics().connections_cut == 0
@@ -639,12 +639,12 @@ async def test_a_request_to_an_agent_that_closes_is_answered(home: Path) -> None
         asked = asyncio.create_task(seven.request(9, b"", timeout_s=PATIENCE_S))
         await until(lambda: b.statistics().messages_delivered == 1, "the request is there")
         await nine.close()
-        with pytest.raises(zmesh.UnknownAgent, match="agent 9 was closed before it got to the request"):
+        with pytest.raises(zmesh.UnknownAgent, match="agent 9 was closed before it handled the request"):
             await asked
         ten = await b.register_agent(10)
         await a.registry.wait_for_agent(10, PATIENCE_S)
         asked = asyncio.create_task(seven.request(10, b"", timeout_s=PATIENCE_S))
         await read(ten, 1)
         await ten.close()
-        with pytest.raises(zmesh.HandlerFailed, match="agent 10 was closed before it answered"):
+        with pytest.raises(zmesh.HandlerFailed, match="agent 10 was closed before it replied"):
             await asked

@@ -107,5 +107,5 @@ async def test_where_nobody_is_left_it_is_told_what_has_happened(home: Path) -> 
         asking = asyncio.ensure_future(anext(listener.stream(TELL, idempotent=True)))
         await until(lambda: inspect_node(b).mailboxes[9].queued, "it has the request")
         await reader.close()
-        with pytest.raises(zmesh.UnknownAgent, match="was closed before it got to the request"):
+        with pytest.raises(zmesh.UnknownAgent, match="was closed before it handled the request"):
             await asking

@@ -60,7 +60,7 @@ async def test_a_message_that_would_begin_a_stream_nobody_hears_is_a_failure_of_
         for number, handler in enumerate((counting, Endless()), 1):
             await b.register_agent(number, handler=handler)
             await a.registry.wait_for_agent(number, PATIENCE_S)
-            with pytest.raises(zmesh.MessageFailed, match=r"TypeError.*that is for agent\.stream"):
+            with pytest.raises(zmesh.MessageFailed, match=r"TypeError.*generators are only for agent\.stream"):
                 await (await seven.send(number, b"1")).handled(PATIENCE_S)
             assert b.statistics().lost_handler_error == number
 
@@ -123,7 +123,9 @@ async def test_one_answer_is_a_stream_of_one_and_a_stream_is_one_answer_in_piece
         await b.register_agent(10, ["counts"], handler=counting)
         await a.registry.wait_for_agent(10, PATIENCE_S)
         assert (await seven.request(10, b"3")).payload == b"012"
-        with pytest.raises(zmesh.HandlerFailed, match=r"MessageTooLarge: .* one by one, with agent\.stream"):
+        with pytest.raises(
+            zmesh.HandlerFailed, match=r"MessageTooLarge: .* use agent\.stream to receive its items one by one"
+        ):
             await seven.request(10, b"30000")
         assert await items_of(seven.stream(zmesh.Capability("counts"), b"2")) == [b"0", b"1"]
         with pytest.raises(zmesh.UnknownAgent):
@@ -300,7 +302,7 @@ async def test_an_error_comes_after_the_items_before_it(home: Path) -> None:
 
     async with Mesh(home) as mesh:
         seven, _ = await agents(*await mesh.pair(), b_handler=fails)
-        complaints = {b"": "ValueError: no more", b"x": "TypeError: a stream's items are bytes, not str"}
+        complaints = {b"": "ValueError: no more", b"x": "TypeError: stream items must be bytes, not str"}
         for payload, complaint in complaints.items():
             stream = seven.stream(9, payload)
             assert [await anext(stream), await anext(stream)] == [b"1", b"2"]
@@ -382,7 +384,7 @@ async def test_a_stream_continues_where_its_node_was_killed(home: Path, kind: st
         else:
             assert came == list(range(len(came)))
             assert error is not None
-            assert f"cannot resume from an offset; {len(came)} items had arrived" in error
+            assert f"cannot resume a stream from an offset; {len(came)} items had arrived" in error
 
 
 @pytest.mark.slow
