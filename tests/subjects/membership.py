@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar, Final
 
@@ -9,6 +10,7 @@ from msgspec.structs import replace
 
 from zmesh.base.config import MembershipSettings
 from zmesh.base.records import Accusation, Alive, Contact, Left, MemberEventKind, Removal
+from zmesh.registry.protocol.codec import encode_record
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import (
     BumpIncarnation,
@@ -30,13 +32,14 @@ from zmesh.registry.protocol.messages import (
     SendToAll,
     SendToNode,
     SuspectQuery,
+    SuspicionNotice,
     ViewNotice,
     ViewRequest,
     ViewUpdate,
 )
 from zmesh.registry.protocol.ruling_gossip import RulingKeeper
-from zmesh.registry.protocol.view import ViewStore
-from zmesh.testing.environment import SimulatedSignatures, SimulatedSigner
+from zmesh.registry.protocol.view import NodeKind, ViewStore
+from zmesh.testing.environment import SimulatedSignatures, SimulatedSigner, make_record
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
 from zmesh.testing.world import Checker, Host, MachineProcess, World
 
@@ -110,6 +113,7 @@ _SIZES: Final[dict[type, Callable[[Any], int]]] = {
     Hello: lambda hello: FRAME + _alive(hello.alive) + WIDE + NARROW,
     Proposal: lambda proposal: FRAME + NARROW + ARRAY + sum(map(_statement, proposal.statements)),
     SuspectQuery: _claim,
+    SuspicionNotice: lambda notice: FRAME + _text(notice.node_id),
     Refutation: _claim,
     ViewNotice: lambda _: FRAME + WIDE + NARROW,
     ViewRequest: lambda pull: FRAME + WIDE + (NARROW if pull.alive is None else _alive(pull.alive)),
@@ -157,10 +161,23 @@ class MembershipMesh:
         self.certificate_of: Callable[[str], bytes] = lambda node_id: self.certificate
         self.rulings_of: Callable[[Host], RulingKeeper | None] = lambda host: None
         self.record_of: Callable[[str], bytes] = lambda node_id: b"the record of " + node_id.encode()
+        self.machine_of: Callable[[str], str] = lambda node_id: ""  # each node has a machine of its own
         self.verify_s = 0.0  # what checking one statement of life costs a process; 0.0: nothing
         self.size_of: Callable[[Any], int] = frame_bytes
         self.told: list[tuple[float, str, NotifyMember]] = []  # true time, the node that reported, what
         self.reports: list[tuple[str, ReportIncident]] = []
+
+    def place(self, layout: Mapping[str, tuple[str, NodeKind]]) -> None:
+        """Give each node its machine and its kind. Otherwise all act as earlier versions, whose records say neither."""
+
+        def record_of(node_id: str) -> bytes:
+            kind = layout[node_id][1]
+            record = make_record(node_id, 0, "host")
+            is_sparse = kind is not NodeKind.EARLIER
+            return encode_record(replace(record, client=kind is NodeKind.CLIENT, sparse_heartbeats=is_sparse))
+
+        self.record_of = record_of
+        self.machine_of = lambda node_id: layout[node_id][0]
 
     def add(self, name: str, seeds: Sequence[str] = (), *, identity: str | None = None) -> Host:
         """A node, not started. ``seeds`` are addresses."""
@@ -225,7 +242,7 @@ class MembershipProcess(MachineProcess):
         self.mesh = mesh
         self.node_id = host.identity
         self.incarnation = host.new_incarnation()
-        contact = Contact(self.node_id, self.incarnation, (host.address,), MESH_PORT, "")
+        contact = Contact(self.node_id, self.incarnation, (host.address,), MESH_PORT, mesh.machine_of(self.node_id))
         own = Alive(contact, 0, 1, b"", mesh.certificate_of(self.node_id))
         signer = mesh.signer(self.node_id)
         record = mesh.record_of(self.node_id)
@@ -437,13 +454,43 @@ class MembershipSubject(Subject):
         """Start all nodes at once, as a script does."""
         self.mesh = MembershipMesh(self.world, self.timings, machine_class=self.machine_class)
         names = names_of(self.scenario.nodes)
+        self.place(names)
         for name in names:
             self.mesh.start(name, names[:1] if name != names[0] else names[1:2])
         self.world.watch(FalseRemovals(self.world))
 
+    def place(self, names: Sequence[str]) -> None:
+        """Decide the nodes' machines and kinds."""
+
     def complaints(self) -> list[str]:
         """The nodes whose view is not exactly the running nodes."""
         return self.mesh.complaints()
+
+
+def _update_in_place(world: World, fault: Fault) -> None:
+    """A new version of the same record, which still says what kind of node it is."""
+    host = world.hosts[fault.hosts[0]]
+    if isinstance(host.process, MembershipProcess):
+        host.call(host.process.update, host.process.mesh.record_of(host.identity))
+
+
+class MachinesMembershipSubject(MembershipSubject):
+    """Servers, clients and earlier versions on up to eight machines. With some seeds, the view is wide at times."""
+
+    kinds: ClassVar[Mapping[str, Begin]] = {**MembershipSubject.kinds, "update": _update_in_place}
+    settings: ClassVar[Settings] = replace(
+        MembershipSubject.settings, subject="membership-machines", nodes=12, settle_s=60.0
+    )
+
+    def place(self, names: Sequence[str]) -> None:
+        chance = random.Random(self.scenario.seed)
+        machines = chance.randint(1, 8)
+        kinds = chance.choices(list(NodeKind), (6, chance.choice((0, 3, 12)), chance.choice((0, 0, 2))), k=len(names))
+        near_size = chance.choice((32, 32, 32, len(names) - 1))
+        self.mesh = MembershipMesh(self.world, replace(self.timings, near_size=near_size))
+        self.mesh.place(
+            {name: (f"m{chance.randrange(machines)}", kind) for name, kind in zip(names, kinds, strict=True)}
+        )
 
 
 class WideMembershipSubject(MembershipSubject):

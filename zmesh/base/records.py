@@ -155,6 +155,7 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     # As a member of the strong store: the other members that it reaches only through a relay.
     relayed_members: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()
     strong_group: Annotated[bytes, Meta(max_length=64)] = b""  # the id of its Raft group, if a recovery created that
+    sparse_heartbeats: bool = False  # it exchanges heartbeats with few of its neighbours, and polls the others
 
     def changed(self, **changes: Unpack[RecordChanges]) -> NodeRecord:
         """The next version, with these changes."""

@@ -59,6 +59,7 @@ def assert_holds(subject_class: type[Subject], seed: int | Scenario) -> Outcome:
 # zmesh's own subjects are part of its tests: they exist in a checkout, not in an installed package.
 SUBJECTS: Final = {
     "membership": "tests.subjects.membership:MembershipSubject",
+    "membership-machines": "tests.subjects.membership:MachinesMembershipSubject",
     "membership-wide": "tests.subjects.membership:WideMembershipSubject",
     "delivery": "tests.subjects.delivery:DeliverySubject",
     "broadcast": "tests.subjects.broadcast:BroadcastSubject",

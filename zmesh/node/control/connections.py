@@ -458,7 +458,7 @@ class Resolver:
 
 # -- routes ------------------------------------------------------------------------------------------------------------
 
-IDLE_S: Final = 30.0  # idle time after which a connection is closed; neighbours send every second
+IDLE_S: Final = 30.0  # idle time after which a connection is closed
 MAX_WAITING: Final = 64  # frames for one node
 MAX_WAITERS: Final = 256  # nodes with waiting frames
 MAX_MACHINES: Final = 1024  # whose answering address is remembered
@@ -644,12 +644,15 @@ class PeerRoutes:
             self._rivals.discard(key)
             self.forget(key)
 
-    def close_idle(self, timeout_scale: float = 1.0) -> None:
-        """Close idle connections. ``timeout_scale``: see ``timeout_scale_of``."""
+    def close_idle(self, timeout_scale: float = 1.0, is_needed: Callable[[str], bool] = lambda _: False) -> None:
+        """Close idle connections, except to the nodes that ``is_needed`` names. See ``timeout_scale_of``."""
         before = self._clock() - IDLE_S * timeout_scale
         for key in [key for key, at in self._sent_at.items() if at < before]:
-            del self._sent_at[key]
-            self.open_links.close(key)
+            if is_needed(key):
+                self._sent_at[key] = self._clock()
+            else:
+                del self._sent_at[key]
+                self.open_links.close(key)
 
     def failed(self, node_id: str) -> Contact | None:
         """Drop the frames for a node that answered at no address: they would be outdated later.

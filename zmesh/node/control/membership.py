@@ -191,12 +191,15 @@ class MembershipDriver:
         For a member that only other nodes watch, it is the time at which a neighbour last reported the same view as
         ours, which contains the member.
         """
-        # A view is replaced, never changed. It only caches its neighbours, which is harmless to other threads.
         heard_ms = self.heard_ms.get(node_id)
-        view = self.machine.view
-        if node_id in view.members and node_id not in view.neighbours(self.record.node_id):
+        if node_id not in self.machine.view.members:  # a view is replaced, never changed
+            return heard_ms
+        since = self.machine.silent_since(node_id)
+        if since is None:
             return max(heard_ms or 0, self._confirmed_ms) or None
-        return heard_ms
+        # Until this node began to monitor it, the other observers vouched for it.
+        since_ms = now_ms() - round(1000 * (self._clock() - since))
+        return heard_ms and max(heard_ms, min(since_ms, self._confirmed_ms))
 
     def awaited(self) -> set[str]:
         """See ``ControlPlaneApi.awaited``. Safe on any thread."""
@@ -260,7 +263,8 @@ class MembershipDriver:
             self._do(effects)
 
     def _record_heartbeat(self, sender: str, heartbeat: Heartbeat) -> None:
-        self.plane_state.loads[sender] = heartbeat.loads
+        if not heartbeat.wants_answer:  # a poll has no loads
+            self.plane_state.loads[sender] = heartbeat.loads
         if heartbeat.digest == self.machine.view.digest:
             self._confirmed_ms = self.heard_ms[sender]
         if heartbeat.wants_answer:
@@ -318,6 +322,10 @@ class MembershipDriver:
             self._report_data_traffic()
             self._do(self.machine.handle_timeout(self._clock()))
 
+    def loads_appeared(self) -> None:
+        """Report the loads soon, although an idle node may send its heartbeats rarely."""
+        self._do(self.machine.hurry(self._clock()))
+
     def _report_data_traffic(self) -> None:
         """Report to the protocol which nodes the data plane has heard, before it suspects any."""
         plane_state = self.plane_state
@@ -345,7 +353,7 @@ class MembershipDriver:
                 self.needs_reconcile = True
                 self._routes.find(alive.contact, is_member=True)
             self._notices.settle(alive.node_id)
-        self._routes.close_idle(self.machine.state.settings.timeout_scale)
+        self._routes.close_idle(self.machine.state.settings.timeout_scale, self.machine.needs_connection)
         self._one_way.reconcile(now, view.members)
         for node_id in [node_id for node_id, at in self.strangers.items() if now - at >= self._forget_after_s]:
             del self.strangers[node_id]

@@ -4,17 +4,29 @@ As in Lifeguard, an observer doubts itself first: it waits longer the more often
 of its neighbours fall silent at once. Unlike Lifeguard, it also probes the neighbour's port: a bare TCP connection
 distinguishes a stopped process from one that has ended and from a dead machine, which no message to the process can.
 The times are in ``zmesh/base/config.py``.
+
+Most neighbours in a small view send no heartbeats (``monitoring.py``). They are *monitored* only while there is a
+reason, and then by *polls*: heartbeats that ask for an answer.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from math import nextafter
 from typing import Final
 
-from zmesh.base.config import HeartbeatTimings
+from zmesh.base.config import HeartbeatTimings, MembershipSettings
 from zmesh.base.records import AccusationReason, Alive, Contact, Left, MemberEventKind
-from zmesh.registry.protocol.messages import Heartbeat, NotifyMember, ProbeOutcome, ProbePort
-from zmesh.registry.protocol.view import MembershipState
+from zmesh.registry.protocol.messages import (
+    Heartbeat,
+    NotifyMember,
+    ProbeOutcome,
+    ProbePort,
+    Refutation,
+    SuspicionNotice,
+)
+from zmesh.registry.protocol.monitoring import Watch, local_timings, machine_key, plan_watches
+from zmesh.registry.protocol.view import MembershipState, NodeKind
 from zmesh.registry.protocol.view_change import Proposals
 
 WINDOW: Final = 20  # heartbeats over which losses are counted
@@ -23,15 +35,21 @@ RECENT: Final = 8  # heartbeats; if two of them are lost, the detector waits lon
 LOSSY_SHARE: Final = 0.5  # at or above this share of lost heartbeats, the neighbour is accused as lossy
 NONE_YET: Final = -3  # no heartbeat follows this number: those that ask for an answer have -1
 FOREVER: Final = float("inf")
+DEFAULT_TIMINGS: Final = MembershipSettings().near
+HEARTBEATS: Final = (Watch.FAST, Watch.SLOW)
 
 
 class Neighbour:
     """This node's own observation of one neighbour."""
 
     __slots__ = (
+        "alerted_at",
         "alive",
         "ask_at",
+        "asked_by",
+        "counts_losses",
         "first",
+        "has_answered",
         "has_left",
         "heard_at",
         "is_accused",
@@ -39,15 +57,29 @@ class Neighbour:
         "is_lossy",
         "is_reported",
         "is_suspect",
+        "kind",
         "lost",
+        "monitored_until",
         "number",
         "older_heard_at",
+        "poll_at",
         "probe",
         "rulings",
+        "timings",
+        "watch",
     )
 
-    def __init__(self, alive: Alive, now: float) -> None:
+    def __init__(self, alive: Alive, now: float, timings: HeartbeatTimings = DEFAULT_TIMINGS) -> None:
         self.alive = alive
+        self.kind: NodeKind | None = None
+        self.watch = Watch.UNDECIDED
+        self.timings = timings
+        self.counts_losses = True  # it sends this node each of its numbered heartbeats
+        self.monitored_until = FOREVER  # its silence counts until it has been heard at this time or later
+        self.poll_at = now  # the earliest time for the next poll; ``FOREVER`` if it is not polled
+        self.has_answered = False  # a message of it has arrived, so the connections are up
+        self.asked_by: tuple[str, ...] = ()  # leaders that wait to hear whether it answers
+        self.alerted_at = -FOREVER  # when another observer last reported it as silent
         self.heard_at = now
         self.older_heard_at = -FOREVER  # when a process of its name with a lower incarnation last spoke
         self.is_suspect = False  # silent for ``suspect_after_s``, and asked for an answer
@@ -66,6 +98,37 @@ class Neighbour:
         """Whether what comes under its name may be from a successor whose clock was set back."""
         return self.older_heard_at >= self.heard_at
 
+    @property
+    def is_doubted(self) -> bool:
+        """Whether there is a sign that it has failed."""
+        return self.is_suspect or self.is_accused or self.is_disconnected
+
+    @property
+    def is_monitored(self) -> bool:
+        """Whether its silence counts."""
+        return self.heard_at < self.monitored_until or self.is_doubted
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether its process is known to have ended."""
+        return self.has_left or self.probe is ProbeOutcome.REFUSED
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether this node keeps a connection to it."""
+        return self.watch not in (Watch.NONE, Watch.UNDECIDED)
+
+    @property
+    def poll_after_s(self) -> float:
+        """The silence after which it is polled: later than a heartbeat is due, and in time to answer."""
+        return (self.timings.interval_s + self.timings.suspect_after_s) / 2
+
+    @property
+    def next_poll_at(self) -> float:
+        if self.is_connected and not self.has_answered:
+            return self.poll_at
+        return max(self.poll_at, self.heard_at + self.poll_after_s)
+
     def reset_loss_count(self) -> None:
         """Reset the count of lost heartbeats."""
         self.first = self.number = NONE_YET  # numbers of the first heartbeat counted, and of the latest
@@ -74,7 +137,7 @@ class Neighbour:
     def count(self, number: int) -> None:
         """Count a numbered heartbeat. If it follows the last one, the caller may set ``number`` instead."""
         missed = number - self.number - 1
-        if self.number == NONE_YET or missed > WINDOW:
+        if self.number == NONE_YET or missed > WINDOW or not self.counts_losses:
             self.first = number
             self.lost = ()
         elif missed > 0:
@@ -119,6 +182,9 @@ class FailureDetector:
     probed. The probe decides when it is accused: at once if the port refuses, after ``frozen_after_s`` if it accepts,
     and else after ``accuse_after_s``. An accusation is only a proposal: the view leaders decide. It is withdrawn if the
     neighbour is heard again.
+
+    When a neighbour's heartbeats are overdue, this node polls the neighbours that send none, since they may have failed
+    with it. When it suspects one, it alerts the other observers. So all notice a failure at nearly the same time.
     """
 
     def __init__(self, state: MembershipState, proposals: Proposals) -> None:
@@ -126,7 +192,10 @@ class FailureDetector:
         self._proposals = proposals
         self._neighbours: dict[str, Neighbour] = {}
         self.timings = self._current_timings()
-        self.contacts: tuple[Contact, ...] = ()  # of all neighbours
+        self.local_timings = local_timings(state.settings, state.view)
+        self.contacts: tuple[Contact, ...] = ()  # of the neighbours that get every heartbeat
+        self.all_contacts: tuple[Contact, ...] = ()  # with those that get the slow ones
+        self.lacks_records = False  # ``plan`` must be called when records arrive
         # Lifeguard's local health multiplier: 0 is healthy, and each point makes the timeouts a quarter longer.
         self.local_health = 0
         self.steady_since = FOREVER  # since when most neighbours have been heard
@@ -149,23 +218,72 @@ class FailureDetector:
         """Watch the neighbours that the new view assigns to this node."""
         state = self.state
         before = self._neighbours
-        self._neighbours = {}
+        neighbours = {}
         self.timings = self._current_timings()
+        self.local_timings = local_timings(state.settings, state.view)
         for node_id in state.view.neighbours(state.own.node_id):
             alive = state.view.members[node_id]
             neighbour = before.get(node_id)
             if neighbour is None or neighbour.alive.incarnation != alive.incarnation:
-                neighbour = Neighbour(alive, state.now)
+                neighbour = Neighbour(alive, state.now, self.timings)
             elif neighbour.alive.life != alive.life:
                 self._refuted(neighbour)
             neighbour.alive = alive
-            self._neighbours[node_id] = neighbour
+            neighbours[node_id] = neighbour
+        self._neighbours = neighbours
         for node_id, neighbour in before.items():
             member = state.view.members.get(node_id)
             if node_id not in self._neighbours and member is not None:
                 self._clear(neighbour, member, "others watch it now")
-        self.contacts = tuple(neighbour.alive.contact for neighbour in self)
+        self.plan()
+
+    def plan(self) -> None:
+        """Decide how each neighbour is observed, by the records that have arrived."""
+        state = self.state
+        is_sparse = state.own_kind is not NodeKind.EARLIER
+        is_small = state.view.is_small_mesh
+        for neighbour in self:
+            if neighbour.kind is None:
+                neighbour.kind = state.kind_of(neighbour.alive) if is_sparse else NodeKind.EARLIER
+        kinds = {node_id: each.kind for node_id, each in self._neighbours.items()}
+        for node_id, watch in plan_watches(state.view, state.own, state.own_kind, kinds).items():
+            neighbour = self._neighbours[node_id]
+            self._set_watch(neighbour, watch)
+            is_polled = is_sparse and (is_small or watch is Watch.SLOW)
+            neighbour.poll_at = min(neighbour.poll_at, state.now + self.timings.interval_s) if is_polled else FOREVER
+        self.lacks_records = None in kinds.values()
+        self.contacts = tuple(each.alive.contact for each in self if each.watch is Watch.FAST)
+        self.all_contacts = tuple(each.alive.contact for each in self if each.watch in HEARTBEATS)
+        state.beside = tuple(
+            each.alive.node_id for each in self if each.watch in HEARTBEATS and each.kind is not NodeKind.EARLIER
+        )
+        skipped = (Watch.NONE, Watch.UNDECIDED) if state.own_kind is NodeKind.CLIENT else (Watch.NONE,)
+        state.unconnected = frozenset(each.alive.node_id for each in self if each.watch in skipped)
+        has_servers = state.own_kind is NodeKind.SERVER or not {NodeKind.CLIENT, None}.issuperset(kinds.values())
+        clients = (name for name, kind in kinds.items() if kind in (NodeKind.CLIENT, None))
+        state.clients = frozenset(clients if is_small and has_servers else ())
         self.due = min(self.due, self._next_due(self._count_silent()))
+
+    def _set_watch(self, neighbour: Neighbour, watch: Watch) -> None:
+        now = self.state.now
+        timings = self.local_timings if watch is Watch.SLOW else self.timings
+        if watch is neighbour.watch and timings == neighbour.timings:
+            return
+        had_no_reason = timings.interval_s < neighbour.timings.interval_s or not neighbour.is_monitored
+        needs_answer = watch is Watch.CONNECTED and not neighbour.has_answered
+        has_heartbeats = watch in HEARTBEATS
+        if had_no_reason and not neighbour.is_doubted and (has_heartbeats or needs_answer):
+            neighbour.heard_at = now  # it had no reason to send anything lately
+        if has_heartbeats or watch is Watch.UNDECIDED:
+            neighbour.monitored_until = FOREVER
+        else:
+            is_overdue = neighbour.watch in HEARTBEATS and neighbour.heard_at + neighbour.poll_after_s <= now
+            neighbour.monitored_until = nextafter(now, FOREVER) if needs_answer or is_overdue else -FOREVER
+        if neighbour.watch is not Watch.UNDECIDED:
+            neighbour.reset_loss_count()
+        neighbour.counts_losses = watch is Watch.FAST
+        neighbour.watch = watch
+        neighbour.timings = timings
 
     def ignore_silence(self, late_s: float) -> None:
         """Do not count a time as silence in which this process itself did not run."""
@@ -182,6 +300,11 @@ class FailureDetector:
         if neighbour.has_left:
             return
         neighbour.heard_at = self.state.now
+        if neighbour.asked_by:
+            alive = neighbour.alive
+            refutation = Refutation(alive.node_id, alive.incarnation, alive.life, AccusationReason.SILENT)
+            self._proposals.refute(neighbour.asked_by, refutation)
+            neighbour.asked_by = ()
         neighbour.is_disconnected = False
         neighbour.ask_at = FOREVER
         neighbour.probe = None
@@ -209,6 +332,9 @@ class FailureDetector:
         closed = neighbour.is_disconnected, neighbour.ask_at, neighbour.probe
         self.heard(neighbour)
         neighbour.is_disconnected, neighbour.ask_at, neighbour.probe = closed
+        # Two nodes that use each other need a path of their own, which other observers know nothing about.
+        neighbour.monitored_until = max(neighbour.monitored_until, self.state.now + self.timings.accuse_after_s)
+        self.due = min(self.due, neighbour.next_poll_at)
 
     def _clear(self, neighbour: Neighbour, member: Alive, reason: str) -> None:
         """Report that the member is no longer suspected, if the suspicion was reported."""
@@ -219,10 +345,39 @@ class FailureDetector:
     def connection_closed(self, node_id: str) -> None:
         """React to a closed connection with the neighbour: ask it at once."""
         neighbour = self._neighbours.get(node_id)
-        if neighbour is not None and not neighbour.is_disconnected and not neighbour.is_accused:
+        if neighbour is not None and (neighbour.is_connected or neighbour.is_monitored):  # else it was closed as idle
+            self._ask_until_heard(neighbour)
+
+    def _ask_until_heard(self, neighbour: Neighbour) -> None:
+        if not neighbour.is_disconnected and not neighbour.is_accused:
+            self.check(neighbour)
             neighbour.is_disconnected = True
             neighbour.probe = None
             self.ask(neighbour)
+
+    def check(self, neighbour: Neighbour) -> None:
+        """Monitor a neighbour until it is heard. Unless it was heard just now, it counts as overdue, and is polled."""
+        if not neighbour.is_monitored:
+            now = self.state.now
+            neighbour.heard_at = max(neighbour.heard_at, now - neighbour.poll_after_s)
+            neighbour.monitored_until = nextafter(now, FOREVER)
+            self.due = min(self.due, max(now, neighbour.next_poll_at))
+
+    def alerted(self, node_id: str) -> None:
+        """Process another observer's notice that the neighbour is silent."""
+        neighbour = self._neighbours.get(node_id)
+        if neighbour is not None:
+            neighbour.alerted_at = self.state.now
+            self.check(neighbour)
+
+    def investigate(self, neighbour: Neighbour, leader: str) -> None:
+        """Handle a leader's question about a neighbour that was not heard lately."""
+        if neighbour.watch is Watch.FAST or neighbour.is_suspect:
+            self.shorten_timeout(neighbour.alive.node_id)
+        else:  # its silence has meant nothing so far
+            self._ask_until_heard(neighbour)
+        if neighbour.watch is not Watch.FAST and leader not in neighbour.asked_by:
+            neighbour.asked_by += (leader,)
 
     def record_leave(self, left: Left) -> None:
         """Record that the neighbour leaves, so that it is not accused of being silent."""
@@ -241,6 +396,8 @@ class FailureDetector:
         neighbour = self._neighbours.get(node_id)
         if neighbour is None or neighbour.is_suspect or neighbour.is_disconnected or neighbour.is_accused:
             return False
+        if neighbour.watch is not Watch.FAST:
+            return self.state.now - neighbour.heard_at < neighbour.poll_after_s
         return self.state.now - neighbour.heard_at <= 1.3 * self.timings.interval_s
 
     def ask(self, neighbour: Neighbour) -> None:
@@ -251,8 +408,23 @@ class FailureDetector:
         """
         state = self.state
         neighbour.ask_at = state.now + self.timings.interval_s if neighbour.is_disconnected else FOREVER
-        state.send_to(neighbour.alive.contact, Heartbeat(state.own.incarnation, -1, state.view.digest, True))
+        self._poll(neighbour)
         state.effects.append(ProbePort(neighbour.alive.contact))
+
+    def _poll(self, neighbour: Neighbour) -> None:
+        state = self.state
+        if neighbour.poll_at < FOREVER:
+            neighbour.poll_at = state.now + neighbour.timings.interval_s
+        state.send_to(neighbour.alive.contact, Heartbeat(state.own.incarnation, -1, state.view.digest, True))
+
+    def _check_others(self, overdue: Neighbour) -> None:
+        """Poll the neighbours that may have failed together with this one: their own observers may have, too."""
+        machine = machine_key(overdue.alive)
+        is_remote = machine != machine_key(self.state.own)
+        for neighbour in self:
+            is_lost_too = is_remote and machine_key(neighbour.alive) == machine
+            if neighbour.kind is not NodeKind.CLIENT or (is_lost_too and self.state.own_kind is NodeKind.SERVER):
+                self.check(neighbour)
 
     def shorten_timeout(self, node_id: str) -> None:
         """Give a neighbour less time, because a leader asks about it and this node does not hear it either."""
@@ -274,7 +446,7 @@ class FailureDetector:
         """Suspect and accuse neighbours that have been silent for too long."""
         silent = self._count_silent()
         factor = self._timeout_factor(silent)
-        for neighbour in list(self._neighbours.values()):
+        for neighbour in self._monitored():
             self._check(neighbour, factor)
         self.due = self._next_due(silent)
 
@@ -299,19 +471,22 @@ class FailureDetector:
 
     def _quiet_due(self) -> float | None:
         """The next deadline in the usual case that no neighbour is silent or suspected; else None."""
-        heard_at = [
-            each.heard_at
-            for each in self._neighbours.values()
-            if not (each.is_suspect or each.is_accused or each.is_disconnected)
-        ]
-        if not heard_at or len(heard_at) < len(self._neighbours):
-            return None
-        due = min(heard_at) + self.timings.suspect_after_s
+        due = FOREVER
+        for each in self._neighbours.values():
+            if each.is_doubted:
+                return None
+            if each.heard_at < each.monitored_until:
+                due = min(due, each.heard_at + each.timings.suspect_after_s)
+                if each.poll_at < due:
+                    due = min(due, each.next_poll_at)
         return due if due >= self.state.now else None
 
+    def _monitored(self) -> list[Neighbour]:
+        return [neighbour for neighbour in self._neighbours.values() if neighbour.is_monitored]
+
     def _count_silent(self) -> int:
-        before = self.state.now - self.timings.suspect_after_s
-        return sum(1 for neighbour in self._neighbours.values() if neighbour.heard_at < before)
+        now = self.state.now
+        return sum(1 for each in self._monitored() if each.heard_at < now - each.timings.suspect_after_s)
 
     def _timeout_factor(self, silent: int) -> float:
         """The factor for the timeouts, which grows with the signs that this node itself is at fault."""
@@ -324,17 +499,24 @@ class FailureDetector:
         if neighbour.probe is ProbeOutcome.REFUSED:
             return self.state.now
         if neighbour.probe is ProbeOutcome.OPEN and not neighbour.may_be_replaced:
-            return neighbour.heard_at + max(self.state.settings.frozen_after_s, self.timings.accuse_after_s) * factor
+            frozen_after_s = max(self.state.settings.frozen_after_s, neighbour.timings.accuse_after_s)
+            return neighbour.heard_at + frozen_after_s * factor
         if neighbour.has_gaps:
             factor *= 2.0  # its heartbeats are more likely lost than not sent; if that continues, it counts as lossy
-        return neighbour.heard_at + self.timings.accuse_after_s * factor
+        return neighbour.heard_at + neighbour.timings.accuse_after_s * factor
 
     def _check(self, neighbour: Neighbour, factor: float) -> None:
         now = self.state.now
-        if not neighbour.is_suspect and neighbour.heard_at + self.timings.suspect_after_s <= now:
+        is_poll_due = neighbour.next_poll_at <= now and not neighbour.has_left
+        if is_poll_due and neighbour.watch in HEARTBEATS and neighbour.has_answered and not neighbour.has_ended:
+            self._check_others(neighbour)
+        if not neighbour.is_suspect and neighbour.heard_at + neighbour.timings.suspect_after_s <= now:
             self._suspect(neighbour)
+            self._alert_others(neighbour)
         elif neighbour.ask_at <= now and not neighbour.is_accused:
             self.ask(neighbour)
+        elif is_poll_due:
+            self._poll(neighbour)
         is_asked = neighbour.is_suspect or neighbour.is_disconnected
         if is_asked and not neighbour.is_accused and self._accuse_at(neighbour, factor) <= now:
             self._accuse(
@@ -348,6 +530,17 @@ class FailureDetector:
             self._report_suspected(neighbour)
         self.ask(neighbour)
 
+    def _alert_others(self, suspect: Neighbour) -> None:
+        """Make the other observers poll a suspect, unless one of them has just done the same."""
+        state = self.state
+        is_known = state.now - suspect.alerted_at < suspect.timings.accuse_after_s
+        if is_known or suspect.has_ended or not state.view.is_small_mesh or suspect.kind is not NodeKind.SERVER:
+            return
+        notice = SuspicionNotice(suspect.alive.node_id)
+        for each in self:
+            if each is not suspect and each.is_connected and each.kind is NodeKind.SERVER:
+                state.send_to(each.alive.contact, notice)
+
     def _report_suspected(self, neighbour: Neighbour) -> None:
         """Report that the member is suspected.
 
@@ -357,7 +550,7 @@ class FailureDetector:
             neighbour.is_reported = True
             if neighbour.probe is ProbeOutcome.REFUSED:
                 reason = "its process has ended"
-            elif neighbour.heard_at + self.timings.suspect_after_s > self.state.now:
+            elif neighbour.heard_at + neighbour.timings.suspect_after_s > self.state.now:
                 reason = "other nodes hear nothing from it"
             else:
                 reason = f"nothing heard for {self.state.now - neighbour.heard_at:.1f} s"
@@ -377,6 +570,9 @@ class FailureDetector:
         neighbour.is_accused = neighbour.is_lossy = neighbour.is_suspect = neighbour.is_disconnected = False
         self._clear(neighbour, neighbour.alive, "it states that it lives")
         neighbour.heard_at = self.state.now
+        if neighbour.is_connected:  # the statement may be older than its silence
+            neighbour.monitored_until = max(neighbour.monitored_until, self.state.now + self.timings.interval_s)
+        neighbour.asked_by = ()
         neighbour.reset_loss_count()
 
     def check_losses(self) -> None:
@@ -395,11 +591,13 @@ class FailureDetector:
 
     def _next_due(self, silent: int) -> float:
         factor = self._timeout_factor(silent)
-        suspect_after_s = self.timings.suspect_after_s
         due = FOREVER
-        for neighbour in self._neighbours.values():
+        for neighbour in self._monitored():
+            if not neighbour.has_left:
+                due = min(due, max(self.state.now, neighbour.next_poll_at))
             if neighbour.is_accused:
                 continue
+            suspect_after_s = neighbour.timings.suspect_after_s
             at = self._accuse_at(neighbour, factor) if neighbour.is_suspect else neighbour.heard_at + suspect_after_s
             due = min(due, at, neighbour.ask_at)
         return due

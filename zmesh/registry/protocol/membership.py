@@ -16,7 +16,7 @@ from zmesh.base.config import MembershipSettings
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import AccusationReason, Alive, Contact, Departure, Left, Removal, Signer
 from zmesh.errors import check
-from zmesh.registry.protocol.failure_detector import FailureDetector, Neighbour
+from zmesh.registry.protocol.failure_detector import HEARTBEATS, FailureDetector, Neighbour
 from zmesh.registry.protocol.messages import (
     Heartbeat,
     HeartbeatAnswer,
@@ -31,6 +31,7 @@ from zmesh.registry.protocol.messages import (
     Refutation,
     RulingUpdate,
     SuspectQuery,
+    SuspicionNotice,
     ViewNotice,
     ViewRequest,
     ViewUpdate,
@@ -39,7 +40,16 @@ from zmesh.registry.protocol.messages import (
 )
 from zmesh.registry.protocol.ruling_gossip import NoRulings, RulingExchange, RulingKeeper
 from zmesh.registry.protocol.self_state import HeartbeatSender, SelfState
-from zmesh.registry.protocol.view import MembershipState, RecordStore, View, ViewExchange, ViewStore, record_hash_of
+from zmesh.registry.protocol.view import (
+    MembershipState,
+    NodeKind,
+    RecordStore,
+    View,
+    ViewExchange,
+    ViewStore,
+    kind_in,
+    record_hash_of,
+)
 from zmesh.registry.protocol.view_change import LAST_RANK, Proposals, ViewLeader
 
 if TYPE_CHECKING:
@@ -90,6 +100,8 @@ class Membership:
         self._detector = self.detector_type(self.state, self._proposals)
         self.exchange = ViewExchange(self.state)
         self.records = self.records_type(self.state, record)
+        self.state.own_kind = kind_in(record)
+        self.state.kind_of = self.records.kind_of
         self._self_state = self.self_state_type(self.state, self._proposals, self._detector)
         self._merger = ViewMerger(self.state, self._detector, self._self_state)
         self._rulings = self.rulings_type(self.state, self._detector, rulings, lambda drop: self._install([], drop, ""))
@@ -130,9 +142,19 @@ class Membership:
         return [neighbour.alive.node_id for neighbour in self._detector if neighbour.is_suspect]
 
     def silent_for(self, silence_s: float) -> list[Contact]:
-        """The neighbours that were not heard for so long before the last input."""
+        """The monitored neighbours that were not heard for so long before the last input."""
         before = self.state.now - silence_s
-        return [neighbour.alive.contact for neighbour in self._detector if neighbour.heard_at < before]
+        return [each.alive.contact for each in self._detector if each.is_monitored and each.heard_at < before]
+
+    def silent_since(self, node_id: str) -> float | None:
+        """From when a node's silence counts; None if this node relies on other observers. Safe on any thread."""
+        neighbour = self._detector.get(node_id)
+        return neighbour.heard_at if neighbour is not None and neighbour.is_monitored else None
+
+    def needs_connection(self, node_id: str) -> bool:
+        """Whether the connection to this node must stay open while it is idle: its end shows that a process ended."""
+        neighbour = self._detector.get(node_id)
+        return neighbour is not None and neighbour.is_connected
 
     @property
     def interval_s(self) -> float:
@@ -169,7 +191,7 @@ class Membership:
             neighbour = self._detector.get(sender)
             if (
                 neighbour is not None
-                and message.number == neighbour.number + 1
+                and (message.number == neighbour.number + 1 or (message.number > 0 and not neighbour.counts_losses))
                 and message.digest == self.state.view.digest
                 and message.incarnation == neighbour.alive.incarnation
                 and message.rulings == neighbour.rulings
@@ -291,17 +313,23 @@ class Membership:
         """Set the load of this node's agents, for the next heartbeats."""
         self._heartbeats.loads = loads
 
+    def hurry(self, now: float) -> Sequence[MembershipEffect]:
+        """Send the next heartbeat within the short interval: this node was idle, and now has loads to report."""
+        self.begin(now)
+        self._heartbeats.hurry()
+        return self._end()
+
     def leave(self, now: float) -> Sequence[MembershipEffect]:
         """Announce that this node leaves. No effects follow."""
         self.begin(now)
         state = self.state
         if not self.left:
             left = signed(Left(state.own.node_id, state.own.incarnation), state.signer)
-            leaders = [name for name in state.view.leaders() if name != state.own.node_id]
+            leaders = [name for name in state.leaders() if name != state.own.node_id]
             for rank, leader in enumerate(leaders):
                 state.send(leader, Proposal(rank, (left,)))
             for neighbour in self._detector:
-                if neighbour.alive.node_id not in leaders:
+                if neighbour.alive.node_id not in leaders and (neighbour.is_connected or neighbour.is_monitored):
                     state.send_to(neighbour.alive.contact, Proposal(LAST_RANK, (left,)))
             if len(state.view) == 1:  # others may be about to admit this node
                 for contact in self._self_state.seeds.values():
@@ -314,6 +342,7 @@ class Membership:
         check(view.members[self.own.node_id] == self.own, "the view is of others")
         self.state.view = view
         self._detector.follow()
+        self._heartbeats.hurry()
         self._due = min(self._due, self._detector.due)
 
     # -- messages: docs/spec/06-membership.md, section 3 ---------------------------------------------------------------
@@ -329,6 +358,7 @@ class Membership:
                 return
         elif neighbour.may_be_replaced:
             return  # else the successor keeps it alive, and is refused for as long
+        neighbour.has_answered = True
         self._detector.heard(neighbour)
         if isinstance(message, Heartbeat) and message.number >= 0:
             neighbour.count(message.number)
@@ -397,10 +427,14 @@ class Membership:
             self._heartbeats.answer_accusation(
                 sender, Refutation(own.node_id, own.incarnation, own.life, message.reason)
             )
-        elif self._can_refute(message.node_id, message.reason):
+        elif self._can_refute(message.node_id, message.reason, sender):
             state.send(sender, Refutation(message.node_id, message.incarnation, message.life, message.reason))
 
-    def _can_refute(self, node_id: str, reason: AccusationReason) -> bool:
+    def _on_suspicion_notice(self, sender: str, message: SuspicionNotice) -> None:
+        if sender in self.state.view.members:
+            self._detector.alerted(message.node_id)
+
+    def _can_refute(self, node_id: str, reason: AccusationReason, leader: str) -> bool:
         """Whether this node, as an observer, can refute an accusation with that reason. If not, it investigates."""
         neighbour = self._detector.get(node_id)
         if neighbour is None:
@@ -408,7 +442,7 @@ class Membership:
         if reason is AccusationReason.LOSSY:
             return neighbour.is_sound
         if not self._detector.has_heard_from(node_id):
-            self._detector.shorten_timeout(node_id)
+            self._detector.investigate(neighbour, leader)
             return False
         return True
 
@@ -463,6 +497,9 @@ class Membership:
 
     def _on_records(self, _sender: str, message: Records) -> None:
         self.records.on_records(message)
+        if self._detector.lacks_records:
+            self._detector.plan()
+            self._heartbeats.hurry()
 
     def _on_ruling_update(self, sender: str, message: RulingUpdate) -> None:
         self._rulings.received(sender, message)
@@ -481,6 +518,7 @@ class Membership:
         RecordRequest: _on_record_request,
         Records: _on_records,
         RulingUpdate: _on_ruling_update,
+        SuspicionNotice: _on_suspicion_notice,
     }
 
     # -- before and after every input ----------------------------------------------------------------------------------
@@ -540,6 +578,7 @@ class Membership:
         for alive in put:
             self._rulings.admitted(alive.node_id)  # its certificate was verified
         self._detector.follow()
+        self._heartbeats.hurry()
         self._proposals.view_changed()
         self.exchange.announce(update, before, source)
         own = state.member(state.own.node_id)
@@ -642,7 +681,20 @@ class ViewMerger:
         if not self.state.is_proved(gone):
             return False
         is_weak = isinstance(gone, Removal) and self.state.view.is_small_mesh
-        return not (is_weak and self._detector.has_heard_from(gone.node_id))
+        return not (is_weak and (self._detector.has_heard_from(gone.node_id) or self._must_check(gone.node_id)))
+
+    def _must_check(self, node_id: str) -> bool:
+        """Whether a removed node is polled first, since it sends no heartbeats here. A client relies on its observer.
+
+        A node that returns from a partition has removed all others, and they must not believe that of each other.
+        """
+        neighbour = self._detector.get(node_id)
+        if neighbour is None or self.state.own_kind is NodeKind.CLIENT:
+            return False
+        if neighbour.watch in HEARTBEATS or neighbour.is_doubted:
+            return False
+        self._detector.check(neighbour)
+        return True
 
     def notify_removed(self, sender: str) -> None:
         """Tell a node that it was removed."""

@@ -164,6 +164,12 @@ class RulingUpdate(Struct, array_like=True, frozen=True, tag=44):
     wants_answer: bool = False  # the sender has sent all its rulings, and asks for those that it lacks
 
 
+class SuspicionNotice(Struct, array_like=True, frozen=True, tag=45):
+    """Tells the observers that get no heartbeats from a node that it is silent, so that they poll it."""
+
+    node_id: Name
+
+
 MembershipMessage = (
     Heartbeat
     | HeartbeatAnswer
@@ -178,6 +184,7 @@ MembershipMessage = (
     | RecordRequest
     | Records
     | RulingUpdate
+    | SuspicionNotice
 )
 
 

@@ -17,7 +17,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.records import Departure, Removal
 from zmesh.registry.protocol.failure_detector import FailureDetector
 from zmesh.registry.protocol.messages import RulingsChanged, RulingUpdate
-from zmesh.registry.protocol.view import MembershipState
+from zmesh.registry.protocol.view import MembershipState, NodeKind
 
 EXCHANGE: Final = Backoff(1.0, 64.0)  # between two exchanges with one neighbour that bring nothing new
 MAX_TRACKED: Final = 1024
@@ -122,11 +122,17 @@ class RulingExchange:
         state = self.state
         own_id = self.state.own.node_id
         audience = state.view.ring_neighbours(own_id) if source else state.view.neighbours(own_id)
-        for node_id in audience:
-            if node_id != source and self.digests.get(node_id):
+        for node_id in dict.fromkeys((*audience, *state.beside)):
+            if node_id != source and node_id not in state.unconnected and self._reads_rulings(node_id):
                 state.send(node_id, RulingUpdate(self._keeper.digest, rulings))
         self._apply_revocations()
         state.effects.append(RulingsChanged())
+
+    def _reads_rulings(self, node_id: str) -> bool:
+        """The first versions do not. A neighbour that sends this node no heartbeats shows it by its record."""
+        neighbour = self._detector.get(node_id)
+        is_recent = neighbour is not None and neighbour.kind in (NodeKind.SERVER, NodeKind.CLIENT)
+        return is_recent or bool(self.digests.get(node_id))
 
     def _apply_revocations(self) -> None:
         state = self.state

@@ -16,7 +16,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.records import AccusationReason, Alive, Contact, Departure, Left, Removal
 from zmesh.registry.protocol.failure_detector import FailureDetector
 from zmesh.registry.protocol.messages import BumpIncarnation, Heartbeat, Hello, Refutation, SendToAll, outlives, signed
-from zmesh.registry.protocol.view import MembershipState
+from zmesh.registry.protocol.view import MembershipState, NodeKind
 from zmesh.registry.protocol.view_change import Proposals
 
 FOREVER: Final = float("inf")
@@ -290,7 +290,10 @@ class SelfState:
         state.forget_gone()
         probability = 2.0 * len(state.lost) / len(state.view)
         if state.lost and not self.is_out and state.random.random() < probability:
-            state.send(state.random.choice(list(state.lost)), Hello(state.own, state.view.digest, len(state.view)))
+            lost = state.random.choice(list(state.lost.values()))
+            is_left_to_others = state.own_kind is NodeKind.CLIENT and len(state.view) > 1
+            if not (is_left_to_others and state.kind_of(lost) is NodeKind.CLIENT):
+                state.send(lost.node_id, Hello(state.own, state.view.digest, len(state.view)))
 
     def _update_due(self) -> None:
         if self._end is not None:
@@ -304,7 +307,10 @@ JITTER: Final = 0.1  # of the interval
 
 
 class HeartbeatSender:
-    """Sends heartbeats to all neighbours: once each interval, and more often while this node is accused."""
+    """Sends heartbeats to the neighbours that expect them, and more often while this node is accused.
+
+    Heartbeats carry the loads of agents, so a busy node sends them to all that may choose among its agents.
+    """
 
     def __init__(
         self,
@@ -321,6 +327,8 @@ class HeartbeatSender:
         self._number = 0
         self._accused_until = -FOREVER
         self._refutations: dict[str, Refutation] = {}  # by leader, while this node is accused
+        self._slow_due = -FOREVER  # of the next heartbeat for the neighbours on this machine
+        self._load_readers: dict[str, None] = {}  # neighbours whose last heartbeat from here had loads
         self.loads: tuple[tuple[int, int], ...] = ()
         self.due = FOREVER
 
@@ -330,21 +338,49 @@ class HeartbeatSender:
         self._accused_until = self.state.now + ACCUSED_S
         self.due = self.state.now
 
+    def hurry(self) -> None:
+        """Beat within the short interval, because there may be new neighbours or loads."""
+        if self.due < FOREVER:  # else the protocol has not started
+            self.due = min(self.due, self.state.now + self._detector.timings.interval_s)
+
     def beat(self) -> None:
         state = self.state
         detector = self._detector
         self._number += 1
-        if detector.contacts and not self._self_state.is_out:
+        is_accused = self._accused_until > state.now
+        contacts = self._audience(is_accused=is_accused)
+        if contacts and not self._self_state.is_out:
             heartbeat = Heartbeat(
                 state.own.incarnation, self._number, state.view.digest, loads=self.loads, rulings=self._rulings()
             )
-            state.effects.append(SendToAll(detector.contacts, heartbeat))
+            state.effects.append(SendToAll(contacts, heartbeat))
         for leader, refutation in self._refutations.items():
             state.send(leader, refutation)
         detector.after_heartbeat()
         interval_s = detector.timings.interval_s
-        if self._accused_until > state.now:
+        if is_accused:
             interval_s /= ACCUSED_RATE
         else:
             self._refutations.clear()
         self.due = state.now + interval_s * (1.0 - JITTER * state.random.random())
+        if not (detector.contacts or is_accused or self.loads):
+            self.due = self._slow_due
+
+    def _audience(self, *, is_accused: bool) -> tuple[Contact, ...]:
+        """The receivers of this heartbeat."""
+        detector = self._detector
+        now = self.state.now
+        # A beat that comes before the slow one is due takes it along, unless another one will be in time too.
+        is_slow_due = now + detector.timings.interval_s > self._slow_due
+        if is_slow_due:
+            self._slow_due = now + detector.local_timings.interval_s
+        if not (self.loads or self._load_readers or is_accused):
+            return detector.all_contacts if is_slow_due else detector.contacts
+        readers = [
+            each.alive
+            for each in detector
+            if each.is_connected or each.is_monitored or (each.alive.node_id in self._load_readers and not self.loads)
+        ]
+        names = dict.fromkeys(alive.node_id for alive in readers)
+        self._load_readers = self._load_readers | names if self.loads else {}
+        return tuple(alive.contact for alive in readers)

@@ -8,6 +8,7 @@ the records of members, ``ViewExchange`` spreads new views.
 
 from __future__ import annotations
 
+import enum
 import hashlib
 from bisect import bisect_left
 from collections import deque
@@ -33,7 +34,8 @@ from zmesh.base.records import (
     Signer,
     Statement,
 )
-from zmesh.errors import check
+from zmesh.errors import ProtocolViolation, check
+from zmesh.registry.protocol.codec import known_record
 from zmesh.registry.protocol.messages import (
     Hello,
     MembershipEffect,
@@ -66,6 +68,25 @@ def ring_positions(node_id: str) -> tuple[int, ...]:
     """A name's position on each ring. Rings are ordered by position, and the first member follows the last."""
     digest = hashlib.blake2b(node_id.encode(), digest_size=8 * RINGS).digest()
     return tuple(int.from_bytes(digest[8 * i : 8 * i + 8], "big") for i in range(RINGS))
+
+
+class NodeKind(enum.Enum):
+    """What a member's record says about the heartbeats that it needs (``monitoring.py``)."""
+
+    SERVER = enum.auto()
+    CLIENT = enum.auto()
+    EARLIER = enum.auto()  # an earlier version: it exchanges heartbeats with all its neighbours
+
+
+def kind_in(record: bytes) -> NodeKind:
+    """The kind of the node with this encoded record. One that cannot be read gets all heartbeats."""
+    try:
+        decoded = known_record(record)
+    except ProtocolViolation:
+        return NodeKind.EARLIER
+    if not decoded.sparse_heartbeats:
+        return NodeKind.EARLIER
+    return NodeKind.CLIENT if decoded.client else NodeKind.SERVER
 
 
 class View:
@@ -243,6 +264,12 @@ class MembershipState:
         self.effects: list[MembershipEffect] = []
         self.revocation_of = revocation_of
         self.is_excused: Callable[[str], bool] = lambda node_id: False  # it cannot dial this node, so it is silent
+        self.own_kind = NodeKind.EARLIER
+        self.kind_of: Callable[[Alive], NodeKind | None] = lambda alive: NodeKind.EARLIER  # None without its record
+        # ``FailureDetector`` maintains these three sets of neighbours. The last two are empty in a wide view.
+        self.beside: tuple[str, ...] = ()  # those on this node's rings of heartbeats
+        self.unconnected: frozenset[str] = frozenset()  # those that get no news from this node
+        self.clients: frozenset[str] = frozenset()  # those that are or may be clients: they are not asked to decide
         self._store = store
         self._history: dict[int, View] = {}
         self._left_at: dict[int, float] = {}  # when each view in ``_history`` was replaced
@@ -276,6 +303,19 @@ class MembershipState:
     def is_observer(self, accuser: str, node_id: str) -> bool:
         """Whether ``accuser`` watches the node: only its observers may accuse it."""
         return accuser in self.view.neighbours(node_id)
+
+    def leaders(self, attempt: int = 0) -> tuple[str, ...]:
+        """The view's leaders, passing over clients: all who propose or need a change would have to connect to those."""
+        view = self.view
+        if not self.clients:
+            return view.leaders(attempt)
+        passed_over = self.clients | {self.own.node_id} if self.own_kind is NodeKind.CLIENT else self.clients
+        in_order = dict.fromkeys(name for turn in range(len(view)) for name in view.leaders(attempt + turn))
+        return tuple(name for name in in_order if name not in passed_over)[:LEADERS] or view.leaders(attempt)
+
+    def asked_observers(self, node_id: str) -> list[str]:
+        """The observers that a leader asks about an accused node, and waits for."""
+        return [name for name in self.view.neighbours(node_id) if name not in self.clients]
 
     def was_observer(self, accuser: str, node_id: str) -> bool:
         """Whether ``accuser`` watched the node in one of the last views."""
@@ -521,6 +561,11 @@ class RecordStore:
         found = self.records.get(node_id)
         return found[1] if found is not None and member is not None and found[0] == member.record_hash else None
 
+    def kind_of(self, alive: Alive) -> NodeKind | None:
+        """The kind of a present or lost member, or None until its record has arrived."""
+        record_hash, record = self.records.get(alive.node_id, (b"", b""))
+        return kind_in(record) if record_hash == alive.record_hash else None
+
     def put_own(self, record: bytes) -> None:
         """Set this node's own record. Raises ``InternalError`` if it is too large for the other nodes."""
         check(len(record) <= MAX_RECORD_BYTES, f"a record of {len(record)} bytes exceeds {MAX_RECORD_BYTES} bytes")
@@ -718,8 +763,8 @@ class ViewExchange:
         known: ViewUpdate | ViewNotice = body if is_small else ViewNotice(digest, size)
         unknown = Hello(state.own, digest, size)
         self._pulled = None
-        for node_id in dict.fromkeys((*audience[0], *audience[1])):
-            if node_id != source and node_id in state.view.members:
+        for node_id in dict.fromkeys((*audience[0], *audience[1], *state.beside)):
+            if node_id != source and node_id in state.view.members and node_id not in state.unconnected:
                 state.send(node_id, known if node_id in before.members else unknown)
 
     def process_digest(self, sender: str, digest: int) -> None:

@@ -9,7 +9,7 @@ sent with its decision. Asking the other observers and the accused node serves a
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from msgspec import Struct, field
@@ -76,8 +76,8 @@ class ViewLeader:
     view in time, and find nothing left to do.
     """
 
-    def __init__(self, state: MembershipState, can_refute: Callable[[str, AccusationReason], bool]) -> None:
-        """``can_refute`` returns whether this node's own observation of a neighbour refutes an accusation."""
+    def __init__(self, state: MembershipState, can_refute: Callable[[str, AccusationReason, str], bool]) -> None:
+        """``can_refute(node, reason, leader)`` returns whether this node's own observation refutes an accusation."""
         self.state = state
         self._can_refute = can_refute
         self.alive: dict[str, Alive] = {}
@@ -245,9 +245,9 @@ class ViewLeader:
         state = self.state
         alive = suspect.alive
         ask = SuspectQuery(alive.node_id, alive.incarnation, alive.life, accusation.reason)
-        for observer in state.view.neighbours(alive.node_id):
+        for observer in state.asked_observers(alive.node_id):
             if observer == state.own.node_id:
-                if self._can_refute(alive.node_id, accusation.reason):
+                if self._can_refute(alive.node_id, accusation.reason, observer):
                     suspect.heard_by[observer] = None
             elif observer != accusation.accuser:
                 state.send(observer, ask)
@@ -289,7 +289,7 @@ class ViewLeader:
         settings = self.state.settings
         if suspect.is_refuted:
             return suspect.opened_at
-        observers = self.state.view.neighbours(suspect.alive.node_id)
+        observers = self.state.asked_observers(suspect.alive.node_id)
         missing = sum(1 for o in observers if o not in suspect.accusations and o not in suspect.heard_by)
         if missing:
             return suspect.opened_at + settings.ask_wait_s
@@ -416,10 +416,14 @@ class Proposals:
         entry = self._open.pop(("accusation", node_id), None)
         if entry is None or not isinstance(entry.statement, Accusation):
             return
-        state = self.state
         accusation = entry.statement
         refutation = Refutation(accusation.node_id, accusation.incarnation, accusation.life, accusation.reason)
-        for leader in self._leaders(entry):
+        self.refute(self._leaders(entry), refutation)
+
+    def refute(self, leaders: Iterable[str], refutation: Refutation) -> None:
+        """Tell these leaders, of which this node may be one, that it hears the accused."""
+        state = self.state
+        for leader in leaders:
             if leader == state.own.node_id:
                 self._leader.refute(leader, refutation)
             else:
@@ -494,11 +498,11 @@ class Proposals:
         view = self.state.view
         statement = entry.statement
         if view.is_small_mesh and isinstance(statement, Accusation):
-            return [name for name in view.members if name != statement.node_id]
+            return [name for name in view.members if name != statement.node_id and name not in self.state.clients]
         if isinstance(statement, Alive) and not view.is_small_mesh:
             leaders = view.leaders(entry.attempt - 1) if entry.attempt else view.registrars()
         else:
-            leaders = view.leaders(entry.attempt)
+            leaders = self.state.leaders(entry.attempt)
         return [name for name in leaders if ("accusation", name) not in self._open]
 
     def _retry_after_s(self, statement: Statement) -> float:

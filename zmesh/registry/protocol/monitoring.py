@@ -1,0 +1,119 @@
+"""Which neighbours exchange heartbeats, and how often, so that a node's idle cost does not grow with the mesh.
+
+Every neighbour may accuse a node, but few need its heartbeats. A killed process is noticed by its closed connections.
+A dead machine is noticed by the two machines beside it on a ring, and a frozen process by the two processes beside it
+on a ring within its machine. These observers then alert the others (``FailureDetector``). The two nodes of a pair
+compute the same ``Watch`` from the view and the members' records. While they disagree, polls fill the gap.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from zmesh.base.config import HeartbeatTimings, MembershipSettings
+from zmesh.base.records import Alive, relays_of
+from zmesh.registry.protocol.view import NodeKind, View, ring_positions
+
+# In a wide view all neighbours stay observers, because a removal needs three. Eight that send every third interval cost
+# as much as the two on a machine's ring in a small view.
+WIDE_LOCAL_INTERVALS: Final = 3
+
+
+class Watch(enum.Enum):
+    """How a node observes one of its neighbours."""
+
+    FAST = enum.auto()  # heartbeats in each interval
+    SLOW = enum.auto()  # heartbeats by ``local_timings``: it runs on the same machine
+    CONNECTED = enum.auto()  # no heartbeats, but an open connection, whose end is noticed
+    NONE = enum.auto()  # not even a connection, unless one of the two uses the other
+    UNDECIDED = enum.auto()  # its record has not arrived; it is polled if that takes long
+
+
+def local_timings(settings: MembershipSettings, view: View) -> HeartbeatTimings:
+    """The timings between two processes of one machine, where silence can only mean that one of them is frozen."""
+    wide = settings.wide
+    if view.is_small_mesh:
+        return wide
+    extra_s = (WIDE_LOCAL_INTERVALS - 1) * wide.interval_s
+    return HeartbeatTimings(wide.interval_s + extra_s, wide.suspect_after_s + extra_s, wide.accuse_after_s + extra_s)
+
+
+def plan_watches(view: View, own: Alive, own_kind: NodeKind, kinds: Mapping[str, NodeKind | None]) -> dict[str, Watch]:
+    """How this node observes each neighbour. ``kinds`` has all neighbours, with None for a missing record."""
+    if own_kind is NodeKind.EARLIER:
+        return dict.fromkeys(kinds, Watch.FAST)
+    if not view.is_small_mesh:
+        return {name: _watch_in_wide_view(own, view.members[name], kind) for name, kind in kinds.items()}
+    members = {**view.members, own.node_id: own}
+    machines = _Machines(members, {**kinds, own.node_id: own_kind})
+    watches = {}
+    for name, kind in kinds.items():
+        if kind is None:
+            watches[name] = Watch.UNDECIDED
+        elif kind is NodeKind.EARLIER:
+            watches[name] = Watch.FAST
+        else:
+            watches[name] = machines.watch_between(own, members[name])
+    return watches
+
+
+def machine_key(alive: Alive) -> str:
+    """Equal for the nodes of one machine. A node that names no machine is alone on its own."""
+    return alive.contact.machine or f"/{alive.node_id}"
+
+
+def _watch_in_wide_view(own: Alive, other: Alive, kind: NodeKind | None) -> Watch:
+    is_local = machine_key(own) == machine_key(other)
+    return Watch.SLOW if is_local and kind in (NodeKind.SERVER, NodeKind.CLIENT) else Watch.FAST
+
+
+class _Machines:
+    """The members of a small view, by machine. The oldest server of a machine is its *delegate*."""
+
+    def __init__(self, members: Mapping[str, Alive], kinds: Mapping[str, NodeKind | None]) -> None:
+        servers = [members[name] for name, kind in kinds.items() if kind is NodeKind.SERVER]
+        clients = [members[name] for name, kind in kinds.items() if kind is NodeKind.CLIENT]
+        has_others = any(kind is not NodeKind.CLIENT for kind in kinds.values())
+        if not has_others:  # the clients must observe each other
+            servers = clients
+            clients = []
+        self._clients = {alive.node_id for alive in clients}
+        self._rings: dict[str, list[str]] = {}
+        for alive in sorted(servers, key=lambda each: (each.incarnation, each.node_id)):
+            self._rings.setdefault(machine_key(alive), []).append(alive.node_id)
+        self._delegates = sorted((ring[0] for ring in self._rings.values()), key=ring_positions)
+
+    def watch_between(self, first: Alive, second: Alive) -> Watch:
+        """The same for both orders of the arguments."""
+        if first.node_id in self._clients:
+            watch = self._watch_of_client(first, second)
+        elif second.node_id in self._clients:
+            watch = self._watch_of_client(second, first)
+        elif machine_key(first) == machine_key(second):
+            is_beside = _are_adjacent(self._rings[machine_key(first)], first.node_id, second.node_id)
+            return Watch.SLOW if is_beside else Watch.CONNECTED
+        else:
+            watch = Watch.FAST if _are_adjacent(self._delegates, first.node_id, second.node_id) else Watch.CONNECTED
+        # A relay can fail without closing a connection, and only silence shows that.
+        is_relayed = bool(relays_of(first.contact) or relays_of(second.contact))
+        return Watch.FAST if watch is Watch.CONNECTED and is_relayed else watch
+
+    def _watch_of_client(self, client: Alive, other: Alive) -> Watch:
+        """One server observes a client, if possible on its own machine.
+
+        The client also connects to the delegates of other machines, which shows whether it needs a relay.
+        """
+        local = self._rings.get(machine_key(client))
+        candidates = local or self._delegates
+        if candidates and other.node_id == candidates[ring_positions(client.node_id)[0] % len(candidates)]:
+            return Watch.SLOW if local else Watch.FAST
+        is_remote_delegate = other.node_id in self._delegates and machine_key(other) != machine_key(client)
+        return Watch.CONNECTED if is_remote_delegate else Watch.NONE
+
+
+def _are_adjacent(ring: Sequence[str], first: str, second: str) -> bool:
+    if first not in ring or second not in ring:
+        return False
+    return abs(ring.index(first) - ring.index(second)) in (1, len(ring) - 1)
