@@ -99,6 +99,9 @@ def run(options: argparse.Namespace, copy: Path) -> int:
     for file in options.files:
         if file.suffix != ".py" or not (ROOT / file).is_file():
             raise UsageError(f"{file} is not a Python file of this checkout")
+    verify = ["git", "rev-parse", "--verify", "--quiet", f"{options.since}^{{commit}}"]
+    if options.since and subprocess.run(verify, cwd=ROOT, capture_output=True).returncode:
+        raise UsageError(f"SINCE={options.since} is not a commit of this checkout")
     tests = options.tests or sorted({str(mirrored_tests(file)) for file in options.files})
     command = [sys.executable, "-m", "pytest", "-xq", "-m", "not slow and not system", *tests]
     environment = os.environ | {"PYTHONPATH": str(copy)}

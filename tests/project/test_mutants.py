@@ -42,3 +42,11 @@ def test_a_file_that_does_not_exist_is_refused():
         2,
         "make mutants: zmesh/missing.py is not a Python file of this checkout\n",
     )
+
+
+def test_an_unknown_commit_is_refused():
+    done = mutants(SOURCE, "--since", "no-such-commit")
+    assert (done.returncode, done.stderr) == (
+        2,
+        "make mutants: SINCE=no-such-commit is not a commit of this checkout\n",
+    )

@@ -279,7 +279,7 @@ class PartsView:
 class SharedSet(SharedParts[list[Any]]):
     """Elements of plain data, in the same order on all nodes.
 
-    An element that is added and removed concurrently stays.
+    This is an observed-remove set (OR-set), in which add wins: an element that is added and removed concurrently stays.
     """
 
     _kind = ItemKind.SET

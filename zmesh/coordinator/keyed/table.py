@@ -34,7 +34,7 @@ class HostEntry(msgspec.Struct, array_like=True, frozen=True):
     agent_id: int  # the agent that receives the requests for all keyed agents on the node
     is_draining: bool = False  # the node hands over all its slots
     validity_s: float = VALIDITY_S  # how long each renewal of the node's lease is valid
-    min_validity_s: float = 0.0  # the same while renewals are quick; 0 if it never changes
+    min_validity_s: float = 0.0  # the value of ``validity_s`` while renewals are quick; 0 if it is constant
     takes_probes: bool = False  # the node answers a ``DeadlockProbe``
 
 
@@ -100,11 +100,11 @@ class SlotTable:
         self._store = store
         self.hosts: dict[str, RegisteredHost] = {}  # by key
         self.slots = [Slot() for _ in range(SLOTS)]
-        self.min_validity_s = 0.0  # the longest of all hosts that were seen
+        self.min_validity_s = 0.0  # the largest ``min_validity_s`` that any host has registered
         self.changed = asyncio.Event()  # replaced after each change
 
     async def follow(self, known: asyncio.Future[None], on_change: Callable[[], None]) -> None:
-        """Keep the copy current, and call ``reconcile`` after each change. ``known`` is set after the first attempt."""
+        """Keep the copy current, and call ``on_change`` after each change. ``known`` is set after the first attempt."""
         waited_s = 0.0
         while True:
             try:

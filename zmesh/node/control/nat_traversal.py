@@ -37,13 +37,14 @@ from zmesh.registry.protocol.relay_selection import (
 )
 from zmesh.transport.relay.thread import RelayThread, TunnelState
 
-BEHIND_NAT_S: Final = 0.1  # of silence after a handshake, if the peer has seen an address that this node lacks
-SILENT_S: Final = 0.5  # the same otherwise
-QUESTION_S: Final = 10.0  # for an answer, which may include a handshake
-UNCONNECTED_S: Final = 2.0  # for the connection
-NO_ROUTE_S: Final = 0.1  # between two checks whether a node that is to be asked has answered a handshake
-SPREAD_S: Final = 0.02  # for each member of a wide mesh: all of them ask a new relay
-MOVED_S: Final = 30.0  # after a change of the addresses, in which a NAT is taken to be new
+# How long a peer may stay silent after a handshake before this node suspects that the peer cannot dial it.
+SILENT_S: Final = 0.5
+BEHIND_NAT_S: Final = 0.1  # replaces SILENT_S if the peer saw a source address that is not this node's, as after a NAT
+QUESTION_S: Final = 10.0  # timeout for the answer to a dial-back or relay request, which may include a handshake
+UNCONNECTED_S: Final = 2.0  # timeout for connecting to the peer that gets such a request
+NO_ROUTE_S: Final = 0.1  # polling interval while there is no route to that peer yet
+SPREAD_S: Final = 0.02  # jitter per member of a large mesh, in which all members check a new relay
+MOVED_S: Final = 30.0  # for this long after the machine's addresses change, a NAT is assumed to be a new one
 MAX_WATCHED: Final = 64
 
 
@@ -86,13 +87,13 @@ class NatTraversal:
         self._dials = HandshakeSockets(context, handshakes.request, self._answered, self._failed, self._failed)
         self._numbers = itertools.count(1)
         self._questions: list[_Question] = []
-        # by peer: when to check whether it was heard, and since which time
+        # Peers that should soon send something, by name: when to check, the start of the wait (ms), and the contact.
         self._watched: dict[str, tuple[float, int, Contact]] = {}
-        self._unheard: dict[str, tuple[int, Contact]] = {}  # those of them that were not, and are no members here
+        self._unheard: dict[str, tuple[int, Contact]] = {}  # watched peers that stayed silent, and are not members yet
         # A node that joins from behind a NAT, and announces no other address, need not wait until dialling it fails.
         self._preferred_relay = ""  # the peer that is then asked to relay
-        self._moved_until = 0.0  # the same for one that has just come to such a network
-        self._known_relays: set[str] = set()  # that relay for other members, and were asked or are about to be
+        self._moved_until = 0.0  # until then, a node that has moved behind a NAT skips that wait too
+        self._known_relays: set[str] = set()  # other members' relays that have been checked, or are scheduled
 
     def awaited(self) -> set[str]:
         """The relays whose first tunnel may be up in a moment. Safe on any thread."""
@@ -105,18 +106,29 @@ class NatTraversal:
         view = self._membership.view
         if contact.machine == own.machine or len(self._watched) >= MAX_WATCHED:
             return
-        if contact.node_id not in view.members or contact.node_id in view.neighbours(own.node_id):
-            is_behind_nat = bool(welcome.seen_at) and welcome.seen_at not in own.hosts and not own.via
-            wait_s = (BEHIND_NAT_S if is_behind_nat else SILENT_S) * self._settings.timeout_scale
-            wait_s += self._membership.machine.interval_s if contact.node_id in view.members else 0.0
-            self._watched.setdefault(contact.node_id, (self._clock() + wait_s, now_ms(), contact))
-            has_moved = self._clock() < self._moved_until
-            if is_behind_nat and (len(view) == 1 or has_moved) and set(own.hosts) <= set(usable_addresses()):
-                if len(view) == 1:
-                    self._preferred_relay = contact.node_id
-                elif any(each.node_id == contact.node_id for each in relaying(self._membership)):
-                    self._moved_until = 0.0
-                    self._do(self._selector.follow(self._clock(), contact))
+        is_member = contact.node_id in view.members
+        if is_member and contact.node_id not in view.neighbours(own.node_id):
+            return  # it sends this node no heartbeats, so its silence means nothing
+        is_behind_nat = bool(welcome.seen_at) and welcome.seen_at not in own.hosts and not own.via
+        wait_s = (BEHIND_NAT_S if is_behind_nat else SILENT_S) * self._settings.timeout_scale
+        if is_member:
+            wait_s += self._membership.machine.interval_s
+        self._watched.setdefault(contact.node_id, (self._clock() + wait_s, now_ms(), contact))
+        if is_behind_nat:
+            self._take_relay_early(contact)
+
+    def _take_relay_early(self, contact: Contact) -> None:
+        """Skip the dial-back if this node has just joined or moved, and has only addresses behind its NAT."""
+        is_joining = len(self._membership.view) == 1
+        if not (is_joining or self._clock() < self._moved_until):
+            return
+        if not set(self._membership.record.hosts) <= set(usable_addresses()):
+            return  # it advertises an address, which may be mapped to it
+        if is_joining:
+            self._preferred_relay = contact.node_id
+        elif any(each.node_id == contact.node_id for each in relaying(self._membership)):
+            self._moved_until = 0.0
+            self._do(self._selector.follow(self._clock(), contact))
 
     def record_received(self, record: NodeRecord) -> None:
         """Handle the record of a member. Its relays may be unable to dial this node too."""
@@ -127,7 +139,7 @@ class NatTraversal:
             if relay is None:
                 continue
             if relay.contact.machine == own.machine:
-                # A server's firewall or mapping often has only the ports of its first node, and a client cannot wait.
+                # A firewall often opens only the ports of a server's first node, so a client there uses it as a relay.
                 if own.client and record.machine != own.machine:
                     self._do(self._selector.follow(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
