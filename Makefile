@@ -22,7 +22,8 @@ help:
 	@echo 'make check     lint, types and import contracts'
 	@echo 'make mistakes  plant the mistakes of tests/mistakes, one at a time, and see their tests catch each'
 	@echo 'make mutants   mutation testing of FILES with their tests (TESTS, SINCE, SAMPLE, SEED)'
-	@echo 'make docs      write the API reference and the lists of commands from the source'
+	@echo 'make docs      generate the reference pages for commands and settings'
+	@echo 'make site      build the manual as a site with search, in build/site'
 	@echo 'make bench     measure; writes perf/results/*.json'
 	@echo 'make compare   measure beside other libraries, which it installs; writes docs/figures.md'
 	@echo 'make soak      simulate SEEDS (1000) seeds of each protocol on all cores; report in build/soak'
@@ -118,7 +119,7 @@ test-all: test test-rest
 # What `make test` leaves out. What these tests need is downloaded side by side.
 .PHONY: test-rest
 test-rest: $(VENV)/.installed-dev
-	@$(MAKE) --no-print-directory -s $(VENV)/.installed-mutants
+	@$(MAKE) --no-print-directory -s $(VENV)/.installed-mutants site
 	@$(MAKE) --no-print-directory system-packages & packages=$$!; \
 	$(MAKE) --no-print-directory -s $(NEWER)/.installed & newer=$$!; \
 	$(MAKE) --no-print-directory servers; wait $$packages; wait $$newer
@@ -159,10 +160,19 @@ bench: $(VENV)/.installed-dev
 	$(BIN)/python perf/names.py --json perf/results/names.json
 	$(BIN)/python perf/coordinator.py --runs 1 --json perf/results/coordinator.json
 
-# The API reference, and the lists of commands and settings, from the source; `make check` fails when they are stale.
+# `make check` fails when these pages are stale.
 .PHONY: docs
 docs: $(VENV)/.installed-dev
 	$(BIN)/python docs/reference.py
+
+$(VENV)/.installed-docs: $(VENV)/.installed
+	$(BIN)/python $(PIP) -e '.[docs,gateway]'
+	@touch $@
+
+.PHONY: site
+site: $(VENV)/.installed-docs
+	$(BIN)/python docs/build_site.py
+	@echo 'To read it: $(BIN)/python -m http.server --bind 127.0.0.1 --directory build/site'
 
 # Zenoh, NATS, Redis, nng, gRPC and bare pyzmq on the same work, and typed functions beside FastAPI, NATS and gRPC.
 # It installs them: 20 minutes on a quiet machine.

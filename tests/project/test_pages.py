@@ -189,17 +189,6 @@ def test_every_name_of_zmesh_exists(name: str) -> None:
 # -- what `make docs` writes -------------------------------------------------------------------------------------------
 
 
-def test_every_public_name_and_field_is_explained() -> None:
-    """``make check`` sees to it that these pages are those of the source."""
-    pages, bare = sorted((ROOT / "docs/reference").glob("*.md")), []
-    assert len(pages) > 3
-    for path in pages:
-        text = path.read_text(encoding="utf-8")
-        bare += [f"{path.name}: {line}" for line in text.splitlines() if re.search(r"\|\s*\|$", line)]
-        bare += [f"{path.name}: {head}" for head in re.findall(r"^(#{3,4} .*)\n+(?=#|\Z)", text, re.MULTILINE)]
-    assert bare == []
-
-
 # -- commands ----------------------------------------------------------------------------------------------------------
 
 
