@@ -93,8 +93,8 @@ if TYPE_CHECKING:
     from zmesh.coordinator.keyed.runner import KeyedAgent
     from zmesh.coordinator.singletons import Singleton
     from zmesh.functions.jobs.handle import Job
-    from zmesh.functions.jobs.records import JobCounts, JobState, JobStatus, JobStep
     from zmesh.functions.jobs.service import Jobs
+    from zmesh.functions.jobs.status import JobCounts, JobState, JobStatus, JobStep
     from zmesh.state.backup import back_up_state, back_up_strong_state, restore_state, restore_strong_state
     from zmesh.state.protocol.kv_store import KeyValue
     from zmesh.state.state import State
@@ -128,7 +128,7 @@ _LATE_MODULES = (
     "zmesh.coordinator.keyed.runner",
     "zmesh.coordinator.keyed.client",
     "zmesh.coordinator.coordination",
-    "zmesh.functions.jobs.records",
+    "zmesh.functions.jobs.status",
     "zmesh.functions.jobs.handle",
     "zmesh.functions.jobs.service",
 )

@@ -12,6 +12,7 @@ __all__ = [
     "INITIAL_CREDIT_BYTES",
     "INLINE_BYTES",
     "LAST_CHUNK_BYTES",
+    "MAX_FAILURE_DETAILS_BYTES",
     "MAX_INTRODUCTION_BYTES",
     "MAX_MEMBERSHIP_BYTES",
     "MAX_NUMBER",
@@ -61,6 +62,7 @@ RESERVE_BYTES: Final = 256 * KIB
 # A payload's header and a correlation. This limits a frame of ``FRAME_BYTES`` to 4,096 records.
 RECORD_OVERHEAD_BYTES: Final = 16
 
+MAX_FAILURE_DETAILS_BYTES: Final = 64 * KIB  # of an exception that a function lists in ``raises``
 MAX_PROGRESS_CHARS: Final = 1024  # a line for the waiting requester, not an answer
 
 MAX_TRACE_HEADERS: Final = 4  # of a message: traceparent, tracestate, baggage, and one of another propagator

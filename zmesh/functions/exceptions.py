@@ -14,10 +14,10 @@ from typing import Any, Final
 
 import msgspec
 
+from zmesh.base.limits import MAX_FAILURE_DETAILS_BYTES
+from zmesh.base.process.tracebacks import text_of
 from zmesh.errors import ExpectedError, HandlerFailed, UsageError
 from zmesh.functions.encoding import pack, unpack
-from zmesh.messaging.mailboxes.handlers import describe_error
-from zmesh.messaging.protocol.frames import MAX_FAILURE_DETAILS_BYTES
 
 Classes = tuple[type[Exception], ...]
 MAX_CLASSES: Final = 32  # in the ancestry of one exception
@@ -40,7 +40,7 @@ def expected_error(error: Exception, listed: Classes) -> ExpectedError:
     details = msgspec.msgpack.encode(Details(classes, _packed(error.args), attributes))
     if len(details) > MAX_FAILURE_DETAILS_BYTES:
         details = msgspec.msgpack.encode(Details(classes))
-    return ExpectedError(named.__name__, describe_error(error)[1], details)
+    return ExpectedError(named.__name__, text_of(error), details)
 
 
 def own_error(failure: HandlerFailed, listed: Classes) -> Exception:
@@ -68,7 +68,7 @@ def _matching(listed: Classes, names: list[tuple[str, str]]) -> Iterator[type[Ex
 
 def _rebuilt(kind: type[Exception], details: Details, text: str) -> Exception:
     error = _filled(kind, details, text)
-    if describe_error(error)[1].startswith(text):  # a long text arrives cut
+    if text_of(error).startswith(text):  # a long text arrives cut
         return error
     # Its text needs a value that could not be serialized.
     substitute = next(filter(_is_substitute, kind.__subclasses__()), None) or type(

@@ -19,12 +19,29 @@ from threading import get_ident
 from typing import Any, Concatenate, Final, ParamSpec, Self, Unpack
 
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES, RECORD_OVERHEAD_BYTES
-from zmesh.base.model import AgentMessage, Capability, MessagePriority, MessageType, MissedMessages, Overflow
+from zmesh.base.model import (
+    AgentMessage,
+    Capability,
+    MessagePriority,
+    MessageType,
+    MissedMessages,
+    Overflow,
+    is_agent_id,
+)
 from zmesh.base.process.forks import senders
 from zmesh.base.process.loop import LoopThread
 from zmesh.base.public import exported_from
-from zmesh.base.records import AgentRecord
-from zmesh.errors import AgentExists, MessageFailed, NetworkError, NotJoined, PeerLost, UnknownAgent, UsageError
+from zmesh.base.records import MAX_WEIGHT, AgentRecord
+from zmesh.errors import (
+    AgentExists,
+    ConfigurationError,
+    MessageFailed,
+    NetworkError,
+    NotJoined,
+    PeerLost,
+    UnknownAgent,
+    UsageError,
+)
 from zmesh.messaging.durable.recipients import Recipients
 from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.groups.publisher import Groups
@@ -45,7 +62,6 @@ from zmesh.messaging.rpc.slot_requests import SlotRequester
 from zmesh.messaging.rpc.slots import SlotServer
 from zmesh.messaging.rpc.streams import Stream
 from zmesh.messaging.validation import (
-    check_agent,
     check_agent_id,
     check_ahead,
     check_destination,
@@ -63,6 +79,7 @@ from zmesh.messaging.validation import (
 )
 from zmesh.registry.health import HealthCheck, HealthMonitor
 from zmesh.registry.initial_sync import InitialSync
+from zmesh.registry.protocol.codec import check_agent as check_record
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.transport.interfaces import BroadcastSigning
@@ -433,7 +450,7 @@ class Agent:
         metadata = self._metadata if metadata is None else metadata
         weight = self._weight if weight is None else weight
         self._manager.check_open(self)
-        check_agent(self.agent_id, names, None, metadata, None, weight)
+        _check_agent(self.agent_id, names, None, metadata, None, weight)
         self._capabilities = names
         self._weight = weight
         self._metadata.replace(dict(metadata))
@@ -629,7 +646,7 @@ class AgentManager:
         if agent_id is None:
             agent_id = self._free_id()
         names = checked_capabilities(capabilities)
-        check_agent(agent_id, names, handler, metadata, health, weight)
+        _check_agent(agent_id, names, handler, metadata, health, weight)
         check_mailbox(mailbox_limit, overflow)
         usual = self._handler_concurrency
         has_handler = handler is not None
@@ -1114,3 +1131,28 @@ class AgentManager:
         self._mailboxes.clear()
         self.slot_requester.fail(error)
         self.local.close(error)
+
+
+def _check_agent(
+    agent_id: int,
+    capabilities: tuple[str, ...],
+    handler: object,
+    metadata: Mapping[str, str] | None,
+    health: object,
+    weight: object,
+) -> None:
+    """Raises ``ConfigurationError``."""
+    if not is_agent_id(agent_id):
+        raise ConfigurationError(f"agent id {agent_id!r} is not an integer from 0 to 2**64 - 1")
+    if metadata is not None and not isinstance(metadata, Mapping):
+        raise ConfigurationError(f"metadata maps strings to strings, which {metadata!r:.100} does not")
+    for key, value in (metadata or {}).items():
+        if type(key) is not str or type(value) is not str:
+            raise ConfigurationError(f"metadata maps strings to strings, not {key!r}: {value!r}")
+    if handler is not None and not callable(handler):
+        raise ConfigurationError(f"a handler is a function of one message, not {handler!r:.100}")
+    if health is not None and not isinstance(health, HealthCheck):
+        raise ConfigurationError(f"health is a zmesh.HealthCheck, not {health!r:.100}")
+    if type(weight) is not int or not 1 <= weight <= MAX_WEIGHT:
+        raise ConfigurationError(f"weight={weight!r:.100} is not an integer from 1 to {MAX_WEIGHT}")
+    check_record(AgentRecord(agent_id, capabilities, dict(metadata or {})))

@@ -2,22 +2,21 @@
 
 A receiver refuses a frame that breaks the wire specification, and its connection, each time that the frame is sent
 again. So an argument that it would refuse must not get into a session.
+
+Attached clients import this module, so it must stay free of asyncio and of the rest of this package.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from inspect import iscoroutinefunction
 from math import inf
 from typing import Final
 
 from zmesh.base.limits import GROUP_NAME_BYTES, MAX_NUMBER, MAX_TTL_MS, MESSAGE_ID_BYTES
 from zmesh.base.model import AgentMessage, Capability, MessagePriority, MessageType, Overflow, is_agent_id, is_number
-from zmesh.base.records import MAX_WEIGHT, AgentRecord
 from zmesh.base.wildcards import is_pattern, name_error
 from zmesh.errors import ConfigurationError, MessageTooLarge, UnknownAgent, UsageError
-from zmesh.registry.health import HealthCheck
-from zmesh.registry.protocol.codec import check_agent as check_record
 
 MAX_AHEAD: Final = 1_000_000  # items of a stream that may wait to be taken
 
@@ -28,31 +27,6 @@ def checked_capabilities(capabilities: object) -> tuple[str, ...]:
     if names is None or not all(type(name) is str and name for name in names):
         raise ConfigurationError(f"capabilities must be a list of non-empty strings, not {capabilities!r:.200}")
     return tuple(dict.fromkeys(names))
-
-
-def check_agent(
-    agent_id: int,
-    capabilities: tuple[str, ...],
-    handler: object,
-    metadata: Mapping[str, str] | None,
-    health: object,
-    weight: object,
-) -> None:
-    """Raises ``ConfigurationError``."""
-    if not is_agent_id(agent_id):
-        raise ConfigurationError(f"agent id {agent_id!r} is not an integer from 0 to 2**64 - 1")
-    if metadata is not None and not isinstance(metadata, Mapping):
-        raise ConfigurationError(f"metadata maps strings to strings, which {metadata!r:.100} does not")
-    for key, value in (metadata or {}).items():
-        if type(key) is not str or type(value) is not str:
-            raise ConfigurationError(f"metadata maps strings to strings, not {key!r}: {value!r}")
-    if handler is not None and not callable(handler):
-        raise ConfigurationError(f"a handler is a function of one message, not {handler!r:.100}")
-    if health is not None and not isinstance(health, HealthCheck):
-        raise ConfigurationError(f"health is a zmesh.HealthCheck, not {health!r:.100}")
-    if type(weight) is not int or not 1 <= weight <= MAX_WEIGHT:
-        raise ConfigurationError(f"weight={weight!r:.100} is not an integer from 1 to {MAX_WEIGHT}")
-    check_record(AgentRecord(agent_id, capabilities, dict(metadata or {})))
 
 
 def check_mailbox(limit: object, overflow: object) -> None:

@@ -12,6 +12,7 @@ exit at any time, and may run on Linux or macOS. This package handles these case
     memory.py              garbage collection thresholds, and returning freed memory to the system
     open_files.py          raises the limit of open files
     logs.py                escapes control characters in log records
+    tracebacks.py          removes the frames of libraries from a traceback
     network_interfaces.py  this machine's addresses, and notifications of their changes
     portability.py         Linux-only system calls, each with a portable fallback
     windows.py             on Windows, refuses all imports but those of the patterns

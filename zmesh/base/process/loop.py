@@ -10,20 +10,18 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import ExitStack
-from types import TracebackType
-from typing import Any, ClassVar, Final, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 from zmesh.base.process.forks import handled_signals
 from zmesh.base.process.startup_watchdog import is_limited, lift_limit, limit_start, starting
 from zmesh.base.process.threads import new_runner
+from zmesh.base.process.tracebacks import own_lines
 from zmesh.base.public import exported_from
 from zmesh.errors import InternalError, NetworkError, UsageError
 
 __all__ = ["LoopThread", "event_loop_name", "finished", "run", "wait_for_callback"]
 
 T = TypeVar("T")
-# modules that do not belong to the user's program
-LIBRARIES: Final = ("zmesh.", "asyncio.", "uvloop.", "concurrent.futures.", "contextlib")
 
 
 def loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
@@ -67,18 +65,6 @@ def run(main: Coroutine[Any, Any, T]) -> T:
             if is_limited():  # the loop now waits for its threads, in which the start may have left a DNS lookup
                 after_threads.callback(lift_limit)
                 after_threads.enter_context(starting())
-
-
-def own_lines(trace: TracebackType | None) -> TracebackType | None:
-    """Remove the frames of libraries: the line that called zmesh says more than the lines inside zmesh."""
-    own = []
-    while trace is not None:
-        if not trace.tb_frame.f_globals.get("__name__", "").startswith(LIBRARIES):
-            own.append(trace)
-        trace = trace.tb_next
-    for frame, following in zip(own, [*own[1:], None], strict=False):  # the list is empty for zmesh's own programs
-        frame.tb_next = following
-    return own[0] if own else None
 
 
 class LoopRuns(UsageError, RuntimeError):

@@ -26,6 +26,7 @@ The worker's side:
 
 Both sides:
 
+- ``status``: the public types of a job: its state, status and steps.
 - ``records``: the keys and values in the strong store.
 - ``retention``: deletes the oldest ended jobs.
 - ``retry``: writes and watches that survive an outage of the store or a full disk.

@@ -23,8 +23,6 @@ from zmesh.functions.encoding import Mismatch, Reader, is_json
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.jobs.records import (
     JobRecord,
-    JobState,
-    JobStep,
     StepRecord,
     checked_size,
     item_at,
@@ -34,6 +32,7 @@ from zmesh.functions.jobs.records import (
     write_record,
 )
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, StalledWrites, delete_all
+from zmesh.functions.jobs.status import JobState, JobStep
 from zmesh.functions.jobs.store import TIMELINE_STEPS, JobStore
 from zmesh.functions.server import FunctionServer
 from zmesh.functions.steps import Step

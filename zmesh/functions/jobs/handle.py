@@ -16,8 +16,9 @@ from zmesh.errors import HandlerFailed, InvalidArguments, JobCancelled, Minority
 from zmesh.functions.encoding import Mismatch, as_json, is_json, reader_of, write
 from zmesh.functions.exceptions import Classes, own_error
 from zmesh.functions.jobs.execution import current_scope
-from zmesh.functions.jobs.records import JobRecord, JobState, JobStatus, JobStep, checked_id, checked_size
+from zmesh.functions.jobs.records import JobRecord, checked_size
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
+from zmesh.functions.jobs.status import JobState, JobStatus, JobStep, checked_id
 from zmesh.functions.jobs.store import JobSnapshot, JobStore
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 

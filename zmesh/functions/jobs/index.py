@@ -9,8 +9,9 @@ from contextlib import suppress
 from typing import Final
 
 from zmesh.errors import BacklogFull, NetworkError
-from zmesh.functions.jobs.records import STATE_BY_TAG, JobCounts, JobState, JobStatus, read_record
+from zmesh.functions.jobs.records import STATE_BY_TAG, read_record
 from zmesh.functions.jobs.retry import watch_forever
+from zmesh.functions.jobs.status import JobCounts, JobState, JobStatus
 from zmesh.functions.jobs.store import JobStore
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.state.protocol.kv_store import KeyValue

@@ -20,9 +20,6 @@ from zmesh.functions.jobs.backlog import JobBacklog
 from zmesh.functions.jobs.records import (
     JobKeys,
     JobRecord,
-    JobState,
-    JobStatus,
-    JobStep,
     StepRecord,
     absent,
     item_at,
@@ -35,6 +32,7 @@ from zmesh.functions.jobs.records import (
 )
 from zmesh.functions.jobs.retention import MAX_RETAINED_JOBS, JobRetention
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
+from zmesh.functions.jobs.status import JobState, JobStatus, JobStep
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.state.protocol.kv_store import (

@@ -21,6 +21,7 @@ from msgspec import Meta
 
 from zmesh.base.decoders import LateDecoder
 from zmesh.base.limits import (
+    MAX_FAILURE_DETAILS_BYTES,
     MAX_NUMBER,
     MAX_PROGRESS_CHARS,
     MAX_TOPIC_BYTES,
@@ -254,9 +255,6 @@ class _Versioned(msgspec.Struct, array_like=True):
 class _Failure(msgspec.Struct, array_like=True):
     error_type: str
     error_text: str
-
-
-MAX_FAILURE_DETAILS_BYTES: Final = 64 * 1024
 
 
 class _DetailedFailure(_Failure):

@@ -123,6 +123,8 @@ class AccessControl:
         """``roles_of(node, certificate)`` checks the certificate, and returns its roles."""
         # sending node, its agent, and the receiving agent on this node
         self.admitted: dict[tuple[str, int, int], None] = {}
+        # Agents of this node that call for other processes. They are checked like those of another node.
+        self.guests: set[int] = set()
         self.enforced: Policy | None = None  # the policy in force
         self.observed: Policy | None = None
         self.policy: Policy | None = None  # the first of these two: while it is None, nothing needs to be checked
@@ -238,7 +240,7 @@ class AccessControl:
         """
         if self.is_suspended or self.must_wait(node_id):
             return None
-        if node_id != self._own:
+        if node_id != self._own or from_agent in self.guests:
             if self._is_anothers(node_id, from_agent):
                 return None
             if self.policy is not None:
