@@ -190,8 +190,8 @@ class ConcurrentWrites(PeerError):
 
     def __str__(self) -> str:
         return (
-            f"{len(self.states)} values of {self.key!r} were written at the same time: write one in their place with "
-            "put(..., seen=error.states)"
+            f"{self.key!r} has {len(self.states)} concurrent values: resolve the conflict with put(..., "
+            "seen=error.states)"
         )
 
 
@@ -308,5 +308,5 @@ class LeaseGone(MinorityPartition):
     """The lease does not exist. If ``is_repeated``, an earlier attempt may have found it and taken effect."""
 
     def __init__(self, is_repeated: bool = False) -> None:
-        super().__init__("the lease is over: this node stood still, or was cut off, for longer than it lasts")
+        super().__init__("the lease has expired: this node was stalled or disconnected for longer than the lease time")
         self.is_repeated = is_repeated

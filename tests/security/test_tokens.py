@@ -64,7 +64,7 @@ def test_removing_the_file_ends_all_tokens(tmp_path):
 def test_revoking_an_unknown_name_lists_those_that_there_are(tmp_path):
     tokens = Tokens(tmp_path)
     tokens.make("anna", 0, 5.0)
-    with pytest.raises(UsageError, match="there is no token 'ann'; there are anna"):
+    with pytest.raises(UsageError, match="there is no token 'ann'; existing tokens: anna"):
         tokens.revoke("ann", 0)
     Tokens(tmp_path).revoke("anna", 0)  # the failure has left no lock
     assert tokens.all(0) == []
@@ -95,7 +95,7 @@ def test_the_file_has_no_token_in_it_and_belongs_to_one_user(tmp_path: Path) -> 
     assert text.encode() not in file.read_bytes()
     assert file.stat().st_mode & 0o777 == 0o600
     os.chmod(file, 0o644)
-    with pytest.raises(KeystoreError, match="open to other users"):
+    with pytest.raises(KeystoreError, match="accessible to other users"):
         Tokens(tmp_path).find(text, 0)
 
 
@@ -109,13 +109,13 @@ def test_tokens_that_have_expired_leave_their_names(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("terms", "complaint"),
     [
-        ({"name": "a\nb"}, "a token's name"),
+        ({"name": "a\nb"}, "a token name"),
         ({"name": "taken"}, "already"),
-        ({"name": "b", "may": ["dance"]}, "not a sentence"),
+        ({"name": "b", "may": ["dance"]}, "cannot parse the statement"),
         ({"name": "b", "may": ["publish to #lab"]}, "without '#'"),
-        ({"name": "b", "valid_s": 1e17}, "up to 10 years"),
-        ({"name": "b", "valid_s": -1.0}, "up to 10 years"),
-        ({"name": "b" * 64}, "a token's name"),
+        ({"name": "b", "valid_s": 1e17}, "at most 10 years"),
+        ({"name": "b", "valid_s": -1.0}, "at most 10 years"),
+        ({"name": "b" * 64}, "a token name"),
     ],
 )
 def test_bad_terms_are_refused(tmp_path: Path, terms: dict[str, Any], complaint: str) -> None:

@@ -107,7 +107,7 @@ def test_a_journal_that_is_closed_leaves_no_half_copy(quick_directory: Path, mon
     began.wait()
     journal.close()
     asker.join()
-    assert "was closed before its copy was whole" in errors[0]
+    assert "was closed before the copy was complete" in errors[0]
     assert [path.name for path in quick_directory.iterdir()] == ["j"]
     with pytest.raises(JournalError, match="is closed"):
         back_up(journal, quick_directory / "copy")

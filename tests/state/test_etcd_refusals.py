@@ -93,7 +93,7 @@ async def test_a_lease_that_an_answer_leaves_out_has_not_ended(answered: int) ->
         if answered:
             assert await store.renew(leases, PATIENCE_S) == [lease for lease in leases if lease != 9]
             return
-        with pytest.raises(MinorityPartition, match="left a lease out"):
+        with pytest.raises(MinorityPartition, match="omitted a lease"):
             await store.renew(leases, PATIENCE_S)
         with pytest.raises(MinorityPartition, match="incomplete"):
             await store.value("key", PATIENCE_S)
@@ -171,7 +171,7 @@ def test_a_token_that_is_never_accepted_ends_with_the_words_of_etcd(monkeypatch:
         return web.Response(status=401, text=f"{{{ENDED}}}")
 
     async def read(store: EtcdStore) -> None:
-        with pytest.raises(MinorityPartition, match="invalid auth token: give all nodes etcd's present user"):
+        with pytest.raises(MinorityPartition, match="invalid auth token: give all nodes etcd's current user"):
             await store.value("k", PATIENCE_S)
 
     run(_served({"/v3/auth/authenticate": authenticate, "/v3/kv/txn": refuse}, read), "asyncio")

@@ -34,7 +34,7 @@ async def test_a_value_that_does_not_fit_fails_early_and_names_the_disks(mesh):
     nodes = await three_voters(mesh)
     fill(*nodes)
     began = mesh.now
-    with pytest.raises(MinorityPartition, match=r"cannot write on [abc], [abc].*disk takes no more"):
+    with pytest.raises(MinorityPartition, match=r"cannot write on [abc], [abc].*disk is full"):
         await put(nodes[1], 50_000)
     assert mesh.now - began < 4.0
     await put(nodes[1], 1)

@@ -70,14 +70,14 @@ def test_an_edited_scenario_is_run(tmp_path: Path, capsys: pytest.CaptureFixture
 @pytest.mark.parametrize(
     ("changes", "told"),
     [
-        ({"seed": "x"}, "is no scenario: Expected `int`, got `str` - at `$.seed`"),
-        ({"subject": "other"}, "a scenario of 'other', and this subject is 'fine'"),
+        ({"seed": "x"}, "is not a scenario: Expected `int`, got `str` - at `$.seed`"),
+        ({"subject": "other"}, "the scenario is for the subject 'other', not 'fine'"),
         ({"nodes": 0}, "nodes=0 must be at least 1"),
-        ({"loss": 2.0}, "loss=2.0 is a share: from 0 to 1"),
+        ({"loss": 2.0}, "loss=2.0 must be a fraction from 0 to 1"),
         ({"settle_s": -1}, "settle_s=-1.0 must not be negative"),
-        ({"delay_s": [1.0, 0.5]}, "delay_s=[1.0, 0.5] is the least delay and the mean"),
-        ({"faults": [{"kind": "pause"}]}, "is no scenario: Object missing required field `at`"),
-        ({"faults": [{"kind": "x", "at": 1, "for_s": 1, "hosts": ["n0"]}]}, "fault 0: there is no kind 'x'; known: "),
+        ({"delay_s": [1.0, 0.5]}, "delay_s=[1.0, 0.5] must be [minimum, mean]"),
+        ({"faults": [{"kind": "pause"}]}, "is not a scenario: Object missing required field `at`"),
+        ({"faults": [{"kind": "x", "at": 1, "for_s": 1, "hosts": ["n0"]}]}, "fault 0: unknown fault kind 'x'; known: "),
         ({"faults": [{"kind": "kill", "at": -1, "for_s": 1, "hosts": ["n0"]}]}, "fault 0: at=-1.0 and for_s=1.0 must"),
         ({"faults": [{"kind": "kill", "at": 1, "for_s": 1, "hosts": ["n9"]}]}, "no host 'n9'; its hosts: n0, n1, n2"),
         ({"faults": [{"kind": "kill", "at": 1, "for_s": 1, "hosts": []}]}, "fault 0: kill needs a host"),
@@ -193,13 +193,13 @@ def test_a_number_that_would_test_nothing_is_refused(
     with pytest.raises(SystemExit) as ended:
         main([command, FINE, option, number])
     assert ended.value.code == 2
-    assert f"argument {option}: '{number}' is not a whole number of at least 1" in capsys.readouterr().err
+    assert f"argument {option}: '{number}' must be an integer of at least 1" in capsys.readouterr().err
 
 
 def test_one_replay_compares_nothing(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["replay", FINE, "--replays", "1"])
-    assert "'1' is not a whole number of at least 2" in capsys.readouterr().err
+    assert "'1' must be an integer of at least 2" in capsys.readouterr().err
 
 
 def test_what_is_no_subject_is_refused(capsys: pytest.CaptureFixture[str]) -> None:

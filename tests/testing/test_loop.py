@@ -147,7 +147,7 @@ def test_there_is_nothing_outside(reach_out: Callable[[], Any]) -> None:
     async def main() -> None:
         await reach_out()
 
-    with pytest.raises(UsageError, match="nothing outside a simulation"):
+    with pytest.raises(UsageError, match="a simulation cannot use real sockets"):
         run(main)
 
 
@@ -156,7 +156,7 @@ def test_who_never_waits_is_stopped() -> None:
         while True:  # noqa: ASYNC110 - what it must not do
             await asyncio.sleep(0)
 
-    with pytest.raises(RuntimeError, match="never waits for time to pass"):
+    with pytest.raises(RuntimeError, match="something is in a busy loop"):
         run(main)
 
 
@@ -262,5 +262,5 @@ def test_a_director_that_waits_for_nothing_fails() -> None:
     async def scenario() -> None:
         await asyncio.Event().wait()
 
-    with pytest.raises(AssertionError, match="nothing will ever happen"):
+    with pytest.raises(AssertionError, match="no event is left that could wake it"):
         direct(World(1), scenario())

@@ -252,9 +252,9 @@ def test_a_failure_shows_the_mistake_and_not_the_simulator(project: Path) -> Non
     (project / "test_mine.py").write_text(MISTAKES, encoding="utf-8")
     told = run_pytest(project, "--zmesh-seeds", "1")
     for text in (
-        "there is a host 'a' already: give each a name of its own",
+        "the host 'a' already exists: host names must be unique",
         "the program of 'a' must be a coroutine function: it returned None",
-        "test_waiting, line 19 of test_mine.py, waits, and nothing will ever happen",
+        "test_waiting, line 19 of test_mine.py, is waiting, and no event is left that could wake it",
         "its main coroutine raised: KeyError: 'planted'",
     ):
         assert text in told

@@ -89,7 +89,7 @@ def test_a_deadline_that_does_not_move_is_an_error_and_no_endless_loop() -> None
 
     world = World(1)
     world.add("a", Stuck).start()
-    with pytest.raises(SafetyViolation, match="deadline does not move"):
+    with pytest.raises(SafetyViolation, match="deadline is not advancing"):
         world.run_for(2.0)
 
 

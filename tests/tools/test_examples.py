@@ -362,7 +362,7 @@ def test_the_work_queue_loses_a_job_by_one_seed_and_none_once_it_is_put_right(tm
     project = ROOT / "examples" / "work_queue"
     found = outcome_of(project, tmp_path, "-x", "-k", "HastyQueue")
     assert found.returncode == 1, found.stdout + found.stderr
-    assert "every job is done does not hold after 30.0 s" in found.stdout
+    assert "every job is done is still false after 30.0 s" in found.stdout
     again = [line for line in found.stdout.splitlines() if line.startswith("again: pytest ")]
     assert again, found.stdout
     shown = outcome_of(project, tmp_path, *shlex.split(again[0].removeprefix("again: pytest ")))
@@ -381,7 +381,7 @@ def test_the_work_queue_loses_a_job_by_one_seed_and_none_once_it_is_put_right(tm
 @pytest.mark.skipif(NEWER_PYTHON is None, reason="`make test-all` installs it")
 def test_a_newer_python_finds_the_same(tmp_path: Path) -> None:
     found = outcome_of(ROOT / "examples" / "work_queue", tmp_path, "-x", "-k", "HastyQueue", python=str(NEWER_PYTHON))
-    assert "every job is done does not hold after 30.0 s" in found.stdout
+    assert "every job is done is still false after 30.0 s" in found.stdout
 
 
 @pytest.mark.slow

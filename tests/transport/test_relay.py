@@ -191,7 +191,7 @@ async def test_a_key_must_be_proved():
 async def test_a_relay_without_the_members_key_is_not_used():
     async with scene() as made:
         member, expected = made.add("member"), replace(made.address, curve_public=zmq.curve_keypair()[0])
-        with pytest.raises(OSError, match="does not have the key"):
+        with pytest.raises(OSError, match="does not have the node's key"):
             await ask_relay(member.keys, expected, RelayRequest(RelayPurpose.TUNNEL, INCARNATION))
 
 

@@ -159,7 +159,7 @@ async def test_only_who_holds_the_key_gets_in(tmp_path: Path) -> None:
             assert await honest.introduce() == WELCOME
         async with Stranger.dialling(b, a.identity, c.identity.curve_secret) as thief:
             assert await thief.introduce() == b""
-        reason = "a connection to this node's TLS port was refused: it does not have the key that it claims to have"
+        reason = "a connection to this node's TLS port was refused: the peer could not prove that it owns its key"
         assert b.incidents_of("refused_tls_connection") == [reason]
 
 

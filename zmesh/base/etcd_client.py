@@ -68,7 +68,7 @@ def _probe(response: aiohttp.ClientResponse) -> None:
 
 
 def _describe(reasons: Reasons) -> str:
-    return "; ".join(map(str, reasons.values())) or "its members do not answer"
+    return "; ".join(map(str, reasons.values())) or "no etcd member is responding"
 
 
 class EtcdClient:
@@ -284,7 +284,9 @@ class EtcdClient:
                     raise answer
                 ttls_s |= answer
         if any(lease not in ttls_s for lease in leases):
-            raise MinorityPartition("etcd has left a lease out of its answer to a renewal: check proxies before it")
+            raise MinorityPartition(
+                "etcd omitted a lease from its keepalive response: check any proxies in front of it"
+            )
         return [lease for lease in leases if ttls_s[lease] > 0]
 
     async def _renew(self, leases: Sequence[int], timeout_s: float) -> dict[int, int]:
@@ -322,7 +324,7 @@ class EtcdClient:
         finally:
             if response is not None:
                 self._streams.pop(response.content, None)
-        raise MemberUnavailable(f"{endpoint} has ended a stream")
+        raise MemberUnavailable(f"{endpoint} closed a stream")
 
     async def changes(self, endpoint: str, create: WatchCreateRequest) -> AsyncGenerator[WatchResponse, None]:
         """Watch a range of keys. Raises ``RevisionGone`` if the first wanted revision is no longer stored.
@@ -335,7 +337,7 @@ class EtcdClient:
                 if watched.result is None:
                     raise refusal_of(endpoint, watched.error or EtcdFailure(message="nothing"))
                 if watched.result.compact_revision:
-                    raise RevisionGone("etcd does not keep those changes any more")
+                    raise RevisionGone("etcd has compacted those revisions")
                 if watched.result.canceled:
                     raise refusal_of(endpoint, EtcdFailure(code=CANCELLED, message=watched.result.cancel_reason))
                 yield watched.result
@@ -384,26 +386,29 @@ class EtcdClient:
 TRANSIENT_CODES: Final = frozenset((1, 2, 4, 8, 13, 14))
 
 ASK_LESS: Final = "write less at once, or raise etcd's --max-request-bytes"
-RIGHT_USER: Final = "give all nodes etcd's present user and password, as in etcd://USER:PASSWORD@HOST"
+RIGHT_USER: Final = "give all nodes etcd's current user name and password, as in etcd://USER:PASSWORD@HOST"
 
 # Requests that every member refuses. The key is the beginning of etcd's message; the value has the caller's error and
 # advice.
 REFUSALS: Final[Mapping[str, tuple[type[NetworkError], str]]] = {
     "request is too large": (MessageTooLarge, ASK_LESS),
     "grpc: received message larger than max": (MessageTooLarge, ASK_LESS),
-    "too many operations in txn request": (UsageError, "make several transactions, or raise etcd's --max-txn-ops"),
-    "duplicate key given in txn request": (UsageError, "write each key once in a transaction"),
+    "too many operations in txn request": (UsageError, "split the transaction, or raise etcd's --max-txn-ops"),
+    "duplicate key given in txn request": (UsageError, "write each key at most once per transaction"),
     "permission denied": (
         Refused,
-        "give its user's role access with 'etcdctl role grant-permission ROLE readwrite --prefix zmesh/'",
+        "grant its user's role access with 'etcdctl role grant-permission ROLE readwrite --prefix zmesh/'",
     ),
     "authentication failed, invalid user ID or password": (Refused, RIGHT_USER),
     "user name not found": (Refused, RIGHT_USER),
     "mvcc: database space exceeded": (
         PeerError,
-        'etcd is full: run etcdctl compact, defrag and alarm disarm (docs/operate.md, "Strong keys in an etcd")',
+        "etcd is full: run etcdctl compact, etcdctl defrag and etcdctl alarm disarm",
     ),
-    "corrupt cluster": (PeerError, "etcd's members hold different data: restore those that 'etcdctl alarm list' names"),
+    "corrupt cluster": (
+        PeerError,
+        "etcd's members have inconsistent data: restore those listed by 'etcdctl alarm list'",
+    ),
 }
 TOKEN: Final = ("invalid auth token", "revision of auth store is old", "user name is empty")
 
@@ -451,7 +456,7 @@ def failure_of(endpoint: str, data: bytes) -> Exception:
     except PeerError:  # the answer came from a proxy or another server
         text = data[:MAX_SHOWN].decode(errors="replace").strip()
     if "HTTP request to an HTTPS server" in text:
-        return MemberUnusable(ConfigurationError(f"{endpoint} speaks TLS: write etcds:// in place of etcd://"))
+        return MemberUnusable(ConfigurationError(f"{endpoint} uses TLS: write etcds:// instead of etcd://"))
     if text == "404 page not found":  # the text of Go's HTTP servers
         advice = "zmesh needs etcd 3.4 or newer, with --enable-grpc-gateway"
         return MemberUnusable(ConfigurationError(f"{endpoint} has no JSON gateway: {advice}"))
@@ -516,7 +521,7 @@ def tls_context() -> ssl.SSLContext:
 def untrusted_certificate(url: str, error: aiohttp.ClientConnectorCertificateError) -> Refused:
     """The error for an untrusted server certificate, with advice."""
     reason = getattr(error.certificate_error, "verify_message", error.certificate_error)
-    advice = "name the authority that signed it in SSL_CERT_FILE, and the server as the certificate does"
+    advice = "set SSL_CERT_FILE to the certificate of its CA, and use the host name that is in its certificate"
     return Refused(f"{url} has a certificate that this machine does not trust ({reason}): {advice}")
 
 
@@ -524,12 +529,13 @@ def _unavailable(endpoint: str, error: Exception) -> MemberUnavailable:
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         return MemberUnusable(untrusted_certificate(endpoint, error))
     if isinstance(error, ssl.SSLError) or isinstance(error.__cause__, ssl.SSLError):
-        advice = "does it run without TLS (etcd://), or does it require client certificates (zmesh has none)?"
+        advice = (
+            "check whether it runs without TLS (etcd://), or requires client certificates (which zmesh does not "
+            "support)"
+        )
         return MemberUnusable(Refused(f"the TLS handshake with {endpoint} failed ({error}): {advice}"))
     if isinstance(error, aiohttp.ServerDisconnectedError) or isinstance(error.__cause__, ConnectionResetError):
-        return MemberUnavailable(
-            f"{endpoint} closed the connection: write etcds:// if it speaks TLS, and etcd:// if not"
-        )
+        return MemberUnavailable(f"{endpoint} closed the connection: use etcds:// if it uses TLS, and etcd:// if not")
     return MemberUnavailable(
         f"{endpoint} does not answer" if isinstance(error, TimeoutError) else f"{endpoint}: {error}"
     )
@@ -558,7 +564,7 @@ def decode(data: bytes, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(data, type=kind, strict=False)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise PeerError(f"this is not an answer from etcd: {data[:MAX_SHOWN]!r} ({error})") from None
+        raise PeerError(f"the response is not from etcd: {data[:MAX_SHOWN]!r} ({error})") from None
 
 
 class _Request(msgspec.Struct, omit_defaults=True):

@@ -27,9 +27,9 @@ def name_error(name: str) -> str | None:
     """Describe the error in a name or pattern; None if it is valid."""
     tokens = name.split(".")
     if not all(tokens):
-        return "no token between dots may be empty"
+        return "tokens between dots must not be empty"
     if REST in tokens[:-1]:
-        return f"the wildcard {REST!r} can only be the last token: it stands for all the rest"
+        return f"the wildcard {REST!r} matches all remaining tokens, so it must come last"
     return None
 
 

@@ -343,7 +343,8 @@ class Agent:
             return groups.publish_at_once(agent_id, group, payload) or await groups.publish(agent_id, group, payload)
         if (sealed or durable) and key:
             raise UsageError(
-                "leave key out: a durable message has none, and a sealed one would show it to every node that keeps it"
+                "key cannot be used with a durable or sealed message: durable messages have no key, and the key of a "
+                "sealed message would be visible to every node that retains it"
             )
         if not (sealed or durable or tracing.has_spans):
             return await groups.publish(agent_id, group, payload, key, None, priority)
@@ -652,9 +653,9 @@ class AgentManager:
         has_handler = handler is not None
         concurrency = checked_concurrency(concurrency, usual, mailbox_limit, overflow, has_handler=has_handler)
         if agent_id in self._agents:
-            raise AgentExists(f"agent {agent_id} is registered on this node already")
+            raise AgentExists(f"agent {agent_id} is already registered on this node")
         if len(self._agents) >= MAX_AGENTS:
-            raise UsageError(f"a node holds at most {MAX_AGENTS} agents")
+            raise UsageError(f"too many agents: a node can have at most {MAX_AGENTS}")
         mailbox = self._mailboxes.open(
             agent_id, handler, concurrency, mailbox_limit, overflow, takes_views=payload_views
         )
@@ -672,7 +673,7 @@ class AgentManager:
             raise UnknownAgent(f"agent {agent_id} is not registered on this node")
         agent.forget_routes()
         self.slot_server.close(agent_id)
-        self.slot_requester.fail(UnknownAgent(f"{agent!r} was closed: register it again"), agent_id)
+        self.slot_requester.fail(UnknownAgent(f"{agent!r} is closed: register it again"), agent_id)
         self._durable.serve(agent_id, is_present=False)
         groups = self.recipients.groups_of(agent)
         self.groups.forget_agent(agent_id)
@@ -690,9 +691,11 @@ class AgentManager:
         """
         self.thread.check()
         if self._left:
-            raise NotJoined(f"{agent!r} is of a network that was left: join again, and register it again")
+            raise NotJoined(
+                f"{agent!r} belongs to a network that has left the mesh: join again, then register the agent again"
+            )
         if self._agents.get(agent.agent_id) is not agent:
-            raise UnknownAgent(f"{agent!r} was closed: register it again")
+            raise UnknownAgent(f"{agent!r} is closed: register it again")
 
     async def _until_known(self, agent: Agent, to: int | Capability, timeout_s: float = inf) -> float:
         """While this node starts, wait until its peers have reported their agents, or the agent is known.
@@ -923,7 +926,7 @@ class AgentManager:
             async with asyncio.timeout(ttl_ms / 1000):
                 return await self._append_when_possible(route, payload, label, expires_at)
         except TimeoutError:
-            text = f"its ttl of {ttl_ms} ms ran out while it waited for node {to_node} to take more"
+            text = f"its TTL of {ttl_ms} ms expired while it was blocked by backpressure from node {to_node}"
             message_id = label[0] if label is not None else ""
             self._runtime.losses.record(
                 LossCause.EXPIRED,
@@ -935,7 +938,7 @@ class AgentManager:
                 to_agent=route.to_agent,
                 ids=[message_id],
             )
-            raise MessageFailed(message_id or "without a number yet", LossCause.EXPIRED, text) from None
+            raise MessageFailed(message_id or "(no id assigned yet)", LossCause.EXPIRED, text) from None
 
     async def _append_when_possible(
         self, route: Route, payload: bytes, label: Label | None, expires_at: float | None = None
@@ -980,15 +983,17 @@ class AgentManager:
             node_id = self._registry.table.last_home_of(to_agent)
         if node_id is None:
             raise UnknownAgent(
-                f"nothing can be sealed for agent {to_agent}, because no node has it now: "
-                f"wait for it with network.registry.wait_for_agent({to_agent}), and send again"
+                f"cannot seal a message for agent {to_agent}, because it is not registered on any node: wait for it "
+                f"with network.registry.wait_for_agent({to_agent}), then send again"
             )
         if self._runtime.sealer is None or not self._registry.table.supports_policies(node_id):
-            raise UsageError(f"node {node_id} runs an earlier version of zmesh, which cannot open sealed messages")
+            raise UsageError(
+                f"node {node_id} runs an older version of zmesh that cannot decrypt sealed messages: upgrade it"
+            )
         data = checked_payload(payload, self._runtime.max_message_bytes)
         data = self._runtime.sealer.seal(data, [node_id], purpose_of_message(from_agent, to_agent))
         if is_durable:
-            checked_payload(data, ATTACHMENT_BYTES, "the limit of a durable message")
+            checked_payload(data, ATTACHMENT_BYTES, "the limit for durable messages")
             return await self._durable.send(from_agent, to_agent, data, message_type, priority, ttl_ms, is_sealed=True)
         route = self._route(from_agent, to_agent, message_type, priority, ttl_ms)
         route.message_type += SEALED
@@ -1006,7 +1011,7 @@ class AgentManager:
     ) -> Awaitable[Receipt]:
         """Send a message that survives restarts: this node keeps it until the receiving node has it on its disk."""
         self.check_open(agent)
-        data = checked_payload(payload, ATTACHMENT_BYTES, "the limit of a durable message")
+        data = checked_payload(payload, ATTACHMENT_BYTES, "the limit for durable messages")
         if isinstance(to, Capability):
             return self._send_durable_to_one_of(agent, to, data, priority, ttl_ms, message_type)
         return self._durable.send(agent.agent_id, to, data, message_type, priority, ttl_ms)
@@ -1065,7 +1070,10 @@ class AgentManager:
         data = payload if is_items else checked_payload(payload, max_bytes)
         mailbox = self._mailboxes.get(agent.agent_id)
         if mailbox is None or not isinstance(message, ReceivedMessage) or message._reply_to is None:
-            raise UsageError(f"{message!r:.200} is not a request that agent {agent.agent_id} has read and not answered")
+            raise UsageError(
+                f"{message!r:.200} is not a pending request of agent {agent.agent_id}: the agent has not received it, "
+                "or has already replied"
+            )
         rest = mailbox.reply(message, data)
         if rest is not None:
             await rest
@@ -1085,7 +1093,7 @@ class AgentManager:
         if node_id is None:
             why = self._registry.table.why_missing()
             reason = f": {why}" if why else ""
-            raise UnknownAgent(f"agent {agent_id!r} is not on any node known to this one{reason}")
+            raise UnknownAgent(f"agent {agent_id!r} was not found on any known node{reason}")
         return self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
 
     def _remember_sender(self, node_id: str, agent_id: int) -> None:

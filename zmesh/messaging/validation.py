@@ -32,9 +32,9 @@ def checked_capabilities(capabilities: object) -> tuple[str, ...]:
 def check_mailbox(limit: object, overflow: object) -> None:
     """Raises ``ConfigurationError``."""
     if type(limit) is not int or limit < 1:
-        raise ConfigurationError(f"mailbox_limit={limit!r:.100} is not a number of messages of at least 1")
+        raise ConfigurationError(f"mailbox_limit={limit!r:.100} must be an integer of at least 1")
     if type(overflow) is not Overflow:
-        raise ConfigurationError(f"overflow={overflow!r:.100} is not a zmesh.Overflow")
+        raise ConfigurationError(f"overflow={overflow!r:.100} must be a zmesh.Overflow")
 
 
 def checked_concurrency(concurrency: object, usual: int, limit: int, overflow: Overflow, *, has_handler: bool) -> int:
@@ -42,9 +42,11 @@ def checked_concurrency(concurrency: object, usual: int, limit: int, overflow: O
     if concurrency is None:  # an agent that drops messages does not want more of them in flight than in its mailbox
         return min(usual, limit) if overflow in (Overflow.DROP_OLDEST, Overflow.DROP_NEWEST) else usual
     if type(concurrency) is not int or concurrency < 1:
-        raise ConfigurationError(f"concurrency={concurrency!r:.100} is not a number of handlers of at least 1")
+        raise ConfigurationError(f"concurrency={concurrency!r:.100} must be an integer of at least 1")
     if not has_handler:
-        raise ConfigurationError("concurrency limits the calls of a handler: give the agent one, or leave it out")
+        raise ConfigurationError(
+            "concurrency has no effect without a handler: give the agent a handler, or omit concurrency"
+        )
     return concurrency
 
 
@@ -57,7 +59,7 @@ def check_hedge(idempotent: object, hedge_after_s: object) -> None:
     if not is_number(hedge_after_s) or not 0 < hedge_after_s < inf:  # type: ignore[operator]  # a number
         raise UsageError(f"hedge_after_s={hedge_after_s!r:.100} must be a positive, finite number")
     if not idempotent:
-        raise UsageError("a hedged request may run twice: say idempotent=True where that does no harm")
+        raise UsageError("a hedged request may run twice: pass idempotent=True if that is safe")
 
 
 def check_agent_id(agent_id: object) -> None:
@@ -65,7 +67,10 @@ def check_agent_id(agent_id: object) -> None:
     if not is_agent_id(agent_id):
         is_name = isinstance(agent_id, str) and not agent_id.isdecimal()
         advice = f": write zmesh.Capability({agent_id!r:.100})" if is_name else ""
-        raise UnknownAgent(f"an agent is an integer from 0 to 2**64 - 1 or a Capability, not {agent_id!r:.100}{advice}")
+        raise UnknownAgent(
+            "the destination must be an agent id (an integer from 0 to 2**64 - 1) or a Capability, not "
+            f"{agent_id!r:.100}{advice}"
+        )
 
 
 def check_destination(to: object) -> None:
@@ -79,32 +84,34 @@ def check_destination(to: object) -> None:
 def check_options(from_agent: object, message_type: object, priority: object, ttl_ms: object) -> None:
     """Raises ``UsageError``."""
     if not is_agent_id(from_agent):
-        raise UsageError(f"from_agent={from_agent!r} is not an integer from 0 to 2**64 - 1")
+        raise UsageError(f"from_agent={from_agent!r} must be an integer from 0 to 2**64 - 1")
     if type(message_type) is not MessageType:
-        raise UsageError(f"message_type={message_type!r} is not a zmesh.MessageType")
+        raise UsageError(f"message_type={message_type!r} must be a zmesh.MessageType")
     if type(priority) is not MessagePriority:
-        raise UsageError(f"priority={priority!r} is not a zmesh.MessagePriority")
+        raise UsageError(f"priority={priority!r} must be a zmesh.MessagePriority")
     if type(ttl_ms) is not int or not 0 <= ttl_ms <= MAX_TTL_MS:
-        raise UsageError(f"a ttl of {ttl_ms!r} is not an integer from 0 to {MAX_TTL_MS} ms; 0 is for no limit")
+        raise UsageError(f"the TTL must be an integer from 0 (no limit) to {MAX_TTL_MS} ms, not {ttl_ms!r}")
 
 
 def check_seconds(**named: float | None) -> None:
     """Raises ``UsageError`` for a value that is not a positive, finite number. None is allowed."""
     for name, value in named.items():
         if value is not None and (not is_number(value) or not 0 < value < inf):
-            raise UsageError(f"{name}={value!r} must be a number of seconds, positive and finite")
+            raise UsageError(f"{name}={value!r} must be a positive, finite number of seconds")
 
 
 def check_ahead(ahead: object) -> None:
     """Raises ``UsageError``."""
     if type(ahead) is not int or not 0 < ahead <= MAX_AHEAD:
-        raise UsageError(f"ahead={ahead!r} is not a number of items from 1 to {MAX_AHEAD}")
+        raise UsageError(f"ahead={ahead!r} must be a number of items from 1 to {MAX_AHEAD}")
 
 
 def check_progress(on_progress: object) -> None:
     """Raises ``UsageError``."""
     if on_progress is not None and (not callable(on_progress) or iscoroutinefunction(on_progress)):
-        raise UsageError(f"on_progress is a plain function of one zmesh.Progress, not {on_progress!r:.100}")
+        raise UsageError(
+            f"on_progress must be a plain (not async) function that takes one zmesh.Progress, not {on_progress!r:.100}"
+        )
 
 
 def checked_label(message: AgentMessage) -> tuple[str, int]:
@@ -112,20 +119,20 @@ def checked_label(message: AgentMessage) -> tuple[str, int]:
     message_id = message.message_id
     timestamp = message.timestamp
     if not is_text(message_id, MESSAGE_ID_BYTES):
-        raise UsageError(f"a message_id is text of 1 to {MESSAGE_ID_BYTES} bytes, not {message_id!r:.100}")
+        raise UsageError(f"message_id must be a string of 1 to {MESSAGE_ID_BYTES} bytes, not {message_id!r:.100}")
     if type(timestamp) is not int or not -MAX_NUMBER - 1 <= timestamp <= MAX_NUMBER:
-        raise UsageError(f"timestamp={timestamp!r} is not an integer of 64 bits")
+        raise UsageError(f"timestamp={timestamp!r} must be a 64-bit integer")
     return message_id, timestamp
 
 
 def checked_letters(letters: object) -> list[int]:
     """The numbers of dead letters. Raises ``UsageError``."""
     if not isinstance(letters, Iterable) or isinstance(letters, str | bytes):
-        raise UsageError(f"dead letters are given as a list of their numbers, not {letters!r:.100}")
+        raise UsageError(f"dead letters must be given as a list of their numbers, not {letters!r:.100}")
     wanted = list(letters)
     for letter in wanted:
         if type(letter) is not int or not 0 <= letter <= MAX_NUMBER:
-            raise UsageError(f"a dead letter is named by the number in its `letter`, not {letter!r:.100}")
+            raise UsageError(f"a dead letter must be given by its number (the `letter` attribute), not {letter!r:.100}")
     return wanted
 
 
@@ -133,65 +140,67 @@ def checked_payload(payload: object, max_bytes: int, limit: str = "max_message_b
     """The payload as bytes. Raises ``UsageError``, ``MessageTooLarge``."""
     if type(payload) is not bytes:
         if not isinstance(payload, bytes | bytearray | memoryview):
-            raise UsageError(f"a payload is bytes, not {type(payload).__name__}: encode it first")
+            raise UsageError(f"the payload must be bytes, not {type(payload).__name__}: encode it first")
         payload = bytes(payload)
     if len(payload) > max_bytes:
-        raise MessageTooLarge(f"{len(payload)} bytes, and {limit} is {max_bytes}")
+        raise MessageTooLarge(f"the payload has {len(payload)} bytes, but {limit} is {max_bytes}")
     return payload
 
 
 def check_callback(callback: object) -> None:
     """Check the callback of ``Agent.on_missed``. Raises ``UsageError``."""
     if callback is not None and (not callable(callback) or iscoroutinefunction(callback)):
-        raise UsageError(f"on_missed takes a plain function of one MissedMessages, not {callback!r:.100}")
+        raise UsageError(
+            f"on_missed must be a plain (not async) function that takes one MissedMessages, not {callback!r:.100}"
+        )
 
 
 def checked_capability(name: str) -> str:
     """The name of a capability. Raises ``UsageError``."""
     if type(name) is not str or not name:
-        raise UsageError(f"a destination is an agent id or a Capability of a name, not Capability({name!r:.100})")
+        raise UsageError(f"the name of a Capability must be a non-empty string, not Capability({name!r:.100})")
     return name
 
 
 def checked_group(group: str) -> str:
     """The name of a group, or a pattern for names. Raises ``UsageError``."""
     if not is_text(group, GROUP_NAME_BYTES) or "\0" in group:
-        raise UsageError(f"a group's name has 1 to {GROUP_NAME_BYTES} bytes and no NUL, not {group!r:.100}")
+        raise UsageError(f"a group name must have 1 to {GROUP_NAME_BYTES} bytes and no NUL, not {group!r:.100}")
     flaw = name_error(group)
     if flaw is None and any(len(token) > 1 and ("*" in token or ">" in token) for token in group.split(".")):
-        flaw = "a wildcard, '*' or '>', is a token by itself, between dots"
+        flaw = "a wildcard ('*' or '>') must be a whole token between dots"
     if flaw is not None:
-        raise UsageError(f"{group!r} is no name for a group: {flaw}")
+        raise UsageError(f"invalid group name {group!r}: {flaw}")
     return group
 
 
 def checked_group_name(group: str) -> str:
     """The name of one group, which is no pattern. Raises ``UsageError``."""
     if is_pattern(checked_group(group)):
-        raise UsageError(f"{group!r} stands for many groups: join it, and publish to one of them by its name")
+        raise UsageError(f"cannot publish to the wildcard {group!r}: wildcards are only for subscribing")
     return group
 
 
 def checked_key(key: str) -> str:
     """The key of a published message. Raises ``UsageError``."""
     if not is_text(key, GROUP_NAME_BYTES):
-        raise UsageError(f"a key is text of 1 to {GROUP_NAME_BYTES} bytes, not {key!r:.100}")
+        raise UsageError(f"a key must be a string of 1 to {GROUP_NAME_BYTES} bytes, not {key!r:.100}")
     return key
 
 
 def checked_last(last: int, last_values: bool) -> int:
     """How many retained messages are wanted. Raises ``UsageError``."""
     if type(last) is not int or not 0 <= last <= MAX_NUMBER:
-        raise UsageError(f"last={last!r} must be the number of retained messages to get first")
+        raise UsageError(f"last={last!r} must be the number of retained messages to receive first")
     if last_values and last:
-        raise UsageError("last_values=True gets all retained messages, last=N the newest N: give only one of them")
+        raise UsageError("last_values=True (all retained messages) and last=N (the newest N) cannot be combined")
     return MAX_NUMBER if last_values else last
 
 
 def checked_queue(queue: str) -> str:
     """The name of a queue. Raises ``UsageError``."""
     if not is_text(queue, GROUP_NAME_BYTES):
-        raise UsageError(f"a queue's name has 1 to {GROUP_NAME_BYTES} bytes, not {queue!r:.100}")
+        raise UsageError(f"a queue name must have 1 to {GROUP_NAME_BYTES} bytes, not {queue!r:.100}")
     return queue
 
 

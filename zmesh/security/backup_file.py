@@ -125,11 +125,13 @@ class BackupReader:
         found = _FIRST_LINE.fullmatch(line)
         if found is None:
             raise JournalError(
-                f"{self._name} is no file of 'zmesh backup', or its beginning is damaged: name another one. A copy of "
-                "'zmesh state backup' is restored by 'zmesh state restore'"
+                f"{self._name} was not created by 'zmesh backup', or its header is corrupt. If it was created by "
+                "'zmesh state backup', restore it with 'zmesh state restore'"
             )
         if int(found[1]) > FORMAT:
-            raise JournalError(f"the backup {self._name} has format {int(found[1])}, of a newer zmesh: upgrade")
+            raise JournalError(
+                f"the backup {self._name} has format {int(found[1])}, from a newer version of zmesh: upgrade zmesh"
+            )
 
     def _check_sum(self) -> tuple[bytes, bytes]:
         left = self._file.seek(0, os.SEEK_END) - 2 * HASH_BYTES
@@ -142,21 +144,21 @@ class BackupReader:
             digest.update(piece)
             left -= len(piece)
         if self._file.read(HASH_BYTES) != digest.digest():
-            raise self.damaged("its checksum is wrong")
+            raise self.damaged("checksum mismatch")
         return digest.digest(), self._file.read(HASH_BYTES)
 
     def files(self, key: StorageKey | None) -> Iterator[tuple[BackupEntry, Iterator[bytes]]]:
         """Each file with its pieces, which must be read before the next. No path leaves the directory."""
         cipher = _Cipher(key)
         if not hmac.compare_digest(cipher.signed(self._digest), self._signature):
-            raise self.damaged("its end does not fit its contents")
+            raise self.damaged("its trailer does not match its contents")
         while frame := self._read_frame():
             entry = self._parsed(self._opened(frame, cipher), BackupEntry)
             parts = entry.path.split("/")
             if len(parts) > MAX_DEPTH or "\0" in entry.path or {"", ".", ".."} & set(parts):
                 raise JournalError(
-                    f"the backup {self._name} has the path {entry.path!r:.200}, which is not within the home "
-                    "directory: zmesh has not made this file, so do not trust it"
+                    f"the backup {self._name} contains the path {entry.path!r:.200}, which is outside the home "
+                    "directory: zmesh did not create this file, so do not trust it"
                 )
             yield entry, self._pieces(entry.size, cipher)
 
@@ -164,7 +166,7 @@ class BackupReader:
         while left:
             piece = self._opened(self._read_frame(), cipher)
             if not 0 < len(piece) <= left:
-                raise self.damaged("a file in it does not have its size")
+                raise self.damaged("a file in it has the wrong size")
             left -= len(piece)
             yield piece
 
@@ -172,20 +174,22 @@ class BackupReader:
         head = self._file.read(_LENGTH.size)
         size = _LENGTH.unpack(head)[0] if len(head) == _LENGTH.size else None
         if size is None or size > MAX_FRAME_BYTES:
-            raise self.damaged("a part of it has an impossible length")
+            raise self.damaged("a block has an invalid length")
         return self._file.read(size)
 
     def _opened(self, frame: bytes, cipher: _Cipher) -> bytes:
         try:
             return frame if cipher.box is None else cipher.box.decrypt(frame)
         except (CryptoError, ValueError):
-            raise self.damaged("a part of it cannot be decrypted") from None
+            raise self.damaged("a block cannot be decrypted") from None
 
     def _parsed(self, data: bytes, kind: type[T]) -> T:
         try:
             return msgspec.convert(json.loads(data), kind)
         except (ValueError, msgspec.MsgspecError, RecursionError):
-            raise self.damaged("a part of it cannot be read") from None
+            raise self.damaged("a block cannot be read") from None
 
     def damaged(self, why: str) -> JournalError:
-        return JournalError(f"the backup {self._name} is damaged or cut off ({why}): copy it again, or take another")
+        return JournalError(
+            f"the backup {self._name} is corrupt or truncated ({why}): copy it again, or use another backup"
+        )

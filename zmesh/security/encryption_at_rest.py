@@ -56,12 +56,16 @@ def encrypt_mesh(directory: Path) -> EncryptedFiles:
     key = read_key(directory)
     file = key_file(directory)
     if key is None and file != directory / KEY:
-        raise UsageError(f"there is no key in {file} ({KEY_VARIABLE}): make one with `openssl rand -hex {KEY_BYTES}`")
+        raise UsageError(
+            f"there is no key in {file} ({KEY_VARIABLE}): generate one with `openssl rand -hex {KEY_BYTES}`"
+        )
     line = encrypted_line(directory)
     if key is not None and line and not LineBox(key).open([line])[0] and not (directory / MARK).exists():
-        raise KeystoreError(f"the files in {directory} are encrypted with another key than that of {file}: restore it")
+        raise KeystoreError(
+            f"the files in {directory} are not encrypted with the key in {file}: restore the correct key"
+        )
     if key is None and (line or (directory / MARK).exists()):
-        raise KeystoreError(f"the files in {directory} are encrypted, and their key is not there: restore it")
+        raise KeystoreError(f"the files in {directory} are encrypted, but the key is missing: restore it")
     if key is None:
         write_private(directory / KEY, f"{os.urandom(KEY_BYTES).hex()}\n".encode())
         key = read_key(directory)

@@ -132,7 +132,7 @@ class Tokens:
         limits_of(may)
         check_roles(roles)
         if not 0 <= valid_s <= MAX_VALID_S:
-            raise UsageError(f"a token is good for up to 10 years, or {MAX_VALID_S:.0f} s, not for {valid_s:g} s")
+            raise UsageError(f"a token can be valid for at most 10 years ({MAX_VALID_S:.0f} s), not {valid_s:g} s")
         text = PREFIX + secrets.token_urlsafe(SECRET_BYTES)
         with self._changing(now_ms) as tokens:
             names = {token.name for token in tokens}
@@ -140,11 +140,11 @@ class Tokens:
                 candidates = (f"token-{number}" for number in range(1, MAX_TOKENS + 2))
                 name = next(each for each in candidates if each not in names)
             elif not NAME_FORM.fullmatch(name):
-                raise UsageError(f"a token's name has up to 63 letters, digits, '.', '_' and '-', not {name!r:.80}")
+                raise UsageError(f"a token name can have up to 63 letters, digits, '.', '_' and '-', not {name!r:.80}")
             elif name in names:
-                raise UsageError(f"there is a token {name!r} already: revoke it first, or take another name")
+                raise UsageError(f"the token {name!r} already exists: revoke it first, or choose another name")
             if len(tokens) >= MAX_TOKENS:
-                raise UsageError(f"there are {MAX_TOKENS} tokens: revoke some first")
+                raise UsageError(f"there are already {MAX_TOKENS} tokens, which is the limit: revoke some first")
             token = Token(
                 name,
                 hashlib.sha256(text.encode()).digest(),
@@ -162,7 +162,7 @@ class Tokens:
             left = [token for token in tokens if token.name != name]
             if len(left) == len(tokens):
                 names = ", ".join(token.name for token in tokens[:20])
-                raise UsageError(f"there is no token {name!r}" + (f"; there are {names}" if names else ""))
+                raise UsageError(f"there is no token {name!r}" + (f"; existing tokens: {names}" if names else ""))
             tokens[:] = left
 
     def _load(self) -> tuple[Token, ...]:

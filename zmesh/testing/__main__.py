@@ -59,15 +59,15 @@ def _check_output_paths(arguments: argparse.Namespace) -> None:
     save = getattr(arguments, "save", None)
     report = getattr(arguments, "report", None)
     if save is not None and (save.is_dir() or not save.parent.is_dir() or not os.access(save.parent, os.W_OK)):
-        raise UsageError(f"--save {save} cannot be written: name a file in an existing directory that you can write to")
+        raise UsageError(f"cannot write to --save {save}: give a file in an existing, writable directory")
     if report is None:
         return
     try:
         report.mkdir(parents=True, exist_ok=True)
     except OSError as error:
-        raise UsageError(f"--report {report} cannot be made: {error.strerror}") from None
+        raise UsageError(f"cannot create --report {report}: {error.strerror}") from None
     if not os.access(report, os.W_OK):
-        raise UsageError(f"--report {report} cannot be written: name a directory that you can write to")
+        raise UsageError(f"cannot write to --report {report}: give a writable directory")
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -75,12 +75,14 @@ def _parser() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(required=True, metavar="COMMAND")
     what = f"{', '.join(SUBJECTS)}, or module:Class"
 
-    one = commands.add_parser("run", help="run one seed or scenario; say what failed")
+    one = commands.add_parser("run", help="run one seed or scenario, and report any failure")
     one.add_argument("subject", help=what)
     one.add_argument("--seed", type=int, default=0)
-    one.add_argument("--scenario", type=Path, help="a file with a scenario, in place of the one that the seed draws")
-    one.add_argument("--shrink", action="store_true", help="look for a smaller scenario that fails in the same way")
-    one.add_argument("--save", type=Path, help="write the scenario (the shrunk one) to this file")
+    one.add_argument(
+        "--scenario", type=Path, help="run the scenario in this file instead of generating one from the seed"
+    )
+    one.add_argument("--shrink", action="store_true", help="search for a smaller scenario that fails in the same way")
+    one.add_argument("--save", type=Path, help="write the scenario (after shrinking) to this file")
     one.set_defaults(command=_run)
 
     many = commands.add_parser("soak", help="run many seeds on all cores and write a report")
@@ -89,10 +91,14 @@ def _parser() -> argparse.ArgumentParser:
     many.add_argument("--report", type=Path, help="a directory for soak.json and soak.txt")
     many.set_defaults(command=_soak)
 
-    again = commands.add_parser("replay", help="run seeds again in other processes; they must repeat exactly")
+    again = commands.add_parser(
+        "replay", help="check determinism: rerun seeds in other processes, and compare their traces"
+    )
     again.add_argument("subjects", nargs="*", default=list(SUBJECTS), help=what)
     _add_range(again, 100)
-    again.add_argument("--replays", type=_at_least(2), default=100, help="of each, two at least: the first is compared")
+    again.add_argument(
+        "--replays", type=_at_least(2), default=100, help="runs per seed, at least 2; each is compared with the first"
+    )
     again.set_defaults(command=_replay)
 
     bare = commands.add_parser("digests", help="print the fingerprint of each seed's full trace")
@@ -103,10 +109,10 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _add_range(parser: argparse.ArgumentParser, seeds: int) -> None:
-    parser.add_argument("--seeds", type=_at_least(1), default=seeds, help="how many (default %(default)s)")
-    parser.add_argument("--first", type=int, default=0, help="the first one (default %(default)s)")
+    parser.add_argument("--seeds", type=_at_least(1), default=seeds, help="number of seeds (default %(default)s)")
+    parser.add_argument("--first", type=int, default=0, help="first seed (default %(default)s)")
     cores = os.cpu_count() or 1
-    parser.add_argument("--jobs", type=_at_least(1), default=cores, help="processes (default: one for each core)")
+    parser.add_argument("--jobs", type=_at_least(1), default=cores, help="number of processes (default: one per core)")
 
 
 def _at_least(minimum: int) -> Callable[[str], int]:
@@ -118,7 +124,7 @@ def _at_least(minimum: int) -> Callable[[str], int]:
                 return int(text)
         except ValueError:
             pass
-        raise argparse.ArgumentTypeError(f"{text!r} is not a whole number of at least {minimum}")
+        raise argparse.ArgumentTypeError(f"{text!r} must be an integer of at least {minimum}")
 
     return number
 
@@ -160,7 +166,7 @@ def _print_outcome(outcome: Outcome, arguments: argparse.Namespace) -> None:
         return
     seed = outcome.scenario.seed
     statistics = outcome.statistics
-    print(f"{arguments.subject}: seed {seed} holds; settled in {outcome.settled_s:.2f} s, trace {outcome.digest}")
+    print(f"{arguments.subject}: seed {seed} passed; settled in {outcome.settled_s:.2f} s, trace {outcome.digest}")
     print(f"  {len(outcome.scenario.faults)} faults, {statistics.events:,} events, {statistics.sent:,} messages")
 
 

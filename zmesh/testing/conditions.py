@@ -170,7 +170,7 @@ class Rule(Struct, frozen=True):
 @exported_from("zmesh.testing")
 def between(some: tuple[str, ...], others: tuple[str, ...], *, both_ways: bool = True) -> tuple[Rule, ...]:
     """The rules that lose all messages from ``some`` to ``others``, and with ``both_ways`` those back."""
-    require(not set(some) & set(others), "nobody can be on both sides of a cut")
+    require(not set(some) & set(others), "a host cannot be on both sides of a partition")
     one_way = Rule(some, others, cut=True)
     return (one_way, Rule(others, some, cut=True)) if both_ways else (one_way,)
 
@@ -469,7 +469,7 @@ class Clock:
 
     def drift(self, true_s: float, rate: float) -> None:
         """Run at ``rate`` from now on; 1.0 is right."""
-        require(rate > 0.0, "a clock runs forwards")
+        require(rate > 0.0, "a clock's rate must be positive")
         self._origin = self.read(true_s)
         self._since = true_s
         self._rate = rate

@@ -287,7 +287,9 @@ def check_linearizability(
             undecided.append(f"{part!r}")
             limit = 0
     if undecided:
-        return Verdict(Answer.UNDECIDED, f"there were too many orders to try for {', '.join(undecided[:10])}")
+        return Verdict(
+            Answer.UNDECIDED, f"there were too many possible orderings to check for {', '.join(undecided[:10])}"
+        )
     return Verdict(Answer.HOLDS)
 
 
@@ -363,7 +365,7 @@ class RegisterModel(Model):
             case CompareAndSet():
                 after = call.value if state == call.expected else state
                 return after if result in (UNKNOWN, state == call.expected) else IMPOSSIBLE
-        raise UsageError(f"a register knows no {call}")
+        raise UsageError(f"a register does not support {call}")
 
     def effect(self, operation: Operation) -> Effect:
         """See ``Model``."""
@@ -401,7 +403,7 @@ class LockModel(Model):
                 if operation.result not in (UNKNOWN, had_it):
                     return IMPOSSIBLE
                 return LockState(None, state.token, False) if had_it else state
-        raise UsageError(f"a lock knows no {operation.call}")
+        raise UsageError(f"a lock does not support {operation.call}")
 
     def _acquire(self, state: LockState, client: str, result: Any) -> Any:
         if result is UNKNOWN:
@@ -663,7 +665,7 @@ def explain(
     explaining = _Explanation(model, must, optional, stuck_at)
     few = explaining.fewest()
     if few is None:
-        text = f"no order of all operations on {part!r} explains this result; which contradict it is not known:"
+        text = f"the operations on {part!r} are not linearizable; no smaller counterexample was found:"
         return f"{text}\n  {stuck_at}", (stuck_at,)
     sources, _ = explaining.sources(few)
     # A write may say more than those that read it.
@@ -671,7 +673,7 @@ def explain(
     sources, last = explaining.sources(few)
     operations = sorted([*few, *sources], key=lambda operation: operation.started_at)
     rest = len(must) + len(optional) - len(operations)
-    lines = [f"no order of these operations on {part!r} explains their results, whatever the other {rest} did:"]
+    lines = [f"these operations on {part!r} are not linearizable, regardless of the other {rest}:"]
     for operation in operations:
         states = " or ".join(map(repr, last.states)) if operation is last.stuck_at else ""
         lines.append(f"  {operation}" + (f"    <- the state was {states}" if states else ""))
@@ -833,7 +835,7 @@ def check_causality(operations: Iterable[Operation], *, converges: bool = True) 
             _order_writes(causes, read)
         cycle = causes.graph.cycle(("cause", "order"))
         if cycle is not None:
-            return _violation(causes, cycle, "no order of the writes fits what everybody has seen")
+            return _violation(causes, cycle, "no ordering of the writes is consistent with all reads")
     return Verdict(Answer.HOLDS)
 
 
@@ -846,7 +848,11 @@ def _check_read(causes: CausalGraph, read: int) -> Verdict | None:
     for write in causes.known_writes(read, key):
         if write != source and causes.is_before(source, write):
             path = [*causes.path(source, write), *causes.path(write, read)]
-            return _violation(causes, path, "a read returns what was overwritten by a write that it must have seen")
+            return _violation(
+                causes,
+                path,
+                "a read returned a value that had been overwritten by a write that causally precedes the read",
+            )
     return None
 
 
@@ -856,7 +862,9 @@ def _check_nothing(causes: CausalGraph, read: int, key: Any) -> Verdict | None:
     puts = [write for write in known if isinstance(causes.operations[write].call, Put)]
     for put in puts:
         if not any(_may_explain(causes, deletion, put, read, known) for deletion in causes.writes_of(key)):
-            return _violation(causes, causes.path(put, read), "a read finds nothing, though it must have seen a write")
+            return _violation(
+                causes, causes.path(put, read), "a read returned nothing, although a write causally precedes it"
+            )
     return None
 
 
@@ -871,7 +879,7 @@ def _order_writes(causes: CausalGraph, read: int) -> None:
     """Order the writes that the read had seen before the one that it returned."""
     source = causes.source_of(read)
     if source is not None:
-        why = f"whoever did {causes.operations[read]} had seen the one, and returned the other"
+        why = f"the client of {causes.operations[read]} had seen the newer write, but read the older one"
         for write in causes.known_writes(read, causes.operations[read].call.key):
             causes.graph.add(write, source, "order", why)
 
@@ -957,12 +965,12 @@ class CausalGraph:
             source = written.get(token)
             if source is None:
                 refused = tuple(o for o in failed if isinstance(o.call, Put | Send) and _token(o) == token)
-                what = "what came from an operation that failed" if refused else "what nobody has written or sent"
+                what = "the result of a failed operation" if refused else "a value that was never written or sent"
                 some = (*refused, operation)
-                self.unexplained = (f"somebody has seen {what}:\n" + "\n".join(f"  {o}" for o in some), some)
+                self.unexplained = (f"a client observed {what}:\n" + "\n".join(f"  {o}" for o in some), some)
                 return
             self._sources[number] = source
-            why = "it has that message" if isinstance(operation.call, Receive) else "it has read that"
+            why = "it received that message" if isinstance(operation.call, Receive) else "it read that write"
             self.graph.add(source, number, "cause", why)
 
     def _count(self) -> list[dict[int, int]]:
@@ -1039,9 +1047,9 @@ def check_isolation(operations: Iterable[Operation], level: Isolation = Isolatio
         _add_time(graph, transactions)
     for name, needed, kinds, once in (
         ("G0, a cycle of writes", Isolation.READ_COMMITTED, ("ww",), None),
-        ("G1c, a cycle of what was written and read", Isolation.READ_COMMITTED, ("ww", "wr"), None),
-        ("G-single, a read of two states", Isolation.SNAPSHOT, ("ww", "wr"), "rw"),
-        ("G2, a cycle of reads of what others overwrote", Isolation.SERIALIZABLE, ("ww", "wr", "rw"), None),
+        ("G1c, circular information flow", Isolation.READ_COMMITTED, ("ww", "wr"), None),
+        ("G-single, read skew", Isolation.SNAPSHOT, ("ww", "wr"), "rw"),
+        ("G2, an anti-dependency cycle", Isolation.SERIALIZABLE, ("ww", "wr", "rw"), None),
     ):
         cycle = graph.cycle((*kinds, *time), once) if level >= needed else None
         if cycle is not None:
@@ -1055,15 +1063,20 @@ def _add_edges(graph: Graph, key: str, versions: Versions) -> None:
     last = order[-1] if order else 0
     for before, after in pairwise(order):
         graph.add(
-            versions.writers[before], versions.writers[after], "ww", f"ww: it has overwritten {key} of the one above"
+            versions.writers[before],
+            versions.writers[after],
+            "ww",
+            f"ww: it overwrote {key}, which the transaction above wrote",
         )
     for unread in versions.unread:
         if last:
-            graph.add(versions.writers[last], unread, "ww", f"ww: it has overwritten {key} of the one above")
+            graph.add(
+                versions.writers[last], unread, "ww", f"ww: it overwrote {key}, which the transaction above wrote"
+            )
     for reader, version in versions.readers:
         if version in versions.writers:
-            graph.add(versions.writers[version], reader, "wr", f"wr: it has read {key} of the one above")
-        why = f"rw: it has overwritten {key} that the one above has read"
+            graph.add(versions.writers[version], reader, "wr", f"wr: it read {key}, which the transaction above wrote")
+        why = f"rw: it overwrote {key}, which the transaction above read"
         if version in following:
             graph.add(reader, versions.writers[following[version]], "rw", why)
         for unread in versions.unread if version == last else ():
@@ -1081,7 +1094,7 @@ def _add_time(graph: Graph, transactions: list[Operation]) -> None:
         if not is_end:
             before[number] = list(latest)
             for earlier in latest:
-                graph.add(earlier, number, "time", "it started when the one above had ended")
+                graph.add(earlier, number, "time", "it started after the transaction above had ended")
             continue
         for earlier in before[number]:
             latest.pop(earlier, None)
@@ -1151,13 +1164,13 @@ def _steps(number: int, operation: Operation, keys: dict[Hashable, Versions]) ->
                 yield step.key, result, True
             case ReadVersion() if mine:
                 if result != mine[-1]:
-                    raise Contradiction("internal: a transaction does not see what it has written itself", number)
+                    raise Contradiction("internal: a transaction does not see its own writes", number)
             case ReadVersion():
                 yield step.key, result, False
             case ReadList():
                 others = len(result) - len(mine)
                 if list(result[max(others, 0) :]) != mine:
-                    raise Contradiction("internal: a transaction does not see what it has written itself", number)
+                    raise Contradiction("internal: a transaction does not see its own writes", number)
                 _compare(keys[step.key], result, number)
                 yield step.key, others, False
 
@@ -1166,7 +1179,7 @@ def _compare(versions: Versions, elements: tuple[Any, ...], reader: int) -> None
     """Check that one list is the beginning of the other."""
     shorter, longer = sorted((versions.elements, elements), key=len)
     if longer[: len(shorter)] != shorter:
-        raise Contradiction(f"incompatible order: one has read {shorter}, another {longer}", reader)
+        raise Contradiction(f"incompatible order: one transaction read {shorter}, another {longer}", reader)
     versions.elements = longer
 
 
@@ -1176,14 +1189,14 @@ def _number_elements(versions: Versions, transactions: Sequence[Operation]) -> N
         writer = versions.appended.get(element)
         readers = [reader for reader, seen in versions.readers if seen >= version][:1]
         if writer is None:
-            raise Contradiction(f"thin air: nobody has written {element!r}", *readers)
+            raise Contradiction(f"thin air: {element!r} was never written", *readers)
         if transactions[writer].result is FAILED:
-            raise Contradiction(f"G1a, aborted read: {element!r} is of a transaction that failed", writer, *readers)
+            raise Contradiction(f"G1a, aborted read: {element!r} was written by a failed transaction", writer, *readers)
         versions.writers[version] = writer
     for reader, seen in versions.readers:
         if seen and seen + 1 in versions.writers and versions.writers.get(seen) == versions.writers[seen + 1]:
             raise Contradiction(
-                "G1b, intermediate read: a part of a transaction was seen", versions.writers[seen], reader
+                "G1b, intermediate read: only part of a transaction was visible", versions.writers[seen], reader
             )
     read = dict.fromkeys(versions.elements)
     unread = [number for element, number in versions.appended.items() if element not in read]

@@ -76,7 +76,9 @@ class VirtualLoop(_Loop):
             _set_running_loop(before)
             if before is not None and caller is not None:
                 asyncio._enter_task(before, caller)
-        self._failed(f"{SPIN_LIMIT} callbacks at {self.time()} s: something never waits for time to pass", None)
+        self._failed(
+            f"{SPIN_LIMIT} callbacks ran at {self.time()} s without time advancing: something is in a busy loop", None
+        )
 
     def next_deadline(self) -> float | None:
         """When ``run_ready`` must be called next."""
@@ -239,7 +241,7 @@ class VirtualLoop(_Loop):
         self._is_debug = enabled
 
     def _refuse(self, *_args: Any, **_options: Any) -> NoReturn:
-        raise UsageError("there is nothing outside a simulation: no sockets, pipes, processes, signals or name lookups")
+        raise UsageError("a simulation cannot use real sockets, pipes, processes, signals or name lookups")
 
 
 for _name in vars(asyncio.AbstractEventLoop):

@@ -47,13 +47,15 @@ FIXTURES: Final = frozenset(("simulation", "cut", "lose", "pause", "resume", "ki
 def pytest_addoption(parser: pytest.Parser) -> None:
     """``--zmesh-seeds`` and ``--zmesh-first-seed``."""
     group = parser.getgroup("zmesh simulation")
-    group.addoption("--zmesh-seeds", type=int, help="how many seeds each simulated test gets, in place of what it says")
-    group.addoption("--zmesh-first-seed", type=int, default=0, help="the first of them (default 0)")
+    group.addoption(
+        "--zmesh-seeds", type=int, help="number of seeds for each simulated test; overrides the test's own number"
+    )
+    group.addoption("--zmesh-first-seed", type=int, default=0, help="first seed (default 0)")
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """The marker."""
-    config.addinivalue_line("markers", "simulated(seeds=10): run in the simulation once for each of so many seeds")
+    config.addinivalue_line("markers", "simulated(seeds=10): run the test in the simulator, once per seed")
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -180,7 +182,7 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
 
 async def _finish(generator: AsyncGenerator[Any, None]) -> None:
     async for _ in generator:
-        pytest.fail("a fixture yields once")
+        pytest.fail("a fixture must yield exactly once")
 
 
 @pytest.hookimpl(wrapper=True)

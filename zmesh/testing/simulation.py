@@ -196,7 +196,9 @@ def direct(world: World, scenario: Coroutine[Any, Any, T]) -> T:
             if task.done():
                 return task.result()
             if not _advance(world, loop.next_deadline()):
-                raise SafetyViolation(f"{_location_of(task)} waits, and nothing will ever happen", at=world.now)
+                raise SafetyViolation(
+                    f"deadlock: {_location_of(task)} is waiting, and no event is left that could wake it", at=world.now
+                )
     finally:
         task.cancel()
         loop.run_ready()
@@ -330,13 +332,13 @@ class Simulation:
         """Wait for a condition, and return how long it took. Raises ``LivenessFailure`` if it does not hold in time."""
         if not isinstance(asyncio.get_running_loop(), VirtualLoop):
             raise UsageError(
-                "this coroutine runs in real time, in which no simulated time passes: run it with "
-                "zmesh.testing.direct(simulation.world, ...), or make it a test that takes the fixture 'simulation'"
+                "this coroutine is running in real time, so simulated time does not advance: run it with "
+                "zmesh.testing.direct(simulation.world, ...), or in a test that uses the fixture 'simulation'"
             )
         started = self.world.now
         while not condition():
             if self.world.now - started >= within_s:
-                raise LivenessFailure(f"{what} does not hold after {within_s} s", at=self.world.now)
+                raise LivenessFailure(f"{what} is still false after {within_s} s", at=self.world.now)
             await asyncio.sleep(POLL_S)
         return self.world.now - started
 

@@ -197,7 +197,7 @@ class CommitLog:
 NAME: Final = "strong"  # of the file
 HISTORIES_NAME: Final = "strong.histories"
 READ_S: Final = 0.001
-FULL: Final = "the simulated disk takes no more"
+FULL: Final = "the simulated disk is full"
 
 
 class SimulatedMemberDisk:
@@ -485,7 +485,7 @@ class SimulatedShardsDisk:
 
     def _submit(self, records: Sequence[Record], on_done: OnDone) -> None:
         def done(is_committed: bool) -> None:
-            self._call(on_done, None if is_committed else JournalError("the simulated disk takes no more"))
+            self._call(on_done, None if is_committed else JournalError("the simulated disk is full"))
 
         self._log.submit(records, done)
 

@@ -314,7 +314,7 @@ def _in_a_process(subject: str, seeds: range, hash_seed: int) -> list[str]:
     environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
     if done.returncode:
-        raise UsageError(f"a replay ended with an error: {done.stderr.strip()[-500:]}")
+        raise UsageError(f"a replay failed: {done.stderr.strip()[-500:]}")
     return done.stdout.split()
 
 
@@ -472,7 +472,7 @@ def read_scenario(path: Path, subject_class: type[Subject]) -> Scenario:
     except OSError as error:
         raise UsageError(f"cannot read the scenario {path}: {error.strerror}") from error
     except msgspec.ValidationError as error:
-        raise UsageError(f"{path} is no scenario: {error} (--save writes one)") from error
+        raise UsageError(f"{path} is not a scenario: {error} (create one with --save)") from error
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise UsageError(f"{path} is not JSON: {error}") from error
     problem = next(_errors(scenario, subject_class), None)
@@ -484,17 +484,17 @@ def read_scenario(path: Path, subject_class: type[Subject]) -> Scenario:
 def _errors(scenario: Scenario, subject_class: type[Subject]) -> Iterator[str]:
     subject = subject_class.settings.subject
     if scenario.subject != subject:
-        yield f"it is a scenario of {scenario.subject!r}, and this subject is {subject!r}"
+        yield f"the scenario is for the subject {scenario.subject!r}, not {subject!r}"
     if scenario.nodes < 1:
         yield f"nodes={scenario.nodes} must be at least 1"
     for name in SHARES:
         if not 0.0 <= getattr(scenario, name) <= 1.0:
-            yield f"{name}={getattr(scenario, name)} is a share: from 0 to 1"
+            yield f"{name}={getattr(scenario, name)} must be a fraction from 0 to 1"
     for name in TIMES:
         if getattr(scenario, name) < 0.0:
             yield f"{name}={getattr(scenario, name)} must not be negative"
     if not 0.0 <= scenario.delay_s[0] <= scenario.delay_s[1]:
-        yield f"delay_s={list(scenario.delay_s)} is the least delay and the mean: neither is negative, the mean no less"
+        yield f"delay_s={list(scenario.delay_s)} must be [minimum, mean], with 0 <= minimum <= mean"
     for number, fault in enumerate(scenario.faults):
         for what in _errors_of(fault, subject_class.kinds, names_of(scenario.nodes)):
             yield f"fault {number}: {what}"
@@ -503,7 +503,7 @@ def _errors(scenario: Scenario, subject_class: type[Subject]) -> Iterator[str]:
 def _errors_of(fault: Fault, own_kinds: Collection[str], names: list[str]) -> Iterator[str]:
     kinds = {*KINDS, *own_kinds}
     if fault.kind not in kinds:
-        yield f"there is no kind {fault.kind!r}; known: {', '.join(sorted(kinds))}"
+        yield f"unknown fault kind {fault.kind!r}; known: {', '.join(sorted(kinds))}"
     if fault.at < 0.0 or fault.for_s < 0.0:
         yield f"at={fault.at} and for_s={fault.for_s} must not be negative"
     for name in fault.hosts:
@@ -516,7 +516,9 @@ def _errors_of(fault: Fault, own_kinds: Collection[str], names: list[str]) -> It
     if fault.kind in KINDS and fault.kind not in OF_ANY and not fault.hosts:
         yield f"{fault.kind} needs a host"
     if fault.kind in ("old_disk", "clock_back") and fault.amount < 0.0:
-        yield f"amount={fault.amount} is how many seconds {fault.kind} goes back, and must not be negative"
+        yield (
+            f"amount={fault.amount} is the number of seconds by which {fault.kind} goes back, and must not be negative"
+        )
 
 
 # -- reports -----------------------------------------------------------------------------------------------------------
@@ -547,7 +549,7 @@ def soak_text(report: SoakReport) -> str:
     speed = f"{report.seeds_per_cpu_s:.1f} seeds and {report.events_per_cpu_s:,.0f} events per CPU-second"
     lines = [
         f"{report.subject}: {done}; {report.revision}, {report.python}",
-        f"  {simulated}, {report.cpu_s:.1f} s of CPU, {report.wall_s:.1f} s of time",
+        f"  {simulated}, {report.cpu_s:.1f} s CPU time, {report.wall_s:.1f} s wall time",
         f"  {speed}; slowest to settle: {report.slowest_settled_s:.2f} s",
     ]
     for row in report.failures[:SHOWN_FAILURES]:

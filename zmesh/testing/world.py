@@ -137,7 +137,7 @@ class World:
         ``identity`` is the sender that receivers see, ``address`` where it is found; both are its name if not
         given.
         """
-        require(name not in self.hosts, f"there is a host {name!r} already: give each a name of its own")
+        require(name not in self.hosts, f"the host {name!r} already exists: host names must be unique")
         host = self.hosts[name] = Host(self, len(self.hosts), name, program)
         host.newer = newer
         host.identity = identity if identity is not None else name
@@ -173,7 +173,7 @@ class World:
 
     def at(self, when: float, function: Callable[..., Any], *args: Any) -> None:
         """Call ``function`` at a true time, as a part of the scenario."""
-        require(when >= self.now, f"{when} is over: it is {self.now}")
+        require(when >= self.now, f"time {when} is in the past: it is now {self.now}")
         self.push(when, _do, function, args, None)
 
     def after(self, seconds: float, function: Callable[..., Any], *args: Any) -> None:
@@ -437,7 +437,7 @@ class Host:
 
     def start(self) -> Process:
         """Start the program, for the first time or again."""
-        require(self.process is None, f"{self.name} is up already: kill it before you start it again")
+        require(self.process is None, f"{self.name} is already running: kill it before you start it again")
         if self.run:
             self.changed_at = self.world.now
         self.run += 1
@@ -455,7 +455,7 @@ class Host:
         """End the process. The next start runs the newer version of the program."""
         self.kill()
         if self.newer is None:
-            raise UsageError(f"the fault upgrade needs a newer program on {self.name}: give one to World.add")
+            raise UsageError(f"the fault 'upgrade' needs a newer program for {self.name}: pass one to World.add")
         self.program = self.newer
 
     def kill(self) -> None:
@@ -574,7 +574,7 @@ class Host:
             return
         self._spins += 1
         if self._spins > SPIN_LIMIT:
-            self.world.fail(self, f"its deadline does not move: {SPIN_LIMIT} timeouts at {now}")
+            self.world.fail(self, f"its deadline is not advancing: {SPIN_LIMIT} timeouts at {now}")
 
 
 # -- programs on hosts -------------------------------------------------------------------------------------------------
@@ -857,7 +857,7 @@ class Network:
         """End rules. They must be the very objects that were applied."""
         for rule in rules:
             found = [i for i, in_force in enumerate(self._rules) if in_force is rule]
-            require(found, "a rule that is not in force cannot be lifted")
+            require(found, "cannot lift a rule that is not active")
             self._forget(self._rules.pop(found[0]))
             self._refresh(rule)
 
@@ -899,7 +899,7 @@ class Network:
 
     def place(self, host: Host, address: str) -> None:
         """Move a host to an address. What is under way to it still arrives."""
-        require(address not in self.at_address, f"{address} is taken")
+        require(address not in self.at_address, f"{address} is already in use")
         if self.at_address.get(host.address) is host:
             del self.at_address[host.address]
             for other in self._world.hosts.values():

@@ -108,13 +108,13 @@ def test_a_lost_key_is_said_and_nothing_is_taken_for_damaged(keystore: Keystore,
     key = file.parents[2] / KEY
     kept = key.read_bytes()
     key.unlink()
-    with pytest.raises(JournalError, match=f"their key is not there: restore {key}, or name the file"):
+    with pytest.raises(JournalError, match=f"the key is missing: restore {key}, or set"):
         read(file)
     key.write_text("ab" * 32)
-    with pytest.raises(JournalError, match="are encrypted with another key than that of"):
+    with pytest.raises(JournalError, match="are not encrypted with the key in"):
         read(file)
     key.write_text("secret")
-    with pytest.raises(JournalError, match="holds no key: it must have 64 hexadecimal digits") as results:
+    with pytest.raises(JournalError, match="is not a valid key file: it must contain 64 hexadecimal digits") as results:
         read(file)
     assert "'secret'" not in str(results.value)
     assert sorted(path.name for path in file.parent.iterdir()) == [file.name, f"{file.name}-reserve"]
@@ -135,7 +135,7 @@ def test_the_key_can_be_given_at_the_start(
     write(file)
     assert not (file.parents[2] / KEY).exists()
     monkeypatch.setenv(KEY_VARIABLE, f"{given}-elsewhere")
-    with pytest.raises(JournalError, match=f"restore {given}-elsewhere, or name the file"):
+    with pytest.raises(JournalError, match=f"restore {given}-elsewhere, or set"):
         read(file)
     monkeypatch.delenv(KEY_VARIABLE)
     with pytest.raises(JournalError, match=KEY_VARIABLE):

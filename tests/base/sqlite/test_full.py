@@ -56,7 +56,7 @@ def test_a_file_that_may_not_grow(tmp_path: Path) -> None:
     number, error, text = out.strip().split("|")
     assert error == "JournalError"
     assert str(tmp_path / "j") in text
-    assert "free space there" in text
+    assert "free some space" in text
     with opened(tmp_path / "j") as journal:
         assert numbers_of(journal) == list(range(1, int(number) + 1))
         assert journal.losses == {}
@@ -90,7 +90,7 @@ def test_a_full_disk(small_disk: Path) -> None:
             settle(journal)
         error = results.errors[0]
         assert isinstance(error, JournalError)
-        assert "the disk is full: free space there" in str(error)
+        assert "the disk is full: free some space" in str(error)
         assert str(path) in str(error)
         assert numbers_of(journal) == list(range(1, number))  # reading continues
         assert journal.commits_failed > 0
@@ -117,7 +117,7 @@ def test_a_full_disk_at_the_start(small_disk: Path) -> None:
     path, ballast = small_disk / "j", small_disk / "ballast"
     space = os.statvfs(small_disk)
     ballast.write_bytes(bytes(space.f_bavail * space.f_frsize))
-    with pytest.raises(JournalError, match="the disk is full: free space there"):
+    with pytest.raises(JournalError, match="the disk is full: free some space"):
         Journal(path, MESSAGES_FILE)
     ballast.unlink()
     with opened(path) as journal:

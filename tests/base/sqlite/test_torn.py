@@ -138,7 +138,7 @@ def test_a_database_of_another_program_is_set_aside(tmp_path: Path) -> None:
 
 def test_what_is_no_file_is_left_where_it_is(tmp_path: Path) -> None:
     (tmp_path / "j").mkdir()
-    with pytest.raises(JournalError, match="is not a file: move away"):
+    with pytest.raises(JournalError, match="is not a regular file: move it away"):
         Journal(tmp_path / "j", MESSAGES_FILE)
     assert [path.name for path in tmp_path.iterdir()] == ["j"]
 

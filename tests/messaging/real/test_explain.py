@@ -142,7 +142,7 @@ async def test_a_durable_message_is_found_in_the_journals(home: Path) -> None:
         await until(lambda: b.losses(), "it is a dead letter")
         said = await a.why(receipt.message_id)
         assert (said.state, said.cause) == ("failed", "dead_letter")
-        assert "after 1 attempts: ValueError: no" in str(said)
+        assert "(attempts: 1): ValueError: no" in str(said)
 
 
 @pytest.mark.parametrize("agent_id", [9, None], ids=["chosen", "drawn by lot"])

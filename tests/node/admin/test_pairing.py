@@ -74,7 +74,7 @@ async def test_each_code_allows_one_guess_and_three_are_shown() -> None:
         for _ in range(pairing.CODES):
             request, code = await at.requests.get(), await at.codes.get()
             seen.add(code)
-            with pytest.raises(InvitationError, match="the code is wrong"):
+            with pytest.raises(InvitationError, match="wrong pairing code"):
                 await request.admit(another(code))
         with pytest.raises(InvitationError, match="3 wrong codes"):
             await asking

@@ -84,7 +84,7 @@ def test_a_damaged_or_cut_backup_is_refused_and_nothing_is_made(tmp_path):
             restore_machine(tmp_path / "wrong", tmp_path / "new", None, None)
         assert not (tmp_path / "new").exists()
     (tmp_path / "wrong").write_bytes(data.replace(b"backup 1", b"backup 2", 1))
-    with pytest.raises(JournalError, match="format 2, of a newer zmesh"):
+    with pytest.raises(JournalError, match="format 2, from a newer version of zmesh"):
         restore_machine(tmp_path / "wrong", tmp_path / "new", None, None)
 
 

@@ -134,4 +134,4 @@ def test_a_blocked_start_ends_at_a_signal(tmp_path: Path, where: tuple[str, ...]
         blocked.line("blocked")
         blocked.signal(signum)
         code, said = blocked.wait()
-    assert (code, "the start is still blocked" in said) == (128 + signum, True)
+    assert (code, "startup is still blocked" in said) == (128 + signum, True)

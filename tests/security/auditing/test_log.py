@@ -82,7 +82,7 @@ def test_a_changed_entry_is_named(founder: Keystore) -> None:
     lines = lines_of(founder)
     lines[3] = lines[3].replace(b"node", b"mode")
     replace_lines(founder, lines)
-    assert problem(founder.check_audit()) == (3, "entry 3 was changed, or the one before it")
+    assert problem(founder.check_audit()) == (3, "entry 3, or the one before it, was modified")
 
 
 def test_a_hole_is_named(founder: Keystore) -> None:
@@ -103,16 +103,16 @@ def test_a_file_of_another_log_does_not_continue_this_one(tmp_path):
     other.replace(own)
     assert problem(keystores[0].check_audit()) == (
         int(own.stem),
-        f"the file does not go on from entry {int(own.stem) - 1}",
+        f"the file does not continue from entry {int(own.stem) - 1}",
     )
 
 
 @pytest.mark.parametrize(
     ("change", "complaint"),
     [
-        (lambda header: b"", "the file has no whole line"),
-        (lambda header: header.replace(b'"format":1', b'"format":2'), "of a newer zmesh"),
-        (lambda header: header.replace(b'"log":"', b'"log":"00'), "the first line of the file was changed"),
+        (lambda header: b"", "the file has no complete line"),
+        (lambda header: header.replace(b'"format":1', b'"format":2'), "from a newer version of zmesh"),
+        (lambda header: header.replace(b'"log":"', b'"log":"00'), "the first line of the file was modified"),
     ],
 )
 def test_a_changed_first_line_is_named(founder, change, complaint):
@@ -126,7 +126,7 @@ def test_only_the_log_itself_can_say_that_its_beginning_was_removed(founder):
     end = files.append([entry(detail="x" * MAX_TEXT)] * 10)
     files.append([entry(target=str(end.number))])
     files.segments()[0].unlink()
-    assert "the log does not say that it has removed them" in problem(founder.check_audit())[1]
+    assert "the log has no record of removing them" in problem(founder.check_audit())[1]
     files.append([entry(event=AuditEvent.TRIMMED, target=str(end.number - 1))])
     assert founder.check_audit().problem is not None
     files.append([entry(event=AuditEvent.TRIMMED, target=str(end.number))])
@@ -220,8 +220,8 @@ def test_a_chain_that_was_recomputed_does_not_fit_the_countersignature(founder: 
     number, text = problem(founder.check_audit())
     assert number == first.number + 1
     assert text == (
-        f"one of the entries {first.number + 1} to {last.number} was changed: witness has countersigned what was there "
-        "before"
+        f"one of the entries {first.number + 1} to {last.number} was modified: witness has countersigned its earlier "
+        "content"
     )
 
 
@@ -231,17 +231,17 @@ def test_a_cut_off_last_entry_is_noticed_too(founder, claim):
     verdict = founder.check_audit([remembered])
     assert (verdict.problem, verdict.signed, verdict.signers) == (None, remembered.number, ("witness",))
     replace_lines(founder, lines_of(founder)[:-1])
-    assert "the end is cut off" in problem(founder.check_audit([remembered]))[1]
+    assert "the log is truncated" in problem(founder.check_audit([remembered]))[1]
 
 
 @pytest.mark.parametrize(
     ("changed", "at_ms", "complaint"),
     [
-        ({"node_id": "vault"}, NOW, "witness has signed for vault"),
-        ({"mesh_id": "0" * 32}, NOW, "witness has signed for witness"),
-        ({"signing_seed": bytes(32)}, NOW, "the signature of witness is false"),
-        ({}, NOW - YEAR_MS, "no valid certificate then"),
-        ({}, NOW + 20 * YEAR_MS, "no valid certificate then"),
+        ({"node_id": "vault"}, NOW, "witness signed in the name of vault"),
+        ({"mesh_id": "0" * 32}, NOW, "witness signed in the name of witness"),
+        ({"signing_seed": bytes(32)}, NOW, "the signature of witness is invalid"),
+        ({}, NOW - YEAR_MS, "no valid certificate at that time"),
+        ({}, NOW + 20 * YEAR_MS, "no valid certificate at that time"),
     ],
 )
 def test_a_false_countersignature_is_refused_and_spoils_the_log(founder, claim, changed, at_ms, complaint):
@@ -259,7 +259,7 @@ def test_a_cut_off_end_is_noticed_by_what_others_remember(founder: Keystore, cla
     assert founder.check_audit().problem is None  # the log alone cannot show it
     number, text = problem(founder.check_audit([remembered]))
     assert number == 4
-    assert text == f"the end is cut off after entry 3: witness has countersigned entry {remembered.number}"
+    assert text == f"the log is truncated after entry 3: witness has countersigned entry {remembered.number}"
 
 
 def test_a_log_that_was_replaced_is_noticed_too(founder: Keystore, claim: Claim) -> None:
@@ -307,7 +307,7 @@ def test_the_oldest_entries_go_when_the_log_is_full_and_it_says_so(tmp_path: Pat
     trimmed = [each for each in files.entries() if each.event is AuditEvent.TRIMMED]
     assert int(trimmed[-1].target) == verdict.first - 1
     files.segments()[0].unlink()
-    assert "the log does not say that it has removed them" in problem(keystore.check_audit())[1]
+    assert "the log has no record of removing them" in problem(keystore.check_audit())[1]
 
 
 def test_a_home_that_was_removed_does_not_come_back(founder: Keystore) -> None:
@@ -366,7 +366,7 @@ def test_a_full_disk_is_reported_and_nothing_is_lost_when_there_is_room_again(fo
             for name in names:
                 log.record(entry(name, detail="x" * 500))
             assert has_told.wait(30)
-            assert "the disk is full; make room" in told[0]
+            assert "the disk is full; free some space" in told[0]
             assert founder.check_audit().problem is None  # nothing is left of what was written in part
             has_told.clear()
             ballast.unlink()

@@ -191,7 +191,7 @@ def test_the_proof_covers_the_whole_request(lab: Authority) -> None:
 @pytest.mark.parametrize("name", ["desk/2", "", "a\nb", "x" * 64])
 def test_a_request_with_a_good_proof_for_an_impossible_name_is_refused(lab: Authority, name: str) -> None:
     invitation = invited(lab)
-    with pytest.raises(InvitationError, match="is not a node name"):
+    with pytest.raises(InvitationError, match="machine name is invalid"):
         lab.enrol(request_for(invitation, name), NOW)
     lab.enrol(request_for(invitation), NOW)
 
@@ -435,7 +435,7 @@ def test_an_answer_of_another_mesh_is_refused(founder: Keystore, join_string: st
     answer = other.authority().enrol(make_request(theirs, "laptop", keys), NOW)
     with pytest.raises(InvitationError, match="came from another mesh"):
         open_answer(invitation, keys, answer, NOW)
-    with pytest.raises(InvitationError, match="false signature"):  # the right gate, and still the wrong authority
+    with pytest.raises(InvitationError, match="invalid signature"):  # the right gate, and still the wrong authority
         open_answer(replace(theirs, authority_public=invitation.authority_public), keys, answer, NOW)
     gate_secret = identity_of(founder).gate_secret
     forged = seal_answer(open_answer(theirs, keys, answer, NOW).certificate, gate_secret, keys.curve_public)

@@ -13,8 +13,8 @@ from zmesh.security.crypto.keys import z85_decode
 
 NAME = b"test 1\n"
 HERE, ELSEWHERE = bytes(32), b"\x01" * 32  # what tells two connections apart
-NOT_THE_NODE = "does not have the key of the node"
-NOT_ITS_KEY = "does not have the key that it claims"
+NOT_THE_NODE = "does not have the node's key"
+NOT_ITS_KEY = "could not prove that it owns its key"
 
 
 def keys() -> tuple[bytes, bytes]:
@@ -131,16 +131,16 @@ def test_a_proof_with_another_name_on_it_is_refused() -> None:
 @pytest.mark.parametrize("point", [bytes(32), b"\x01" + bytes(31)])
 def test_keys_that_would_make_the_proof_known_to_everybody_are_refused(point: bytes) -> None:
     careless = CarelessDialler(NAME, *ALICE, BOB[0])
-    with pytest.raises(ValueError, match="not a usable CURVE key"):
+    with pytest.raises(ValueError, match="invalid CURVE key"):
         ListenerProof(NAME, BOB, NAME + point, HERE)
-    with pytest.raises(ValueError, match="not a usable CURVE key"):
+    with pytest.raises(ValueError, match="invalid CURVE key"):
         ListenerProof(NAME, BOB, careless.hello, HERE).dialler(point + bytes(32))
 
 
 def test_what_is_no_hello_is_refused() -> None:
     hello = CarelessDialler(NAME, *ALICE, BOB[0]).hello
     for wrong in (b"", hello[:-1], hello + b"\0", b"test 2\n" + hello[len(NAME) :]):
-        with pytest.raises(ValueError, match="another version"):
+        with pytest.raises(ValueError, match="protocol version"):
             ListenerProof(NAME, BOB, wrong, HERE)
 
 

@@ -163,7 +163,7 @@ def test_a_reader_never_sees_half_a_file_even_if_the_writer_is_killed(tmp_path: 
 
 def test_a_file_of_another_kind_is_reported_as_damaged(tmp_path: Path) -> None:
     save(tmp_path / "x", AuthorityFile(b"seed"))
-    with pytest.raises(KeystoreError, match="damaged or from another version"):
+    with pytest.raises(KeystoreError, match="corrupt or from another version"):
         load(tmp_path / "x", MeshFile)
 
 
@@ -224,11 +224,11 @@ def test_a_lock_that_cannot_be_opened_is_reported(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("number", "words"),
     [
-        (errno.EACCES, "has no permission"),
-        (errno.EPERM, "has no permission"),
+        (errno.EACCES, "permission denied for the user"),
+        (errno.EPERM, "permission denied for the user"),
         (errno.EROFS, "file system is read-only"),
-        (errno.ENOSPC, "disk is full; make room"),
-        (errno.EDQUOT, "disk is full; make room"),
+        (errno.ENOSPC, "disk is full; free some space"),
+        (errno.EDQUOT, "disk is full; free some space"),
         (errno.EIO, "input/output error"),
     ],
 )

@@ -66,13 +66,13 @@ def test_its_readers_open_it_and_know_who_has_sealed_it(members: Members) -> Non
 def test_nobody_else_does_not_even_the_sender(members: Members) -> None:
     sealed = members.sealer("desk").seal(DATA, ["lamp"], "notes")
     for other in ("relay", "desk"):
-        with pytest.raises(Refused, match=f"desk has sealed it for lamp, and not for {other}"):
+        with pytest.raises(Refused, match=f"sealed by desk for lamp, not for {other}"):
             members.sealer(other).open(sealed, "notes")
 
 
 def test_it_counts_for_one_purpose(members: Members) -> None:
     sealed = members.sealer("desk").seal(DATA, ["lamp"], "value of door")
-    with pytest.raises(Refused, match="for 'value of door', and not for 'value of safe'"):
+    with pytest.raises(Refused, match="for 'value of door', not for 'value of safe'"):
         members.sealer("lamp").open(sealed, "value of safe")
 
 
@@ -85,23 +85,23 @@ def test_it_can_be_opened_long_after_its_sender_has_a_new_certificate(members: M
 def test_a_stranger_cannot_seal_in_the_name_of_a_member(members: Members, claim: Claim, tmp_path: Path) -> None:
     strangers = Members(founded(tmp_path / "other"), claim, "desk")
     strangers.locks["lamp"] = members.locks["lamp"]  # its certificate is no secret
-    with pytest.raises(UsageError, match="nothing can be sealed for 'lamp'"):
+    with pytest.raises(UsageError, match="cannot seal data for 'lamp'"):
         strangers.sealer("desk").seal(DATA, ["lamp"], "notes")
     sealed = strangers.sealer("desk").seal(DATA, ["desk"], "notes")
-    with pytest.raises(Refused, match="cannot prove its identity"):
+    with pytest.raises(Refused, match="sender's certificate is invalid"):
         members.sealer("desk").open(sealed, "notes")
 
 
 def test_a_member_cannot_seal_in_the_name_of_another(members):
     sealed = members.sealer("relay", node_id="desk").seal(DATA, ["lamp"], "notes")
-    with pytest.raises(Refused, match="claims to be sealed by desk, with a certificate that does not say so"):
+    with pytest.raises(Refused, match="claims to be sealed by desk, but the certificate has another name"):
         members.sealer("lamp").open(sealed, "notes")
 
 
 def test_a_seal_with_the_certificate_of_another_is_refused(members):
     of_desk = members.locks["desk"].identity.certificate
     sealed = members.sealer("relay", node_id="desk", certificate=of_desk).seal(DATA, ["lamp"], "notes")
-    with pytest.raises(Refused, match="it was changed after desk had sealed it"):
+    with pytest.raises(Refused, match="it was modified after desk sealed it"):
         members.sealer("lamp").open(sealed, "notes")
 
 
@@ -110,25 +110,25 @@ def test_a_seal_from_outside_the_life_of_its_certificate_is_refused(members, sea
     desk, lamp = members.locks["desk"].identity, members.locks["lamp"].identity
     times = iter([NOW, sealed_ms])  # to check the reader's certificate, and to date the seal
     sealer = Sealer(lambda: desk, verifier_of(desk), lambda name: lamp.certificate, lambda: next(times))
-    with pytest.raises(Refused, match="with a certificate that does not say so"):
+    with pytest.raises(Refused, match="but the certificate has another name"):
         members.sealer("lamp").open(sealer.seal(DATA, ["lamp"], "notes"), "notes")
 
 
 def test_nothing_is_sealed_for_a_key_that_is_not_the_readers_now(members):
     members.revoked["relay"] = "it was stolen"
-    with pytest.raises(UsageError, match="nothing can be sealed for 'relay': it was stolen"):
+    with pytest.raises(UsageError, match="cannot seal data for 'relay': it was stolen"):
         members.sealer("desk").seal(DATA, ["lamp", "relay"], "notes")
     members.locks["safe"] = members.locks["lamp"]
-    with pytest.raises(UsageError, match="its certificate is that of 'lamp'"):
+    with pytest.raises(UsageError, match="its certificate belongs to 'lamp'"):
         members.sealer("desk").seal(DATA, ["safe"], "notes")
     members.now_ms = NOW + 20 * YEAR_MS
-    with pytest.raises(UsageError, match=r"nothing can be sealed for 'lamp'.*expired"):
+    with pytest.raises(UsageError, match=r"cannot seal data for 'lamp'.*expired"):
         members.sealer("desk").seal(DATA, ["lamp"], "notes")
 
 
 def test_a_reader_with_a_new_key_learns_why_it_cannot_open(members):
     sealed = members.sealer("desk").seal(DATA, ["lamp"], "notes")
-    with pytest.raises(Refused, match="sealed it for another key of lamp"):
+    with pytest.raises(Refused, match="for a different key of lamp"):
         members.sealer("relay", node_id="lamp").open(sealed, "notes")
 
 
@@ -149,18 +149,18 @@ def test_no_purpose_can_be_taken_for_another():
 
 def test_mistakes_are_explained(members: Members) -> None:
     sealer = members.sealer("desk")
-    with pytest.raises(UsageError, match="no node of that name is known here now"):
+    with pytest.raises(UsageError, match="no such node is known"):
         sealer.seal(DATA, ["nobody"], "notes")
-    with pytest.raises(UsageError, match="for 1 to 1000 nodes, not for 0"):
+    with pytest.raises(UsageError, match="for 1 to 1000 nodes, not 0"):
         sealer.seal(DATA, [], "notes")
-    with pytest.raises(UsageError, match="for 1 to 1000 nodes, not for 1001"):
+    with pytest.raises(UsageError, match="for 1 to 1000 nodes, not 1001"):
         sealer.seal(DATA, ["lamp"] * (MAX_READERS + 1), "notes")
     assert members.sealer("lamp").open(sealer.seal(DATA, ["lamp"] * MAX_READERS, "notes"), "notes").data == DATA
     for readers in ("lamp", 5, [7]):
-        with pytest.raises(UsageError, match="readers are names of nodes"):
+        with pytest.raises(UsageError, match="readers must be a list of node names"):
             sealer.seal(DATA, readers, "notes")
     for data in (b"", DATA, MAGIC, MAGIC + b"x" * 100, b"x" + sealer.seal(DATA, ["desk"], "notes")[1:]):
-        with pytest.raises(Refused, match="it is not sealed, or was changed"):
+        with pytest.raises(Refused, match="it is not sealed, or was modified"):
             sealer.open(data, "notes")
 
 

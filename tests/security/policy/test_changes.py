@@ -166,7 +166,7 @@ def test_advice_says_what_other_machines_need_and_names_a_party_that_can_have_th
         return ask_policy(policy, parse_sentence(question, policy)).missing
 
     assert missing("phone administer") == "may.administer = true in [phones]"
-    assert missing("phone ask doors").endswith('with may.offer = ["doors"] for the machines that run it')
+    assert missing("phone ask doors").endswith('with may.offer = ["doors"] for the machines that serve it')
     assert missing("phone lock door").endswith("for the machines that store shared state")
 
 

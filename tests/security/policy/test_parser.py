@@ -41,44 +41,44 @@ def problems(text: str) -> list[tuple[int, str]]:
         ("may.offer", "may.ofer", 3, "did you mean may.offer"),
         ("may.offer", "offer", 3, "write may.offer"),
         ("nodes", "node", 2, "did you mean nodes"),
-        ('["vacuum", "mower"]', '"vacuum, mower"', 2, "quotation marks of its own"),
-        ('nodes = ["vacuum", "mower"]', 'roles = "guest, staff"', 2, "quotation marks of its own"),
-        ('may.ask = [\n  "map",', 'may.offer = [\n  "map",', 6, "a second time"),
+        ('["vacuum", "mower"]', '"vacuum, mower"', 2, "quote each one separately"),
+        ('nodes = ["vacuum", "mower"]', 'roles = "guest, staff"', 2, "quote each one separately"),
+        ('may.ask = [\n  "map",', 'may.offer = [\n  "map",', 6, "duplicate"),
         ('["clean"]', "[]", 3, "empty"),
-        ('["clean"]', '[""]', 3, "not empty"),
-        ('["clean"]', "[7]", 3, "in quotation marks"),
-        ('["clean"]', "clean", 3, "in quotation marks"),
+        ('["clean"]', '[""]', 3, "must not be empty"),
+        ('["clean"]', "[7]", 3, "quoted"),
+        ('["clean"]', "clean", 3, "quoted"),
         ('["vacuum", "mower"]', "[]", 2, "empty"),
         ('"mower"]', '"mow*"]', 2, "Use a role"),
-        ('nodes = ["vacuum", "mower"]\n', "", 1, "does not say who"),
-        ('nodes = ["vacuum", "mower"]', 'capabilities = ["claen"]', 2, "nobody would belong to [robots]"),
+        ('nodes = ["vacuum", "mower"]\n', "", 1, "has no members"),
+        ('nodes = ["vacuum", "mower"]', 'capabilities = ["claen"]', 2, "[robots] would have no members"),
         ('["clean"]', '["#"]', 3, "write '>'"),
         ('  "map",', '  "mapp",', 5, "did you mean 'map'"),
         ('"control.>"', '"control.#"', 11, "write '>'"),
-        ('"control.>"', '"control.door*"', 11, "a whole word"),
+        ('"control.>"', '"control.door*"', 11, "a whole token"),
         ('"control.>"', '"#control"', 11, "without '#'"),
         ("may.publish-to = ", "may.send-to = ", 11, "is not a party"),
         ("may.publish-to", "may.do", 11, "everything"),
-        ("may.publish-to", "may.read", 11, "no machine could store what hub may read"),
+        ("may.publish-to", "may.read", 11, "no machine is allowed to store the keys that hub may read"),
         ("may.publish-to", "may.write", 11, 'may.read = [">"] and may.write = [">"]'),
         ('may.publish-to = ["control.>"', 'may.lock = ["door/front"', 11, "write 'door.front'"),
         ("robots may ask", "robot may ask", 13, "did you mean 'robots'"),
-        ("robots may ask", "robots can ask", 13, "not a sentence"),
+        ("robots may ask", "robots can ask", 13, "cannot parse the statement"),
         ("robots may ask map", "robots may ask lights", 13, 'may.ask = ["lights"] in [robots]'),
         ("vacuum may not", "hub may not", 13, "line 11 says that hub may publish to control.>"),
         ("robots may ask map", "robots may ask", 13, "does not say what"),
         ("robots may ask map", "robots may administer map", 13, "says too much"),
-        ("robots may ask map", "robots may send to hubs", 13, "no party is called 'hubs'"),
-        ('may.publish-to = ["control.>"', 'may.send-to = ["robot"', 11, "no party is called 'robot'"),
-        ('"control.>"', '"control..door"', 11, "an empty word"),
-        ('"control.>"', '">.door"', 11, "so it comes last"),
-        ('"mower"]', '"mower/2"]', 2, "not the name of a machine"),
-        ('nodes = ["vacuum", "mower"]', f'roles = ["{"r" * 200}"]', 2, "characters at most"),
-        ("[robots]", "[everyone]", 1, "is the whole mesh already"),
-        ("[robots]", "[not]", 1, "cannot name a party"),
-        ("[hub]", "[robots]", 8, "second time"),
+        ("robots may ask map", "robots may send to hubs", 13, "unknown party 'hubs'"),
+        ('may.publish-to = ["control.>"', 'may.send-to = ["robot"', 11, "unknown party 'robot'"),
+        ('"control.>"', '"control..door"', 11, "an empty token"),
+        ('"control.>"', '">.door"', 11, "so it must come last"),
+        ('"mower"]', '"mower/2"]', 2, "not a machine name"),
+        ('nodes = ["vacuum", "mower"]', f'roles = ["{"r" * 200}"]', 2, "can have at most"),
+        ("[robots]", "[everyone]", 1, "always means the whole mesh"),
+        ("[robots]", "[not]", 1, "invalid section name"),
+        ("[hub]", "[robots]", 8, "duplicate"),
         ("[hub]", "[[hub]]", 8, "single brackets"),
-        ('"map",  #', "\u201cmap\u201d,  #", 5, "straight quotation marks"),
+        ('"map",  #', "\u201cmap\u201d,  #", 5, "with straight ones"),
     ],
 )
 def test_a_mistake_is_an_error_with_its_line_and_what_to_write(old: str, new: str, line: int, advice: str) -> None:
@@ -88,8 +88,8 @@ def test_a_mistake_is_an_error_with_its_line_and_what_to_write(old: str, new: st
 
 
 def test_a_policy_that_allows_nothing_is_an_error() -> None:
-    assert "allows nothing" in problems("")[0][1]
-    assert "allows nothing" in problems('[robots]\nnodes = ["vacuum"]\n')[0][1]
+    assert "the policy is empty" in problems("")[0][1]
+    assert "the policy is empty" in problems('[robots]\nnodes = ["vacuum"]\n')[0][1]
 
 
 def test_administration_and_everything_are_given_in_words_alone() -> None:
@@ -114,8 +114,8 @@ def test_values_that_must_be_sealed_are_named_by_their_keys() -> None:
     policy = read_policy(f'must-be-sealed = ["secrets/>", "door"]\n{ALL}'.encode())
     keys = ("secrets/a", "secrets/a/b", "door", "secrets", "doors", "open")
     assert [policy.needs_seal(key) for key in keys] == [True, True, True, False, False, False]
-    assert "is empty" in problems(f"must-be-sealed = []\n{ALL}")[0][1]
-    assert "stands for a whole word" in problems(f'must-be-sealed = ["secret*"]\n{ALL}')[0][1]
+    assert "is an empty list" in problems(f"must-be-sealed = []\n{ALL}")[0][1]
+    assert "must be a whole token" in problems(f'must-be-sealed = ["secret*"]\n{ALL}')[0][1]
 
 
 def test_messages_that_must_be_sealed_are_named_by_their_groups() -> None:
@@ -123,7 +123,7 @@ def test_messages_that_must_be_sealed_are_named_by_their_groups() -> None:
     groups = ("alarms.fire", "alarms.fire.hall", "door", "alarms", "doors", "news")
     assert [policy.needs_sealed_messages(group) for group in groups] == [True, True, True, False, False, False]
     assert not read_policy(ALL.encode()).needs_sealed_messages("door")
-    assert "is empty" in problems(f"must-publish-sealed = []\n{ALL}")[0][1]
+    assert "is an empty list" in problems(f"must-publish-sealed = []\n{ALL}")[0][1]
 
 
 def test_agents_that_are_known_by_what_they_can_do_cannot_let_others_offer() -> None:
@@ -226,6 +226,6 @@ def test_who_may_send_to_a_party_may_ask_its_agents(to: str, sentence: str, line
 def test_what_may_be_asked_in_part_is_no_example_of_what_may_not(tmp_path: Path) -> None:
     text = HOUSE.format(to='"robots"') + 'examples = ["guests may not ask clean"]'
     assert problems(text) == [
-        (16, "'guests may not ask clean' does not hold: line 15 says that guests may send to robots")
+        (16, "the example 'guests may not ask clean' fails: line 15 says that guests may send to robots")
     ]
     assert read_policy(text.encode(), is_signed=True).examples == 1  # an earlier version has put it in force

@@ -200,8 +200,8 @@ def test_a_clock_a_day_off_either_way_does_not_lock_a_fresh_delegate_out() -> No
     ("now_ms", "sentence"),
     [
         (END + 3 * DAY_MS, "certificate of 'desk' expired 3 days ago"),
-        (START - 3 * DAY_MS, "certificate of 'desk' becomes valid only in 3 days"),
-        (0, "becomes valid only in 19675 days"),
+        (START - 3 * DAY_MS, "certificate of 'desk' is not valid for another 3 days"),
+        (0, "is not valid for another 19675 days"),
     ],
 )
 def test_a_wrong_clock_gets_a_sentence_that_names_it(now_ms: int, sentence: str) -> None:

@@ -313,7 +313,7 @@ async def test_nothing_is_sealed_for_a_revoked_member_of_a_group_and_the_others_
         assert desk.statistics().lost_unknown_agent == 1
         await sender.publish("family", b"at once", sealed=True)
         await until(lambda: heard[-1].payload == b"at once", "the other member has it")
-        with pytest.raises(zmesh.UsageError, match="nothing can be sealed for 'thief': thief was taken out"):
+        with pytest.raises(zmesh.UsageError, match="cannot seal data for 'thief': thief was taken out"):
             await desk.state.put("code", b"1234", readers=["desk", "thief"])
 
 

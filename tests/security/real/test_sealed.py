@@ -105,7 +105,7 @@ async def test_what_was_sealed_for_one_node_is_refused_by_another_that_has_the_a
         c = await mesh.node("c")
         heard: list[zmesh.AgentMessage] = []
         await c.register_agent(2, handler=heard.append)
-        with pytest.raises(MessageFailed, match="a has sealed it for b, and not for c"):
+        with pytest.raises(MessageFailed, match="sealed by a for b, not for c"):
             await receipt.handled(PATIENCE_S)
         assert heard == []
 
@@ -120,7 +120,7 @@ async def test_what_one_node_has_sealed_another_cannot_send(home: Path) -> None:
         assert unsealed(runtime, "a", [sealed], purpose_of_message(7, 2)) == [SECRET]
         with pytest.raises(Refused, match="it was sealed by a, but sent by thief"):
             unsealed(runtime, "thief", [sealed], purpose_of_message(7, 2))
-        with pytest.raises(Refused, match="and not for 'message from agent 7 to agent 3'"):
+        with pytest.raises(Refused, match=", not for 'message from agent 7 to agent 3'"):
             unsealed(runtime, "a", [sealed], purpose_of_message(7, 3))
 
 
@@ -144,7 +144,7 @@ async def test_replicas_keep_a_sealed_value_and_cannot_read_it(home: Path) -> No
             found = await lamp.state.get(key, consistency=level, timeout_s=PATIENCE_S)
             assert found is not None
             assert found.data == SECRET
-            with pytest.raises(Refused, match=f"the value of '{key}' is sealed: desk has sealed it for lamp, desk"):
+            with pytest.raises(Refused, match=f"the value of '{key}' is sealed: it was sealed by desk for lamp, desk"):
                 await relay.state.get(key, consistency=level, timeout_s=PATIENCE_S)
         assert found_on_disk(home) == []
         with pytest.raises(UsageError, match=r"readers=\['desk'\]"):
@@ -209,7 +209,7 @@ async def test_the_memory_of_a_relay_shows_nothing_of_what_is_sealed(home: Path)
             assert [(await anext(reader)).payload for _ in range(2)] == [OPEN, sealed]
             opened = lamp.unseal(sealed, "news")
             assert (opened.data, opened.node_id) == (SECRET, "desk")
-            with pytest.raises(Refused, match="for lamp, and not for desk"):
+            with pytest.raises(Refused, match="for lamp, not for desk"):
                 desk.unseal(sealed, "news")
             assert is_in_memory(relay.pid, OPEN)
             assert not is_in_memory(relay.pid, SECRET)
@@ -357,12 +357,12 @@ async def test_readers_are_names_and_a_command_shows_no_value_that_is_sealed_for
     async with Mesh(home) as mesh:
         a, _ = await mesh.pair()
         for readers in (5, "b", [7]):
-            with pytest.raises(UsageError, match="readers are names of nodes"):
+            with pytest.raises(UsageError, match="readers must be a list of node names"):
                 await a.state.put("code", SECRET, readers=readers)
-            with pytest.raises(UsageError, match="readers are names of nodes"):
+            with pytest.raises(UsageError, match="readers must be a list of node names"):
                 a.seal(SECRET, readers)
         await a.state.put("code", SECRET, readers=["b"])
-        with pytest.raises(Refused, match="a has sealed it for b, and not for a"):
+        with pytest.raises(Refused, match="sealed by a for b, not for a"):
             await anext(state_get(commands.CommandContext(a, PATIENCE_S, print), "code", False))
 
 

@@ -122,7 +122,7 @@ async def test_a_request_that_etcd_refuses_raises_the_right_error(etcd: Etcd) ->
             await one.transact(put("k", bytes(2 * 1024 * 1024)), PATIENCE_S)
         with pytest.raises(UsageError, match="too many operations"):
             await one.transact(Txn((), tuple(Put(str(number), b"") for number in range(200))), PATIENCE_S)
-        with pytest.raises(NetworkError, match="lease is over"):
+        with pytest.raises(NetworkError, match="lease has expired"):
             await one.transact(put("k", lease=77), PATIENCE_S)
         assert await one.value("k", PATIENCE_S) is None
 
@@ -138,7 +138,9 @@ async def test_a_full_etcd_says_so_at_once_and_takes_writes_again_after_what_the
                 while True:
                     await one.transact(put("k", bytes(100_000)), 3600.0)
 
-            with pytest.raises(PeerError, match="etcd is full: run etcdctl compact, defrag and alarm disarm") as told:
+            with pytest.raises(
+                PeerError, match="etcd is full: run etcdctl compact, etcdctl defrag and etcdctl alarm disarm"
+            ) as told:
                 await write_on()
             assert not isinstance(told.value, MinorityPartition)
             with pytest.raises(PeerError, match="etcd is full"):
@@ -430,7 +432,7 @@ async def test_with_tls_the_machine_has_to_know_who_signed(tmp_path: Path, monke
                 with pytest.raises(MinorityPartition) as told:
                     await stranger.value("k", 0.5)
                 said = str(told.value)
-            assert "write etcds:// if it speaks TLS" in said
+            assert "use etcds:// if it uses TLS" in said
         monkeypatch.setenv("SSL_CERT_FILE", str(etcd.certificate))
         async with store(etcd.address, "tls") as one:
             assert (await one.transact(put("k"), PATIENCE_S)).answers == (1,)
@@ -473,5 +475,5 @@ async def test_a_new_password_and_an_ended_token_are_noticed_by_all_requests_at_
                 question = module.AuthenticateRequest("mesh", "another")
                 await administrator.gateway.ask("/v3/auth/user/changepw", question, module.ResponseHeader, PATIENCE_S)
             async with asyncio.timeout(PATIENCE_S):
-                with pytest.raises(Refused, match="give all nodes etcd's present user and password"):
+                with pytest.raises(Refused, match="give all nodes etcd's current user name and password"):
                     await one.transact(put("k"), 3600.0)

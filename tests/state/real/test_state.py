@@ -159,7 +159,7 @@ async def test_concurrent_values_are_kept_or_merged_as_the_policy_says(home: Pat
         last = await a.state.get("last")
         assert last is not None
         assert last == await b.state.get("last")
-        with pytest.raises(zmesh.ConcurrentWrites, match="write one in their place") as found:
+        with pytest.raises(zmesh.ConcurrentWrites, match="resolve the conflict") as found:
             await a.state.get("keep.x")
         merged = await a.state.put("keep.x", b"both", seen=found.value.states)
         assert (await a.state.get("keep.x")) == merged

@@ -144,11 +144,11 @@ def test_a_store_that_does_not_wait_for_causes_is_found_out_where_it_shows() -> 
 # Each is a story by clients of their own, told at the end of a random history.
 BROKEN: dict[str, tuple[str, list[tuple[str, Any, Any]]]] = {
     "an effect without its cause": (
-        "finds nothing",
+        "returned nothing",
         [("p", Put("A", -1), None), ("p", Put("B", -2), None), ("q", Get("B"), -2), ("q", Get("A"), None)],
     ),
     "a message overtakes what its sender wrote": (
-        "finds nothing",
+        "returned nothing",
         [("p", Put("A", -1), None), ("p", Send("m"), None), ("q", Receive("m"), None), ("q", Get("A"), None)],
     ),
     "through a third": (
@@ -163,7 +163,7 @@ BROKEN: dict[str, tuple[str, list[tuple[str, Any, Any]]]] = {
             ("q", Get("A"), -1),
         ],
     ),
-    "its own write is lost": ("finds nothing", [("p", Put("A", -1), None), ("p", Get("A"), None)]),
+    "its own write is lost": ("returned nothing", [("p", Put("A", -1), None), ("p", Get("A"), None)]),
     "older than its own write": (
         "overwritten",
         [("p", Put("A", -1), None), ("q", Get("A"), -1), ("q", Put("A", -2), None), ("q", Get("A"), -1)],
@@ -172,9 +172,9 @@ BROKEN: dict[str, tuple[str, list[tuple[str, Any, Any]]]] = {
         "overwritten",
         [("p", Put("A", -1), None), ("p", Put("A", -2), None), ("q", Get("A"), -2), ("q", Get("A"), -1)],
     ),
-    "out of thin air": ("nobody has written", [("q", Get("A"), -1)]),
-    "a message that nobody sent": ("nobody has written or sent", [("q", Receive("m"), None)]),
-    "what failed": ("operation that failed", [("p", Put("A", -1), FAILED), ("q", Get("A"), -1)]),
+    "out of thin air": ("never written", [("q", Get("A"), -1)]),
+    "a message that nobody sent": ("never written or sent", [("q", Receive("m"), None)]),
+    "what failed": ("a failed operation", [("p", Put("A", -1), FAILED), ("q", Get("A"), -1)]),
     "each reads what the other writes later": (
         "a cause comes after its effect",
         [("p", Get("A"), -1), ("p", Put("B", -2), None), ("q", Get("B"), -2), ("q", Put("A", -1), None)],
@@ -184,7 +184,7 @@ BROKEN: dict[str, tuple[str, list[tuple[str, Any, Any]]]] = {
         [("p", Put("A", -1), None), ("p", Delete("A"), None), ("p", Get("A"), -1)],
     ),
     "two see two writes in different orders": (
-        "no order of the writes",
+        "no ordering of the writes",
         [
             ("p", Put("A", -1), None),
             ("q", Put("A", -2), None),
@@ -233,9 +233,8 @@ def test_what_may_be_is_left_alone(story: list[tuple[str, Any, Any]]) -> None:
 def test_a_failure_says_why_one_comes_before_another() -> None:
     _, story = BROKEN["a message overtakes what its sender wrote"]
     assert str(check_causality(told(1, story))) == (
-        "violated: a read finds nothing, though it must have seen a write:\n"
-        "  [1000 to 1000] p: Put('A', -1) -> None\n"
-        "  [1001 to 1001] p: Send('m') -> None    <- later, by the same client\n"
-        "  [1002 to 1002] q: Receive('m') -> None    <- it has that message\n"
-        "  [1003 to 1003] q: Get('A') -> None    <- later, by the same client"
+        "violated: a read returned nothing, although a write causally precedes it:\n  [1000 to 1000] p: Put('A', -1) "
+        "-> None\n  [1001 to 1001] p: Send('m') -> None    <- later, by the same client\n  [1002 to 1002] q: "
+        "Receive('m') -> None    <- it received that message\n  [1003 to 1003] q: Get('A') -> None    <- later, by "
+        "the same client"
     )

@@ -138,10 +138,8 @@ def test_a_failure_shows_the_circle() -> None:
     _, _, story = BROKEN["half of a transaction"]
     told = [Operation("ab"[at], *step, at, at + 9) for at, step in enumerate(story)]
     assert str(check_isolation(told)) == (
-        "violated: G-single, a read of two states:\n"
-        "  [1 to 10] b: Transaction((ReadList(key='A'), ReadList(key='B'))) -> ((1,), ())\n"
-        "  [0 to 9] a: Transaction((Append(key='A', element=1), Append(key='B', element=2))) -> (None, None)"
-        "    <- rw: it has overwritten 'B' that the one above has read\n"
-        "  [1 to 10] b: Transaction((ReadList(key='A'), ReadList(key='B'))) -> ((1,), ())"
-        "    <- wr: it has read 'A' of the one above"
+        "violated: G-single, read skew:\n  [1 to 10] b: Transaction((ReadList(key='A'), ReadList(key='B'))) -> ((1,), "
+        "())\n  [0 to 9] a: Transaction((Append(key='A', element=1), Append(key='B', element=2))) -> (None, None)    "
+        "<- rw: it overwrote 'B', which the transaction above read\n  [1 to 10] b: Transaction((ReadList(key='A'), "
+        "ReadList(key='B'))) -> ((1,), ())    <- wr: it read 'A', which the transaction above wrote"
     )

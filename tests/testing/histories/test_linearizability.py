@@ -257,10 +257,9 @@ def test_a_failure_explains_itself() -> None:
     operations += [Operation("y", Get("k"), 7, 200, 201)]
     verdict = check_linearizability(operations)
     assert str(verdict) == (
-        "violated: no order of these operations on 'k' explains their results, whatever the other 48 did:\n"
-        "  [14 to 15] x: Put('k', 7) -> None\n"
-        "  [98 to 99] x: Put('k', 49) -> None\n"
-        "  [200 to 201] y: Get('k') -> 7    <- the state was 49"
+        "violated: these operations on 'k' are not linearizable, regardless of the other 48:\n  [14 to 15] x: "
+        "Put('k', 7) -> None\n  [98 to 99] x: Put('k', 49) -> None\n  [200 to 201] y: Get('k') -> 7    <- the state "
+        "was 49"
     )
 
 
@@ -277,7 +276,7 @@ def test_a_limit_is_no_answer() -> None:
     verdict = check_linearizability(register_history(1), limit=10)
     assert not verdict
     assert verdict.answer is Answer.UNDECIDED
-    assert "too many orders" in str(verdict)
+    assert "too many possible orderings" in str(verdict)
 
 
 def test_a_long_history_is_decided_in_time() -> None:
@@ -314,7 +313,7 @@ def test_a_history_is_recorded_where_it_happens() -> None:
 def test_what_cannot_be_is_refused() -> None:
     with pytest.raises(UsageError, match="ends before it starts"):
         Operation("a", Get("k"), None, 2, 1)
-    with pytest.raises(UsageError, match="a register knows no Acquire"):
+    with pytest.raises(UsageError, match="a register does not support Acquire"):
         check_linearizability([Operation("a", Acquire("k"), 1, 1, 2)])
-    with pytest.raises(UsageError, match="a lock knows no Get"):
+    with pytest.raises(UsageError, match="a lock does not support Get"):
         check_linearizability([Operation("a", Get("k"), 1, 1, 2)], LockModel())

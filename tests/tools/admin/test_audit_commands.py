@@ -127,8 +127,8 @@ def test_verify_names_the_first_bad_entry(home: Path) -> None:
     done = run_here("zmesh", "audit", "verify", home=home)
     assert done.returncode == 1
     assert done.stderr.decode() == (
-        f"zmesh: entry 3 was changed, or the one before it ({path.name}). Everything before entry 3 is sound. "
-        "Find out why; then 'zmesh audit accept' begins a new log\n"
+        f"zmesh: entry 3, or the one before it, was modified ({path.name}). Everything before entry 3 is sound. Find "
+        "out why; then 'zmesh audit accept' begins a new log\n"
     )
     found = json.loads(run_here("zmesh", "audit", "verify", "--json", home=home).stdout)
     assert found["problem"]["number"] == 3

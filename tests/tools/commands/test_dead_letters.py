@@ -258,7 +258,7 @@ def test_a_journal_that_somebody_else_has_open_is_reported(filled: Path) -> None
     try:
         held.execute("PRAGMA locking_mode = EXCLUSIVE")
         held.execute("BEGIN EXCLUSIVE")
-        assert "is in use by another process: stop that one" in refusal(filled, "list", "--node", "desk")
+        assert "is in use by another process: stop that process" in refusal(filled, "list", "--node", "desk")
     finally:
         held.close()
 
@@ -349,7 +349,7 @@ def test_what_the_journal_of_a_stopped_node_knows_is_shown_without_the_mesh(fill
     for arguments in ((), ("--node", "desk")):
         text = run_here("zmesh", "why", message_id, *arguments, home=filled).stdout.decode()
         assert text.startswith("failed: dead letter\n  node desk, 20")
-        assert "dead letter 1, after 1 attempts" in text
+        assert "dead letter 1 (attempts: 1)" in text
         assert "'zmesh dead-letters replay N' retries the message" in text
 
 

@@ -83,7 +83,9 @@ def _check_can_run(main: object) -> None:
     except RuntimeError:
         return
     main.close()  # otherwise Python warns that it was never awaited
-    raise LoopRuns(f"an event loop runs here already, as in a notebook: write 'await {call}', not 'zmesh.run({call})'")
+    raise LoopRuns(
+        f"an event loop is already running, as in a notebook: write 'await {call}' instead of 'zmesh.run({call})'"
+    )
 
 
 class LoopThread:
@@ -108,7 +110,7 @@ class LoopThread:
             return
         if self._process is not LoopThread.current_process:
             raise UsageError(
-                "this network belongs to the parent process, and cannot be used after a fork: join a network in this "
+                "this network belongs to the parent process, and cannot be used after a fork: join again in this "
                 "process, or make the call in the parent"
             )
         if loop.is_running() and threading.get_ident() == self.ident:
@@ -132,13 +134,16 @@ def _wrong_thread_message(loop: asyncio.AbstractEventLoop) -> str:
     owner = type(frame.f_locals.get("self")).__name__
     call = f"{(owner.removeprefix('Agent') or owner).lower()}.{frame.f_code.co_name}"  # agent.send, network.retain
     if not loop.is_running():
-        return f"{call} belongs to an event loop that has ended: join and use a network within one zmesh.run(main())"
+        return (
+            f"{call} belongs to an event loop that has stopped: join and use a network within a single "
+            "zmesh.run(main())"
+        )
     is_coroutine = frame.f_code.co_flags & inspect.CO_COROUTINE
     line = f"asyncio.run_coroutine_threadsafe({call}(...), loop).result()"
     return (
-        f"{call} was called in thread {threading.current_thread().name!r}, and its network runs in the event loop of "
-        f"another. Write {line if is_coroutine else f'loop.call_soon_threadsafe({call}, ...)'}; the loop is what "
-        "asyncio.get_running_loop() returns where the network has joined"
+        f"{call} was called in thread {threading.current_thread().name!r}, but its network runs in another thread's "
+        f"event loop. Write {line if is_coroutine else f'loop.call_soon_threadsafe({call}, ...)'}, where loop is the "
+        "result of asyncio.get_running_loop() in the thread that joined"
     )
 
 

@@ -233,7 +233,7 @@ def socket_path(path: Path) -> Iterator[str]:
     if not hasattr(socket, "SO_PEERCRED") and c_function("getpeereid") is None:
         status = path.parent.stat()
         if status.st_uid != os.geteuid() or stat.S_IMODE(status.st_mode) & 0o077:
-            raise PermissionError(errno.EACCES, "its directory is not for this user alone", str(path))
+            raise PermissionError(errno.EACCES, "its directory is not private to this user", str(path))
     if len(os.fsencode(path)) <= MAX_SOCKET_PATH_BYTES:
         yield str(path)
     elif hasattr(os, "O_PATH") and (PROC / "self/fd").is_dir():
@@ -278,7 +278,7 @@ def _lock_temporary_file(name: str, held: ExitStack) -> None:
     held.callback(os.close, descriptor)
     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     if not os.fstat(descriptor).st_nlink:  # its last holder has removed it, and a third may hold a new one
-        raise BlockingIOError(errno.EAGAIN, "the lock has changed hands")
+        raise BlockingIOError(errno.EAGAIN, "another process now holds the lock")
     held.callback(path.unlink, missing_ok=True)
 
 

@@ -56,6 +56,6 @@ def lift_limit() -> None:
 def _give_up(signum: int, *_: object) -> None:
     if _running:
         with suppress(OSError):
-            os.write(2, f"zmesh: the start is still blocked {GRACE_S:g} s after the signal to stop: ending\n".encode())
+            os.write(2, f"zmesh: startup is still blocked {GRACE_S:g} s after the stop signal: exiting\n".encode())
         os._exit(128 + signum)
     lift_limit()

@@ -81,7 +81,9 @@ class Tasks:
         if is_caused_by_file_limit(error):  # no bug, so no traceback
             self._incidents.report(IncidentKind.NO_MORE_FILES, source=name, reason=too_many_files())
             return
-        reason = f"the background task '{name}' has failed with {error!r}{outcome}; please report this, with the log"
+        reason = (
+            f"the background task '{name}' failed with {error!r}{outcome}; please report this bug, and include the log"
+        )
         if self._incidents.report(IncidentKind.INTERNAL_ERROR, source=name, reason=reason):
             asyncio.get_running_loop().call_exception_handler({"message": f"zmesh: {reason}", "exception": error})
 
@@ -95,7 +97,7 @@ class Tasks:
             except (Exception, asyncio.CancelledError) as error:
                 if is_cancelled():
                     raise
-                self.failed(name, error, ", and starts again")
+                self.failed(name, error, ", and will be restarted")
             pause_s = RESTARTS.longer(0.0 if clock() - began > HEALTHY_S else pause_s)
             await asyncio.sleep(pause_s)
 

@@ -83,19 +83,19 @@ def _checked_key(directory: Path, marked: bytes) -> StorageKey:
         version = int(mark["version"])
         key_id = str(mark["key_id"])
     except (ValueError, KeyError, TypeError):
-        raise JournalError(f"{directory / MARK} is damaged: restore it from a backup") from None
+        raise JournalError(f"{directory / MARK} is corrupt: restore it from a backup") from None
     if version > VERSION:
-        raise JournalError(f"the files in {directory} are encrypted by a newer version of zmesh: upgrade this one")
+        raise JournalError(f"the files in {directory} were encrypted by a newer version of zmesh: upgrade zmesh")
     key = read_key(directory)
     if key is None:
         raise JournalError(
-            f"the files in {directory} are encrypted, and their key is not there: restore {key_file(directory)}, or "
-            f"name the file that has it with {KEY_VARIABLE}"
+            f"the files in {directory} are encrypted, but the key is missing: restore {key_file(directory)}, or set "
+            f"{KEY_VARIABLE} to the path of the key file"
         )
     if key.key_id != key_id:
         raise JournalError(
-            f"the files in {directory} are encrypted with another key than that of {key_file(directory)} (it is "
-            f"{key.key_id}, and they need {key_id}): put the right one there"
+            f"the files in {directory} are not encrypted with the key in {key_file(directory)} (its id is "
+            f"{key.key_id}, but they need {key_id}): restore the correct key"
         )
     return key
 
@@ -104,7 +104,7 @@ def check_mark(directory: Path) -> None:
     """Raise ``JournalError`` if a mesh's files are encrypted and their mark is lost: they would seem damaged."""
     if not (directory / MARK).exists() and encrypted_line(directory):
         raise JournalError(
-            f"the files in {directory} are encrypted, and {MARK} is gone there: 'zmesh encrypt' writes it again"
+            f"the files in {directory} are encrypted, but {MARK} is missing: run 'zmesh encrypt' to recreate it"
         )
 
 
@@ -136,10 +136,14 @@ def read_key_file(path: Path) -> StorageKey | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        raise JournalError(f"the key {path} cannot be read ({error.strerror}): correct that") from None
+        raise JournalError(
+            f"cannot read the key file {path} ({error.strerror}): check the file and its permissions"
+        ) from None
     except ValueError:
         pass  # reported below, without quoting a secret
-    raise JournalError(f"{path} holds no key: it must have {2 * KEY_BYTES} hexadecimal digits (`openssl rand -hex 32`)")
+    raise JournalError(
+        f"{path} is not a valid key file: it must contain {2 * KEY_BYTES} hexadecimal digits (`openssl rand -hex 32`)"
+    )
 
 
 # -- connections -------------------------------------------------------------------------------------------------------

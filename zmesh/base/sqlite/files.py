@@ -73,10 +73,10 @@ def has_tables_of(connection: sqlite3.Connection, schema: Schema) -> bool:
 def verify(connection: sqlite3.Connection, schema: Schema) -> None:
     """Read the whole file. Raises ``Unreadable`` or ``sqlite3.Error``."""
     if not has_tables_of(connection, schema):
-        raise Unreadable(f"its tables are not those of {schema.name}")
+        raise Unreadable(f"it does not have the tables of {schema.name}")
     faults = [row[0] for row in connection.execute("PRAGMA quick_check(1)")]
     if faults != [b"ok"]:
-        raise Unreadable(f"SQLite finds it malformed: {faults[0].decode(errors='replace')}")
+        raise Unreadable(f"SQLite reports corruption: {faults[0].decode(errors='replace')}")
 
 
 def read_id(connection: sqlite3.Connection) -> bytes:
@@ -84,7 +84,7 @@ def read_id(connection: sqlite3.Connection) -> bytes:
     for value, checksum in connection.execute("SELECT value, checksum FROM meta WHERE name = 'journal_id'"):
         if isinstance(value, bytes) and crc32(value) == checksum:
             return value
-    raise Unreadable("its journal id is damaged")
+    raise Unreadable("its journal id is corrupt")
 
 
 def renew_id(connection: sqlite3.Connection) -> None:
@@ -138,9 +138,9 @@ def open_file(path: Path, schema: Schema) -> OpenedFile:
     except sqlite3.Error as error:
         raise explain(error, path) from error
     except OSError as error:
-        raise JournalError(f"the journal {path} cannot be opened ({error.strerror}): check {error.filename}") from error
+        raise JournalError(f"cannot open the journal {path} ({error.strerror}): check {error.filename}") from error
     except Unreadable as error:
-        raise JournalError(f"the journal {path}, just made, cannot be read ({error}): check the disk") from error
+        raise JournalError(f"cannot read the newly created journal {path} ({error}): check the disk") from error
 
 
 def _open_with_reserve(path: Path, schema: Schema) -> OpenedFile:
@@ -163,13 +163,19 @@ def explain(error: sqlite3.Error, path: Path) -> JournalError:
     """Translate an error of SQLite for the user."""
     code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF
     if code == sqlite3.SQLITE_FULL:
-        return JournalError(f"the journal {path} cannot grow, the disk is full: free space there, then try again")
+        return JournalError(
+            f"cannot write to the journal {path}, because the disk is full: free some space, then try again"
+        )
     if is_of_another_process(error):
-        return JournalError(f"the journal {path} is in use by another process: stop that one, or use another directory")
+        return JournalError(
+            f"the journal {path} is in use by another process: stop that process, or use another directory"
+        )
     if code in {sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN}:
         name = getattr(error, "sqlite_errorname", "an I/O error")
-        return JournalError(f"the journal {path} cannot be read or written ({name}): free space there, check the disk")
-    return JournalError(f"the journal {path} failed ({error}): if this continues, restart, so that it is checked")
+        return JournalError(f"cannot read or write the journal {path} ({name}): check the disk and its free space")
+    return JournalError(
+        f"the journal {path} failed ({error}): if this continues, restart the node, which checks the file"
+    )
 
 
 def is_of_another_process(error: sqlite3.Error) -> bool:
@@ -208,7 +214,7 @@ def _open_or_replace(path: Path, schema: Schema) -> OpenedFile:
     reason = ""
     if not path.exists():
         moved = set_aside(path)
-        reason = "only its write-ahead log was there"
+        reason = "only its write-ahead log was found"
         _make(path, schema)
     try:
         opened = _try_open(path, schema)
@@ -226,11 +232,11 @@ def _open_or_replace(path: Path, schema: Schema) -> OpenedFile:
 
 def _try_open(path: Path, schema: Schema) -> OpenedFile:
     if not path.is_file():
-        raise JournalError(f"the journal {path} is not a file: move away what is there")
+        raise JournalError(f"the journal {path} is not a regular file: move it away")
     if not os.access(path, os.R_OK | os.W_OK):
-        raise JournalError(f"the journal {path} is not yours to write: correct its owner or its permissions")
+        raise JournalError(f"the journal {path} is not writable by this user: fix its owner or its permissions")
     if path.stat().st_size < PAGE_BYTES:  # SQLite would treat an empty file as new, and all numbers would be lost
-        raise Unreadable("it is cut off before the end of its first page")
+        raise Unreadable("it is truncated within its first page")
     try:
         connection = connect(path)
     except sqlite3.Error as error:  # while encrypting the file
@@ -264,11 +270,12 @@ def _prepare(connection: sqlite3.Connection, path: Path, schema: Schema) -> Open
     (version,) = connection.execute("PRAGMA user_version").fetchone()
     if version > schema.version:
         raise JournalError(
-            f"the journal {path} is of a newer version of zmesh (schema {version}, this one's is {schema.version}): "
-            "upgrade zmesh; or, if no newer one ever ran here, the file is damaged: move it away to start afresh"
+            f"the journal {path} was written by a newer version of zmesh (schema {version}; this version supports "
+            f"{schema.version}): upgrade zmesh. If no newer version ever ran here, the file is corrupt: move it away "
+            "to start with an empty journal"
         )
     if version < schema.oldest:
-        raise Unreadable(f"its schema is {version}, which no version of zmesh has written")
+        raise Unreadable(f"it has the unknown schema version {version}")
     connection.execute("BEGIN IMMEDIATE")
     verify(connection, schema)
     read_id(connection)  # before the check, which may replace it
@@ -365,7 +372,7 @@ def keep_damaged(connection: sqlite3.Connection, origin: str, row: int, head: ob
     connection.execute("INSERT INTO damaged (origin, row, head, payload) VALUES (?, ?, ?, ?)", values)
     connection.execute("DELETE FROM damaged WHERE id <= (SELECT max(id) FROM damaged) - ?", (MAX_DAMAGED,))
     return JournalLoss(
-        "corrupt_message", f"row {row} of {origin} fails its checksum, and is kept in the table `damaged`"
+        "corrupt_message", f"row {row} of {origin} has a checksum mismatch, and was moved to the table `damaged`"
     )
 
 
@@ -392,7 +399,7 @@ def read_marks(connection: sqlite3.Connection, parts: int) -> dict[int, str]:
     for part, reason, checksum in connection.execute("SELECT part, reason, checksum FROM marks").fetchall():
         if not isinstance(reason, bytes) or _checksum(part, reason) != checksum:
             connection.execute("DELETE FROM marks")
-            mark_damaged(connection, range(parts), "a mark of damage is damaged itself")
+            mark_damaged(connection, range(parts), "a record of earlier corruption is itself corrupt")
             return read_marks(connection, parts)
         found[part] = reason.decode()
     return found

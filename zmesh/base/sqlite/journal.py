@@ -168,7 +168,7 @@ class Journal:
             raise self._refusal.with_traceback(None)
         self._has_claimed = True
         if not self._reserve.covers(size, may_use_headroom=may_use_headroom):
-            error = sqlite3.OperationalError("no reserve would be left")
+            error = sqlite3.OperationalError("the reserved disk space would be used up")
             error.sqlite_errorcode = sqlite3.SQLITE_FULL
             raise error
 
@@ -234,7 +234,7 @@ class Journal:
     def _put(self, task: JournalTask[Any]) -> None:
         with self._lock:
             if self.is_closed:
-                raise JournalError(f"the journal {self.path} is closed: nothing more can be stored until it is opened")
+                raise JournalError(f"the journal {self.path} is closed: nothing can be stored until it is reopened")
             self.queue.put(task)
 
     def _run(self) -> None:
@@ -287,7 +287,7 @@ class Journal:
             if 0 < left < before:
                 return True
         except sqlite3.Error as error:
-            logger.warning("the journal %s keeps its size: %s", self.path, explain(error, self.path))
+            logger.warning("could not shrink the journal %s: %s", self.path, explain(error, self.path))
         self._reserve.empty_log()  # only now the file is shorter
         return False
 
@@ -311,7 +311,7 @@ class Journal:
 
         def may_commit() -> bool:
             if self._is_ending or copy.is_released:
-                raise JournalError(f"the journal {self.path} was closed before its copy was whole: copy it again")
+                raise JournalError(f"the journal {self.path} was closed before the copy was complete: copy it again")
             return not copy.is_due
 
         def on_progress(status: int, left: int, total: int) -> None:
@@ -330,7 +330,7 @@ class Journal:
             self.connection.backup(copy.target, pages=COPIED_PAGES, progress=on_progress)
         except Exception as error:  # noqa: BLE001  # handed to the caller; the thread continues
             if is_of_full_disk(error):
-                return JournalError(f"there is no room for a copy of {self.path}, the disk is full: free space there")
+                return JournalError(f"cannot copy {self.path}, because the disk is full: free some space")
             return explain(error, self.path) if isinstance(error, sqlite3.Error) else error
         return None
 
@@ -531,7 +531,7 @@ class Journal:
 
     def _report_opening(self, losses: list[JournalLoss]) -> None:
         if self.set_aside is not None:
-            losses = [JournalLoss("corrupt_journal", f"{self.reason}; the file is now {self.set_aside}"), *losses]
+            losses = [JournalLoss("corrupt_journal", f"{self.reason}; the file was moved to {self.set_aside}"), *losses]
         self._new_losses = losses
         self.report_results([])
 
@@ -720,7 +720,7 @@ class DependentWrites:
 
     def _do(self, number: int, work: Callable[[sqlite3.Connection], T], connection: sqlite3.Connection) -> T:
         if number > self._failed:
-            raise JournalError("an earlier write has failed, and this one depends on it: store both again")
+            raise JournalError("this write depends on an earlier one that failed: retry both")
         try:
             return work(connection)
         except Exception as error:

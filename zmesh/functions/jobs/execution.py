@@ -251,8 +251,8 @@ class Execution(Invocation):
         crashes = self._record.crashes
         if crashes >= self._context.max_crashes:
             raise NodesLost(
-                f"its node has ended or stood still {crashes} times while it ran, without a new step. It may "
-                "crash the process, use up the memory, or block the event loop: look in the workers' logs"
+                f"the job's worker crashed or stalled {crashes} times without completing a step. The job may be "
+                "crashing the process, running out of memory, or blocking the event loop: check the workers' logs"
             )
         arguments = server.signature.read_arguments(payload)
         SCOPE.set(self._root)
@@ -299,8 +299,9 @@ class Execution(Invocation):
         if unused:
             names = ", ".join(dict.fromkeys(step.name for step in unused))
             reason = (
-                f"the job {self.job_id!r} has resumed without using {len(unused)} recorded steps ({names:.200}), so "
-                "work may have been done twice. Unless its code has changed, take times and random values from a step"
+                f"job {self.job_id!r} resumed without replaying {len(unused)} recorded step(s) ({names:.200}), so "
+                "work may have been done twice. If its code has not changed, it is not deterministic: compute times "
+                "and random values in a step"
             )
             self._runtime.incidents.report(IncidentKind.JOB_STEPS_UNUSED, source=self._store.function, reason=reason)
 
@@ -319,7 +320,7 @@ class Execution(Invocation):
             record = replace(record, error_type=expected.error_type, details=expected.details)
             is_final = True
         else:
-            logger.error("the job %r of %s has raised", self.job_id, self._store.function, exc_info=raised)
+            logger.error("job %r of %s raised an exception", self.job_id, self._store.function, exc_info=raised)
         record = replace(record, failures=record.failures + 1, data_bytes=self._data_bytes)
         if is_final or record.failures > server.retries:
             await self._end_job(replace(record, state=JobState.FAILED), self._data_bytes, has_data=True)
@@ -378,7 +379,7 @@ class Execution(Invocation):
         This bypasses ``_write_status``, whose own write may be the one that is stalled.
         """
         key = self._keys.status + self.job_id
-        self._blocked_reason = f"it waits for room to store a step or its result: {error}"[:MAX_TEXT_CHARS]
+        self._blocked_reason = f"it is waiting for space to store a step or its result: {error}"[:MAX_TEXT_CHARS]
         # Set before the write, since the write may succeed without a reply.
         self._stored_record = replace(self._stored_record, obstacle=self._blocked_reason)
         status = Put(key, write_record(replace(self._stored_record, changed_ms=self._runtime.wall_ms())))
@@ -525,7 +526,7 @@ class Execution(Invocation):
     def _write_status_soon(self, delay_s: float = STATUS_INTERVAL_S) -> None:
         if not (self._is_status_scheduled or self.is_stopped):
             self._is_status_scheduled = True
-            self._context.tasks.spawn(self._write_status_until_current(delay_s), "status of a job")
+            self._context.tasks.spawn(self._write_status_until_current(delay_s), "job status update")
 
     async def _write_status_until_current(self, delay_s: float) -> None:
         try:
@@ -644,8 +645,8 @@ class Execution(Invocation):
         value = _encode(StepRecord(step, checked_size(data, f"the step {step.name}")))
         if len(self._data_keys) > MAX_STEPS or self._data_bytes + len(value) > MAX_DATA_BYTES:
             raise MessageTooLarge(
-                f"a job can record {MAX_STEPS:,} steps with {MAX_DATA_BYTES:,} bytes in all: spawn another job for "
-                "the rest"
+                f"a job can record at most {MAX_STEPS:,} steps and {MAX_DATA_BYTES:,} bytes in total: spawn another "
+                "job for the remaining work"
             )
         if self.is_stopped:
             raise asyncio.CancelledError

@@ -103,11 +103,13 @@ class Job(Generic[R]):
             if record.state is JobState.DONE:
                 result = (await retry_until_available(store.snapshot, self.id, STORE_TIMEOUT_S)).result
         if record.state is JobState.CANCELLED:
-            raise JobCancelled(f"the job {self.id!r} of {self.function} was cancelled")
+            raise JobCancelled(f"job {self.id!r} of {self.function} was cancelled")
         if record.state is JobState.FAILED:
             raise self._error_of(record)
         if result is None:
-            raise UnknownJob(f"the job {self.id!r} of {self.function} is done, and has just been removed as too old")
+            raise UnknownJob(
+                f"job {self.id!r} of {self.function} finished, but its result has just expired and been removed"
+            )
         return result.value
 
     async def _wait_for_end(
@@ -124,15 +126,15 @@ class Job(Generic[R]):
                     blocked_reason = store.blocked_reason or record.obstacle
         except TimeoutError:
             pass
-        why = store.strong.absence or ("the strong store has not answered" if record is None else blocked_reason)
+        why = store.strong.absence or ("the Raft store did not respond" if record is None else blocked_reason)
         if not why and record is not None:
-            why = f"it asks {record.question!r:.200}" if record.question else f"it is {record.state}"
-        raise RequestTimeout(f"the job {self.id!r} of {self.function} has not ended within {timeout_s:g} s: {why}")
+            why = f"it is waiting for input: {record.question!r:.200}" if record.question else f"it is {record.state}"
+        raise RequestTimeout(f"job {self.id!r} of {self.function} did not finish within {timeout_s:g} s: {why}")
 
     def _error_of(self, record: JobRecord) -> Exception:
         failure = HandlerFailed(record.error_type, record.error_text, is_expected=record.details is not None)
         failure.details = record.details or b""
-        text = f"the job {self.id!r} of {self.function} has failed with {record.error_type}: {record.error_text}"
+        text = f"job {self.id!r} of {self.function} failed with {record.error_type}: {record.error_text}"
         failure.args = (text.removesuffix(": "),)
         return own_error(failure, self._raises)
 
@@ -160,7 +162,7 @@ class Job(Generic[R]):
         try:
             data = write(value)
         except Mismatch as error:
-            raise InvalidArguments(f"this answer cannot be sent: {error}") from None
+            raise InvalidArguments(f"cannot serialize the answer: {error}") from None
         await self._answer(data, question_id)
 
     async def answer_json(self, data: bytes, *, question_id: str | None = None) -> None:
@@ -168,12 +170,12 @@ class Job(Generic[R]):
         try:
             text = write(reader_of(Any).read(data, as_json=True), as_json=True)
         except Mismatch as error:
-            raise InvalidArguments(f"this answer is not JSON: {error}") from None
+            raise InvalidArguments(f"the answer is not valid JSON: {error}") from None
         await self._answer(b"\n" + text, question_id)  # a digit alone would be MessagePack
 
     async def _answer(self, data: bytes, question_id: str | None) -> None:
         store = await self._store_of(self.function)
-        await store.answer(self.id, checked_size(data, "this answer"), question_id)
+        await store.answer(self.id, checked_size(data, "the answer"), question_id)
 
     async def cancel(self) -> bool:
         """End the job, and cancel its function wherever it runs. Returns False if it had ended already."""
@@ -193,4 +195,4 @@ def _as_json(data: bytes, *, is_json: bool = False) -> bytes:
     try:
         return as_json(data, is_json=is_json)
     except Mismatch as error:
-        raise HandlerFailed("TypeError", f"this value has no form in JSON: {error}") from None
+        raise HandlerFailed("TypeError", f"the value cannot be serialized as JSON: {error}") from None

@@ -81,8 +81,8 @@ class JobIndex:
         is_new = f"{store.keys.status}{job_id or ''}" not in self._jobs
         if is_new and 0 < free_bytes <= self._backlog_bytes[owner]:
             raise BacklogFull(
-                f"the unfinished jobs of {owner!r} fill their share of the room for {store.function}, so this one was "
-                "not stored: try again when some have ended, or cancel some"
+                f"{owner!r} has used up its share of the job queue of {store.function}, so the job was not stored: "
+                "try again when some of its jobs have finished, or cancel some"
             )
 
     def _tags_of(self, state: JobState | None) -> tuple[bytes, ...]:
@@ -119,7 +119,7 @@ class JobIndex:
             workers = await self._store.count_workers()
             if self._sync_task is None or self._sync_task.done():
                 with without_deadline():
-                    self._sync_task = self._tasks.spawn(self._sync_while_used(), "list of jobs")
+                    self._sync_task = self._tasks.spawn(self._sync_while_used(), "job index")
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._store.runtime.with_min_wait(MAX_LAG_S)):
                     while self._revision < needed_revision:

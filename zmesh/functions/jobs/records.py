@@ -109,8 +109,8 @@ def size_class_of(size: int) -> int:
 def checked_size(data: bytes, what: str) -> bytes:
     if len(data) > MAX_VALUE_BYTES:
         raise MessageTooLarge(
-            f"{what}: {len(data):,} bytes, but a job can store {MAX_VALUE_BYTES:,} at once: keep large data in a file "
-            "or a database, and pass its name"
+            f"{what}: {len(data):,} bytes, but a job can store at most {MAX_VALUE_BYTES:,} per value: keep large data "
+            "in a file or a database, and pass a reference to it"
         )
     return data
 

@@ -157,7 +157,7 @@ class JobStore:
             try:
                 done = await self.strong.transact(Txn(conditions, writes, otherwise), self.timeout_s)
             except MinorityPartition as error:
-                raise MinorityPartition(f"{self.function} cannot get the job {job_id!r}: {error}") from None
+                raise MinorityPartition(f"cannot submit job {job_id!r} of {self.function}: {error}") from None
             if done.succeeded:
                 self.record_revision(done.revision)
                 return True
@@ -190,8 +190,8 @@ class JobStore:
         record = None if status is None else read_record(status.value)
         if status is None or record is None:
             raise UnknownJob(
-                f"{self.function} has no job {job_id!r}: of those that have ended, the last {MAX_RETAINED_JOBS:,} are "
-                "kept for a week"
+                f"{self.function} has no job {job_id!r}: finished jobs are kept for a week, up to the last "
+                f"{MAX_RETAINED_JOBS:,}"
             )
         self.record_revision(status.mod_revision)
         return record, status
@@ -215,8 +215,9 @@ class JobStore:
         if self._workers:
             return ""
         return (
-            f"no worker takes jobs of {self.function!r}: start one with 'zmesh-node --agent MODULE'. If one runs, it "
-            "is drained or cut off, its function is not marked durable=True, or the policy does not let it offer that"
+            f"no worker is accepting jobs of {self.function!r}: start one with 'zmesh-node --agent MODULE'. If one is "
+            "running, check that it is not drained or disconnected, that the function has durable=True, and that the "
+            "policy allows the worker to serve it"
         )
 
     def status_of(self, record: JobRecord, status: KeyValue) -> JobStatus:
@@ -287,7 +288,7 @@ class JobStore:
         if self._watch_task is None:
             self._watch_error = None
             with without_deadline():
-                self._watch_task = self._tasks.supervise("watch of jobs", self._watch_loop)
+                self._watch_task = self._tasks.supervise("job watcher", self._watch_loop)
         if self._is_watching:
             waiter.wakeup.set()
         try:
@@ -315,7 +316,7 @@ class JobStore:
             except NetworkError as error:
                 self._fail_waiters(error)
         except asyncio.CancelledError:
-            self._fail_waiters(NotJoined("this node has left the mesh, and the job goes on without it"))
+            self._fail_waiters(NotJoined("this node has left the mesh; the job continues on its worker"))
             raise
         finally:
             self.runtime.incidents.end(IncidentKind.JOBS_WAITING, source=self.function)
@@ -370,9 +371,13 @@ class JobStore:
         answer_key = f"{self.keys.data(record)}{JOB_ANSWER}{open_question_id}"
         while True:
             if record.state is not JobState.ASKING or record.question_id != open_question_id:
-                raise WrongJobState(f"the job {job_id!r} is {record.state}, and has no such open question")
+                raise WrongJobState(
+                    f"job {job_id!r} is {record.state}, and is not waiting for an answer to this question"
+                )
             if question_id not in (None, open_question_id):
-                raise WrongJobState(f"the job {job_id!r} asks another question now: {record.question!r:.200}")
+                raise WrongJobState(
+                    f"job {job_id!r} is now waiting for an answer to another question: {record.question!r:.200}"
+                )
             conditions = unchanged(status.key, status.mod_revision), absent(answer_key)
             writes = Put(answer_key, data), Put(self.keys.answered, job_id.encode())
             otherwise = Get(status.key), Get(answer_key)
@@ -380,7 +385,7 @@ class JobStore:
             if done.succeeded:
                 break
             if item_at(done, 1) is not None:
-                raise WrongJobState(f"the question of the job {job_id!r} has an answer already")
+                raise WrongJobState(f"the question of job {job_id!r} has already been answered")
             record, status = self._decode(job_id, item_at(done, 0))
         timeout_s = self.runtime.with_min_wait(VALIDATION_TIMEOUT_S) if has_workers else 0.0
         with suppress(TimeoutError, UnknownJob):
@@ -390,7 +395,9 @@ class JobStore:
                         return
                     is_newer = status.mod_revision > done.revision
                     if record.complaint and is_newer and await self._is_rejected(job_id, answer_key):
-                        raise InvalidArguments(f"the answer does not fit, so the job asks again: {record.complaint}")
+                        raise InvalidArguments(
+                            f"the answer is invalid, so the job is still waiting for input: {record.complaint}"
+                        )
 
     async def _is_rejected(self, job_id: str, answer_key: str) -> bool:
         """A validation error may concern an earlier answer, and this answer may have been accepted since."""
@@ -415,14 +422,14 @@ class JobStore:
                 self.retention.record_end(done, record.data_bytes)
                 return True
             if item_at(done, 0) == status:  # no worker writes such a status
-                raise WrongJobState(f"the job {job_id!r} is {record.state}, but is not in the queue")
+                raise WrongJobState(f"job {job_id!r} is {record.state}, but is not in the queue")
 
     async def retry(self, job_id: str) -> None:
         """See ``Job.retry``."""
         while True:
             record, status = await self.read(job_id)
             if record.state not in (JobState.FAILED, JobState.CANCELLED):
-                raise WrongJobState(f"the job {job_id!r} is {record.state}: only a failed or cancelled one is retried")
+                raise WrongJobState(f"job {job_id!r} is {record.state}: only failed or cancelled jobs can be retried")
             queued = replace(record, state=JobState.QUEUED, changed_ms=self.runtime.wall_ms(), crashes=0, failures=0)
             writes = (
                 Put(self.keys.count("in", record.size_class), b""),

@@ -332,14 +332,18 @@ def _undecodable(data: bytes | memoryview, error: Exception) -> ProtocolViolatio
 
 def _check_version(version: int) -> None:
     if version != WIRE_VERSION:
-        raise ProtocolViolation("wrong_version", f"frame of version {version}, this node speaks {WIRE_VERSION}")
+        raise ProtocolViolation(
+            "wrong_version", f"received a frame of wire version {version}, but this node uses version {WIRE_VERSION}"
+        )
 
 
 def _check_header(frame: ReceivedFrame) -> None:
     if frame.flags & ~KNOWN_FLAGS:
         raise ProtocolViolation("malformed_frame", f"unknown flags {frame.flags:#x}")
     if bool(frame.record_groups) == bool(frame.flags & FLAG_PROBE or not frame.first):
-        raise ProtocolViolation("malformed_frame", "records without a number, or a number without records")
+        raise ProtocolViolation(
+            "malformed_frame", "a frame has records but no sequence number, or a sequence number but no records"
+        )
     if frame.bundle or (frame.record_groups and frame.bundle is not None):
         placeholders = [payload for record_group in frame.record_groups for payload in record_group.payloads][
             : len(frame.bundle)
@@ -361,7 +365,9 @@ def _check_columns(record_group: MultiTraceRecordGroup, record_groups: int) -> N
 def _check_correlations(record_group: RecordGroup) -> None:
     correlations = record_group.correlations
     if correlations is None or not _HAS_CORRELATIONS[record_group.kind]:
-        raise ProtocolViolation("malformed_frame", "correlations belong to what concerns requests, and only to that")
+        raise ProtocolViolation(
+            "malformed_frame", "correlation ids must be present in request-related records, and only in those"
+        )
     if len(correlations) != (len(record_group.payloads) or 1):  # a record group without payloads has a part
         raise ProtocolViolation("malformed_frame", "columns of unequal length")
     if record_group.kind is _STREAM and min(correlations) < 0:
@@ -1056,9 +1062,9 @@ def encode_progress(fraction: float | None, text: str) -> bytes:
 def checked_progress(fraction: float | None, text: str) -> bytes:
     """Like ``encode_progress``, for a user's arguments. Raises ``UsageError``."""
     if fraction is not None and (not is_number(fraction) or not 0 <= fraction <= 1):
-        raise UsageError(f"fraction={fraction!r} is not a number from 0 to 1, nor None")
+        raise UsageError(f"fraction={fraction!r} must be a number from 0 to 1, or None")
     if type(text) is not str:
-        raise UsageError(f"the text of progress is a str, not {text!r:.100}")
+        raise UsageError(f"the progress text must be a string, not {text!r:.100}")
     return encode_progress(None if fraction is None else float(fraction), text)
 
 

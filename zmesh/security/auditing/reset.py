@@ -74,7 +74,7 @@ class SignedLogReset(Struct, frozen=True):
 def check_reason(reason: object) -> str:
     """Raises ``UsageError``."""
     if not isinstance(reason, str) or not reason.strip() or len(reason) > MAX_REASON or not reason.isprintable():
-        raise UsageError(f"say in one line of up to {MAX_REASON} characters why the log may begin anew")
+        raise UsageError(f"give the reason for starting a new audit log, in one line of up to {MAX_REASON} characters")
     return reason.strip()
 
 
@@ -100,9 +100,9 @@ def read_log_reset(proof: bytes, mesh_id: str, authority_public: bytes) -> Signe
     is_in_time = signer.not_before_ms - CLOCK_GRACE_MS <= reset.at_ms <= signer.not_after_ms
     is_signed = (reset.mesh_id, reset.by) == (mesh_id, signer.name) and is_in_time
     if not is_signed or not is_genuine(signer.signing_public, CONTEXT + body, signature):
-        raise ProtocolViolation("forged_checkpoint", f"{signer.name} has not signed this beginning of an audit log")
+        raise ProtocolViolation("forged_checkpoint", f"this audit log reset was not signed by {signer.name}")
     if not (reset.machine + reset.user + reset.reason).isprintable():
-        raise ProtocolViolation("malformed_checkpoint", "its texts have control characters")
+        raise ProtocolViolation("malformed_checkpoint", "it contains control characters")
     return SignedLogReset(reset, certificate, proof)
 
 

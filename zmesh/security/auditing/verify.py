@@ -78,7 +78,7 @@ def read_checkpoint(proof: bytes, mesh_id: str, authority_public: bytes) -> Chec
     Its certificate may have expired since, because old signatures must stay valid.
     """
     if len(proof) > MAX_PROOF_BYTES:
-        raise ProtocolViolation("malformed_checkpoint", f"{len(proof)} bytes, {MAX_PROOF_BYTES} at most are allowed")
+        raise ProtocolViolation("malformed_checkpoint", f"{len(proof)} bytes exceeds the limit of {MAX_PROOF_BYTES}")
     try:
         signed = _decode_signed(proof)
         checkpoint = _decode_checkpoint(signed.body)
@@ -87,13 +87,13 @@ def read_checkpoint(proof: bytes, mesh_id: str, authority_public: bytes) -> Chec
     try:
         _, verified, _ = prove(signed.certificate, mesh_id, authority_public)
     except CertificateRefused as refusal:
-        raise ProtocolViolation("forged_checkpoint", f"its signer cannot prove who it is: {refusal}") from None
+        raise ProtocolViolation("forged_checkpoint", f"its signer's certificate is invalid: {refusal}") from None
     if (checkpoint.mesh_id, checkpoint.witness) != (mesh_id, verified.name):
-        raise ProtocolViolation("forged_checkpoint", f"{verified.name} has signed for {checkpoint.witness}")
+        raise ProtocolViolation("forged_checkpoint", f"{verified.name} signed in the name of {checkpoint.witness}")
     if not verified.not_before_ms - CLOCK_GRACE_MS <= checkpoint.at_ms <= verified.not_after_ms:
-        raise ProtocolViolation("forged_checkpoint", f"{verified.name} had no valid certificate then")
+        raise ProtocolViolation("forged_checkpoint", f"{verified.name} had no valid certificate at that time")
     if not is_genuine(verified.signing_public, CONTEXT + signed.body, signed.signature):
-        raise ProtocolViolation("forged_checkpoint", f"the signature of {verified.name} is false")
+        raise ProtocolViolation("forged_checkpoint", f"the signature of {verified.name} is invalid")
     return checkpoint
 
 
@@ -147,8 +147,8 @@ def check_log(
 def end_log(files: AuditFiles, signed: SignedLogReset, problem: AuditProblem | None, now_ms: int) -> None:
     """Reset the log, because of that problem. Blocks. Raises ``UsageError`` without one, ``KeystoreError``."""
     if problem is None:
-        raise UsageError(f"the audit log of {signed.reset.machine} is sound: only a damaged one can be ended")
-    files.begin_anew(signed.reset.log, signed.entry(now_ms, f"in the log before, {problem.text}"))
+        raise UsageError(f"the audit log of {signed.reset.machine} is intact: only a corrupt log can be reset")
+    files.begin_anew(signed.reset.log, signed.entry(now_ms, f"in the previous log, {problem.text}"))
 
 
 class _ProblemFound(Exception):
@@ -179,13 +179,13 @@ class _Check:
         lines = data.split(b"\n")
         torn = lines.pop()
         if not lines:
-            raise _ProblemFound(self._next, path, "the file has no whole line")
+            raise _ProblemFound(self._next, path, "the file has no complete line")
         lines = box.open(lines)
         self._read_header(path, lines[0])
         for line in lines[1:]:
             self._read_line(path, line)
         if torn:
-            raise _ProblemFound(self._next, path, f"entry {self._next} was not written to its end, or was cut")
+            raise _ProblemFound(self._next, path, f"entry {self._next} is incomplete or truncated")
 
     @property
     def _next(self) -> int:
@@ -195,22 +195,22 @@ class _Check:
         try:
             header = decode_header(line)
         except (msgspec.MsgspecError, UnicodeDecodeError):
-            raise _ProblemFound(self._next, path, "the first line of the file was changed or is damaged") from None
+            raise _ProblemFound(self._next, path, "the first line of the file was modified or is corrupt") from None
         if header.format != FORMAT:
             raise _ProblemFound(
-                header.first, path, f"it has format {header.format}, of a newer zmesh: upgrade this one"
+                header.first, path, f"the file has format {header.format}, from a newer version of zmesh: upgrade zmesh"
             )
         if self.end is None:
             self._begin(path, header)
         elif header.first > self._next:
             missing = _missing(self._next, header.first - 1)
-            raise _ProblemFound(self._next, path, f"{missing}: a file was removed, or its end cut off")
+            raise _ProblemFound(self._next, path, f"{missing}: a file was removed or truncated")
         elif (header.log, header.first, header.previous) != (self.end.log, self._next, self.end.hash):
-            raise _ProblemFound(header.first, path, f"the file does not go on from entry {self.end.number}")
+            raise _ProblemFound(header.first, path, f"the file does not continue from entry {self.end.number}")
 
     def _begin(self, path: Path, header: AuditHeader) -> None:
         if header.first == 1 and header.previous != first_hash(header.log):
-            raise _ProblemFound(1, path, "the first line of the file was changed")
+            raise _ProblemFound(1, path, "the first line of the file was modified")
         self.first = header.first
         self.end = LogEnd(header.log, header.first - 1, header.previous)
 
@@ -224,13 +224,13 @@ class _Check:
             hashed = chain_hash(end.hash, stored.entry)
             entry = decode_entry(stored.entry)
         except (msgspec.MsgspecError, UnicodeDecodeError):
-            raise _ProblemFound(number, path, f"entry {number} was changed or is damaged: it cannot be read") from None
+            raise _ProblemFound(number, path, f"entry {number} cannot be read: it was modified or is corrupt") from None
         if hashed != stored.hash:
             if entry.number > number:
                 raise _ProblemFound(number, path, _missing(number, entry.number - 1))
-            raise _ProblemFound(number, path, f"entry {number} was changed, or the one before it")
+            raise _ProblemFound(number, path, f"entry {number}, or the one before it, was modified")
         if entry.number != number:
-            raise _ProblemFound(number, path, f"entry {number} has the number {entry.number}")
+            raise _ProblemFound(number, path, f"entry {number} has the wrong number ({entry.number})")
         self.end = LogEnd(end.log, number, stored.hash)
         self._hashes[number] = stored.hash
         if entry.event is AuditEvent.COUNTERSIGNED:
@@ -242,7 +242,7 @@ class _Check:
         try:
             checkpoint = read_checkpoint(entry.proof, self._mesh_id, self._authority_public)
         except ProtocolViolation as violation:
-            text = f"the countersignature in entry {entry.number} is false: {violation}"
+            text = f"the countersignature in entry {entry.number} is invalid: {violation}"
             raise _ProblemFound(entry.number, path, text) from None
         self._compare(checkpoint, path)
         self.signed = max(self.signed, checkpoint.number)
@@ -254,21 +254,21 @@ class _Check:
         number = checkpoint.number
         who = f"{checkpoint.witness} has countersigned"
         if end is None or checkpoint.log != end.log:
-            raise _ProblemFound(1, path, f"the log was replaced: {who} another one, up to entry {number}")
+            raise _ProblemFound(1, path, f"the log was replaced: {who} a different log, up to entry {number}")
         if number > end.number:
             raise _ProblemFound(
-                end.number + 1, path, f"the end is cut off after entry {end.number}: {who} entry {number}"
+                end.number + 1, path, f"the log is truncated after entry {end.number}: {who} entry {number}"
             )
         known = self._hashes.get(number)
         if known is not None and known != checkpoint.hash:
             first = min(self.signed + 1, number)
             which = f"entry {number}" if first == number else f"one of the entries {first} to {number}"
-            raise _ProblemFound(first, path, f"{which} was changed: {who} what was there before")
+            raise _ProblemFound(first, path, f"{which} was modified: {who} its earlier content")
 
     def compare(self, remembered: Iterable[Checkpoint]) -> None:
         """Compare the whole log with the signatures that other nodes remember, and check its beginning."""
         if self.first > self._removed + 1:
-            text = f"entries 1 to {self.first - 1} are missing, and the log does not say that it has removed them"
+            text = f"entries 1 to {self.first - 1} are missing, and the log has no record of removing them"
             raise _ProblemFound(1, None, text)
         for checkpoint in remembered:
             self._compare(checkpoint, None)

@@ -53,7 +53,7 @@ class DiallerProof(HoldsSecrets):
         if not hmac.compare_digest(
             packet[KEY_BYTES:], _proof(shared_key(self._new_secret, self._listener_key), _LISTENER, transcript)
         ):
-            raise ValueError("the process that listens there does not have the key of the node")
+            raise ValueError("the process listening at that address does not have the node's key")
         public = z85_decode(self._keys[0])
         return public + _proof(shared_key(self._keys[1], z85_encode(listener_new)), _DIALLER, transcript + public)
 
@@ -64,7 +64,7 @@ class ListenerProof(HoldsSecrets):
     def __init__(self, protocol: bytes, keys: tuple[bytes, bytes], hello: bytes, binding: bytes) -> None:
         """Handle the first packet. Raises ``ValueError`` if it is malformed, or has no proper key."""
         if len(hello) != hello_bytes(protocol) or not hello.startswith(protocol):
-            raise ValueError("it does not speak this protocol, or another version of it")
+            raise ValueError("the peer uses a different protocol or protocol version")
         new_public, self._new_secret = _new_keys()
         self._transcript = hello + z85_decode(keys[0]) + new_public + binding
         key = shared_key(keys[1], z85_encode(hello[len(protocol) :]))
@@ -77,7 +77,7 @@ class ListenerProof(HoldsSecrets):
             packet[KEY_BYTES:],
             _proof(shared_key(self._new_secret, z85_encode(public)), _DIALLER, self._transcript + public),
         ):
-            raise ValueError("it does not have the key that it claims to have")
+            raise ValueError("the peer could not prove that it owns its key")
         return public
 
 

@@ -66,7 +66,7 @@ def z85_encode(key: bytes) -> bytes:
 def z85_decode(text: bytes) -> bytes:
     """The 32 bytes of a key in Z85. Raises ``ValueError`` for anything else."""
     if len(text) != _Z85_KEY_LENGTH or text.translate(None, _Z85):
-        raise ValueError("a CURVE key is 40 characters of Z85")
+        raise ValueError("a CURVE key must be 40 Z85 characters")
     return base64.b85decode(text.translate(_FROM_Z85))
 
 
@@ -109,7 +109,7 @@ def shared_key(curve_secret: bytes, curve_public: bytes) -> bytes:
     try:
         return crypto_box_beforenm(z85_decode(curve_public), z85_decode(curve_secret))
     except CryptoError as error:
-        raise ValueError("not a usable CURVE key") from error
+        raise ValueError("invalid CURVE key") from error
 
 
 def new_signing_seed() -> bytes:
@@ -177,7 +177,7 @@ class NodeKeys(HoldsSecrets):
 
     def __post_init__(self) -> None:
         if len(self.signing_seed) != KEY_BYTES:
-            raise ValueError(f"a signing seed is {KEY_BYTES} bytes")
+            raise ValueError(f"a signing seed must be {KEY_BYTES} bytes")
         object.__setattr__(self, "curve_public", curve_public_of(self.curve_secret))
         object.__setattr__(self, "signing_public", signing_public_of(self.signing_seed))
 
@@ -217,7 +217,7 @@ def make_directory(path: Path) -> None:
 
 def check_directory(path: Path, *, private: bool) -> None:
     """Raise ``KeystoreError`` if another user owns the directory or may change it, or with ``private`` read it."""
-    with explained("look at", path):
+    with explained("access", path):
         status = path.stat()
     if not stat.S_ISDIR(status.st_mode):
         raise KeystoreError(f"{path} is not a directory: remove it, {_ELSEWHERE}")
@@ -226,7 +226,7 @@ def check_directory(path: Path, *, private: bool) -> None:
 
 def is_there(path: Path) -> bool:
     """Whether ``path`` exists. Raises ``KeystoreError`` if that cannot be determined."""
-    with explained("look at", path):
+    with explained("access", path):
         try:
             path.stat()
         except (FileNotFoundError, NotADirectoryError):
@@ -245,7 +245,7 @@ def read_private(path: Path) -> bytes | None:
             _check_access(path, os.fstat(descriptor), OTHERS, FILE_MODE)
             data = file.read(MAX_FILE_BYTES + 1)
     if len(data) > MAX_FILE_BYTES:
-        raise KeystoreError(f"{path} is too large to be a file of zmesh: remove it")
+        raise KeystoreError(f"{path} is too large to be a zmesh file: remove it")
     return data
 
 
@@ -328,7 +328,8 @@ class FileLock:
         while not self.try_acquire():
             if time.monotonic() >= deadline:
                 raise KeystoreError(
-                    f"another process has held {self._path} for {timeout_s:g} s: end it if it hangs, and try again"
+                    f"another process has held the lock {self._path} for {timeout_s:g} s: stop it if it is hung, and "
+                    "try again"
                 )
             time.sleep(_POLL_S)
 
@@ -355,12 +356,12 @@ def _why(error: OSError) -> str:
     if is_caused_by_file_limit(error):
         return too_many_files()
     if error.errno in (errno.EACCES, errno.EPERM):
-        return f"the user {_user_name(os.geteuid())!r} has no permission; give it that, {_ELSEWHERE}"
+        return f"permission denied for the user {_user_name(os.geteuid())!r}; fix the permissions, {_ELSEWHERE}"
     if error.errno == errno.EROFS:
         return f"the file system is read-only; {_ELSEWHERE.removeprefix('or ')}"
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return f"the disk is full; make room, {_ELSEWHERE}"
-    return f"{(error.strerror or type(error).__name__).lower()}; put that right, {_ELSEWHERE}"
+        return f"the disk is full; free some space, {_ELSEWHERE}"
+    return f"{(error.strerror or type(error).__name__).lower()}; fix that, {_ELSEWHERE}"
 
 
 def _check_access(path: Path, status: os.stat_result, forbidden: int, wanted: int) -> None:
@@ -371,8 +372,8 @@ def _check_access(path: Path, status: os.stat_result, forbidden: int, wanted: in
     mode = stat.S_IMODE(status.st_mode)
     if mode & forbidden:
         raise KeystoreError(
-            f"{path} is open to other users (mode {mode:04o}), so its keys cannot be trusted: "
-            f"run `chmod {wanted:o} {path}` if nobody else has used it, {_ELSEWHERE}"
+            f"{path} is accessible to other users (mode {mode:04o}), so its keys cannot be trusted: run `chmod "
+            f"{wanted:o} {path}` if you are sure that nobody else has used it, {_ELSEWHERE}"
         )
 
 
@@ -459,7 +460,7 @@ def load(path: Path, kind: type[_Stored]) -> _Stored | None:
     except (msgspec.DecodeError, UnicodeDecodeError):
         pass  # reported below like a wrong checksum; the decoder's message could quote a key
     raise KeystoreError(
-        f"the file {path} is damaged or from another version of zmesh: restore it from a backup, or move it away"
+        f"the file {path} is corrupt or from another version of zmesh: restore it from a backup, or move it away"
     )
 
 

@@ -28,7 +28,7 @@ from zmesh.security.crypto.keys import HoldsSecrets
 CODE_DIGITS: Final = 6  # one guess in a million
 MESSAGE_BYTES: Final = 33  # of SPAKE2: the side, and a point
 PROOF_BYTES: Final = 32
-WRONG_CODE: Final = "the code is wrong: look at the other machine, which shows a new one unless this was the third"
+WRONG_CODE: Final = "wrong pairing code: the other machine now shows a new one, unless this was the third attempt"
 
 
 def new_code() -> str:
@@ -64,7 +64,7 @@ class PairingGuest(HoldsSecrets):
         proof = reply[MESSAGE_BYTES:]
         self._key = _finish(self._exchange, message)
         if not hmac.compare_digest(proof, _proof(self._key, b"host")):
-            raise InvitationError("the code that was typed on the other machine is wrong")
+            raise InvitationError("the pairing code entered on the other machine is wrong")
         return _proof(self._key, b"guest")
 
     def open(self, sealed: bytes) -> str:
@@ -72,7 +72,7 @@ class PairingGuest(HoldsSecrets):
         try:
             return SecretBox(self._key).decrypt(sealed).decode()
         except (CryptoError, UnicodeDecodeError):
-            raise InvitationError("the answer of the other machine is damaged: try again") from None
+            raise InvitationError("the other machine's reply is corrupt: try again") from None
 
 
 class PairingHost(HoldsSecrets):
@@ -103,7 +103,7 @@ def _finish(exchange: Any, message: bytes) -> bytes:
             raise ValueError(f"{len(message)} bytes")
         key: bytes = exchange.finish(message)
     except (SPAKEError, NotOnCurve, ValueError, AssertionError):  # not a point of the curve, or our own message
-        raise InvitationError("what the other machine has sent is no part of a pairing") from None
+        raise InvitationError("the other machine sent a message that is not part of the pairing protocol") from None
     return key
 
 

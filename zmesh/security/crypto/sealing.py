@@ -99,11 +99,11 @@ class Sealer:
         """
         identity = self._identity()
         if not identity.signing_seed:
-            raise UsageError("a simulated node has no keys to seal with")
+            raise UsageError("a simulated node has no keys, so it cannot seal data")
         if isinstance(readers, str) or not isinstance(readers, Collection) or set(map(type, readers)) - {str}:
-            raise UsageError(f"readers are names of nodes, as in readers=['desk'], not {readers!r:.80}")
+            raise UsageError(f"readers must be a list of node names, such as readers=['desk'], not {readers!r:.80}")
         if not 1 <= len(readers) <= MAX_READERS:
-            raise UsageError(f"data is sealed for 1 to {MAX_READERS} nodes, not for {len(readers)}")
+            raise UsageError(f"data can be sealed for 1 to {MAX_READERS} nodes, not {len(readers)}")
         key = os.urandom(SecretBox.KEY_SIZE)
         wrapped = [(name, SealedBox(self._public_key(name)).encrypt(key)) for name in dict.fromkeys(readers)]
         envelope = _Envelope(
@@ -121,34 +121,34 @@ class Sealer:
         certificate = self._certificate_of(node_id)
         if certificate is None:
             raise UsageError(
-                f"nothing can be sealed for {node_id!r}: no node of that name is known here now. If this node has just "
-                "joined, await network.wait_for_news() first"
+                f"cannot seal data for {node_id!r}: no such node is known. If this node has just joined, await "
+                "network.wait_for_news() first"
             )
         if reason := self.revocation_of(node_id):
-            raise UsageError(f"nothing can be sealed for {node_id!r}: {reason}")
+            raise UsageError(f"cannot seal data for {node_id!r}: {reason}")
         try:
             verified = self._verifier.verify(certificate, self._now_ms())
         except CertificateRefused as refusal:
-            raise UsageError(f"nothing can be sealed for {node_id!r}: {refusal}") from None
+            raise UsageError(f"cannot seal data for {node_id!r}: {refusal}") from None
         if verified.name != node_id:
-            raise UsageError(f"nothing can be sealed for {node_id!r}: its certificate is that of {verified.name!r}")
+            raise UsageError(f"cannot seal data for {node_id!r}: its certificate belongs to {verified.name!r}")
         return PublicKey(z85_decode(verified.curve_public))
 
     def open(self, sealed: bytes, purpose: str) -> Unsealed:
         """Decrypt data that was sealed for this node and purpose. Raises ``Refused`` with the reason if it cannot."""
         envelope = self._checked(sealed)
         if envelope.purpose != purpose:
-            raise Refused(f"it was sealed by {envelope.sender} for {envelope.purpose!r}, and not for {purpose!r}")
+            raise Refused(f"it was sealed by {envelope.sender} for {envelope.purpose!r}, not for {purpose!r}")
         identity = self._identity()
         wrapped = next((key for name, key in envelope.readers if name == identity.node_id), None)
         if wrapped is None:
             names = ", ".join(name for name, _ in envelope.readers[:10])
-            raise Refused(f"{envelope.sender} has sealed it for {names}, and not for {identity.node_id}")
+            raise Refused(f"it was sealed by {envelope.sender} for {names}, not for {identity.node_id}")
         try:
             key = SealedBox(PrivateKey(z85_decode(identity.curve_secret))).decrypt(wrapped)
             return Unsealed(SecretBox(key).decrypt(envelope.ciphertext), envelope.sender, envelope.at_ms)
         except (CryptoError, ValueError):
-            raise Refused(f"{envelope.sender} has sealed it for another key of {identity.node_id}") from None
+            raise Refused(f"it was sealed by {envelope.sender} for a different key of {identity.node_id}") from None
 
     def _checked(self, sealed: bytes) -> _Envelope:
         """Decode sealed data, and check that a member has signed it. Raises ``Refused``."""
@@ -159,17 +159,17 @@ class Sealer:
                 raise ValueError
             envelope = _decode(body)
         except (msgspec.MsgspecError, ValueError, RecursionError):
-            raise Refused("it is not sealed, or was changed") from None
+            raise Refused("it is not sealed, or was modified") from None
         identity = self._identity()
         try:
             _, verified, _ = prove(envelope.certificate, identity.mesh_id, identity.authority_public)
         except CertificateRefused as refusal:
-            raise Refused(f"its sender cannot prove its identity: {refusal}") from None
+            raise Refused(f"its sender's certificate is invalid: {refusal}") from None
         is_in_time = verified.not_before_ms - CLOCK_GRACE_MS <= envelope.at_ms <= verified.not_after_ms
         if verified.name != envelope.sender or not is_in_time:
-            raise Refused(f"it claims to be sealed by {envelope.sender}, with a certificate that does not say so")
+            raise Refused(f"it claims to be sealed by {envelope.sender}, but the certificate has another name")
         if not is_genuine(verified.signing_public, SIGNED_CONTEXT + body, signature):
-            raise Refused(f"it was changed after {envelope.sender} had sealed it")
+            raise Refused(f"it was modified after {envelope.sender} sealed it")
         return envelope
 
 

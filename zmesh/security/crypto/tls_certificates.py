@@ -139,8 +139,8 @@ class WebAuthority(HoldsSecrets):
         now = datetime.now(UTC)
         if foreign := next((host for host in hosts if not is_local(host)), None):
             raise UsageError(
-                f"the mesh certifies local names and addresses alone, such as desk.local, and not {foreign!r:.80}: "
-                "get a certificate for that elsewhere"
+                "the mesh CA issues certificates only for local names and addresses, such as desk.local, not for "
+                f"{foreign!r:.80}: use another CA for that"
             )
         key = ec.generate_private_key(ec.SECP256R1())
         # It has no common name, because OpenSSL would take that for another host.

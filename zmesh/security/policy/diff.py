@@ -58,7 +58,7 @@ def _members(one: Policy, other: Policy, verb: str) -> Iterator[str]:
 def _listed(party: Party) -> Iterator[str]:
     yield from (f"the machine {name}" for name in party.nodes)
     yield from (f"the role {name}" for name in party.roles)
-    yield from (f"an agent that can {name}" for name in party.capabilities)
+    yield from (f"agents with the capability {name}" for name in party.capabilities)
 
 
 def _requirements(one: Policy, other: Policy, verb: str) -> Iterator[str]:

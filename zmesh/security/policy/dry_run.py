@@ -54,8 +54,8 @@ def join_texts(in_force: bytes, observed: bytes) -> bytes:
     text = in_force + MARK + base64.b64encode(packed) + b"\n"
     if len(text) > MAX_POLICY_BYTES:
         reason = (
-            f"the policy in force and what differs in this one take {len(text):,} bytes together, of "
-            f"{MAX_POLICY_BYTES:,} at most: observe fewer changes at a time, or shorten the policy in force"
+            f"the enforced policy plus the changes to observe take {len(text):,} bytes, but the limit is "
+            f"{MAX_POLICY_BYTES:,}: observe fewer changes at a time, or shorten the enforced policy"
         )
         raise PolicyError("policy.toml", [PolicyProblem(0, reason)])
     return text

@@ -35,7 +35,7 @@ MAX_REFUSALS: Final = 1000  # kinds of refusals that are counted separately
 NOBODY: Final = 0  # the agent id of messages from the node itself
 KEYED: Final = "keyed"  # in the metadata of an agent that sends and answers for keyed agents: their name
 OTHERS: Final = "others"  # refusals beyond ``MAX_REFUSALS``
-SUSPENDED: Final = "the node cannot write its audit log, and the policy of the mesh lets nothing in until it can"
+SUSPENDED: Final = "the node cannot write its audit log, and the mesh policy denies all requests until it can"
 # see ``Refusal.observed``
 REFUSES = "refuses"
 ALLOWS = "allows"
@@ -572,24 +572,24 @@ def explain_refusal(who: str, act: Act, target: str, policy: Policy | None = Non
     if act is Act.SEND and target.startswith("agent "):
         return explain_refused_message(who, int(target.removeprefix("agent ")))
     other = other_lines_for(policy, act, target) if policy is not None else ""
-    needs = f"beside {other}, it needs" if other else "it needs"
+    needs = f"in addition to {other}, it needs" if other else "it needs"
     what = _words(act, shown or target)
     line = line_for(act, target)
-    return f"the policy of the mesh does not let {machine_of(who)} {what}: {needs} the line {line}"
+    return f"the mesh policy does not allow {machine_of(who)} to {what}: {needs} the line {line}"
 
 
 def explain_unsealed_message(group: str) -> str:
     """The error for a message to a group that must be sealed and is not."""
     return (
-        f"the policy of the mesh wants messages to the group {group!r} sealed: "
-        f"agent.publish({group!r}, payload, sealed=True)"
+        f"the mesh policy requires messages to the group {group!r} to be sealed: use agent.publish({group!r}, "
+        "payload, sealed=True)"
     )
 
 
 def explain_unsealed(key: str) -> str:
     """The error for a value that must be sealed and is not."""
     return (
-        f"the policy of the mesh wants the value of {key!r} sealed: name the nodes that may read it, as in "
+        f"the mesh policy requires the value of {key!r} to be sealed: list the nodes that may read it, as in "
         f"state.put({key!r}, data, readers=['desk'])"
     )
 
@@ -597,8 +597,8 @@ def explain_unsealed(key: str) -> str:
 def explain_refused_message(who: str, to_agent: int) -> str:
     """The error text for a refused message to an agent. It does not reveal whether the agent exists."""
     return (
-        f"the policy of the mesh does not let {machine_of(who)} send to agent {to_agent}: it needs may.ask with what "
-        "that agent can do and its machine may offer, or may.send-to with a party that it belongs to"
+        f"the mesh policy does not allow {machine_of(who)} to send to agent {to_agent}: it needs may.ask for a "
+        "capability that the agent has and its machine may offer, or may.send-to for a party that the agent belongs to"
     )
 
 

@@ -100,10 +100,10 @@ def read_policy(data: bytes, file: str = "policy.toml", *, is_signed: bool = Fal
 
 def _decode(data: bytes, file: str) -> str:
     if len(data) > MAX_POLICY_BYTES:
-        reason = f"it has {len(data):,} bytes; a policy has {MAX_POLICY_BYTES:,} at most"
+        reason = f"the file has {len(data):,} bytes, but a policy can have at most {MAX_POLICY_BYTES:,}"
         raise PolicyError(file, [PolicyProblem(0, reason)])
     if data.startswith((b"\xff\xfe", b"\xfe\xff")) or b"\0" in data:
-        raise PolicyError(file, [PolicyProblem(0, "it is not UTF-8 but probably UTF-16: save it as UTF-8")])
+        raise PolicyError(file, [PolicyProblem(0, "the file is not UTF-8, but probably UTF-16: save it as UTF-8")])
     try:
         text = data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
@@ -119,21 +119,21 @@ def _syntax_problem(error: ValueError, text: str) -> PolicyProblem:
     written = text.split("\n")[line - 1] if 0 < line <= text.count("\n") + 1 else ""
     twice = re.match(r"cannot declare \('([^']*)',\) twice", reason, re.IGNORECASE)
     if twice:
-        return PolicyProblem(line, f"[{twice[1]}] stands here a second time: put all of it under one header")
+        return PolicyProblem(line, f"duplicate section [{twice[1]}]: merge the two under one header")
     if reason == "Cannot overwrite a value":
-        return PolicyProblem(line, "this key stands here a second time: put all names into one list")
+        return PolicyProblem(line, "duplicate key: put all names in one list")
     advice = next((advice for pattern, advice in _SYNTAX_ADVICE if re.search(pattern, written)), "")
     return PolicyProblem(line, f"{reason[:1].lower()}{reason[1:]}{advice}")
 
 
 _SYNTAX_ADVICE: Final = (  # by a pattern that the line matches
-    ("[\u201c\u201d\u201e\u2018\u2019]", '; use straight quotation marks, ", as word processors change them'),
+    ("[\u201c\u201d\u201e\u2018\u2019]", '; replace the curly quotes with straight ones (")'),
     (
         "[\u00a0\u2007\u202f\u3000\u200b\ufeff]",
-        "; it has a blank that is none in TOML: type the blanks of this line again",
+        "; the line contains a non-ASCII space, such as a non-breaking space (U+00A0): replace it with a normal space",
     ),
     ("^```", "; remove the lines with ```"),
-    ("^[^\"']*=[^\"']*$", '; names stand in quotation marks: may.ask = ["map"]'),
+    ("^[^\"']*=[^\"']*$", '; names must be quoted: may.ask = ["map"]'),
 )
 
 
@@ -215,7 +215,7 @@ def _plain_key(token: str) -> str:
 
 # -- tables ------------------------------------------------------------------------------------------------------------
 
-_MEMBERS: Final = {"nodes": "names of machines", "roles": "roles of certificates", "capabilities": "what agents can do"}
+_MEMBERS: Final = {"nodes": "machine names", "roles": "role names", "capabilities": "capability names"}
 _SPELLINGS: Final = {  # other spellings that people use, and that can have no other meaning
     "send": "send-to",
     "send_to": "send-to",
@@ -224,7 +224,7 @@ _SPELLINGS: Final = {  # other spellings that people use, and that can have no o
     "subscribe": "subscribe-to",
     "subscribe_to": "subscribe-to",
 }
-_SEVERAL: Final = 'write each in quotation marks of its own, as in ["a", "b"]'
+_SEVERAL: Final = 'quote each one separately, as in ["a", "b"]'
 _EVERYTHING: Final = "everything"
 AUDIT_FAILS: Final = "when-audit-fails"
 SEALED: Final = "must-be-sealed"
@@ -264,11 +264,13 @@ class _Reader:
                 advice = (
                     f"write it as [{name}], in single brackets"
                     if is_repeated
-                    else "write, for example, [robots] above it"
+                    else "add a header such as [robots] above it"
                 )
-                self._report((name,), f"{name!r} stands in no [party]: {advice}")
+                self._report((name,), f"{name!r} is outside any [section]: {advice}")
         if not self._grants and not self.problems:
-            self._report((), f"it allows nothing, so that everything would be refused: write [{EVERYONE}] with may.ask")
+            self._report(
+                (), f"the policy is empty, so it would deny everything: add [{EVERYONE}] with may.ask, for example"
+            )
         self._check_names()
         policy = Policy(
             list(self._parties.values()),
@@ -287,12 +289,14 @@ class _Reader:
     def _read_audit(self, path: Path, value: Any) -> None:
         if value not in (_REFUSE, _CONTINUE):
             self._report(
-                path, f'write {AUDIT_FAILS} = "{_REFUSE}" to let nothing in while the audit log fails, or "{_CONTINUE}"'
+                path,
+                f'write {AUDIT_FAILS} = "{_REFUSE}" to deny all requests while the audit log cannot be written, or '
+                f'"{_CONTINUE}"',
             )
         self._needs_audit = value == _REFUSE
 
     def _read_sealed(self, path: Path, value: Any) -> None:
-        self._sealed += self._targets(path, value, Act.WRITE, "keys of shared state")
+        self._sealed += self._targets(path, value, Act.WRITE, "shared state keys")
 
     def _read_sealed_groups(self, path: Path, value: Any) -> None:
         self._sealed_groups += self._targets(path, value, Act.PUBLISH, "groups")
@@ -320,17 +324,16 @@ class _Reader:
         key = ".".join(path[1:] or path)
         values = [value] if isinstance(value, str) else value
         if not isinstance(values, list) or not all(isinstance(each, str) for each in values):
-            self._report(path, f'{key} is a list of {what} in quotation marks: {key} = ["...", "..."]')
+            self._report(path, f'{key} must be a list of quoted {what}: {key} = ["...", "..."]')
             return []
         if not values:
-            self._report(
-                path, f"{key} is empty, which would name nobody and nothing: fill the list, or remove the line"
-            )
+            self._report(path, f"{key} is an empty list, which matches nothing: fill it in, or remove the line")
         found = []
         for number, text in enumerate(values):
             if not text or text != text.strip() or not text.isprintable():
                 self._report(
-                    (*path, str(number)), f"{text!r} in {key} is not a name: no blanks around it, and not empty"
+                    (*path, str(number)),
+                    f"invalid name {text!r} in {key}: it must not be empty, or have leading or trailing spaces",
                 )
             else:
                 found.append((self._line((*path, str(number))), text))
@@ -338,7 +341,7 @@ class _Reader:
 
     def _read_party(self, name: str, table: Mapping[str, Any]) -> None:
         if not re.fullmatch(r"[\w-]+", name) or name in ("may", "not", _EVERYTHING):
-            self._report((name,), f"{name!r} cannot name a party: use letters, digits, '-' and '_'")
+            self._report((name,), f"invalid section name {name!r}: use only letters, digits, '-' and '_'")
             return
         members: dict[str, tuple[str, ...]] = {}
         for key, value in table.items():
@@ -354,27 +357,30 @@ class _Reader:
             else:
                 self._report(path, _unknown(key, [*_MEMBERS, "may.ask", "may.publish-to", "examples"], _hint(key)))
         if name == EVERYONE and members:
-            self._report((name,), f"[{EVERYONE}] is the whole mesh already: give the others a name of their own")
+            self._report(
+                (name,),
+                f"[{EVERYONE}] always means the whole mesh, so it cannot list members: use a section with another name",
+            )
         elif name != EVERYONE and not members:
             who = 'nodes = ["..."], roles = ["..."] or capabilities = ["..."]'
-            self._report((name,), f"[{name}] does not say who belongs to it: add {who}")
+            self._report((name,), f"[{name}] has no members: add {who}")
         self._parties[name] = Party(name, **members, line=self._line((name,)))
 
     def _members(self, path: Path, value: Any) -> Iterator[str]:
         kind = path[-1]
         for line, text in self._texts(path, value, _MEMBERS[kind]):
             if "*" in text or ">" in text:
-                problem = f"{text!r} in {kind} must be one name: " + (
-                    "a machine that joins chooses its own name, so a pattern would let anybody in. Use a role"
+                problem = f"{text!r} in {kind} must be a single name: " + (
+                    "a joining machine chooses its own name, so a wildcard would match any machine. Use a role instead"
                     if kind == "nodes"
-                    else "patterns only stand behind 'may'"
+                    else "wildcards are only allowed in 'may' rules"
                 )
             elif kind == "nodes" and (not NAME_PATTERN.fullmatch(text) or "/" in text):
-                problem = f"{text!r} is not the name of a machine ('zmesh members' lists them, without '/...')"
+                problem = f"{text!r} is not a machine name (see 'zmesh members', and omit any '/...' suffix)"
                 if "," in text:
-                    problem = f"{text!r} is more than one name: {_SEVERAL}"
+                    problem = f"{text!r} contains more than one name: {_SEVERAL}"
             elif kind == "roles" and len(text) > MAX_ROLE_LENGTH:
-                problem = f"a role has {MAX_ROLE_LENGTH} characters at most"
+                problem = f"a role name can have at most {MAX_ROLE_LENGTH} characters"
             else:
                 yield text
                 continue
@@ -383,7 +389,7 @@ class _Reader:
     def _read_grants(self, party: str, table: Any) -> None:
         path = (party, "may")
         if not isinstance(table, dict):
-            self._report(path, 'say what: may.ask = ["..."], for example, or may.do = "everything"')
+            self._report(path, '\'may\' needs an action, such as may.ask = ["..."], or may.do = "everything"')
             return
         for written, value in table.items():
             key = _SPELLINGS.get(written, written)
@@ -407,7 +413,9 @@ class _Reader:
 
     def _grant_everything(self, party: str, path: Path, value: Any) -> None:
         if value != _EVERYTHING:
-            self._report(path, 'only may.do = "everything" can be written here; for less, say what: may.ask = ["..."]')
+            self._report(
+                path, 'the only value of may.do is "everything"; to grant less, name the action: may.ask = ["..."]'
+            )
             return
         line = self._line(path)
         for act in Act:
@@ -434,14 +442,15 @@ class _Reader:
             party = self._parties.get(grant.party)
             if grant.act is Act.SEND and grant.target not in known:
                 text = (
-                    f"no party is called {grant.target!r}{nearest_name(grant.target, known)}: define [{grant.target}]"
+                    f"unknown party {grant.target!r}{nearest_name(grant.target, known)}: define the section "
+                    f"[{grant.target}]"
                 )
             elif grant.act is Act.ASK and next(offered.overlapping(words_of(Act.ASK, grant.target)), None) is None:
-                text = f"{_nobody_offers(grant.target, names)}, so that nobody can be asked"
+                text = f"{_nobody_offers(grant.target, names)}, so there would be nobody to call"
             elif grant.act in NODE_ACTS and party is not None and party.capabilities:
                 text = (
-                    f"[{grant.party}] names agents by what they can do, and any agent may say that it can: grant "
-                    f"'{grant.act}' to a party of nodes or roles"
+                    f"[{grant.party}] selects agents by capability, and any agent can claim any capability: grant "
+                    f"'{grant.act}' to a party that is defined by nodes or roles"
                 )
             else:
                 continue
@@ -449,15 +458,15 @@ class _Reader:
         for party in self._parties.values():
             for number, name in self._while_few_problems(enumerate(party.capabilities)):
                 if offered.covering(words_of(Act.OFFER, name)) is None:
-                    text = f"{_nobody_offers(name, names)}, so that nobody would belong to [{party.name}]"
+                    text = f"{_nobody_offers(name, names)}, so [{party.name}] would have no members"
                     self._report((party.name, "capabilities", str(number)), text)
 
     def _check_roles(self) -> None:
         for party in self._parties.values():
             for number, role in enumerate(party.roles):
                 if not NAME_PATTERN.fullmatch(role):
-                    text = f"no machine can have the role {role!r}: " + (
-                        _SEVERAL if "," in role else "it has letters, digits, '.', '_' and '-'"
+                    text = f"invalid role name {role!r}: " + (
+                        _SEVERAL if "," in role else "use only letters, digits, '.', '_' and '-'"
                     )
                     self._report((party.name, "roles", str(number)), text)
 
@@ -466,8 +475,8 @@ class _Reader:
         uses = [grant for grant in policy.grants if grant.act in STATE_ACTS]
         if uses and not policy.has_keeper:
             text = (
-                f"no machine could store what {uses[0].party} may {uses[0].act}: give the machines that should store "
-                'the shared state may.read = [">"] and may.write = [">"]'
+                f"no machine is allowed to store the keys that {uses[0].party} may {uses[0].act}: grant may.read = "
+                '[">"] and may.write = [">"] to the machines that should store shared state'
             )
             self.problems.append(PolicyProblem(uses[0].line, text))
 
@@ -494,9 +503,9 @@ def _unknown(key: str, known: Iterable[str], hint: str, before: str = "") -> str
 
     known = list(known)
     close = get_close_matches(key, known, n=1)
-    advice = f"; did you mean {before}{close[0]}?" if close else f" (there are {', '.join(before + e for e in known)})"
+    advice = f"; did you mean {before}{close[0]}?" if close else f" (valid: {', '.join(before + e for e in known)})"
     return f"{before}{key} is unknown{hint or advice}"
 
 
 def _nobody_offers(capability: str, offered: Iterable[str]) -> str:
-    return f"no party may offer {capability!r}{nearest_name(capability, offered)}"
+    return f"no party has may.offer for {capability!r}{nearest_name(capability, offered)}"

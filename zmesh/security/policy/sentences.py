@@ -70,14 +70,14 @@ def parse_sentence(text: str, policy: Policy, line: int = 0) -> PolicySentence:
     """Parse an example or a question, which may leave out ``may``. Raises ``UsageError``."""
     found = _SENTENCE.fullmatch(text.strip())
     if found is None:
-        raise UsageError(f"{text!r:.200} is not a sentence that can be checked: {SENTENCE_FORM}")
+        raise UsageError(f"cannot parse the statement {text!r:.200}: {SENTENCE_FORM}")
     act = _ACTS[found["act"]]
     target = (found["target"] or "").strip()
     needs_target = act is not Act.ADMINISTER
     if bool(target) != needs_target:
         raise UsageError(f"{text!r:.200} {'says too much' if target else 'does not say what'}: {SENTENCE_FORM}")
     if act is Act.SEND and target not in policy.parties:
-        raise UsageError(f"no party is called {target!r}{nearest_name(target, policy.parties)}")
+        raise UsageError(f"unknown party {target!r}{nearest_name(target, policy.parties)}")
     problem = target_problem(act, target) if target and act is not Act.SEND else ""
     if problem:
         raise UsageError(problem)
@@ -97,9 +97,7 @@ def actor_named(who: str, policy: Policy) -> Actor:
     if is_named(who, policy):
         return Actor(who)
     nodes = {node for party in policy.parties.values() for node in party.nodes}
-    raise UsageError(
-        f"no party and no node is called {who!r} in this policy{nearest_name(who, [*policy.parties, *nodes])}"
-    )
+    raise UsageError(f"the policy has no party or node named {who!r}{nearest_name(who, [*policy.parties, *nodes])}")
 
 
 @exported_from("zmesh.security")
@@ -157,7 +155,7 @@ def line_for(act: Act, target: str) -> str:
 def other_lines_for(policy: Policy, act: Act, target: str) -> str:
     """What other machines must be granted before ``line_for`` has any effect; "" if nothing."""
     if act is Act.ASK and not any(policy.offers_of(target)):
-        return f"{line_for(Act.OFFER, target)} for the machines that run it"
+        return f"{line_for(Act.OFFER, target)} for the machines that serve it"
     if act in STATE_ACTS and not policy.has_keeper:
         return 'may.read = [">"] and may.write = [">"] for the machines that store shared state'
     return ""
@@ -170,10 +168,14 @@ def example_problem(example: PolicySentence, policy: Policy) -> str:
     except UsageError as error:
         return str(error)
     if example.is_allowed:
-        return "" if answer.is_allowed else f"{str(example)!r} does not hold: no line allows it; {answer.missing} would"
+        return (
+            ""
+            if answer.is_allowed
+            else f"the example {str(example)!r} fails: no rule allows it; {answer.missing} would"
+        )
     if not answer.grants:
         return ""
-    return f"{str(example)!r} does not hold: line {answer.grants[0].line} says that {answer.grants[0]}"
+    return f"the example {str(example)!r} fails: line {answer.grants[0].line} says that {answer.grants[0]}"
 
 
 def nearest_name(name: str, known: Iterable[str]) -> str:
@@ -191,16 +193,18 @@ def target_problem(act: Act, target: str) -> str:
     if act in GROUP_ACTS and target.startswith("#"):
         return f"write the group's name without '#': {target[1:] or '>'!r}"
     if act is Act.SEND:
-        return f"{target!r} is not a party: patterns do not work here" if is_pattern(words) else ""
+        return f"{target!r} is not a party: wildcards are not allowed here" if is_pattern(words) else ""
     if act is Act.LOCK and "/" in target:
-        return f"the name of a lock has no slash: write {target.replace('/', '.')!r}, there and here"
+        return (
+            f"a lock name cannot contain a slash: use {target.replace('/', '.')!r}, both in the policy and in your code"
+        )
     if not all(words) and act in GROUP_ACTS:
-        return f"{target!r} has an empty word between its dots"
+        return f"{target!r} has an empty token between dots"
     for word in words:
         if word in _OTHER_WILDCARDS:
             return f"{word!r} is not a wildcard here: write {_OTHER_WILDCARDS[word]!r}"
         if len(word) > 1 and ("*" in word or ">" in word):
-            return f"a wildcard stands for a whole word, unlike {word!r}: write 'sensors.*' or 'sensors.>', for example"
+            return f"a wildcard must be a whole token, unlike {word!r}: write 'sensors.*' or 'sensors.>', for example"
     if ANYTHING in words[:-1]:
-        return f"'>' in {target!r} stands for all the rest, so it comes last"
+        return f"'>' in {target!r} matches all remaining tokens, so it must come last"
     return ""

@@ -162,30 +162,32 @@ def _refuse(reason: RefusalReason, text: str) -> CertificateRefused:
 
 def _check_length(links: Sequence[SignedCertificate]) -> None:
     if not 1 <= len(links) <= MAX_CHAIN_LINKS:
-        raise _refuse(RefusalReason.MALFORMED, f"a certificate chain has 1 to 3 links, not {len(links)}")
+        raise _refuse(RefusalReason.MALFORMED, f"a certificate chain must have 1 to 3 certificates, not {len(links)}")
 
 
 def _check_shape(link: SignedCertificate) -> None:
     certificate = link.certificate
     if not NAME_PATTERN.fullmatch(certificate.name):
-        raise _refuse(RefusalReason.MALFORMED, "the certificate's name is not a node name")
+        raise _refuse(RefusalReason.MALFORMED, "the name in the certificate is not a valid node name")
     if len(certificate.curve_key) != KEY_BYTES or len(certificate.signing_key) != KEY_BYTES:
         raise _refuse(RefusalReason.MALFORMED, f"the certificate of {certificate.name!r} has a key of the wrong size")
     if len(link.signature) != SIGNATURE_BYTES:
         raise _refuse(RefusalReason.MALFORMED, f"the signature on {certificate.name!r} has the wrong size")
     if not 0 <= certificate.not_before_ms < certificate.not_after_ms <= _MAX_I64:
-        raise _refuse(RefusalReason.MALFORMED, f"the certificate of {certificate.name!r} has no possible period")
+        raise _refuse(
+            RefusalReason.MALFORMED, f"the certificate of {certificate.name!r} has an invalid validity period"
+        )
     if not 0 <= certificate.serial <= _MAX_I64:
-        raise _refuse(RefusalReason.MALFORMED, f"the certificate of {certificate.name!r} has no possible serial")
+        raise _refuse(RefusalReason.MALFORMED, f"the certificate of {certificate.name!r} has an invalid serial number")
     if len(certificate.roles) > MAX_ROLES or any(len(role) > MAX_ROLE_LENGTH for role in certificate.roles):
-        raise _refuse(RefusalReason.MALFORMED, f"the certificate of {certificate.name!r} has impossible roles")
+        raise _refuse(RefusalReason.MALFORMED, f"the certificate of {certificate.name!r} has invalid roles")
 
 
 def check_mesh(certificate: Certificate, mesh_id: str) -> None:
     if certificate.mesh_id != mesh_id:
         raise _refuse(
             RefusalReason.OTHER_MESH,
-            f"the certificate of {certificate.name!r} belongs to another mesh than this one ({mesh_id[:8]}...)",
+            f"the certificate of {certificate.name!r} belongs to a different mesh (this mesh is {mesh_id[:8]}...)",
         )
 
 
@@ -193,35 +195,47 @@ def check_signatures(links: Sequence[SignedCertificate], authority_public: bytes
     signer = authority_public
     for link in reversed(links):
         if not is_genuine(signer, link.signed_bytes, link.signature):
-            raise _refuse(RefusalReason.FORGED, f"the certificate of {link.certificate.name!r} has a false signature")
+            raise _refuse(
+                RefusalReason.FORGED, f"the certificate of {link.certificate.name!r} has an invalid signature"
+            )
         signer = link.certificate.signing_key
 
 
 def check_root(root: Certificate) -> None:
     # A name with a slash belongs to the node named before the slash, so the authority itself never signs one.
     if root.issuer != AUTHORITY or "/" in root.name:
-        raise _refuse(RefusalReason.FORGED, f"the certificate of {root.name!r} must be shown with its issuer's")
+        raise _refuse(
+            RefusalReason.FORGED, f"the certificate of {root.name!r} was presented without its issuer's certificate"
+        )
 
 
 def check_delegated_name(leaf: Certificate, issuer: Certificate) -> None:
     if leaf.issuer != issuer.name or not leaf.name.startswith(f"{issuer.name}/"):
-        raise _refuse(RefusalReason.FORGED, f"{issuer.name!r} cannot sign for {leaf.name!r}, only {issuer.name}/...")
+        raise _refuse(
+            RefusalReason.FORGED,
+            f"{issuer.name!r} cannot issue a certificate for {leaf.name!r}, only for {issuer.name}/...",
+        )
 
 
 def check_share(leaf: Certificate, issuer: Certificate, root: Certificate) -> None:
     """Check that the mesh authority has allowed ``issuer`` to sign for a name that is not below its own."""
     if leaf.issuer != issuer.name or issuer is not root or AUTHORITY_ROLE not in issuer.roles:
-        raise _refuse(RefusalReason.FORGED, f"{issuer.name!r} cannot sign for {leaf.name!r}, only {issuer.name}/...")
+        raise _refuse(
+            RefusalReason.FORGED,
+            f"{issuer.name!r} cannot issue a certificate for {leaf.name!r}, only for {issuer.name}/...",
+        )
     if AUTHORITY_ROLE in leaf.roles:
-        raise _refuse(RefusalReason.FORGED, f"{issuer.name!r} cannot delegate its share in the authority")
+        raise _refuse(RefusalReason.FORGED, f"{issuer.name!r} is a delegated CA, and cannot delegate further")
 
 
 def check_period_within(leaf: Certificate, issuer: Certificate, longest_ms: int) -> None:
     if leaf.not_before_ms < issuer.not_before_ms or leaf.not_after_ms > issuer.not_after_ms:
-        raise _refuse(RefusalReason.FORGED, f"the certificate of {leaf.name!r} reaches beyond that of its issuer")
+        raise _refuse(
+            RefusalReason.FORGED, f"the certificate of {leaf.name!r} is valid outside its issuer's validity period"
+        )
     if leaf.not_after_ms - leaf.not_before_ms > longest_ms:
         days = longest_ms // (24 * HOUR_MS)
-        raise _refuse(RefusalReason.FORGED, f"the certificate of {leaf.name!r} lives longer than {days} days")
+        raise _refuse(RefusalReason.FORGED, f"the certificate of {leaf.name!r} is valid for more than {days} days")
 
 
 def check_delegated_roles(leaf: Certificate, issuer: Certificate) -> None:
@@ -233,8 +247,8 @@ def check_started(certificate: Certificate, now_ms: int) -> None:
     if now_ms < certificate.not_before_ms - CLOCK_GRACE_MS:
         raise _refuse(
             RefusalReason.NOT_YET_VALID,
-            f"by the clock here, the certificate of {certificate.name!r} becomes valid only in "
-            f"{show_span(certificate.not_before_ms - now_ms)}: set the clock of whichever machine is wrong",
+            f"according to this machine's clock, the certificate of {certificate.name!r} is not valid for another "
+            f"{show_span(certificate.not_before_ms - now_ms)}: correct the clock of whichever machine is wrong",
         )
 
 
@@ -242,6 +256,6 @@ def check_not_expired(certificate: Certificate, now_ms: int) -> None:
     if now_ms > certificate.not_after_ms:
         raise _refuse(
             RefusalReason.EXPIRED,
-            f"by the clock here, the certificate of {certificate.name!r} expired "
-            f"{show_span(now_ms - certificate.not_after_ms)} ago: renew it, or set the clock if it is wrong",
+            f"according to this machine's clock, the certificate of {certificate.name!r} expired "
+            f"{show_span(now_ms - certificate.not_after_ms)} ago: renew it, or correct the clock if it is wrong",
         )

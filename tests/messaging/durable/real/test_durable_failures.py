@@ -242,7 +242,7 @@ async def _restart_while_the_journal_is_in_use(home: Path, handler: Handler, pat
             a = await mesh.node("a")
             await a.register_agent(9, handler=handler)
             incident = await anext(a.incidents())
-            assert (incident.kind, "in use by another process: stop that one" in incident.reason) == (
+            assert (incident.kind, "in use by another process: stop that process" in incident.reason) == (
                 "journal_failed",
                 True,
             )

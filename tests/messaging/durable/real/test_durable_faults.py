@@ -289,7 +289,7 @@ async def test_a_sender_whose_disk_is_full_says_so_and_continues(home: Path) -> 
     handler = Handler()
     async with short_of_disk(home, "a", handler, durable_limit_bytes=150_000) as (_, _, seven, place):
         ballast = fill(place)
-        with pytest.raises(zmesh.JournalError, match="the disk is full: free space there, then try again"):
+        with pytest.raises(zmesh.JournalError, match="the disk is full: free some space, then try again"):
             await _send_without_end(seven)
         await (await seven.send(9, b"not durable")).delivered(PATIENCE_S)
         await until(lambda: b"not durable" in handler.done, "the node continues")

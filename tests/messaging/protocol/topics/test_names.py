@@ -65,12 +65,12 @@ def test_which_names_are_patterns() -> None:
 
 @pytest.mark.parametrize("name", ["", ".", "a.", ".a", "a..b"])
 def test_no_token_is_empty(name: str) -> None:
-    assert "may be empty" in (name_error(name) or "")
+    assert "must not be empty" in (name_error(name) or "")
 
 
 @pytest.mark.parametrize("name", [">.a", "a.>.b", ">.>"])
 def test_the_rest_comes_last(name: str) -> None:
-    assert "can only be the last token" in (name_error(name) or "")
+    assert "must come last" in (name_error(name) or "")
 
 
 @pytest.mark.parametrize("name", ["a", "a.b", "*", ">", "a.*.b", "a.>", "*.>", "a>.b"])
