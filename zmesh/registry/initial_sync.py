@@ -94,12 +94,7 @@ class InitialSync:
 
     def is_connecting(self, node_id: str) -> bool:
         """Whether a node that is not up may only lack a route to this new node, so that it must not be called down."""
-        if self._clock() >= self._deadline:
-            return False
-        if node_id in self._awaited():
-            return True
-        is_suspected = any(node.node_id == node_id for node in self._registry.nodes(NodeStatus.INACTIVE))
-        return is_suspected and self.relay_setup_s() > 0
+        return self._clock() < self._deadline and (node_id in self._awaited() or self.relay_setup_s() > 0)
 
     def relay_setup_s(self) -> float:
         """How much longer this new node may need until its peers reach it through relays; 0 if it needs none."""
