@@ -132,6 +132,7 @@ class NetworkConfig:
     voter_count: int | None = _unless_set(None)
     relay: bool = _unless_set(True)  # forward, unread, for members that cannot be dialled, such as those behind a NAT
     idle_link_s: float = 300.0  # an unused connection is closed after this time, until the next message
+    grace_period_s: float = _unless_set(20.0)  # after SIGTERM, how long running calls and jobs may take to finish
     # The fields that a variable or a file has given. Several nodes may read the same ones, so they cannot fix a name or
     # port.
     found_elsewhere: frozenset[str] = field(default=frozenset(), init=False, repr=False, compare=False)
@@ -215,12 +216,14 @@ _SECOND_FIELDS = (
     "durable_inbox_limit_bytes durable_attempts durable_silence_s durable_takeover_s durable_absence_s strong "
     "idle_link_s found_elsewhere"
 )
+_THIRD_FIELDS = _SECOND_FIELDS.replace(" strong ", " strong voter voter_count relay ")
 
 
 def _unpickle(config: NetworkConfig, state: list[object]) -> None:
     """A pickle has the values without their names, and fewer of them if an earlier release wrote it."""
     values = {each.name: getattr(each.default, "value", each.default) for each in fields(config)}
-    layouts = {len(names): names for names in (_FIRST_FIELDS.split(), _SECOND_FIELDS.split(), list(values))}
+    released = (_FIRST_FIELDS.split(), _SECOND_FIELDS.split(), _THIRD_FIELDS.split())
+    layouts = {len(names): names for names in (*released, list(values))}
     names = layouts[len(state)]
     for name, value in (values | dict(zip(names, state, strict=True))).items():
         object.__setattr__(config, name, value)
@@ -902,7 +905,9 @@ COMMON_SETTINGS = (
         choices=tuple(PRESETS),
     ),
     Setting("json", "print one JSON object a line", ValueKind.SWITCH),
-    Setting("log_level", "how much to log on standard error (default: error)", choices=LOG_LEVELS),
+    Setting(
+        "log_level", "the lowest level to log (default: warning for zmesh-node, error for zmesh)", choices=LOG_LEVELS
+    ),
     _FILE,
 )
 
@@ -963,6 +968,19 @@ _NODE_ONLY = (
         "serve the functions of this module, or one agent of it; may be repeated",
         ValueKind.LIST,
         "MODULE[:OBJECT]",
+    ),
+    Setting(
+        "workers",
+        "run --agent in N supervised worker processes; SIGHUP then replaces them one at a time (default: no workers)",
+        ValueKind.COUNT,
+        metavar="N",
+    ),
+    Setting("reload", "restart the workers when a Python file changes, for development", ValueKind.SWITCH),
+    Setting(
+        "grace_period_s",
+        "how long running calls and jobs may take to finish after SIGTERM (default: 20)",
+        ValueKind.SECONDS,
+        metavar="SECONDS",
     ),
     Setting(
         "durable_limit_bytes",

@@ -14,6 +14,7 @@ EXTRAS: Final = {
     "etcd": ("aiohttp>=3.14",),
     "gateway": ("starlette>=1.0", "uvicorn>=0.53", "h11>=0.16", "websockets>=15"),
     "metrics": ("prometheus-client>=0.22",),
+    "reload": ("watchfiles>=1.0",),
 }
 
 

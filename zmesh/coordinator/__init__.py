@@ -11,6 +11,7 @@ On every node:
 - ``member_events``: turns the control plane's notices into changes of the registry, links and subscriptions.
 - ``partitions``: distinguishes nodes that are cut off from nodes that have died.
 - ``drain``: takes a node out of service, and waits until its work is done.
+- ``shutdown``: the grace period in which running work finishes before the node leaves.
 
 On the strong store:
 

@@ -81,6 +81,9 @@ class Drainable(Protocol):
     def resume(self) -> None:
         """Take work again."""
 
+    def begin_shutdown(self, grace_s: float) -> None:
+        """The node will leave within ``grace_s``, and running work may use that time. ``drain`` follows."""
+
     async def leave(self, timeout_s: float) -> None:
         """Hand everything over, because the node leaves."""
 
@@ -410,3 +413,9 @@ def add_drainable(coordination: Coordination, work: Drainable) -> bool:
     coordination._drainables.append(work)
     coordination._watch_nodes_once()
     return coordination._is_draining
+
+
+def begin_shutdown(coordination: Coordination, grace_s: float) -> None:
+    """See ``Drainable.begin_shutdown``."""
+    for work in coordination._drainables:
+        work.begin_shutdown(grace_s)

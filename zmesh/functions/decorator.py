@@ -1,11 +1,16 @@
-"""``@zmesh.function``, which attaches the options for serving to a function, and changes nothing else about it."""
+"""The decorators by which a module declares what a worker serves.
+
+``@zmesh.function`` attaches the options for serving to a function, and changes nothing else about it.
+``@zmesh.lifespan`` declares startup and shutdown code.
+"""
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
-from types import MethodType
+from types import FunctionType, MethodType
 from typing import Any, Final, NamedTuple, TypeVar, overload
 
 from zmesh.base.public import exported_from
@@ -13,7 +18,9 @@ from zmesh.errors import UsageError
 
 Marked = TypeVar("Marked", bound=Callable[..., object])
 Raises = type[Exception] | Iterable[type[Exception]]
+Network = TypeVar("Network")
 OPTIONS_ATTRIBUTE: Final = "_zmesh_function"
+LIFESPAN_ATTRIBUTE: Final = "_zmesh_lifespan"
 MAX_CONCURRENCY: Final = 10_000  # a plain function needs a thread for each call
 MAX_DURABLE_NAME_CHARS: Final = 200  # it is a part of keys in the strong store
 
@@ -75,6 +82,40 @@ def function(
         return target
 
     return mark if marked is None else mark(marked)
+
+
+@exported_from("zmesh")
+def lifespan(
+    generator: Callable[[Network], AsyncIterator[object] | AbstractAsyncContextManager[object]], /
+) -> Callable[[Network], AbstractAsyncContextManager[object]]:
+    """Declare the startup and shutdown code of a module that ``zmesh-node --agent`` serves.
+
+        @zmesh.lifespan
+        async def lifespan(network: zmesh.AgentNetwork):
+            models["en"] = await asyncio.to_thread(load_model)
+            yield
+            models.clear()
+
+    The code before ``yield`` runs once the node has joined, and before any of its functions is announced. The code
+    after it runs at shutdown, when running calls and jobs have finished. The result is an async context manager, so
+    your own program can write ``async with lifespan(network):``. Raises ``UsageError``.
+    """
+    declared: Any = generator
+    if not (callable(declared) and inspect.isasyncgenfunction(inspect.unwrap(declared))):
+        name = getattr(declared, "__qualname__", f"{declared!r:.100}")
+        raise UsageError(f"@zmesh.lifespan needs an 'async def' with one 'yield', and {name} is not one")
+    try:
+        inspect.signature(declared).bind(None)
+    except TypeError:
+        raise UsageError(f"the lifespan {declared.__qualname__} must take one argument, the network") from None
+    manager: Any = asynccontextmanager(declared) if inspect.isasyncgenfunction(declared) else declared
+    setattr(manager, LIFESPAN_ATTRIBUTE, True)
+    return manager  # type: ignore[no-any-return]  # either branch makes context managers
+
+
+def is_lifespan(value: object) -> bool:
+    """Whether a value has ``@zmesh.lifespan``."""
+    return type(value) is FunctionType and hasattr(value, LIFESPAN_ATTRIBUTE)
 
 
 def checked_function_options(

@@ -23,6 +23,7 @@ from zmesh.base.statistics import Statistics
 from zmesh.coordinator.drain import Drainer, flush_links
 from zmesh.coordinator.member_events import MemberEventHandler
 from zmesh.coordinator.partitions import Partitions
+from zmesh.coordinator.shutdown import GracePeriod
 from zmesh.errors import PeerLost, RequestTimeout, UsageError
 from zmesh.messaging.agent import AgentManager
 from zmesh.messaging.durable.service import DurableMessages, report_messages_elsewhere
@@ -193,6 +194,7 @@ class Node:
         self._partitions = Partitions(self.plane.runtime, self.registry, self._has_majority)
         self._coordination = None if is_state_lazy else self._make_coordination()
         self.drainer = self._make_drainer()
+        self._grace_period = GracePeriod(self.plane, self.registry, self.drainer, self._settling_s)
 
     def _make_administration(self) -> None:
         """Create the parts that monitor and administer the mesh."""
@@ -422,6 +424,10 @@ class Node:
             else:
                 self._incidents.end(IncidentKind.DISK_FULL, source=directory)
             await self.plane.runtime.timers.sleep_intervals(DISK_CHECK_INTERVALS)
+
+    async def finish_running_work(self) -> None:
+        """Take no new work, and wait for running calls and jobs, for the configured grace period at most."""
+        await self._grace_period.wait(self.coordination, self.config.grace_period_s)
 
     async def finish(self, leaving: asyncio.Task[Any] | None) -> None:
         """End the work of this node, and deliver pending messages.

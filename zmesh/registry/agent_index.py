@@ -34,6 +34,11 @@ class AgentIndex:
         # (group, queue) -> (id, node id, healthy, weight), in order
         self._queued: dict[tuple[str, str], list[Entry]] = {}
         self._queues_of: dict[str, list[tuple[str, str]]] = {}  # a cache, by the name of a group
+        self._last_resort: str | None = None  # a node id
+
+    def use_as_last_resort(self, node_id: str) -> None:
+        """Choose this node's agents if no others have a capability, even though the node takes no work."""
+        self._last_resort = node_id
 
     def add(self, node_id: str, agent: AgentRecord, since_ms: int = 0) -> None:
         """Add an agent that is on a node since this time."""
@@ -88,8 +93,12 @@ class AgentIndex:
         ``UnknownAgent`` if there is no such agent.
         """
         capable = self._capable.get(capability, ())
-        found = [(agent_id, node_id, weight) for agent_id, node_id, is_well, weight in capable if is_well]
-        found = [(agent_id, node_id, weight) for agent_id, node_id, weight in found if not idle(node_id)]
+        healthy = [(agent_id, node_id, weight) for agent_id, node_id, is_well, weight in capable if is_well]
+        found = [(agent_id, node_id, weight) for agent_id, node_id, weight in healthy if not idle(node_id)]
+        if not found:
+            found = [
+                (agent_id, node_id, weight) for agent_id, node_id, weight in healthy if node_id == self._last_resort
+            ]
         if not found:
             raise UnknownAgent(f"no active agent has the capability {capability!r}{self._why_none(capability, idle)}")
         return found

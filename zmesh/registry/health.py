@@ -64,10 +64,22 @@ class HealthMonitor:
         self._notification: asyncio.Handle | None = None
         self._check_tasks: dict[int, asyncio.Task[None]] = {}
         self._healthy: dict[int, bool] = {}
+        self._starting: set[int] = set()
 
     def is_well(self, agent_id: int) -> bool:
-        """Whether the agent's last check passed. An agent without a check is healthy."""
-        return self._healthy.get(agent_id, True)
+        """Whether the agent's last check passed. An agent without a check is healthy, unless it is starting."""
+        return self._healthy.get(agent_id, True) and agent_id not in self._starting
+
+    def is_starting(self, agent_id: int) -> bool:
+        """Whether the agent's startup code is still running. Other nodes are not told of such an agent."""
+        return agent_id in self._starting
+
+    def begin_startup(self, agent_id: int) -> None:
+        """Call this before the agent is registered."""
+        self._starting.add(agent_id)
+
+    def end_startup(self, agent_id: int) -> None:
+        self._starting.discard(agent_id)
 
     def watch(self, agent_id: int, health: HealthCheck | None) -> None:
         """Begin to check an agent, if it has a health check."""

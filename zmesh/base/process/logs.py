@@ -1,4 +1,4 @@
-"""Escapes control characters in zmesh's log records.
+"""Prepares zmesh's log records: escapes control characters, and starts tracebacks at the user's code.
 
 Records quote text from other nodes, and Python prints them by default. Unescaped, that text could forge a line of the
 log or control a terminal.
@@ -7,8 +7,13 @@ log or control a terminal.
 from __future__ import annotations
 
 import logging
+from types import TracebackType
+from typing import Final
 
 from zmesh.base.model import clean
+
+# The packages through which zmesh reaches the user's code.
+_CALLERS: Final = frozenset(("zmesh", "asyncio", "uvloop", "concurrent", "contextlib", "importlib", "threading"))
 
 
 def escape_logs() -> None:
@@ -18,12 +23,22 @@ def escape_logs() -> None:
             logging.getLogger(name).addFilter(_escaped)  # once, however often this is called
 
 
+def from_user_code(trace: TracebackType | None) -> TracebackType | None:
+    """The traceback from its first frame in the user's code on; None if it has no such frame."""
+    while trace is not None and str(trace.tb_frame.f_globals.get("__name__")).partition(".")[0] in _CALLERS:
+        trace = trace.tb_next
+    return trace
+
+
 def _escaped(record: logging.LogRecord) -> bool:
     message = record.getMessage()
     if not message.isprintable():
         record.msg = clean(message)
         record.args = ()
     if record.exc_info and not record.exc_text:  # formatters use this text, if there is one
+        kind, error, trace = record.exc_info
+        if kind is not None and error is not None:
+            record.exc_info = (kind, error, from_user_code(trace) or trace)
         lines = logging.Formatter().formatException(record.exc_info).split("\n")
         record.exc_text = "\n".join(map(clean, lines))
     return True

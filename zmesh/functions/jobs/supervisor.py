@@ -9,6 +9,7 @@ from itertools import count
 from typing import Final
 
 from zmesh.base.incidents import IncidentKind
+from zmesh.base.process.logs import escape_logs
 from zmesh.base.process.tasks import Tasks
 from zmesh.coordinator.coordination import add_drainable, processes_of
 from zmesh.errors import NetworkError, NotJoined, PeerLost
@@ -50,6 +51,8 @@ class WorkerSupervisor:
         self._isolation = asyncio.Lock()  # held by the poison candidate that runs on this node
         self._stalled_writes = StalledWrites(self._runtime.incidents)
         self._is_watching_agents = False
+        self._shutdown_grace_s: float | None = None  # set when the node's grace period begins
+        escape_logs()  # the loggers of jobs did not exist yet when the node was created
         self._runtime.access.on_policy.append(self.nodes_changed)
         self._is_draining = add_drainable(node.coordination, self)
 
@@ -124,7 +127,7 @@ class WorkerSupervisor:
     async def _hand_over(self, worker: Worker, worker_task: asyncio.Task[None]) -> None:
         """The worker keeps watching the store meanwhile, so that its jobs can still be cancelled."""
         try:
-            await worker.hand_over(STEP_GRACE_S, waits_for_threads=True)
+            await worker.hand_over(self._shutdown_grace_s or STEP_GRACE_S, waits_for_threads=True)
         finally:
             worker_task.cancel()
             worker.close()
@@ -139,7 +142,8 @@ class WorkerSupervisor:
     @property
     def unfinished(self) -> int:
         """The number of jobs on this node. A stopping worker counts as at least one, until it has unregistered."""
-        stopping = sum(max(1, worker.unfinished) for worker in self._hand_overs)
+        least = 1 if self._shutdown_grace_s is None else 0  # a shutdown must not wait for an unavailable store
+        stopping = sum(max(least, worker.unfinished) for worker in self._hand_overs)
         running = sum(worker.unfinished for worker in self._workers.values())
         return stopping + running
 
@@ -152,12 +156,16 @@ class WorkerSupervisor:
         self._is_draining = False
         self._start_workers()
 
+    def begin_shutdown(self, grace_s: float) -> None:
+        self._shutdown_grace_s = grace_s
+
     async def leave(self, timeout_s: float) -> None:
         """Hand all jobs over, even those in threads: a thread cannot be stopped, but its process is about to end."""
         self.drain()
         self._contexts.clear()
         workers = list(self._hand_overs)
-        hand_overs = [self._tasks.spawn(worker.hand_over(STEP_GRACE_S, waits_for_threads=False)) for worker in workers]
+        grace_s = STEP_GRACE_S if self._shutdown_grace_s is None else 0.0  # steps have had their grace period
+        hand_overs = [self._tasks.spawn(worker.hand_over(grace_s, waits_for_threads=False)) for worker in workers]
         try:
             if hand_overs:
                 await asyncio.wait(hand_overs, timeout=timeout_s)

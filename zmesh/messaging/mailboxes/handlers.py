@@ -14,6 +14,7 @@ import logging
 from asyncio.tasks import _enter_task, _leave_task
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable
 from contextlib import aclosing
+from functools import partial
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -76,6 +77,20 @@ def is_coroutine_function(handler: Handler | None) -> bool:
 def is_streamed(result: object) -> bool:
     """Whether a handler has returned a stream of items: an async generator, or any other async iterator."""
     return hasattr(result, "__aiter__") and hasattr(result, "__anext__")
+
+
+def handler_name(handler: object) -> str:
+    """The name that the user gave a handler, as in ``predict()``.
+
+    A method that serves the user's function on zmesh's behalf has that function's name in its object's ``name``.
+    """
+    while isinstance(handler, partial):
+        handler = handler.func
+    owner = getattr(handler, "__self__", None)
+    if type(owner).__module__.startswith("zmesh.") and hasattr(owner, "name"):
+        return f"{owner.name}()"
+    name = getattr(handler, "__qualname__", type(handler).__qualname__)
+    return f"{name.rpartition('<locals>.')[2]}()"
 
 
 def for_log(message: AgentMessage) -> str:

@@ -42,6 +42,7 @@ from zmesh.messaging.mailboxes.handlers import (
     describe_error,
     describe_expected,
     for_log,
+    handler_name,
     is_coroutine_function,
     is_resumable,
     is_streamed,
@@ -136,7 +137,7 @@ class Mailbox:
         self._answers = ResponseSender(agent_id, self._load, max_bytes)
         self.failures = AgentFailures(clock, losses.wall_ms)
         self._failures = FailureReporter(
-            agent_id, self._answers, statistics, losses, tracing, self.failures, is_resumable=is_resumable(handler)
+            agent_id, self._answers, statistics, losses, tracing, self.failures, handler=handler
         )
         self._batches: PriorityQueue[Batch] = PriorityQueue()  # only the backlog changes it
         self.backlog: Backlog = Backlog(agent_id, limits, self._failures, self._batches, handlers.waiting)
@@ -144,6 +145,10 @@ class Mailbox:
         self._unanswered = UnansweredRequests()
         self._always_awaitable = is_coroutine_function(handler)
         self.closed = False
+
+    @property
+    def has_handler(self) -> bool:
+        return self._handler is not None
 
     @property
     def running(self) -> int:
@@ -461,8 +466,8 @@ class Mailbox:
             self._failures.failed(batch, message, error)
         else:
             logger.error(
-                "agent %d: the handler of %s raised after it was cancelled",
-                self.agent_id,
+                "%s raised an exception after it was cancelled (%s)",
+                handler_name(self._handler),
                 for_log(message),
                 exc_info=error,
             )
@@ -913,11 +918,11 @@ class FailureReporter:
         tracing: Tracing,
         failures: AgentFailures,
         *,
-        is_resumable: bool,
+        handler: Handler | None,
     ) -> None:
-        """``is_resumable``: whether the agent's handler can begin a stream at an offset."""
         self._agent_id = agent_id
-        self._is_resumable = is_resumable
+        self._handler = handler
+        self._is_resumable = is_resumable(handler)
         self._failures = failures
         self._answers = answers
         self._statistics = statistics
@@ -937,9 +942,9 @@ class FailureReporter:
             return
         self._failures.raised(*describe_error(error))
         if isinstance(error, HandledElsewhere):
-            logger.warning("agent %d: the handler of %s has failed: %s", self._agent_id, for_log(message), error)
+            logger.warning("%s failed (%s): %s", handler_name(self._handler), for_log(message), error)
         else:
-            logger.error("agent %d: the handler of %s raised", self._agent_id, for_log(message), exc_info=error)
+            logger.error("%s raised an exception (%s)", handler_name(self._handler), for_log(message), exc_info=error)
         if batch.reply_to is not None:
             self._answers.failure(batch.reply_to, message, *describe_error(error))
         elif not batch.is_durable:

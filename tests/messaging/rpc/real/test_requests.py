@@ -284,7 +284,7 @@ async def test_the_log_of_a_node_shows_where_its_handler_has_failed(
         agent = await network.register_agent(7)
         with pytest.raises(zmesh.HandlerFailed):
             await agent.request(9)
-        assert "agent 9: the handler of message " in caplog.text
+        assert f"{handler.__name__}() raised an exception (message " in caplog.text
         assert line in caplog.text
 
 

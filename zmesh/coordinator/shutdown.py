@@ -1,0 +1,83 @@
+"""The grace period: a node that has been told to stop takes no new work, and lets its running work finish.
+
+This comes before the node leaves, and differs from draining in two ways. Running steps of jobs are not cancelled after
+a few seconds, because their process is about to end. And it only waits for work that is running, not for the store.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from zmesh.base.model import NodeStatus
+from zmesh.coordinator.drain import Drainer
+from zmesh.errors import NetworkError
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.registry.registry import Registry
+
+if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
+    from zmesh.coordinator.coordination import Coordination
+
+logger = logging.getLogger("zmesh")
+
+POLL_INTERVAL_S: Final = 0.02  # an event for the end of the last handler would slow down the hot path
+ROUND_TRIP_S: Final = 2.0  # a peer that takes longer is stalled, and must not delay the shutdown
+
+
+class GracePeriod:
+    """Waits for the running calls and jobs of a node that is about to leave.
+
+    The node announces maintenance, so that callers choose other workers. A caller that has not seen the announcement
+    yet may still send a call, so the node waits for it to spread, and then for a round trip to each connected peer:
+    calls that were sent before have arrived by then. After that, it waits until no handler and no job is running.
+    """
+
+    def __init__(self, plane: DataPlane, registry: Registry, drainer: Drainer, settling_s: float) -> None:
+        """``settling_s`` is how long it takes until all nodes know an announcement."""
+        self._plane = plane
+        self._registry = registry
+        self._drainer = drainer
+        self._settling_s = settling_s
+        self._has_begun = False
+
+    async def wait(self, coordination: Coordination, grace_s: float) -> None:
+        """Return when the work has finished, or after ``grace_s``. A node has only one grace period."""
+        from zmesh.coordinator.coordination import begin_shutdown
+
+        if self._has_begun:
+            return
+        self._has_begun = True
+        begin_shutdown(coordination, grace_s)
+        self._registry.table.index.use_as_last_resort(self._plane.runtime.node_id)  # running work may call this node
+        self._drainer.set(True)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(grace_s):
+                await self._wait_for_callers()
+                while self._running(coordination):  # noqa: ASYNC110 -- see POLL_INTERVAL_S
+                    await asyncio.sleep(POLL_INTERVAL_S)
+        if running := self._running(coordination):
+            logger.warning(
+                "the grace period of %g s has ended: cancelling the calls and jobs that still run (%d). To allow them "
+                "more time, raise --grace-period-s",
+                grace_s,
+                running,
+            )
+
+    async def _wait_for_callers(self) -> None:
+        if all(node.is_self or node.status is NodeStatus.DISCONNECTED for node in self._registry.nodes()):
+            return
+        await asyncio.sleep(self._settling_s)
+        links = [link for link in self._plane.links.all() if link.is_reachable]
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ROUND_TRIP_S):
+                for link in links:
+                    with suppress(NetworkError):
+                        await self._plane.requests.unless_dead(link, link.flush_control_messages())
+
+    def _running(self, coordination: Coordination) -> int:
+        """Messages that wait for a reader do not count: there may be none."""
+        mailboxes = self._plane.mailboxes.values()
+        handlers = sum(mailbox.running + mailbox.queued for mailbox in mailboxes if mailbox.has_handler)
+        return handlers + coordination.unfinished
