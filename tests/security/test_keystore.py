@@ -245,6 +245,37 @@ def test_the_host_name_becomes_a_legal_node_name(monkeypatch: pytest.MonkeyPatch
     assert default_node_name() == name
 
 
+@pytest.mark.parametrize("is_of_earlier_version", [False, True])
+def test_a_founder_keeps_its_name_when_its_host_name_changes(
+    monkeypatch: pytest.MonkeyPatch,
+    founder: Keystore,
+    tmp_path: Path,
+    claim: Callable[..., IdentityLock],
+    is_of_earlier_version: bool,
+) -> None:
+    monkeypatch.setattr(socket, "gethostname", lambda: "laptop.local")
+    claim(founder, None).release()
+    claim(founder, "api").release()
+    if is_of_earlier_version:
+        next(tmp_path.rglob("machine")).unlink()
+        claim(founder, "api").release()
+    for host in ("dhcp-10-1-2-3.example.org", "api"):
+        monkeypatch.setattr(socket, "gethostname", lambda host=host: host)
+        assert claim(founder, None, client=True).identity.node_id.startswith("laptop/cli-")
+        first = claim(founder, None)
+        assert first.identity.node_id == "laptop"
+        first.release()
+
+
+def test_a_damaged_machine_name_is_refused_with_its_file(
+    founder: Keystore, tmp_path: Path, claim: Callable[..., IdentityLock]
+) -> None:
+    claim(founder, None).release()
+    next(tmp_path.rglob("machine")).write_text("desk/../2")
+    with pytest.raises(KeystoreError, match="machine is damaged: write this machine's name into it"):
+        claim(founder, None)
+
+
 # -- who runs --------------------------------------------------------------------------------------------------------
 
 

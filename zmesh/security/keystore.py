@@ -1,6 +1,7 @@
 """``Keystore``: the keys of one mesh in a directory of this machine (docs/spec/04-trust.md, section 7).
 
     HOME/MESH/mesh.msgpack     the mesh's name, the authority's public key and the gate key, as every member has them
+    HOME/MESH/machine          this machine's name, which a new host name does not change
     HOME/MESH/rulings.msgpack  revocations, shares in the authority, and the policy
     HOME/MESH/policies/        the policies that were in force here
     HOME/MESH/members.msgpack  certificates of the known machines
@@ -21,6 +22,7 @@
         addresses              the last known addresses of members
         messages.sqlite        durable messages
         state.sqlite strong.sqlite   shared state
+        strong.lock            locked by the process that runs this replica, which may be another node
         strong.histories       what the strong store's members have said of their disks
         *.sqlite-reserve       space for deleting on a full disk
 
@@ -119,6 +121,7 @@ GUARD_TIMEOUT_S = 10.0  # the guard is held for milliseconds, and only for longe
 CLOCK_SET_BACK_MS = 1_000_000
 MAX_DIGITS = 19
 
+MACHINE = "machine"
 RESTORED_ON = "restored"  # the name of a file beside the founding key
 # stands for the founder of the strong store if its name is not known
 FIRST_MACHINE = "the machine that founded the mesh"
@@ -323,7 +326,9 @@ class Keystore:
         issuer = self._issuer(mesh)
         with self._nodes.guard():
             if client:
-                return IdentityLock(issuer.new_client(node_id, now_ms).identity(mesh), now_ms)
+                identity = issuer.new_client(node_id, now_ms).identity(mesh)
+                self._store_machine_name(issuer)
+                return IdentityLock(identity, now_ms)
             node, lock = issuer.lock_node(node_id, now_ms)
             try:
                 claimed = IdentityLock(node.identity(mesh), directory=self._nodes.path(node.name), lock=lock)
@@ -331,8 +336,22 @@ class Keystore:
             except BaseException:
                 lock.release()
                 raise
+            self._store_machine_name(issuer)
             keep_shared_reserve(self._directory)
             return claimed
+
+    def _store_machine_name(self, issuer: NodeIssuer) -> None:
+        """Store the name once it is certified. Earlier versions derived it from the host name at every start."""
+        with suppress(KeystoreError):  # the disk is full, and the next start tries again
+            if not is_there(self._directory / MACHINE) and issuer.has_machine_name():
+                write_private(self._directory / MACHINE, f"{issuer.machine}\n".encode())
+
+    def _stored_machine_name(self) -> str:
+        path = self._directory / MACHINE
+        name = (read_private(path) or b"").decode(errors="replace").strip()
+        if name and ("/" in name or not NAME_PATTERN.fullmatch(name)):
+            raise KeystoreError(f"the file {path} is damaged: write this machine's name into it, or remove it")
+        return name
 
     def is_disk_full(self) -> bool:
         """Whether the disk has no room for new data. If it has, the reserve for starting is filled again."""
@@ -547,6 +566,7 @@ class Keystore:
                 NodeStore(directory / "nodes").save(node)
         with self._nodes.guard():
             self._nodes.save(node)
+            write_private(self._directory / MACHINE, f"{enrolled.name}\n".encode())
         rulings = self.rulings()
         if rulings.merge(enrolled.rulings, lambda violation: logger.warning("a ruling was dropped: %s", violation)):
             rulings.store()
@@ -569,7 +589,7 @@ class Keystore:
     def _issuer(self, mesh: MeshFile) -> NodeIssuer:
         authority = self.authority() if self.has_authority() else None
         restored_on = (read_private(self._directory / "authority" / RESTORED_ON) or b"").decode()
-        return NodeIssuer(mesh, self._nodes, authority, self.rulings(), restored_on)
+        return NodeIssuer(mesh, self._nodes, authority, self.rulings(), self._stored_machine_name() or restored_on)
 
     def _check_replaceable(self, mine: MeshFile, other: bytes) -> None:
         """Raise ``KeystoreError`` if the present mesh has other members, or running nodes."""
@@ -883,22 +903,21 @@ def _names_below(machine: str) -> Iterator[str]:
 class NodeIssuer:
     """Chooses names for this machine's nodes, and gets their certificates. Use it under the store's guard.
 
-    The authority certifies one name for each machine; the machine that founded the mesh uses its host name. Every
-    further node and every client gets a name below it (``desk/2``, ``desk/cli-5c0f11aa``), which the machine certifies
-    itself. So a policy or a revocation that names the machine applies to all of them.
+    The authority certifies one name for each machine; the machine that founded the mesh uses its first host name.
+    Every further node and every client gets a name below it (``desk/2``, ``desk/cli-5c0f11aa``), which the machine
+    certifies itself. So a policy or a revocation that names the machine applies to all of them.
 
     Its methods raise ``KeystoreError``.
     """
 
     def __init__(
-        self, mesh: MeshFile, nodes: NodeStore, authority: Authority | None, rulings: Rulings, restored_on: str
+        self, mesh: MeshFile, nodes: NodeStore, authority: Authority | None, rulings: Rulings, stored_name: str
     ) -> None:
         """``authority`` is None if this machine does not have the founding key.
 
-        ``restored_on`` is the name that this machine had when the founding key was restored on it. The machine keeps
-        that name, and the files under it.
+        ``stored_name`` is this machine's name. While it is empty, the host name is used.
         """
-        self._restored_on = restored_on
+        self.machine = stored_name or default_node_name()
         self._mesh_id = mesh_id_of(mesh.authority_public)
         self._verifier = Verifier(self._mesh_id, mesh.authority_public, rulings)
         self._nodes = nodes
@@ -956,9 +975,14 @@ class NodeIssuer:
         return StoredNode(node.name, node.keys, self._delegate(issuer, node.name, node.keys, now_ms, CLIENT_LIFE_MS))
 
     def own_names(self) -> list[str]:
-        """The names of this machine that the authority has certified. The host's name, if among them, comes first."""
+        """The names of this machine that the authority has certified. The machine's own name comes first."""
         names = [name for name in self._nodes.names() if "/" not in name]
-        return sorted(names, key=lambda name: (name != default_node_name(), name))
+        return sorted(names, key=lambda name: (name != self.machine, name))
+
+    def has_machine_name(self) -> bool:
+        """Whether the machine's name is certified. If not, all its names were chosen for particular nodes."""
+        pattern = re.compile(rf"{re.escape(self.machine)}(-\d+)?")
+        return any(map(pattern.fullmatch, self.own_names()))
 
     def is_enrolled(self, at_ms: int) -> bool:
         """Whether this machine has a certificate of the authority that is valid at that time."""
@@ -977,12 +1001,11 @@ class NodeIssuer:
             yield from _names_below(names[0])
 
     def _founders_names(self) -> Iterator[str]:
-        host = self._restored_on or default_node_name()
         own = self.own_names()
-        if own and not any(re.fullmatch(rf"{re.escape(host)}(-\d+)?", name) for name in own):
+        if own and not self.has_machine_name():
             yield from _names_below(own[0])  # own[0] belongs to a node that may start again at any time
             return
-        names = numbered(host)
+        names = numbered(self.machine)
         for first in names:
             yield first
             own = self.own_names()
@@ -1018,7 +1041,7 @@ class NodeIssuer:
             return self._certified(node_id.partition("/")[0], now_ms)
         if self._authority is None or self.own_names():
             return self._certified(self._enrolled_names(now_ms)[0], now_ms)
-        for name in numbered(default_node_name()):
+        for name in numbered(self.machine):
             try:
                 return self._certified(name, now_ms)
             except NameTaken:
