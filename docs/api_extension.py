@@ -82,6 +82,10 @@ class PublicApi(griffe.Extension):
         for name in hidden:
             cls.members.pop(name, None)
 
+    def on_attribute(self, *, attr: griffe.Attribute, **_: Any) -> None:
+        """Drop labels that say nothing to a user."""
+        attr.labels -= {"class-attribute", "instance-attribute"}
+
 
 @cache
 def _comments(file: Path) -> dict[int, tuple[str, bool]]:
@@ -112,10 +116,14 @@ def _comment_of(attribute: griffe.Attribute) -> str:
 
 
 def _resolved(default: str | griffe.Expr | None, module: griffe.Module) -> str | griffe.Expr | None:
-    """The value of a default that the source gives as a constant."""
+    """The value of a default that the source gives as a constant, or wraps as ``NetworkConfig`` does."""
+    if isinstance(default, griffe.ExprCall) and str(default.function) == "_unless_set":
+        default = default.arguments[0]
     if not (isinstance(default, griffe.ExprName) and default.name.isupper()):
         return default
     value = getattr(importlib.import_module(module.path), default.name, default)
     if isinstance(value, enum.Enum):
         return f"{type(value).__name__}.{value.name}"
+    if isinstance(value, Path):
+        return repr(str(value))
     return repr(value) if isinstance(value, int | float | str | bytes | tuple) else default
