@@ -622,16 +622,18 @@ def test_a_second_interrupt_does_not_wait_for_an_agent_that_will_not_stop(tmp_pa
         assert node.wait()[0] == 130
 
 
-def test_a_name_that_another_machine_has_is_one_sentence_and_the_machine_is_in(alpha: NodeHere, tmp_path: Path) -> None:
+def test_a_name_that_another_machine_has_is_refused_before_the_join_string_is_used(
+    alpha: NodeHere, tmp_path: Path
+) -> None:
     home = tmp_path / "gamma"
     home.mkdir()
     join = alpha.event("banner")["join"]
     ended = run_here("zmesh-node", "--name", "alpha", "--join", join, "--listen", f"127.0.0.1:{node_port()}", home=home)
     assert ended.returncode == 2
-    assert b"let in as 'alpha-2': start it again with --name alpha-2, or without --name" in ended.stderr
+    assert b"another machine of the mesh is called 'alpha': choose another name with --name" in ended.stderr
     assert ended.stderr.count(b"\n") == 1
-    with node_here(home) as gamma:
-        assert gamma.event("banner")["node_id"] == "alpha-2"
+    with node_here(home, "--name", "gamma", "--join", join) as gamma:
+        assert gamma.event("banner")["node_id"] == "gamma"
 
 
 def join_string_of_nobody(tmp_path: Path) -> tuple[str, str]:

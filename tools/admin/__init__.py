@@ -4,7 +4,7 @@ Many of them must work while no node runs, and so have a variant that uses only 
 a revocation has to reach all nodes. Its command therefore names the nodes that have confirmed it, and exits with code 5
 if some have not. ``audit.py`` records these commands in the audit log.
 
-- ``machines.py``: ``init``, ``machines``, ``role``, ``revoke``, ``reinstate`` and ``revoked``.
+- ``machines.py``: ``init``, ``machines``, ``role``, ``revoke``, ``reinstate``, ``revoked`` and ``forget``.
 - ``invitations.py``: ``invite``.
 - ``authority.py``: ``authority``, which manages the mesh's certificate authority.
 - ``policy.py``: ``policy``, which manages the access policy.

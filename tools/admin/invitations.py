@@ -52,6 +52,7 @@ class InvitationOptions(msgspec.Struct, frozen=True):
     address: Sequence[str] | None = None
     name: str | None = None
     role: Sequence[str] | None = None
+    ephemeral: bool = False
 
 
 def _check_exclusive(is_list: bool, withdraw: str | None, options: InvitationOptions) -> None:
@@ -110,6 +111,11 @@ def _parse_address(text: str) -> str:
     ),
     Argument("--name", "give this name back to a machine that has lost its keys", "NAME"),
     Argument("--role", "a role for the new machine, such as guest; may be repeated", "ROLE", str, {"action": "append"}),
+    Argument(
+        "--ephemeral",
+        "admit short-lived machines, such as containers: they never vote, and are forgotten after they have gone",
+        options=SWITCH,
+    ),
     (
         Argument("--list", "instead list the invitations, and who has used them", options=SWITCH | {"dest": "is_list"}),
         Argument("--withdraw", "instead end an invitation, by its id in the list or by its join string", "ID"),
@@ -149,7 +155,13 @@ def _make(config: NetworkConfig, options: InvitationOptions, own: Sequence[str],
             "no node runs here that could let the new machine in: start 'zmesh-node', or give a node's --address"
         )
     join = authority.create_invitation(
-        now_ms(), int(options.valid * 1000), addresses, free_name=options.name, roles=roles, machines=options.machines
+        now_ms(),
+        int(options.valid * 1000),
+        addresses,
+        free_name=options.name,
+        roles=roles,
+        machines=options.machines,
+        ephemeral=options.ephemeral,
     )
     relays = [] if options.address else [relay for node in keystore.running() for relay in node.relays]
     warnings = [*keystore.inventory().warnings_of(roles), *relayed_authority_warning(relays)]
@@ -181,7 +193,11 @@ def _row(each: InvitationStatus) -> list[str]:
     else:
         state = "expired"
     users = [zmesh.security.some_of(each.used_by)]
-    if each.has_unknown_users:
+    if each.is_ephemeral:
+        state = f"{state}, ephemeral"
+    if each.has_unknown_users and each.is_ephemeral:
+        users.append("forgotten machines")
+    elif each.has_unknown_users:
         users.append("perhaps others")
     roles = ", ".join(each.roles) or "-"
     return [each.id, state, each.by or "?", clock_time(each.expires_ms), roles, ", ".join(filter(None, users)) or "-"]

@@ -1,4 +1,4 @@
-"""The commands that create a mesh, list its machines, change their roles, and revoke or reinstate them.
+"""The commands that create a mesh, list its machines, change their roles, and revoke, reinstate or forget them.
 
 A decision normally goes through a running node, which sends it to the others. Without one, ``decide_alone`` stores it
 on this machine, and the next node that starts here sends it.
@@ -142,6 +142,7 @@ def _machine_row(machine: Machine, lack: str) -> list[str]:
     notes = [
         "revoked" if machine.is_revoked else "",
         "expired" if 0 < machine.expires_ms < now_ms() else "",
+        "ephemeral" if machine.is_ephemeral else "",
         "holds the authority" if machine.has_authority else "",
         f"on {machine.home}" if machine.home else "",
         lack,
@@ -283,3 +284,32 @@ def revoked(settings: ClientSettings) -> list[Report]:
         return {"node_id": ruling.name, "at_ms": ruling.at_ms, "by": ruling.by}
 
     return list(table_reports("revoked", found, row, fields)) or [Report("", ["nobody"])]
+
+
+# -- forgetting --------------------------------------------------------------------------------------------------------
+
+
+def _forgotten(outcome: Outcome) -> Iterator[Report]:
+    name = outcome.rulings[0].name.partition("/")[0]
+    lines = [
+        f"{name} is forgotten: its certificate is cancelled, and its name is free",
+        "its invitation is unchanged, so it can join again with any valid join string",
+    ]
+    return decision_reports(Report("forgotten", lines, {"node_id": name}), outcome.reach, outcome.warnings)
+
+
+def _forget(node: str) -> tuple[Decide, ReportOutcome]:
+    return lambda admin: admin.forget(node, {}, now_ms()), _forgotten
+
+
+@network_command(
+    "forget",
+    "forget a machine that is gone for good, and free its name; unlike 'revoke', this keeps its invitation valid",
+    MACHINE,
+    on_disk=lambda settings, node: decide_on_disk(settings, *_forget(node)),
+    alone=lambda settings, node: decide_alone(settings, *_forget(node)),
+)
+async def forget(context: CommandContext, node: str) -> Reports:
+    await context.wait_for_sync()
+    for report in _forgotten(await context.network.forget(node, timeout_s=context.timeout_s)):
+        yield report

@@ -166,7 +166,9 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
     silent = [
         node
         for node in network.registry.nodes()
-        if node.status is not NodeStatus.ACTIVE and node.address and not (node.has_left or node.relay)
+        if node.status is not NodeStatus.ACTIVE
+        and node.address
+        and not (node.has_left or node.relay or node.is_ephemeral)
     ]
     for address in dict.fromkeys((*addresses, *map(node_address, silent))):
         found = await ports_of([address])
@@ -286,7 +288,8 @@ def members(network: AgentNetwork) -> list[Finding]:
     """Check which nodes are up, and which are missing. A node that has shut down gracefully is not a fault."""
     others = [node for node in network.registry.nodes() if not (node.is_self or node.is_client or node.has_left)]
     advice = (
-        "check that its machine is on and its node runs; if so, type 'zmesh doctor' there too, and look for a firewall"
+        "check that its machine is on and its node runs; if so, run 'zmesh doctor' there too, and look for a firewall. "
+        "If the machine is gone for good, run 'zmesh forget MACHINE'"
     )
     reasons = {problem.source: problem.reason for problem in _one_way_problems(network)}
     findings = [
@@ -294,7 +297,7 @@ def members(network: AgentNetwork) -> list[Finding]:
             False, f"{node.node_id} is {node.status.value}, last {node_route(node)}", reasons.get(node.node_id, advice)
         )
         for node in others
-        if node.status not in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
+        if node.status not in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE) and not node.is_ephemeral
     ]
     up = [node.node_id for node in others if node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)]
     local = _local_nodes(network).intersection(up)

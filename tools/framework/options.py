@@ -463,6 +463,7 @@ TOPICS = {
         "revoke",
         "reinstate",
         "revoked",
+        "forget",
         "drain",
         "maintenance",
         "authority",

@@ -195,6 +195,7 @@ class NodeInfo(msgspec.Struct, kw_only=True, frozen=True):
     has_left: bool = False  # whether it left the mesh itself, if ``status`` is DISCONNECTED
     relays: tuple[str, ...] = ()  # the members that forward to it, because some nodes cannot dial it
     relay: str = ""  # the one of them through which this node reaches it, which may be this node; "" for a direct path
+    is_ephemeral: bool = False  # its machine was admitted with ``zmesh invite --ephemeral``, and is expected to vanish
 
 
 @exported_from("zmesh")

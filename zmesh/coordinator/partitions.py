@@ -17,6 +17,7 @@ from zmesh.base.records import MemberEvent, MemberEventKind
 from zmesh.messaging.context import NodeContext
 from zmesh.registry.event_stream import EventStream
 from zmesh.registry.registry import Registry
+from zmesh.security.crypto.certificates import is_ephemeral
 
 CHECK_INTERVAL_S: Final = 0.25
 # the longest time between two nodes that fall silent in one partition, since they are not detected at once
@@ -130,7 +131,8 @@ class Partitions:
         """Handle an event of a member."""
         record = event.record
         now = self._runtime.clock()
-        if event.kind is MemberEventKind.DIED and not event.has_ended and not record.client:
+        is_expected_back = not (event.has_ended or record.client or is_ephemeral(record.certificate))
+        if event.kind is MemberEventKind.DIED and is_expected_back:
             since_ms = self._registry.table.last_heartbeat_of(record.node_id) or self._runtime.wall_ms()
             self._detector.add_silent(now, record.node_id, record.machine, since_ms)
         elif event.kind is not MemberEventKind.SUSPECTED:

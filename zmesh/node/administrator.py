@@ -82,7 +82,13 @@ class Administrator:
         self._tasks = tasks
 
     def invite(
-        self, valid_s: float = 3600.0, free_name: str | None = None, roles: Sequence[str] = (), machines: int = 1
+        self,
+        valid_s: float = 3600.0,
+        free_name: str | None = None,
+        roles: Sequence[str] = (),
+        machines: int = 1,
+        *,
+        ephemeral: bool = False,
     ) -> str:
         """See ``AgentNetwork.invite``."""
         check_seconds(valid_s=valid_s or 0.0)
@@ -94,6 +100,7 @@ class Administrator:
             free_name=free_name,
             roles=roles,
             machines=machines,
+            ephemeral=ephemeral,
         )
         if roles:
             self._tasks.spawn(self._warn_of_roles(tuple(roles)))

@@ -634,16 +634,23 @@ class AgentNetwork:
         return await explain(node.plane, node.registry, node.rpc, message_id)
 
     def invite(
-        self, valid_s: float = 3600.0, *, free_name: str | None = None, roles: Sequence[str] = (), machines: int = 1
+        self,
+        valid_s: float = 3600.0,
+        *,
+        free_name: str | None = None,
+        roles: Sequence[str] = (),
+        machines: int = 1,
+        ephemeral: bool = False,
     ) -> str:
         """Create a join string, with which ``machines`` machines can join the mesh within ``valid_s`` seconds.
 
         It is a secret, and each machine can use it once. ``free_name`` is the name of a machine that has lost its keys:
         the next machine that joins may take it. ``roles``, such as ``["guest"]``, are written into the new machine's
-        certificate, and a policy defines what they may do. Raises ``KeystoreError`` if this machine has no share in the
+        certificate, and a policy defines what they may do. ``ephemeral`` machines, such as containers and CI runners,
+        never vote, and are forgotten after they have gone. Raises ``KeystoreError`` if this machine has no share in the
         authority, ``UsageError``, ``NotJoined``.
         """
-        return self._joined.administrator.invite(valid_s, free_name, roles, machines)
+        return self._joined.administrator.invite(valid_s, free_name, roles, machines, ephemeral=ephemeral)
 
     async def withdraw_invitation(self, invitation: str, *, timeout_s: float = 5.0) -> Outcome:
         """End an invitation, by its id in ``inventory`` or by its join string. Machines that have joined stay.
@@ -655,7 +662,7 @@ class AgentNetwork:
         )
 
     async def inventory(self, timeout_s: float = 5.0) -> InventoryListing:
-        """List every machine that was ever admitted, and the invitations, without their secrets.
+        """List the machines that were admitted and not forgotten, and the invitations, without their secrets.
 
         Asks the other holders of the authority, and ``reach`` names those that did not answer. If a policy is in force,
         they only answer holders and those who may ``administer``. Raises ``KeystoreError``, ``NotJoined``.
@@ -683,6 +690,16 @@ class AgentNetwork:
         """
         return await self._node_on_loop.administrator.administer(
             lambda authority, members, now_ms: authority.revoke(node, members, now_ms), timeout_s
+        )
+
+    async def forget(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
+        """Forget a machine that is gone for good, by its name or the fingerprint of its key.
+
+        Its certificate is cancelled, its name is freed, and no command waits for it any more. Unlike ``revoke``, this
+        leaves its invitation open, so the machine can join again. Returns and raises as ``revoke`` does.
+        """
+        return await self._node_on_loop.administrator.administer(
+            lambda authority, members, now_ms: authority.forget(node, members, now_ms), timeout_s
         )
 
     async def reinstate(self, node: str, *, timeout_s: float = 5.0) -> Outcome:

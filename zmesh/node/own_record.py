@@ -19,6 +19,7 @@ from zmesh.node.environment import NodeHome, OpenEnvironment
 from zmesh.registry.control_events import RelaysNotice
 from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.registry.registry import Registry
+from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.transport.interfaces import endpoint_of
 
 
@@ -59,9 +60,7 @@ class OwnRecord:
         """Complete the first version of the record, and add this node to its own registry."""
         record = self.current.changed(
             strong=strong,
-            voter_preference=_voter_preference_of(
-                self._config, is_worker=self.current.voter_preference == VoterPreference.WORKER
-            ),
+            voter_preference=_voter_preference_of(self._config, self.current),
             voter_count=self._config.voter_count or 0,
         )
         self.current = replace(record, supports_rulings=True, max_unicast_bytes=self._config.max_message_bytes)
@@ -154,12 +153,12 @@ class OwnRecord:
         self._home.announce(tuple(dict.fromkeys(addresses)), self.relays(), self._one_way_diagnosis.own_reason())
 
 
-def _voter_preference_of(config: NetworkConfig, *, is_worker: bool) -> VoterPreference:
+def _voter_preference_of(config: NetworkConfig, record: NodeRecord) -> VoterPreference:
     """How suitable the node is as a voter of the strong store."""
-    if config.client or config.voter is False:
+    if config.client or config.voter is False or is_ephemeral(record.certificate):
         return VoterPreference.NO_VOTE
     if config.voter:
         return VoterPreference.STAYS
-    if is_worker:
+    if record.voter_preference == VoterPreference.WORKER:
         return VoterPreference.WORKER
     return VoterPreference.UNNAMED if config.node_id is None else VoterPreference.NAMED

@@ -15,6 +15,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -68,7 +69,7 @@ from zmesh.security import (
 from zmesh.security.auditing.log import AuditFiles
 from zmesh.security.ca.administration import Administration
 from zmesh.security.ca.inventory import Inventory
-from zmesh.security.crypto.certificates import decode_chain
+from zmesh.security.crypto.certificates import decode_chain, is_ephemeral
 from zmesh.security.keystore import StoredNode
 from zmesh.security.policy.signed import PolicyOrder
 from zmesh.security.protocol.chains import CLOCK_GRACE_MS, show_span
@@ -672,6 +673,8 @@ def take_identity(config: NetworkConfig, is_abandoned: Callable[[], bool] = lamb
                     ", ".join(config.bootstrap),
                 )
     node_id = config.node_id
+    if node_id is not None and not config.client:
+        node_id = _name_on_ephemeral(keystore, node_id)
     if "node_id" in config.found_elsewhere and node_id in [node.node_id for node in keystore.running()]:
         node_id = None  # another node of this machine uses the same variable or file
     claim = keystore.claim(node_id, client=config.client, now_ms=now_ms())
@@ -696,13 +699,51 @@ def _enrolment_lock(config: NetworkConfig, is_abandoned: Callable[[], bool]) -> 
 
 
 def _enrol(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is_abandoned: Callable[[], bool]) -> None:
-    if keystore.is_member_by(invitation, now_ms()) and config.node_id in (None, *keystore.names()):
+    is_member = keystore.is_member_by(invitation, now_ms())
+    if is_member and _ephemeral_machine(keystore) is not None:
+        if not keystore.running() and _was_forgotten(keystore, invitation, is_abandoned):
+            _ask(keystore, invitation, config, is_abandoned)
+        return
+    if is_member and config.node_id in (None, *keystore.names()):
         if keystore.may_enrol_again(now_ms()):
             _renew(keystore, invitation, config, is_abandoned)
         else:
             logger.info("this machine is a member of the mesh %r already: it needs no join string", invitation.mesh)
         return
     _ask(keystore, invitation, config, is_abandoned)
+
+
+def _ephemeral_machine(keystore: Keystore) -> tuple[str, bytes] | None:
+    """The name and the certificate of this machine, if it is ephemeral. Its latest admission decides."""
+    if not keystore.exists() or keystore.has_authority():
+        return None
+    own = keystore.inventory().own.items()
+    latest = max(own, key=lambda each: decode_chain(each[1])[0].certificate.not_before_ms, default=None)
+    return latest if latest is not None and is_ephemeral(latest[1]) else None
+
+
+def _name_on_ephemeral(keystore: Keystore, node_id: str) -> str:
+    """The name for a node that asks for ``node_id``. An ephemeral machine may have been admitted under another one."""
+    machine = _ephemeral_machine(keystore)
+    _, slash, rest = node_id.partition("/")
+    return node_id if machine is None else f"{machine[0]}{slash}{rest}"
+
+
+def _was_forgotten(keystore: Keystore, invitation: Invitation, is_abandoned: Callable[[], bool]) -> bool:
+    """Ask the authority whether an ephemeral machine that starts again has lost its name. If not, it keeps it."""
+    name, _ = _ephemeral_machine(keystore) or ("", b"")
+    _, keys = keystore.to_enrol(name)
+    machine = StoredNode(name, keys, keystore.inventory().own[name])
+    try:
+        renewed = renew(keystore.whom_to_ask(invitation.addresses), machine, RENEW_TIMEOUT_S, is_abandoned)
+    except RevokedKeys as error:
+        logger.info("this machine joins again: %s", error)
+        return True
+    except InvitationError as error:
+        logger.info("the certificate of this machine was not renewed: %s", error)
+        return keystore.rulings().is_forgotten(machine.certificate)
+    keystore.save_renewed(machine, renewed.certificate, now_ms())
+    return False
 
 
 def _renew(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is_abandoned: Callable[[], bool]) -> None:
@@ -716,14 +757,27 @@ def _renew(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is
 def _ask(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is_abandoned: Callable[[], bool]) -> None:
     name, keys = keystore.to_enrol(config.node_id)
     logger.info("asking %s to enrol this machine in the mesh %r", ", ".join(invitation.addresses), invitation.mesh)
+    ask = partial(
+        enrol,
+        invitation,
+        name,
+        timeout_s=ENROL_TIMEOUT_S,
+        is_abandoned=is_abandoned,
+        spare=config.bootstrap,
+        needs_name=config.node_id is not None,
+    )
     try:
-        enrolled = enrol(invitation, name, keys, ENROL_TIMEOUT_S, is_abandoned, config.bootstrap)
+        enrolled = ask(keys)
     except RevokedKeys:
         logger.info("the keys of %s were revoked: it joins with new ones", name)
-        enrolled = enrol(invitation, name, NodeKeys.generate(), ENROL_TIMEOUT_S, is_abandoned, config.bootstrap)
+        enrolled = ask(NodeKeys.generate())
     keystore.save_enrolled(enrolled)
     _check_clock(invitation, enrolled)
-    if config.node_id is not None and config.node_id != enrolled.name:
+    if config.node_id in (None, enrolled.name):
+        return
+    if is_ephemeral(enrolled.certificate):
+        logger.warning("the name %r is in use, so this ephemeral machine is called %r", config.node_id, enrolled.name)
+    else:  # the authority runs an earlier version, which does not refuse a name that is taken
         raise KeystoreError(
             f"another machine of the mesh is called {config.node_id!r}, so this one has been let in as "
             f"{enrolled.name!r}: start it again with --name {enrolled.name}, or without --name. If that was this "

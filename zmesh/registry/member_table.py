@@ -22,6 +22,7 @@ from zmesh.base.records import AgentRecord, MemberEvent, MemberEventKind, NodeRe
 from zmesh.errors import NotJoined, RequestTimeout
 from zmesh.registry.agent_index import AgentIndex
 from zmesh.registry.event_stream import EventStream
+from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.transport.interfaces import endpoint_of
 
 CLOCKS_APART_MS: Final = 60_000  # clocks of members that differ by more are set wrong
@@ -128,6 +129,7 @@ class ListedNode:
             has_left=self.has_left,
             relays=tuple(via.relay for via in record.via),
             relay=self.relay,
+            is_ephemeral=is_ephemeral(record.certificate),
         )
 
     def agent(self, record: AgentRecord, heard_ms: int) -> AgentNode:
@@ -354,6 +356,11 @@ class MeshMemberTable:
         elif before is not None:
             self.index.remove(node_id, before)
             self._emit_agents(node, RegistryEventKind.AGENT_REMOVED, [before])
+
+    def expel(self, node_id: str) -> None:
+        """List a dead node as one that has left, because it was revoked or forgotten: nobody expects it back."""
+        if self.is_gone(node_id):
+            self.nodes[node_id].has_left = True
 
     def forget_agents(self, node_id: str) -> None:
         """Remove the agents of a node until it returns, because messages for it are no longer held."""

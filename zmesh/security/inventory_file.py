@@ -1,11 +1,12 @@
 """``HOME/MESH/inventory.msgpack``: what this machine has learnt about machines and invitations. It has no secrets.
 
 Entries only gain knowledge, in any order. So processes and machines combine theirs without agreeing on anything.
+Each machine removes the entries of forgotten machines by itself.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from pathlib import Path
 from typing import Final
 
@@ -139,5 +140,17 @@ class InventoryFile:
             after = combined((before, records), now_ms)
             if _differ(before, after, slack_ms):
                 save(self._path, after)
+        finally:
+            lock.release()
+
+    def remove(self, machines: Container[tuple[str, bytes]]) -> None:
+        """Delete the entries with these names and holders."""
+        lock = FileLock(self._path.with_suffix(".lock"))
+        lock.acquire(LOCK_TIMEOUT_S)
+        try:
+            before = self.read()
+            kept = tuple(each for each in before.machines if (each.name, each.holder) not in machines)
+            if len(kept) < len(before.machines):
+                save(self._path, InventoryRecords(kept, before.invitations))
         finally:
             lock.release()

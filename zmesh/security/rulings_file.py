@@ -19,12 +19,20 @@ import msgspec
 
 from zmesh.base.public import exported_from
 from zmesh.errors import KeystoreError, ProtocolViolation
-from zmesh.security.crypto.certificates import decode_chain, encode_chain, is_genuine, prove
+from zmesh.security.crypto.certificates import decode_chain, encode_chain, is_ephemeral, is_genuine, prove
 from zmesh.security.crypto.keys import FileLock, StoredRecord, explained, is_there, load, save
 from zmesh.security.inventory_file import LOCK_TIMEOUT_S
 from zmesh.security.policy.history import PolicyHistory
 from zmesh.security.policy.signed import POLICY_HEADER, SignedPolicy, read_signed_policy
-from zmesh.security.protocol.amendments import Amendment, AmendmentKind, RoleChanges, amendment_in, is_amendment
+from zmesh.security.protocol.amendments import (
+    Amendment,
+    AmendmentKind,
+    NameRelease,
+    RoleChanges,
+    amendment_in,
+    is_amendment,
+    release_in,
+)
 from zmesh.security.protocol.chains import AUTHORITY_ROLE, CertificateRefused
 from zmesh.security.protocol.rulings import (
     DIGEST_MASK,
@@ -148,6 +156,10 @@ class Rulings:
     def __reduce__(self) -> tuple[type[Rulings], tuple[str, bytes, Path | None]]:
         return type(self), (self._mesh_id, self._authority_public, self._path)
 
+    def reopened(self) -> Rulings:
+        """Another object for the same file. What is stored through it is new to this one at the next ``refresh``."""
+        return Rulings(self._mesh_id, self._authority_public, self._path)
+
     # -- reading -------------------------------------------------------------------------------------------------------
 
     @property
@@ -191,11 +203,30 @@ class Rulings:
             return rulings if self.policy is None else (*rulings, self.policy.data)
 
     def objection(self, chain: CertifiedKeys) -> tuple[str, Ruling] | None:
-        """See ``RulingBook.objection``."""
+        """See ``RulingBook.objection``. The chain of a forgotten machine is refused too."""
         if not len(self._book):
             return None
         with self._lock:
-            return self._book.objection(chain)
+            found = self._book.objection(chain)
+        if found is not None:
+            return found
+        machine = 1 if "/" in chain.names[0] else 0
+        ruling = self.release_of(chain.names[machine], chain.public_keys[machine].holder, chain.issued_ms)
+        return None if ruling is None else (chain.names[machine], ruling)
+
+    def release_of(self, name: str, holder: bytes, issued_ms: int) -> Ruling | None:
+        """The ruling that has taken the name away from these keys, which were certified for it at ``issued_ms``."""
+        with self._lock:
+            ruling = self._book.in_force_for(NameRelease.of(name).subject, holder)
+        release = release_in(ruling) if ruling is not None and issued_ms < ruling.number else None
+        return ruling if release is not None and release.successor != holder else None
+
+    def is_forgotten(self, certificate: bytes) -> bool:
+        """Whether this chain is refused because its machine was forgotten, and not revoked."""
+        with suppress(CertificateRefused):
+            found = self.objection(prove(certificate, self._mesh_id, self._authority_public)[2])
+            return found is not None and release_in(found[1]) is not None
+        return False
 
     def evidence_against(self, certificate: bytes) -> tuple[bytes, ...]:
         """The ruling that makes this chain invalid. The owner of the chain gets no other ruling."""
@@ -203,8 +234,8 @@ class Rulings:
             chain = prove(certificate, self._mesh_id, self._authority_public)[2]
         except CertificateRefused:
             return ()
+        found = self.objection(chain)
         with self._lock:
-            found = self._book.objection(chain)
             return () if found is None else tuple(each.data for each in self._book if each.ruling is found[1])
 
     def in_force(self) -> list[Ruling]:
@@ -326,11 +357,11 @@ class Rulings:
         """Record that this machine is in contact with these members now, and so knows the rulings of the mesh.
 
         The certificates of their machines are stored, so that a stolen machine can be revoked by name while it is off.
-        Raises ``KeystoreError``.
+        Those of ephemeral machines are only in the inventory, which forgets them. Raises ``KeystoreError``.
         """
         if self._path is None:
             return
-        machines = dict(map(machine_certificate, certificates.items()))
+        machines = dict(machine_certificate(each) for each in certificates.items() if not is_ephemeral(each[1]))
         with self._lock:
             has_changed = not self._members.items() >= machines.items()
             self._members |= machines

@@ -142,8 +142,9 @@ class MeshActivity:
         reported = await asyncio.gather(*(self._losses_of(each, timeout_s) for each in records[:MAX_REPORTED]))
         if on_unreached is not None:
             off = await self._propagation.absent([each.node_id for each in records])
+            failed = [each for each in reported if isinstance(each, Unreached)]
             unreached = [
-                *(each for each in reported if isinstance(each, Unreached)),
+                *(each for each in failed if self._propagation.is_awaited(each.node_id)),
                 *(Unreached(each.node_id, "not_asked", TOO_MANY) for each in records[MAX_REPORTED:]),
                 *(Unreached(name, "off", "off or cut off") for name in off),
             ]

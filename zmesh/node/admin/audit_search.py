@@ -72,6 +72,7 @@ class AuditSearch:
             if not (node.is_client or node.has_left):
                 machines.setdefault(machine_of(node.node_id), node.node_id)
         found = await asyncio.gather(*(self._findings(name, query, timeout_s) for name in machines.values()))
+        found = [each for each in found if each.unreached is None or self._propagation.is_awaited(each.node_id)]
         seen: set[AuditEntry] = set()  # nodes of one machine may have names that do not show it
         for at, each in enumerate(found):
             found[at] = replace(each, entries=tuple(entry for entry in each.entries if entry not in seen))

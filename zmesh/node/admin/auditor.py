@@ -37,7 +37,7 @@ from zmesh.security.policy.dry_run import texts_of
 from zmesh.security.policy.enforcer import REFUSES, machine_of
 from zmesh.security.policy.rules import Act
 from zmesh.security.propagation import Reach, Unreached
-from zmesh.security.protocol.amendments import AmendmentKind, amendment_in, is_amendment
+from zmesh.security.protocol.amendments import AmendmentKind, amendment_in, is_amendment, release_in, without_mark
 from zmesh.security.protocol.rulings import Ruling, Standing
 
 logger = logging.getLogger("zmesh.audit")
@@ -330,9 +330,13 @@ class Auditor:
     def _record_amendment(self, ruling: Ruling) -> None:
         amendment = amendment_in(ruling)
         rule = f"ruling {ruling.number}"
-        if amendment is not None and amendment.kind is AmendmentKind.ROLES:
+        if (release := release_in(ruling)) is not None:
+            detail = "another machine has its name now" if release.successor else ""
+            event = AuditEvent.MEMBER_FORGOTTEN
+            self.record(event, ruling.by, release.name, outcome="allowed", rule=rule, detail=detail)
+        elif amendment is not None and amendment.kind is AmendmentKind.ROLES:
             name = ruling.name.partition("/")[0]
-            roles = " and ".join(amendment.roles) or "no role"
+            roles = " and ".join(without_mark(amendment.roles)) or "no role"
             self.record(AuditEvent.ROLES_CHANGED, ruling.by, name, outcome="allowed", rule=rule, detail=roles)
         elif amendment is not None:
             label = ruling.name.replace("/", " ")

@@ -23,10 +23,10 @@ from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskInventory, InventoryChanged, InventoryPage
 from zmesh.node.environment import NodeHome
-from zmesh.registry.control_events import ControlNotice, PeerNotice
+from zmesh.registry.control_events import ControlNotice, ExpelledNotice, PeerNotice
 from zmesh.registry.registry import Registry
 from zmesh.security.ca.administration import holders
-from zmesh.security.ca.inventory import FOUNDER, Inventory, InventoryListing, warnings_about
+from zmesh.security.ca.inventory import FOUNDER, Inventory, InventoryListing, Machine, warnings_about
 from zmesh.security.policy.enforcer import explain_refusal, machine_of
 from zmesh.security.policy.rules import Act
 from zmesh.security.propagation import Reach, Unreached
@@ -36,6 +36,8 @@ PER_NODE_S: Final = 0.25  # and this for each node, because the file grows with 
 SLACK_MS: Final = 60_000  # programs that end within this time of each other do not all write the file
 MAX_AT_THE_END: Final = 64  # in a larger mesh, a node that leaves stores nothing: enough others have seen it go
 CONTACT_S: Final = 600.0  # how often the contact with nodes that stay is stored
+DEPARTED_MS: Final = 600_000  # how long an ephemeral machine that has gone can be revoked by its name
+STALE_MS: Final = 86_400_000  # the same for a node that has just started, and may not have met it yet
 ANSWER_S: Final = 10.0  # for the pages that are fetched in the background
 MAX_PAGES: Final = 2048  # enough for the largest inventory
 MAX_ANSWERING: Final = 32  # requests that wait for the disk
@@ -58,6 +60,7 @@ class MeshInventory:
         self._certificates: dict[str, bytes] = {}  # by node that is up: the one that was recorded
         self._to_ask: set[str] = set()  # issuers whose entries have changed
         self._answering = 0
+        self._began_ms = plane.runtime.wall_ms()
         self._wakeup = plane.runtime.timers.wake_event()
         plane.dispatcher.register_control(AskInventory, self._handle_request)
         plane.dispatcher.register_control(
@@ -80,6 +83,7 @@ class MeshInventory:
             else each
             for each in listing.machines
         )
+        machines = tuple(each for each in machines if not _has_departed(each, inventory))
         met = {
             *inventory.own,
             *(
@@ -120,6 +124,8 @@ class MeshInventory:
 
     def control_notice(self, notice: ControlNotice) -> None:
         """Record a node that joins, leaves, or has a new certificate. Call this before the registry is updated."""
+        if isinstance(notice, ExpelledNotice):
+            self._registry.table.expel(notice.node_id)
         if not isinstance(notice, PeerNotice) or not notice.event.record.certificate:
             return
         record = notice.event.record
@@ -158,11 +164,19 @@ class MeshInventory:
         try:
             if (inventory := await in_thread(self._home.inventory)) is not None:
                 await in_thread(inventory.note_contacts, contacts, self._runtime.wall_ms(), slack_ms)
+                await self._prune(inventory)
         except KeystoreError as error:
             reason = f"'zmesh machines' will lack recent contacts: {error}"
             self._runtime.incidents.begin(IncidentKind.INVENTORY_NOT_STORED, source=own, reason=reason)
         else:
             self._runtime.incidents.end(IncidentKind.INVENTORY_NOT_STORED, source=own)
+
+    async def _prune(self, inventory: Inventory) -> None:
+        """Forget the ephemeral machines that have gone. This needs no ruling: one that returns is listed again."""
+        now_ms = self._runtime.wall_ms()
+        present = {machine_of(record.node_id) for record in self._registry.table.present_records()}
+        absence_ms = DEPARTED_MS if now_ms - self._began_ms >= DEPARTED_MS else STALE_MS
+        await in_thread(inventory.prune, present, now_ms - absence_ms, now_ms)
 
     async def leave(self) -> None:
         """Store the last contacts."""
@@ -278,6 +292,12 @@ class MeshInventory:
             self._answering -= 1
         if reply_to.closed is None:
             reply_to.append_control(answer)
+
+
+def _has_departed(machine: Machine, inventory: Inventory) -> bool:
+    """Whether an ephemeral machine has run, and is gone."""
+    is_absent = not (machine.is_there or machine.is_revoked or machine.name in inventory.own)
+    return machine.is_ephemeral and is_absent and machine.last_contact_ms > 0
 
 
 def _directory_of(record: NodeRecord) -> tuple[bool, str]:

@@ -21,6 +21,7 @@ from zmesh.messaging.protocol.frames import AskRulings, RulingsReport
 from zmesh.node.environment import ControlPlaneApi, NodeHome
 from zmesh.registry.registry import Registry
 from zmesh.security.ca.inventory import Machine
+from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.security.propagation import Reach, Unreached
 from zmesh.security.rulings_file import Rulings
@@ -91,8 +92,20 @@ class PropagationCheck:
             if verdict is None
         ]
         off = await self.absent([record.node_id for record in records], concerns)
-        unreached = [*filter(None, verdicts), *(Unreached(name, "off", OFF) for name in off)]
+        failed = [each for each in verdicts if each is not None and self.is_awaited(each.node_id)]
+        unreached = [*failed, *(Unreached(name, "off", OFF) for name in off)]
         return Reach(tuple(sorted(set(reached))), tuple(sorted(unreached, key=lambda each: each.node_id)))
+
+    def is_awaited(self, node_id: str) -> bool:
+        """Whether a command is incomplete without this node. An ephemeral machine is awaited only while it is heard."""
+        table = self._registry.table
+        is_absent = node_id in table.nodes and (table.is_gone(node_id) or table.is_suspected(node_id))
+        certificate = self._registry.certificate_of(node_id) or b""
+        if is_absent and is_ephemeral(certificate):
+            return False
+        with suppress(KeystoreError):
+            return not (is_absent and self._home.open_rulings().is_forgotten(certificate))
+        return True
 
     async def absent(self, nodes: Collection[str], concerns: Callable[[str], bool] = lambda machine: True) -> set[str]:
         """The machines and nodes that are off or cut off, if only these nodes are up."""
@@ -111,7 +124,7 @@ class PropagationCheck:
             if (inventory := await in_thread(self._home.inventory)) is not None:
                 listing = await in_thread(inventory.listing, now_ms, warns=False)
                 return [each for each in listing.expected(now_ms) if each.name not in inventory.own]
-        names = [each.node_id for each in self._registry.nodes() if not each.is_client]
+        names = [each.node_id for each in self._registry.nodes() if not (each.is_client or each.is_ephemeral)]
         return [Machine(name=machine_of(name)) for name in names if not self._revocation_of(name)]
 
     async def _lost(self, expected: list[Machine]) -> set[str]:

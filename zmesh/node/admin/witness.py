@@ -32,7 +32,7 @@ from zmesh.registry.registry import Registry
 from zmesh.security.auditing.log import AuditEvent, AuditFiles, LogEnd
 from zmesh.security.auditing.reset import LogReset, SignedLogReset, log_reset_of, read_log_reset
 from zmesh.security.auditing.verify import Checkpoint, countersign, read_checkpoint
-from zmesh.security.crypto.certificates import Verifier
+from zmesh.security.crypto.certificates import Verifier, is_ephemeral
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.security.policy.rules import Act, Actor
 from zmesh.security.propagation import Unreached
@@ -45,6 +45,8 @@ ANSWER_BYTES: Final = 15 * 1024  # less than ``INLINE_BYTES``, since it is one r
 MIN_INTERVAL_S: Final = 10.0  # between two signatures for one node, so that it cannot fill the logs of others
 MAX_SIGNED: Final = 6  # signatures that are remembered for one log
 MAX_LOGS: Final = 10_000  # logs with remembered signatures, some 5 KB each
+MAX_EPHEMERAL_LOGS: Final = 128  # of those, the logs of ephemeral machines, so that they displace no others
+EPHEMERAL: Final = "an ephemeral machine"  # the detail of an entry about such a log
 
 
 WriteEntry = Callable[..., None]  # ``Auditor.record``
@@ -93,7 +95,10 @@ class Witness:
         return sum(await asyncio.gather(*asked))
 
     def choose(self) -> list[str]:
-        """The nodes to ask: the same each time while they are up, and on other machines if there are any."""
+        """The nodes to ask: the same each time while they are up, and on other machines if there are any.
+
+        Ephemeral machines come last among those, because their signatures vanish with them.
+        """
         records = [record for record in self._registry.records_up() if record.has_policies and not record.client]
         machine = next((record.machine for record in records if record.node_id == self._runtime.node_id), "")
 
@@ -101,11 +106,11 @@ class Witness:
             return hashlib.blake2b(f"{self._runtime.node_id}\n{name}".encode(), digest_size=8).digest()
 
         chosen = sorted(
-            (record.machine == machine, rank(record.node_id), record.node_id)
+            (record.machine == machine, is_ephemeral(record.certificate), rank(record.node_id), record.node_id)
             for record in records
             if record.node_id != self._runtime.node_id
         )
-        return [name for _, _, name in chosen[:WITNESSES]]
+        return [name for *_, name in chosen[:WITNESSES]]
 
     async def _have_signed_by(self, node_id: str, end: LogEnd, signed_reset: SignedLogReset | None) -> bool:
         if signed_reset is not None:  # the witness may have been away
@@ -282,11 +287,15 @@ class Witness:
         now = self._runtime.clock()
         if now < self._signed_at.get(node_id, -MIN_INTERVAL_S) + MIN_INTERVAL_S:
             return []
+        self._signed_at = {name: at for name, at in self._signed_at.items() if now < at + MIN_INTERVAL_S}
         self._signed_at[node_id] = now
         identity = self._home.identity
         proof = countersign(identity, node_id, end, self._runtime.wall_ms())
-        signed.add(key, read_checkpoint(proof, identity.mesh_id, identity.authority_public), proof)
-        self._write_entry(AuditEvent.WITNESSED, node_id, f"entry {end.number}", key=key, proof=proof)
+        is_brief = is_ephemeral(self._registry.certificate_of(node_id))
+        checkpoint = read_checkpoint(proof, identity.mesh_id, identity.authority_public)
+        signed.add(key, checkpoint, proof, is_ephemeral=is_brief)
+        detail = EPHEMERAL if is_brief else ""
+        self._write_entry(AuditEvent.WITNESSED, node_id, f"entry {end.number}", key=key, proof=proof, detail=detail)
         return [proof]
 
     async def _load(self, files: AuditFiles) -> SignedLogs:
@@ -307,6 +316,7 @@ class SignedLogs:
     def __init__(self) -> None:
         self._logs: dict[tuple[str, str, str], list[tuple[Checkpoint, bytes]]] = {}  # by node, its key, and the log
         self._contradicted: dict[tuple[str, str, str], None] = {}
+        self._ephemeral: dict[tuple[str, str, str], None] = {}  # such logs, the one that was signed last at the end
         self.begun: dict[str, None] = {}  # logs that were started by an accepted reset
 
     def end(self, reset: LogReset) -> list[str]:
@@ -321,9 +331,16 @@ class SignedLogs:
         self._contradicted = {name: None for name in self._contradicted if name[0] not in nodes}
         return nodes
 
-    def add(self, key: str, checkpoint: Checkpoint, proof: bytes) -> None:
+    def add(self, key: str, checkpoint: Checkpoint, proof: bytes, *, is_ephemeral: bool = False) -> None:
         """Remember a signature. The older the signatures are, the larger are the gaps between those that are kept."""
         name = checkpoint.node, key, checkpoint.log
+        if is_ephemeral:
+            self._ephemeral.pop(name, None)
+            self._ephemeral[name] = None
+            if len(self._ephemeral) > MAX_EPHEMERAL_LOGS:
+                oldest = next(iter(self._ephemeral))
+                del self._ephemeral[oldest]
+                self._logs.pop(oldest, None)
         if name not in self._logs and len(self._logs) >= MAX_LOGS:
             self._logs.pop(next(iter(self._logs)))
         signed = self._logs.setdefault(name, [])
@@ -374,7 +391,8 @@ def _read_signed(files: AuditFiles, mesh_id: str, authority_public: bytes) -> Si
         for entry in chain(files.earlier_entries(), files.entries()):  # signatures outlast this machine's own log
             try:
                 if entry.event is AuditEvent.WITNESSED:
-                    signed.add(entry.key, read_checkpoint(entry.proof, mesh_id, authority_public), entry.proof)
+                    checkpoint = read_checkpoint(entry.proof, mesh_id, authority_public)
+                    signed.add(entry.key, checkpoint, entry.proof, is_ephemeral=entry.detail == EPHEMERAL)
                 elif entry.event is AuditEvent.ACCEPTED and entry.node:
                     signed.end(read_log_reset(entry.proof, mesh_id, authority_public).reset)
             except ProtocolViolation as violation:

@@ -75,11 +75,12 @@ from zmesh.security import (
 )
 from zmesh.security.ca.authority import seal_answer
 from zmesh.security.ca.inventory import is_withdrawn
-from zmesh.security.crypto.certificates import prove
+from zmesh.security.ca.name_reuse import NameReuse
+from zmesh.security.crypto.certificates import is_ephemeral, prove
 from zmesh.security.crypto.keys import holder_of, key_names
 from zmesh.security.keystore import StoredNode
 from zmesh.security.protocol.rulings import KeyNames, Standing
-from zmesh.security.rulings_file import Rulings
+from zmesh.security.rulings_file import Rulings, machine_certificate
 from zmesh.transport.interfaces import DIRECT, ControlAddress, NetworkPath
 from zmesh.transport.relay.thread import RelayThread, relayed_address, shown_address
 from zmesh.transport.zeromq import (
@@ -105,6 +106,9 @@ RETRY_WAITING_S: Final = 0.05  # between checks whether waiting requests can be 
 MAX_WAITING: Final = 256
 RENEW_INTERVAL_S: Final = 10.0  # for one member: each renewal waits for the disk, and blocks this thread
 SAME_ENROLMENT_S: Final = 15.0  # as long as a machine waits for its answer
+MAX_EPHEMERAL: Final = (
+    1024  # machines whose names are freed as soon as they leave; others wait until they are forgotten
+)
 MAX_RENEWED: Final = 4096
 
 
@@ -136,11 +140,15 @@ class HandshakeServer:
         rulings: Rulings,
         members: Callable[[], Mapping[str, Alive]],
         answer_question: Callable[[HandshakeRequest, Callable[[DialBack], None]], None] | None = None,
+        ended_in: Callable[[Contact], int] = lambda contact: 0,
     ) -> None:
         """``accept`` returns the answer to a request with a valid certificate, or None to be called again soon.
 
-        ``answer_question`` gets an accepted request that asks something, and a callback for the answer.
+        ``answer_question`` gets an accepted request that asks something, and a callback for the answer. ``ended_in``
+        returns the incarnation in which a node has left or died, or 0.
         """
+        self._ended_in = ended_in
+        self._ephemeral: dict[str, tuple[bytes, Contact]] = {}  # by machine: its keys, and the node that was met last
         self._answer_question = answer_question
         self._is_handling = False
         self._rulings = rulings
@@ -243,6 +251,8 @@ class HandshakeServer:
         if answer is None:
             self._wait(_WaitingRequest(routing_id, request, key, source))
         elif isinstance(answer, Welcome):
+            if is_ephemeral(request.certificate):
+                self._note_ephemeral(request)
             welcome = replace(answer, seen_at=source)
             if request.rulings:
                 welcome = replace(welcome, digest=self._rulings.digest, rulings=self._lacking(request.rulings))
@@ -290,10 +300,28 @@ class HandshakeServer:
             del self._enrolled[next(iter(self._enrolled))]
         if enrol not in self._enrolled:
             answer = authority.enrol(
-                request, self._now_ms(), self._is_taken, lambda label: self._is_withdrawn(label, authority)
+                request,
+                self._now_ms(),
+                self._is_taken,
+                lambda label: self._is_withdrawn(label, authority),
+                needs_name=enrol.needs_name,
+                names=NameReuse(authority, self._rulings, self._identity.node_id, self._has_departed),
             )
             self._enrolled[enrol] = now, answer
         return self._enrolled[enrol][1]
+
+    def _note_ephemeral(self, request: HandshakeRequest) -> None:
+        machine, certificate = machine_certificate((request.contact.node_id, request.certificate))
+        keys = prove(certificate, self._identity.mesh_id, self._identity.authority_public)[2]
+        self._ephemeral.pop(machine, None)
+        self._ephemeral[machine] = keys.public_keys[0].holder, request.contact
+        if len(self._ephemeral) > MAX_EPHEMERAL:
+            del self._ephemeral[next(iter(self._ephemeral))]
+
+    def _has_departed(self, name: str, holder: bytes) -> bool:
+        """Whether an ephemeral machine has run, and is gone. One that is still starting keeps its name."""
+        met, contact = self._ephemeral.get(name, (b"", None))
+        return contact is not None and met == holder and self._ended_in(contact) >= contact.incarnation
 
     def _is_revoked(self, keys: KeyNames) -> bool:
         ruling = self._rulings.ruling_on(keys)
@@ -307,9 +335,12 @@ class HandshakeServer:
 
         Another holder of the authority may have assigned it, and it may be offline.
         """
-        member = self._members().get(name)
-        certificate = self._rulings.members().get(name, b"") if member is None else member.certificate
+        member = next((each for each in self._members().values() if each.node_id.partition("/")[0] == name), None)
         try:
+            if member is None:
+                certificate = self._rulings.members().get(name, b"")
+            else:
+                _, certificate = machine_certificate((member.node_id, member.certificate))
             keys = prove(certificate, self._identity.mesh_id, self._identity.authority_public)[2]
         except CertificateRefused:
             return False
@@ -342,6 +373,7 @@ class HandshakeServer:
         if len(self._renewed_at) >= MAX_RENEWED:
             self._renewed_at.clear()
         self._renewed_at[verified.name] = time.monotonic()
+        self._ephemeral.pop(verified.name, None)  # it is starting again
         return SealedEnrolment(sealed, self._lacking(renew.rulings))
 
     def _reject(self, code: str, detail: str, source: str) -> Rejection:
@@ -820,6 +852,8 @@ def enrol(
     timeout_s: float,
     is_abandoned: Callable[[], bool] = lambda: False,
     spare: Sequence[str] = (),
+    *,
+    needs_name: bool = False,
 ) -> Enrolment:
     """Redeem an invitation. The result is verified, and ready for ``Keystore.save_enrolled``.
 
@@ -831,7 +865,7 @@ def enrol(
     authority's reason, or with the failure at each address.
 
     The ``spare`` addresses are asked if those are silent: a server in a cloud does not know its public address. They
-    may lead to other members, so a refusal there is not final.
+    may lead to other members, so a refusal there is not final. See ``Authority.enrol`` for ``needs_name``.
     """
     request = make_request(invitation, name, keys)
     question = Enrol(
@@ -841,6 +875,7 @@ def enrol(
         request.signing_public,
         request.proof,
         NO_RULINGS,
+        needs_name,
     )
     answer = _ask(invitation, keys, question, timeout_s, is_abandoned, spare)
     return replace(open_answer(invitation, keys, EnrolAnswer(answer.sealed), None), rulings=answer.rulings)

@@ -518,7 +518,8 @@ class MembershipDriver:
         self.heard_ms.pop(node_id, None)
         self.plane_state.loads.pop(node_id, None)
         self._listener.notify(ExpelledNotice(node_id, reason))
-        self._incidents.report(IncidentKind.REVOKED, source=node_id, reason=reason)
+        if not self.rulings.is_forgotten(node.certificate):  # which is routine, and no fault
+            self._incidents.report(IncidentKind.REVOKED, source=node_id, reason=reason)
 
     def leave(self) -> None:
         """Announce that this node leaves."""

@@ -33,6 +33,7 @@ class MemberRulings:
         self._own = own
         self._incidents = incidents
         self.revocation_of = verifier.revocation_of
+        self.is_forgotten = rulings.is_forgotten
         self.data = rulings.data
         self.role_changes = rulings.role_changes
         self._is_stored = True

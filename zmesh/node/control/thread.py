@@ -516,6 +516,7 @@ class ControlLoop:
             rulings,
             lambda: self.membership.view.members,
             self.dial_back.answer,
+            self.membership.machine.ended_in,
         )
         # Of the four ports, only connections to the control port show whether a node is alive.
         closed = (_ignore, self.membership.connection_closed, _ignore, _ignore)

@@ -104,6 +104,7 @@ class Enrol(Struct, array_like=True, frozen=True, tag=19):
     signing_public: Annotated[bytes, Meta(min_length=32, max_length=32)]
     proof: Annotated[bytes, Meta(min_length=32, max_length=32)]
     rulings: Unsigned = 0  # as in ``HandshakeRequest``
+    needs_name: bool = False  # if the name is taken, refuse instead of giving a numbered form of it
 
 
 class SealedEnrolment(Struct, array_like=True, frozen=True, tag=20):

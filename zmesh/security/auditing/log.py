@@ -71,6 +71,7 @@ class AuditEvent(enum.StrEnum):
     MEMBER_RETURNED = "member.returned"  # the node was heard again
     MEMBER_REVOKED = "member.revoked"
     MEMBER_REINSTATED = "member.reinstated"
+    MEMBER_FORGOTTEN = "member.forgotten"  # by ``zmesh forget``, or because another machine has got its name
     ROLES_CHANGED = "member.roles_changed"
     AUTHORITY_GIVEN = "authority.given"
     AUTHORITY_TAKEN = "authority.taken"

@@ -6,5 +6,7 @@ machines, in a node or in a command, and keeps its records in the key directory.
 
     authority.py       invitations and join strings, enrolment, and the issuing of certificates
     administration.py  signs rulings: revocations, roles, shares, withdrawn invitations, policies
-    inventory.py       lists every machine that was ever admitted, and the invitations
+    inventory.py       lists the machines that were admitted and not forgotten, and the invitations
+    name_reuse.py      gives the name of a forgotten machine to a new one, and cancels the old certificate
+    former_names.py    remembers which names forgotten ephemeral machines had
 """

@@ -16,16 +16,25 @@ from msgspec.structs import astuple, replace
 from zmesh.base.config import nearest
 from zmesh.base.public import exported_from
 from zmesh.errors import KeystoreError, ProtocolViolation, UsageError
-from zmesh.security.ca.authority import NODE_LIFE_MS, PREFIX, SHARE_LIFE_MS, Authority, check_roles, parse_join_string
+from zmesh.security.ca.authority import (
+    NODE_LIFE_MS,
+    PREFIX,
+    SHARE_LIFE_MS,
+    Authority,
+    check_roles,
+    parse_join_string,
+    with_mark,
+)
 from zmesh.security.ca.inventory import (
     Inventory,
     InvitationStatus,
+    is_revoked,
     named_roles,
     names_of,
     role_warnings,
     users_by_label,
 )
-from zmesh.security.crypto.certificates import VerifiedCertificate, prove, show_time
+from zmesh.security.crypto.certificates import VerifiedCertificate, is_ephemeral, prove, show_time
 from zmesh.security.crypto.keys import parse_fingerprint, show_fingerprint
 from zmesh.security.inventory_file import LABEL_DIGITS, InventoryRecords
 from zmesh.security.policy.dry_run import join_texts, split_text, texts_of
@@ -33,8 +42,8 @@ from zmesh.security.policy.parser import MAX_PROBLEMS, PolicyError, PolicyProble
 from zmesh.security.policy.rules import Policy
 from zmesh.security.policy.signed import PolicyOrder, sign_policy
 from zmesh.security.propagation import Reach
-from zmesh.security.protocol.amendments import Amendment, AmendmentKind, amendment_in
-from zmesh.security.protocol.chains import CertificateRefused
+from zmesh.security.protocol.amendments import Amendment, AmendmentKind, NameRelease, amendment_in, release_in
+from zmesh.security.protocol.chains import EPHEMERAL_MARK, NAME_PATTERN, CertificateRefused
 from zmesh.security.protocol.rulings import FINGERPRINT_BYTES, CertifiedKeys, KeyNames, Ruling, Standing
 from zmesh.security.rulings_file import Rulings, encode_ruling, signed_part
 
@@ -63,6 +72,8 @@ class Outcome(Struct, frozen=True):
     def concerns(self, machine: str) -> bool:
         """Whether the decision is incomplete until that machine has it."""
         first = self.rulings[0]
+        if (release := release_in(first)) is not None:
+            return machine != release.name
         amendment = amendment_in(self.rulings[0])
         if amendment is not None:
             return amendment.kind is AmendmentKind.ROLES or machine == self.withdrawn[0].by
@@ -70,6 +81,8 @@ class Outcome(Struct, frozen=True):
 
     def ignored(self) -> str:
         """What nodes of earlier versions do in place of following the decision; "" if they follow it."""
+        if release_in(self.rulings[0]) is not None:
+            return "still lists the machine, and accepts its certificate"
         amendment = amendment_in(self.rulings[0])
         if amendment is None:
             return ""
@@ -160,6 +173,67 @@ class Administration:
         """The revocations in force."""
         return revocations(self._rulings)
 
+    # -- forgetting machines -------------------------------------------------------------------------------------------
+
+    def forget(self, who: str, certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
+        """Forget a machine that is gone for good, by its name or fingerprint: cancel its certificate and free its name.
+
+        Unlike a revocation, this leaves its invitation open, so the machine can join again.
+        """
+        if "/" in who:
+            machine = who.partition("/")[0]
+            raise UsageError(f"{who} is a node, and only a whole machine can be forgotten: its machine is {machine}")
+        name = self._name_to_forget(who, certificates, now_ms)
+        if name in [own.partition("/")[0] for own in self._own]:
+            raise UsageError(f"{name} is this machine, and a machine cannot forget itself")
+        if name in [each.name for each in holders(self._rulings)]:
+            raise UsageError(f"{name} holds the authority: run `zmesh authority take {name}` first, or revoke it")
+        entries = [each for each in self._records(now_ms).machines if each.name == name]
+        if entries and all(is_revoked(each, self._rulings) for each in entries):
+            raise UsageError(
+                f"{name} is revoked, and stays listed as such: `zmesh invite --name {name}` frees its name"
+            )
+        latest_ms = max((each.issued_ms for each in entries), default=0)  # by another clock, which may be ahead
+        ruling = self.release_name(name, b"", max(now_ms, latest_ms + 1))
+        if self._inventory is not None:
+            with suppress(KeystoreError):  # the ruling decides, and a running node tries again
+                self._inventory.prune((), 0, now_ms)
+        return Outcome((ruling,), warnings=self._warnings_about_name(name))
+
+    def _name_to_forget(self, who: str, certificates: Mapping[str, bytes], now_ms: int) -> str:
+        known = {*self._authority.names(), *(each.name for each in self._records(now_ms).machines)}
+        if who in known or (NAME_PATTERN.fullmatch(who) and self._authority.was_ephemeral(who)):
+            return who
+        name, _ = self._find(who, self._read(certificates), now_ms)
+        if not name:
+            raise UnknownNode(f"no machine with the key {who} is known here: 'zmesh machines' lists them")
+        return name
+
+    def release_name(self, name: str, successor: bytes, now_ms: int) -> Ruling:
+        """Cancel the certificates that were issued for a name so far, except those for the keys ``successor``."""
+        release = NameRelease.of(name, successor)
+        ruling = Ruling(
+            mesh_id=self._authority.mesh_id,
+            subject=release.subject,
+            number=max(now_ms, self._rulings.next_number(release.subject)),
+            standing=Standing.MEMBER,
+            name=f"{name}/released",
+            by=self._own[0] if self._own else "",
+            at_ms=now_ms,
+            until_ms=now_ms + NODE_LIFE_MS,  # earlier than that of revocations, so a full book drops releases first
+            certificate=msgspec.msgpack.encode(release),
+        )
+        return self._sign(ruling)
+
+    def _warnings_about_name(self, name: str) -> tuple[str, ...]:
+        signed = self._rulings.policy
+        texts = [text for text in texts_of(signed.order) if text] if signed is not None else []
+        with suppress(PolicyError):  # it is of a later version
+            parties = [party for text in texts for party in read_policy(text, is_signed=True).parties.values()]
+            if any(name in party.nodes for party in parties):
+                return (f"the policy names {name}, so the next machine that joins under that name gets its rights",)
+        return ()
+
     # -- invitations ---------------------------------------------------------------------------------------------------
 
     def withdraw(self, which: str, now_ms: int) -> Outcome:
@@ -230,7 +304,10 @@ class Administration:
             for each in self._invitations(records, now_ms)
             if each.is_open and each.id in used and set(each.roles) != set(roles)
         ]
-        ruling = self._amend(Amendment(AmendmentKind.ROLES, keys, tuple(roles)), f"{name}/roles", now_ms)
+        # An issuer of an earlier version copies these roles into the next certificate, which must keep the mark.
+        is_marked = any(entry.holder == keys and is_ephemeral(entry.certificate) for entry in records.machines)
+        stored = with_mark(roles) if is_marked else tuple(roles)
+        ruling = self._amend(Amendment(AmendmentKind.ROLES, keys, stored), f"{name}/roles", now_ms)
         return Outcome((ruling,), warnings=(*role_warnings(roles, named_roles(self._rulings)), *warnings))
 
     def _amend(self, amendment: Amendment, name: str, now_ms: int) -> Ruling:
@@ -253,6 +330,8 @@ class Administration:
         if name in self._own:
             raise UsageError(f"{name} is this machine, which has the founding key: it needs no share")
         verified = member.verified
+        if EPHEMERAL_MARK in verified.roles:
+            raise UsageError(f"{name} is an ephemeral machine: give the authority to a machine that stays")
         roles = self._rulings.role_changes().given.get(member.machine.holder)
         certificate = self._authority.give_share(
             name, verified.curve_public, verified.signing_public, now_ms, verified.roles if roles is None else roles
@@ -334,7 +413,7 @@ class Administration:
         """
         text = split_text(text)[0]  # earlier versions show the observed policy as a part of the file
         if text:
-            self._check_nodes(read_policy(text), present)
+            self._check_nodes(read_policy(text), present, now_ms)
         known = self._rulings.policy
         number = known.order.number + 1 if known is not None else 1
         if not is_observed:
@@ -348,14 +427,15 @@ class Administration:
         order = PolicyOrder(self._authority.mesh_id, number, text, is_observed and bool(text), by, now_ms)
         return self._sign_policy(order)
 
-    def _check_nodes(self, policy: Policy, present: Collection[str]) -> None:
+    def _check_nodes(self, policy: Policy, present: Collection[str], now_ms: int) -> None:
         """Raise ``PolicyError`` if the policy names a machine that never joined.
 
         Machines choose their names when they join, so another one could take that name to get its rights.
         """
+        self._check_no_ephemeral(policy, now_ms)
         if self._authority.share is not None:
             return  # it does not know all machines that other holders have admitted
-        known = self._authority.names() | self._rulings.members().keys() | set(present)
+        known = self._authority.names() | self._read({}).keys() | set(present)
         unknown = [(party, node) for party in policy.parties.values() for node in party.nodes if node not in known]
         problems = [
             PolicyProblem(
@@ -367,6 +447,21 @@ class Administration:
         ]
         if problems:
             raise PolicyError("policy.toml", problems)
+
+    def _check_no_ephemeral(self, policy: Policy, now_ms: int) -> None:
+        ephemeral = {each.name for each in self._records(now_ms).machines if is_ephemeral(each.certificate)}
+        problems = [
+            PolicyProblem(
+                party.line,
+                f"[{party.name}] names the ephemeral machine {node!r}, whose name any machine can take after it has "
+                "gone: name a role instead",
+            )
+            for party in policy.parties.values()
+            for node in party.nodes
+            if node in ephemeral
+        ]
+        if problems:
+            raise PolicyError("policy.toml", problems[:MAX_PROBLEMS])
 
     def _sign_policy(self, order: PolicyOrder) -> PolicyOrder:
         self._store(sign_policy(order, self._authority.sign_ruling))
@@ -412,7 +507,8 @@ class Administration:
                 _, verified, chain = prove(data, self._authority.mesh_id, self._authority.public)
             except CertificateRefused:
                 continue
-            found[name] = _Member(verified, chain)
+            if not self._rulings.is_forgotten(data):
+                found[name] = _Member(verified, chain)
         return found
 
     def _find(self, who: str, members: Mapping[str, _Member], now_ms: int) -> tuple[str, bytes]:

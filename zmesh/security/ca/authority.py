@@ -14,7 +14,7 @@ import hmac
 import logging
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from itertools import chain, count
@@ -31,11 +31,13 @@ from nacl.signing import SigningKey
 from zmesh.base.public import exported_from
 from zmesh.errors import InvitationError, KeystoreError, UsageError
 from zmesh.security.auditing.log import AuditEntry, AuditEvent, acting_user, note_at_once
+from zmesh.security.ca.former_names import EPHEMERAL_LIFE_MS, FormerNames
 from zmesh.security.crypto.certificates import (
     VerifiedCertificate,
     check_key,
     decode_chain,
     encode_chain,
+    is_ephemeral,
     prove,
     show_time,
     sign,
@@ -68,9 +70,11 @@ from zmesh.security.inventory_file import (
     combined,
     label_of,
 )
+from zmesh.security.protocol.amendments import without_mark
 from zmesh.security.protocol.chains import (
     AUTHORITY,
     AUTHORITY_ROLE,
+    EPHEMERAL_MARK,
     KEY_BYTES,
     MAX_ROLE_LENGTH,
     MAX_ROLES,
@@ -334,7 +338,9 @@ class IssuedInvitation(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unk
     secret: bytes
     expires_ms: int
     used_by: bytes = b""  # the holder that redeemed it last
-    roles: tuple[str, ...] = ()  # for that holder's certificate
+    roles: tuple[
+        str, ...
+    ] = ()  # for that holder's certificate, with ``EPHEMERAL_MARK`` if it admits ephemeral machines
     further: int = 0
 
     def entry(self, invitation_id: bytes) -> InvitationEntry:
@@ -394,7 +400,7 @@ class AuthorityRecords(StoredRecord, dict=True):
     def forget_invitations(self, now_ms: int) -> None:
         """Drop invitations that expired long ago, so that the file stays small.
 
-        Names are never dropped. Otherwise a clock that is years ahead for an hour would free them all.
+        Names do not expire. Otherwise a clock that is years ahead for an hour would free them all.
         """
         self.invitations = {k: v for k, v in self.invitations.items() if v.expires_ms + REMEMBER_MS > now_ms}
 
@@ -411,6 +417,7 @@ class AuthorityStore:
         self._lock_path = directory / "ledger.lock"
         self._lock_timeout_s = lock_timeout_s
         self.inventory = InventoryFile(directory.parent)
+        self.former_names = FormerNames(directory)
 
     def read(self) -> AuthorityRecords:
         """The records as they are now. Raises ``KeystoreError``."""
@@ -443,6 +450,15 @@ class AuthorityStore:
         except KeystoreError as error:  # ``revoke`` then withdraws every invitation with unknown users
             logger.error("a certificate or an invitation is missing in the inventory: %s", error)
 
+    def forget(self, machines: Collection[MachineEntry], now_ms: int) -> None:
+        """Free the names of forgotten machines. Raises ``KeystoreError``."""
+        with self.transaction(now_ms) as records:
+            if names := [each.name for each in machines if is_ephemeral(each.certificate)]:
+                self.former_names.add(names, now_ms)
+            for each in machines:
+                if records.certificates.get(each.name, FREED).holder == each.holder:
+                    del records.certificates[each.name]
+
     def stamp(self) -> tuple[int, int]:
         """A value that changes with the records."""
         with suppress(OSError):
@@ -470,8 +486,10 @@ class _Issued(Struct, frozen=True):
             if invitation_id not in self.used_by:
                 until = show_time(invitation.expires_ms)
                 machines = f"{invitation.further + 1} machines" if invitation.further else "one machine"
-                roles = f" with the role {' and '.join(invitation.roles)}" if invitation.roles else ""
-                detail = f"for {machines}{roles}, until {until}"
+                given = without_mark(invitation.roles)
+                roles = f" with the role {' and '.join(given)}" if given else ""
+                ephemeral = ", ephemeral" if EPHEMERAL_MARK in invitation.roles else ""
+                detail = f"for {machines}{roles}{ephemeral}, until {until}"
                 freed = ", ".join(sorted(self.names - records.certified().keys()))
                 detail += f"; other keys may have the name {freed}" if freed else ""
                 yield _act(AuditEvent.INVITATION_MADE, now_ms, acting_user(), label, detail=detail)
@@ -499,6 +517,9 @@ SHARE_LIFE_MS = 5 * NODE_LIFE_MS  # how long the mesh works without the founding
 MAX_INVITATIONS = 1000  # stored at a time
 MAX_VALID_MS = 30 * DAY_MS  # of an invitation, since anyone who finds it can join
 MAX_MACHINES = 1000  # for one invitation
+# An autoscaler needs one join string for every machine that it ever starts.
+MAX_EPHEMERAL_VALID_MS = 365 * DAY_MS
+MAX_EPHEMERAL_MACHINES = 1_000_000
 MAX_NAMES_TRIED = 1000
 GROUP_ID_BYTES = 16
 MAX_NAME_LENGTH = 63
@@ -507,6 +528,17 @@ _AGAIN = "make a new one with `zmesh invite`"
 
 class NameTaken(KeystoreError):
     """The name belongs to another machine."""
+
+
+class NameRules:
+    """What the node that enrols a machine knows about names, beyond the ledger. This base class knows nothing."""
+
+    def is_vacant(self, name: str, holder: bytes) -> bool:
+        """Whether the machine that has this name in the ledger, with these keys, has lost its claim to it."""
+        return False
+
+    def assign(self, name: str, holder: bytes, now_ms: int) -> None:
+        """Called before the name is certified for these keys. Raises ``KeystoreError`` to prevent that."""
 
 
 class Share(HoldsSecrets, Struct, frozen=True):
@@ -575,7 +607,9 @@ class Authority(HoldsSecrets):
         """
         name = verified.name
         holder = holder_of(verified.curve_public, verified.signing_public)
-        roles = tuple(role for role in (verified.roles if roles is None else roles) if role != AUTHORITY_ROLE)
+        roles = without_mark(role for role in (verified.roles if roles is None else roles) if role != AUTHORITY_ROLE)
+        if EPHEMERAL_MARK in verified.roles:
+            roles = (*roles, EPHEMERAL_MARK)
         with self._store.transaction(now_ms) as records:
             if not records.may_have(name, holder) and not is_revoked(records.certificates[name].holder):
                 raise NameTaken(f"the name {name!r} belongs to another machine of the mesh")
@@ -598,6 +632,11 @@ class Authority(HoldsSecrets):
     def inventory_records(self) -> InventoryRecords:
         """The entries that this machine has stored in its inventory."""
         return self._store.inventory.read()
+
+    def was_ephemeral(self, name: str, holder: bytes = b"") -> bool:
+        """Whether an ephemeral machine with other keys than these may still have a valid certificate for the name."""
+        listed = (each for each in self.inventory_records().machines if each.name == name and each.holder != holder)
+        return any(is_ephemeral(each.certificate) for each in listed) or self._store.former_names.may_contain(name)
 
     def end_invitation(self, label: str, now_ms: int) -> None:
         """Let an invitation of this machine expire now, so that its nodes of earlier versions refuse it too."""
@@ -636,17 +675,22 @@ class Authority(HoldsSecrets):
         free_name: str | None = None,
         roles: Sequence[str] = (),
         machines: int = 1,
+        ephemeral: bool = False,
     ) -> str:
         """Create a join string, with which ``machines`` new machines can join within ``valid_ms``. Keep it secret.
 
         ``addresses`` ("tcp://HOST:PORT", at most 16, best first) are those of this machine's nodes. ``free_name`` is
         the name of a machine that has lost its keys: the next one that joins may have it. The new machines get
-        ``roles``; a policy says what each role may do. Raises ``UsageError``.
+        ``roles``; a policy says what each role may do. ``ephemeral`` machines never vote, and are forgotten after they
+        have gone. Raises ``UsageError``.
         """
-        _check_validity_and_addresses(valid_ms, addresses)
+        _check_validity_and_addresses(valid_ms, MAX_EPHEMERAL_VALID_MS if ephemeral else MAX_VALID_MS, addresses)
         check_roles(roles)
-        if not 1 <= machines <= MAX_MACHINES:
-            raise UsageError(f"an invitation is for 1 to {MAX_MACHINES} machines, not {machines}")
+        if ephemeral:
+            roles = with_mark(roles)
+        max_machines = MAX_EPHEMERAL_MACHINES if ephemeral else MAX_MACHINES
+        if not 1 <= machines <= max_machines:
+            raise UsageError(f"an invitation is for 1 to {max_machines} machines, not {machines}")
         invitation = Invitation(
             addresses=tuple(addresses),
             gate_public=curve_public_of(self._mesh.gate_secret),
@@ -681,6 +725,9 @@ class Authority(HoldsSecrets):
         now_ms: int,
         is_taken: Callable[[str, bytes], bool] = lambda name, holder: False,
         is_withdrawn: Callable[[str], bool] = lambda label: False,
+        *,
+        needs_name: bool = False,
+        names: NameRules | None = None,
     ) -> EnrolAnswer:
         """Redeem an invitation, and return the answer for the joining machine. Raises ``InvitationError``.
 
@@ -688,8 +735,12 @@ class Authority(HoldsSecrets):
         the answer was lost. The caller must check that the connection was authenticated with ``request.curve_public``.
         ``is_taken(name, holder)`` returns whether the name was certified elsewhere, for other keys, and
         ``is_withdrawn(label)`` whether rulings forbid the invitation.
+
+        If another machine has the requested name, the new one gets a numbered form of it. With ``needs_name`` it is
+        refused instead, unless it is ephemeral, and the invitation stays unused.
         """
         holder = _check_request(request)
+        names = names or NameRules()
         with self._store.transaction(now_ms) as records:
             invitation = records.invitations.get(request.invitation_id)
             if invitation is None:
@@ -703,7 +754,14 @@ class Authority(HoldsSecrets):
             if invitation.used_by not in (b"", holder):
                 invitation.further -= 1
             invitation.used_by = holder
-            name = _free_name(records, request.name, holder, is_taken)
+            name = _free_name(records, request.name, holder, is_taken, names)
+            if name != request.name and needs_name and EPHEMERAL_MARK not in invitation.roles:
+                raise InvitationError(
+                    f"another machine of the mesh is called {request.name!r}: choose another name with --name, or "
+                    f"leave that option out. If that machine is gone, run `zmesh forget {request.name}` on a machine "
+                    "that holds the authority. The join string is still valid"
+                )
+            names.assign(name, holder, now_ms)
             certificate = self._sign(
                 records,
                 name,
@@ -742,7 +800,7 @@ class Authority(HoldsSecrets):
     ) -> bytes:
         above = decode_chain(self.share.certificate) if self.share is not None else []
         not_before_ms = now_ms
-        not_after_ms = now_ms + life_ms
+        not_after_ms = now_ms + (EPHEMERAL_LIFE_MS if EPHEMERAL_MARK in roles else life_ms)
         if above:
             given = above[0].certificate
             not_before_ms = max(now_ms, given.not_before_ms)
@@ -779,9 +837,9 @@ def _check_name(name: str) -> None:
         raise KeystoreError(f"the mesh authority cannot certify the name {name!r}: use letters, digits, '.', '_', '-'")
 
 
-def _check_validity_and_addresses(valid_ms: int, addresses: Sequence[str]) -> None:
-    if not 0 < valid_ms <= MAX_VALID_MS:
-        raise UsageError(f"an invitation must be valid for some time, and for {MAX_VALID_MS // DAY_MS} days at most")
+def _check_validity_and_addresses(valid_ms: int, max_valid_ms: int, addresses: Sequence[str]) -> None:
+    if not 0 < valid_ms <= max_valid_ms:
+        raise UsageError(f"an invitation must be valid for some time, and for {max_valid_ms // DAY_MS} days at most")
     if not 1 <= len(addresses) <= MAX_ADDRESSES:
         raise UsageError(
             f"an invitation needs 1 to {MAX_ADDRESSES} addresses at which this machine can be reached, "
@@ -799,6 +857,13 @@ def check_roles(roles: Sequence[str]) -> None:
             raise UsageError(f"the role {role!r} is given with 'zmesh authority', to a machine that has joined")
         if not NAME_PATTERN.fullmatch(role) or len(role) > MAX_ROLE_LENGTH:
             raise UsageError(f"{role!r} cannot be a role: use letters, digits, '.', '_', '-', such as guest")
+
+
+def with_mark(roles: Sequence[str]) -> tuple[str, ...]:
+    """The roles for the certificate of an ephemeral machine. Raises ``UsageError``."""
+    if len(roles) >= MAX_ROLES:
+        raise UsageError(f"an ephemeral machine has at most {MAX_ROLES - 1} roles")
+    return (*roles, EPHEMERAL_MARK)
 
 
 def _check_request(request: EnrolRequest) -> bytes:
@@ -830,8 +895,13 @@ def check_unexpired(invitation: IssuedInvitation, now_ms: int) -> None:
         raise InvitationError(f"the invitation expired {show_span(now_ms - invitation.expires_ms)} ago: {_AGAIN}")
 
 
-def _free_name(records: AuthorityRecords, wanted: str, holder: bytes, is_taken: Callable[[str, bytes], bool]) -> str:
+def _free_name(
+    records: AuthorityRecords, wanted: str, holder: bytes, is_taken: Callable[[str, bytes], bool], names: NameRules
+) -> str:
     for name in numbered(wanted):
-        if records.certificates.get(name) == FREED or (records.may_have(name, holder) and not is_taken(name, holder)):
+        if records.certificates.get(name) == FREED:
+            return name
+        is_free = records.may_have(name, holder) or names.is_vacant(name, records.certificates[name].holder)
+        if is_free and not is_taken(name, holder):
             return name
     raise InvitationError(f"the name {wanted!r} and every numbered form of it are taken: choose another with --name")

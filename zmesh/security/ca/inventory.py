@@ -1,4 +1,4 @@
-"""The inventory: every machine that was ever admitted, and the invitations, as far as one machine knows them.
+"""The inventory: the machines that were admitted and not forgotten, and the invitations, as one machine knows them.
 
 It combines the file of the inventory with the authority's ledger, the certificates of known members, and the rulings.
 So a directory of an earlier version, which lacks that file, shows what it has.
@@ -6,7 +6,7 @@ So a directory of an earlier version, which lacks that file, shows what it has.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
@@ -20,14 +20,14 @@ from zmesh.base.config import nearest
 from zmesh.base.public import exported_from
 from zmesh.errors import KeystoreError, ProtocolViolation
 from zmesh.security.ca.authority import Authority, AuthorityStore
-from zmesh.security.crypto.certificates import is_genuine, prove
+from zmesh.security.crypto.certificates import is_ephemeral, is_genuine, prove
 from zmesh.security.crypto.keys import show_fingerprint
 from zmesh.security.inventory_file import InventoryFile, InventoryRecords, InvitationEntry, MachineEntry, combined
 from zmesh.security.policy.dry_run import texts_of
 from zmesh.security.policy.parser import PolicyError, read_policy
 from zmesh.security.propagation import Reach, Unreached, some_of
-from zmesh.security.protocol.amendments import RoleChanges
-from zmesh.security.protocol.chains import AUTHORITY_ROLE, CertificateRefused
+from zmesh.security.protocol.amendments import RoleChanges, without_mark
+from zmesh.security.protocol.chains import AUTHORITY_ROLE, EPHEMERAL_MARK, CertificateRefused
 from zmesh.security.protocol.rulings import FINGERPRINT_BYTES, KeyNames, Standing
 from zmesh.security.rulings_file import Rulings, machine_certificate, signer_of
 
@@ -35,6 +35,7 @@ from zmesh.security.rulings_file import Rulings, machine_certificate, signer_of
 CONTEXT: Final = b"zmesh inventory 1\0"
 FOUNDER: Final = "the machine that founded the mesh"  # no ruling names it until it has given a share
 PAGE_BYTES: Final = 12_000  # with a signature and a certificate, a page is one record
+MAX_DEPARTED: Final = 128  # ephemeral machines that have gone, and are remembered so that they can be revoked by name
 
 
 @exported_from("zmesh.security")
@@ -55,6 +56,7 @@ class Machine(Struct, frozen=True, kw_only=True):
     has_authority: bool = False  # it can invite and revoke
     home: str = ""  # the holder of the authority of which this is only a further name, if any
     warnings: tuple[str, ...] = ()  # about roles that the policy does not name
+    is_ephemeral: bool = False  # it never votes, and is forgotten after it has gone
 
 
 @exported_from("zmesh.security")
@@ -71,6 +73,7 @@ class InvitationStatus(Struct, frozen=True, kw_only=True):
     has_unknown_users: bool  # further machines may have: earlier versions remember only the last one
     is_withdrawn: bool  # by a command, by revoking a machine that knew it, or with the share of its maker
     is_open: bool  # a machine can join with it now
+    is_ephemeral: bool = False  # it admits ephemeral machines, which ``used_by`` names only until they are forgotten
 
 
 @exported_from("zmesh.security")
@@ -82,8 +85,10 @@ class InventoryListing(Struct, frozen=True):
     reach: Reach = Reach()  # the other holders of the authority that were asked: each knows whom it has admitted
 
     def expected(self, now_ms: int) -> list[Machine]:
-        """The machines that can take part: they are not revoked, and their certificates have not expired."""
-        return [each for each in self.machines if not each.is_revoked and not 0 < each.expires_ms < now_ms]
+        """The machines that are expected to return if they are off: not revoked, expired or ephemeral."""
+        return [
+            each for each in self.machines if not (each.is_revoked or each.is_ephemeral or 0 < each.expires_ms < now_ms)
+        ]
 
 
 class _SignedPage(Struct, frozen=True, array_like=True):
@@ -108,6 +113,7 @@ class Inventory:
         self._read_own = own
         self._file = InventoryFile(directory)
         self._ledger = AuthorityStore(directory / "authority")
+        self._has_ledger = (directory / "authority").is_dir()
         self._is_founding = is_founding
 
     @cached_property
@@ -123,7 +129,16 @@ class Inventory:
         return {each.name for each in rulings if each.name} - holders - set(self.own if self._is_founding else ())
 
     def _records(self, now_ms: int) -> InventoryRecords:
-        """All that this machine knows."""
+        """All that this machine knows, without the machines that a ruling has forgotten."""
+        records = self._all_records(now_ms)
+        return replace(records, machines=tuple(each for each in records.machines if not self._is_released(each)))
+
+    def _is_released(self, entry: MachineEntry) -> bool:
+        """A revoked machine stays listed, because its entry keeps the invitations that it has used withdrawn."""
+        is_released = self.rulings.release_of(entry.name, entry.holder, entry.issued_ms) is not None
+        return is_released and not is_revoked(entry, self.rulings)
+
+    def _all_records(self, now_ms: int) -> InventoryRecords:
         first = next(iter(self.own), "")
         issued = self._ledger.read().entries()
         invitations = tuple(replace(each, by=first) for each in issued.invitations)
@@ -142,6 +157,31 @@ class Inventory:
             for entry in self._entries_of({name: certificate})
         ]
         self._file.add(InventoryRecords(tuple(entries)), now_ms, slack_ms)
+
+    def prune(self, present: Container[str], gone_before_ms: int, now_ms: int) -> None:
+        """Delete the entries of forgotten machines, and free their names.
+
+        An ephemeral machine is forgotten if it is not ``present``, and its last sign of life was before
+        ``gone_before_ms``, or ``MAX_DEPARTED`` others have gone after it.
+        """
+        entries = self._file.read().machines
+        absent = [
+            each
+            for each in entries
+            if is_ephemeral(each.certificate) and each.name not in present and each.name not in self.own
+            if not is_revoked(each, self.rulings)
+        ]
+        departed = sorted((each for each in absent if each.contact_ms), key=lambda each: each.contact_ms)
+        forgotten = [
+            *filter(self._is_released, entries),
+            *departed[:-MAX_DEPARTED],
+            *(each for each in absent if max(each.contact_ms, each.issued_ms) < gone_before_ms),
+        ]
+        if not forgotten:
+            return
+        if self._has_ledger:  # first, because only the inventory knows which machines are ephemeral
+            self._ledger.forget(forgotten, now_ms)
+        self._file.remove({(each.name, each.holder) for each in forgotten})
 
     def _entries_of(self, certificates: Mapping[str, bytes]) -> Iterator[MachineEntry]:
         for member in certificates.items():
@@ -223,6 +263,7 @@ class Inventory:
             is_revoked=is_revoked,
             has_authority=standing is Standing.AUTHORITY or (self._is_founding and entry.name in self.own),
             home=entry.home,
+            is_ephemeral=is_ephemeral(entry.certificate),
         )
 
     def _only_revoked(self, records: InventoryRecords, machines: list[Machine]) -> Iterator[Machine]:
@@ -244,12 +285,13 @@ class Inventory:
             by=entry.by,
             made_ms=entry.made_ms,
             expires_ms=entry.expires_ms,
-            roles=entry.roles,
+            roles=without_mark(entry.roles),
             left=entry.left,
             used_by=tuple(each.name for each in users),
             has_unknown_users=len(users) < entry.machines - entry.left if entry.machines else entry.is_used,
             is_withdrawn=is_withdrawn,
             is_open=not is_withdrawn and entry.left > 0 and now_ms <= entry.expires_ms,
+            is_ephemeral=EPHEMERAL_MARK in entry.roles,
         )
 
     # -- for other machines --------------------------------------------------------------------------------------------

@@ -27,6 +27,7 @@ from zmesh.security.crypto.keys import (
     show_fingerprint,
     z85_encode,
 )
+from zmesh.security.protocol.amendments import release_in
 from zmesh.security.protocol.chains import (
     EPHEMERAL_MARK,
     Certificate,
@@ -209,6 +210,12 @@ def why_revoked(name: str, revoked: str, ruling: Ruling) -> str:
     """Explain to the user why a ruling makes this certificate invalid."""
     when = show_time(ruling.at_ms)
     by = f" on {ruling.by}" if ruling.by else ""
+    if (release := release_in(ruling)) is not None:
+        what = "another machine has its name now" if release.successor else "its certificate is no longer valid"
+        return (
+            f"the machine {revoked} was forgotten, and {what} ({when}{by}): to join again, restart it with "
+            "`zmesh-node --join STRING`"
+        )
     if ruling.standing is not Standing.REVOKED:
         return (
             f"{name} was let in by {revoked}, whose share in the mesh authority was taken back ({when}{by}): "
@@ -298,20 +305,21 @@ def prove(
         names=tuple(certificate.name for certificate in certificates),
         public_keys=public_keys,
         is_by_share=len(certificates) > 1 and "/" not in certificates[-2].name,
+        issued_ms=certificates[1 if "/" in leaf.name else 0].not_before_ms,
     )
     return leaf, verified, keys
 
 
 @lru_cache(maxsize=MAX_REMEMBERED)
-def is_ephemeral(chain: bytes) -> bool:
+def is_ephemeral(chain: bytes | None) -> bool:
     """Whether a verified chain belongs to an ephemeral machine, or to one of its nodes.
 
     The authority signs the mark into the machine's certificate, which is part of every chain of that machine. So the
     machine cannot remove it.
     """
     try:
-        return any(EPHEMERAL_MARK in link.certificate.roles for link in decode_chain(chain))
-    except CertificateRefused:  # a simulated node has no certificate
+        return any(EPHEMERAL_MARK in link.certificate.roles for link in decode_chain(chain or b""))
+    except CertificateRefused:  # an unknown node has no certificate, and neither has a simulated one
         return False
 
 

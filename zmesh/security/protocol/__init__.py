@@ -7,5 +7,5 @@ callers, so that the rules can be tested and simulated without keys.
 
     chains.py      certificates, and the rules for chains of them
     rulings.py     rulings, and ``RulingBook``, which decides which ones are in force
-    amendments.py  rulings that change a machine's roles, or withdraw an invitation
+    amendments.py  rulings that change a machine's roles, withdraw an invitation, or release a name
 """

@@ -1,20 +1,21 @@
-"""Amendments: rulings that change a machine's roles, or withdraw an invitation (docs/spec/04-trust.md, section 8).
+"""Amendments: rulings that change a machine's roles, withdraw an invitation, or release a name.
 
 An amendment has the form of a ruling that reinstates keys which nobody has. So nodes of earlier versions store it and
-pass it on, and their digests stay equal to those of the others, although it means nothing to them.
+pass it on, and their digests stay equal to those of the others, although it means nothing to them
+(docs/spec/04-trust.md, section 8).
 """
 
 from __future__ import annotations
 
 import enum
 import hashlib
-from collections.abc import Mapping
-from typing import Annotated
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta, Struct
 
-from zmesh.security.protocol.chains import AUTHORITY_ROLE, MAX_ROLE_LENGTH, MAX_ROLES
+from zmesh.security.protocol.chains import AUTHORITY_ROLE, EPHEMERAL_MARK, MAX_ROLE_LENGTH, MAX_ROLES
 from zmesh.security.protocol.rulings import Ruling, Standing
 
 
@@ -40,10 +41,36 @@ class Amendment(Struct, frozen=True, array_like=True):
     @property
     def subject(self) -> bytes:
         """The subject of its ruling. Later amendments about the same thing have the same one."""
-        return hashlib.blake2b(b"zmesh amendment 1\0%s\0%s" % (self.kind.encode(), self.about), digest_size=32).digest()
+        return _subject_of(self.kind, self.about)
+
+
+class NameRelease(Struct, frozen=True, array_like=True):
+    """The content of a ruling that takes a name away from the machines that have had it.
+
+    It cancels every certificate for the name that was issued before the ruling's ``number``, which is a time, except
+    those of the ``successor``. A later release replaces it, so a name that changes hands often needs only one ruling.
+    """
+
+    kind: Literal["release"]
+    name: str
+    successor: bytes  # the hash of the keys that have the name now; empty if the name is free
+
+    @classmethod
+    def of(cls, name: str, successor: bytes = b"") -> NameRelease:
+        return cls("release", name, successor)
+
+    @property
+    def subject(self) -> bytes:
+        """The subject of its ruling."""
+        return _subject_of(self.kind, self.name.encode())
+
+
+def _subject_of(kind: str, about: bytes) -> bytes:
+    return hashlib.blake2b(b"zmesh amendment 1\0%s\0%s" % (kind.encode(), about), digest_size=32).digest()
 
 
 _decode = msgspec.msgpack.Decoder(Amendment).decode
+_decode_release = msgspec.msgpack.Decoder(NameRelease).decode
 
 
 def is_amendment(ruling: Ruling) -> bool:
@@ -62,6 +89,22 @@ def amendment_in(ruling: Ruling) -> Amendment | None:
     return amendment if amendment.subject == ruling.subject else None
 
 
+def release_in(ruling: Ruling) -> NameRelease | None:
+    """The content of a ruling that releases a name; None for any other ruling."""
+    if not is_amendment(ruling):
+        return None
+    try:
+        release = _decode_release(ruling.certificate)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+    return release if release.subject == ruling.subject else None
+
+
+def without_mark(roles: Iterable[str]) -> tuple[str, ...]:
+    """The roles that users have given: the mark of an ephemeral machine is stored among them, but is no role."""
+    return tuple(role for role in roles if role != EPHEMERAL_MARK)
+
+
 class RoleChanges(Struct, frozen=True):
     """Where the roles of machines differ from those in their certificates. Keys are the hashes of their keys."""
 
@@ -71,5 +114,5 @@ class RoleChanges(Struct, frozen=True):
     def roles_of(self, holder: bytes, certified: tuple[str, ...]) -> tuple[str, ...]:
         """The roles that count for a machine."""
         has_share = AUTHORITY_ROLE in certified and holder not in self.without_share
-        others = (role for role in self.given.get(holder, certified) if role != AUTHORITY_ROLE)
+        others = (role for role in without_mark(self.given.get(holder, certified)) if role != AUTHORITY_ROLE)
         return (AUTHORITY_ROLE, *others) if has_share else tuple(others)

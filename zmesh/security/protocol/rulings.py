@@ -78,6 +78,7 @@ class CertifiedKeys(Struct, frozen=True):
     names: tuple[str, ...]  # of the nodes
     public_keys: tuple[KeyNames, ...]
     is_by_share: bool  # the last node has certified the one before it by its share in the authority
+    issued_ms: int = 0  # the start of the machine's certificate
 
 
 class SignedRuling(Struct, frozen=True):

@@ -1,0 +1,188 @@
+"""Ephemeral machines and ``zmesh forget``, with real nodes, each in a home of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import zmesh
+from tests.security.real.test_audit import entries
+from tests.security.real.test_revoked import incidents, sees
+from tests.support.real_meshes import config, in_loop, until
+from tests.tools.programs import node_here, run_here, run_via_node, start_node
+from zmesh.base.records import StrongPart, VoterPreference
+from zmesh.security import AuditEvent, Keystore, PolicyError
+
+
+class Site:
+    """A server that has founded a mesh, and the machines that join it."""
+
+    def __init__(self, directory: Path, stack: AsyncExitStack) -> None:
+        self._directory = directory
+        self._stack = stack
+
+    async def start(self, home: str, name: str | None, join: str | None = None, **settings: Any) -> zmesh.AgentNetwork:
+        node = zmesh.AgentNetwork(config(self._directory / home, name, join=join, **settings))
+        await node.join_network()
+        self._stack.push_async_callback(node.leave_network)
+        return node
+
+
+@asynccontextmanager
+async def site_in(directory: Path) -> AsyncIterator[tuple[Site, zmesh.AgentNetwork]]:
+    async with AsyncExitStack() as stack:
+        site = Site(directory, stack)
+        yield site, await site.start("server", "server")
+
+
+async def run_once(site: Site, server: zmesh.AgentNetwork, home: str, name: str, join: str) -> None:
+    node = await site.start(home, name, join)
+    await until(lambda: sees(server, name), "the server sees it")
+    await node.leave_network()
+    await until(lambda: not sees(server, name), "the server sees that it has left")
+
+
+def has_replica(home: Path) -> bool:
+    return any(home.rglob("strong.sqlite"))
+
+
+async def names_in_inventory(node: zmesh.AgentNetwork) -> list[str]:
+    return [machine.name for machine in (await node.inventory()).machines]
+
+
+@in_loop
+async def test_ephemeral_machines_neither_vote_nor_hold_a_replica(tmp_path: Path) -> None:
+    async with site_in(tmp_path) as (site, server):
+        await server.state.strong("key").put(b"value")
+        join = server.invite(machines=2, ephemeral=True)
+        workers = [await site.start(name, name, join, voter=True) for name in ("worker1", "worker2")]
+        await site.start("spare", "spare", server.invite(), voter=True)
+        await until(lambda: has_replica(tmp_path / "spare"), "a machine that came later has a replica")
+        status = await workers[0].state.strong_status()
+        assert [member.node_id for member in (*status.voters, *status.learners)] == ["server", "spare"]
+        assert not any(has_replica(tmp_path / name) for name in ("worker1", "worker2"))
+        with pytest.raises(zmesh.UsageError, match="is ephemeral"):
+            await server.state.strong_set_voter("worker1", True)
+        record = server.registry.table.nodes["worker1"].record  # leaders of earlier versions go by this
+        assert (record.voter_preference, record.strong) == (VoterPreference.NO_VOTE, StrongPart.NONE)
+
+
+@in_loop
+async def test_an_ephemeral_machine_gets_neither_the_authority_nor_rights_by_its_name(tmp_path: Path) -> None:
+    async with site_in(tmp_path) as (site, server):
+        await site.start("worker", "worker", server.invite(ephemeral=True, roles=["ci"]))
+        await until(lambda: sees(server, "worker"), "the server sees it")
+        listing = await server.inventory()
+        assert [(each.roles, each.is_ephemeral) for each in listing.machines] == [((), False), (("ci",), True)]
+        assert [(each.roles, each.is_ephemeral) for each in listing.invitations] == [(("ci",), True)]
+        with pytest.raises(zmesh.UsageError, match="is an ephemeral machine"):
+            await server.give_authority("worker")
+        with pytest.raises(PolicyError, match="name a role instead"):
+            await server.apply_policy(b'[all]\nnodes = ["server", "worker"]\nmay.do = "everything"\n')
+
+
+@in_loop
+async def test_the_name_of_an_ephemeral_machine_is_free_as_soon_as_it_has_left(tmp_path: Path) -> None:
+    async with site_in(tmp_path) as (site, server):
+        join = server.invite(machines=9, ephemeral=True)
+        await run_once(site, server, "first", "worker", join)
+        assert await names_in_inventory(server) == ["server"]
+        second = await site.start("second", "worker", join)
+        third = await site.start("third", "worker", join)
+        assert [second.info().node_id, third.info().node_id] == ["worker", "worker-2"]
+        await until(lambda: sees(server, "worker") and sees(server, "worker-2"), "the server sees both")
+
+
+@in_loop
+async def test_a_machine_whose_name_was_given_away_cannot_pose_as_its_successor(tmp_path: Path) -> None:
+    async with site_in(tmp_path) as (site, server):
+        join = server.invite(machines=9, ephemeral=True)
+        await run_once(site, server, "first", "worker", join)
+        await run_once(site, server, "second", "worker", join)
+        await until(lambda: entries(tmp_path / "server", AuditEvent.MEMBER_FORGOTTEN), "the release is in force")
+        first = await site.start("first", "worker", bootstrap=server.info().addresses)
+        await until(lambda: incidents(first, "refused_by_peer"), "it is refused")
+        assert "was forgotten, and another machine has its name now" in incidents(first, "refused_by_peer")[0]
+        assert not sees(server, "worker")
+
+
+@in_loop
+async def test_a_forgotten_ephemeral_machine_with_a_join_string_joins_again(tmp_path: Path) -> None:
+    async with site_in(tmp_path) as (site, server):
+        join = server.invite(machines=9, ephemeral=True)
+        await run_once(site, server, "first", "worker", join)
+        await site.start("second", "worker", join)
+        await until(lambda: entries(tmp_path / "server", AuditEvent.MEMBER_FORGOTTEN), "the release is in force")
+        first = await site.start("first", "worker", join)
+        assert first.info().node_id == "worker-2"
+        await until(lambda: sees(server, "worker-2"), "it is back")
+
+
+@in_loop
+async def test_an_ephemeral_machine_that_restarts_uses_no_second_admission(tmp_path: Path) -> None:
+    async with site_in(tmp_path) as (site, server):
+        join = server.invite(machines=9, ephemeral=True)
+        for _ in range(2):
+            await run_once(site, server, "worker", "worker", join)
+        assert [each.left for each in (await server.inventory()).invitations] == [8]
+    assert not Keystore(tmp_path / "server", "default").rulings().in_force()
+
+
+@in_loop
+async def test_a_forgotten_machine_frees_its_name_and_keeps_its_invitation(tmp_path: Path) -> None:
+    async with site_in(tmp_path) as (site, server):
+        join = server.invite(machines=2)
+        await run_once(site, server, "old", "laptop", join)
+        assert not (await server.reach()).is_complete
+        with pytest.raises(zmesh.InvitationError, match="run `zmesh forget laptop`"):
+            await site.start("new", "laptop", join)
+        done = await asyncio.to_thread(run_here, "zmesh", "forget", "laptop", "--json", home=tmp_path / "server")
+        assert (done.returncode, json.loads(done.stdout)["node_id"]) == (0, "laptop")
+        assert (await server.reach()).is_complete
+        assert await names_in_inventory(server) == ["server"]
+        old = await site.start("old", "laptop", bootstrap=server.info().addresses)
+        await until(lambda: incidents(old, "refused_by_peer"), "its certificate is refused")
+        await site.start("new", "laptop", join)
+        await until(lambda: sees(server, "laptop"), "the new machine has the name")
+
+
+@pytest.mark.parametrize(
+    ("name", "reason"),
+    [("server", "cannot forget itself"), ("lamp/2", "only a whole machine"), ("lamp", "holds the authority")],
+)
+@in_loop
+async def test_what_cannot_be_forgotten(tmp_path: Path, name: str, reason: str) -> None:
+    async with site_in(tmp_path) as (site, server):
+        await site.start("lamp", "lamp", server.invite())
+        await until(lambda: sees(server, "lamp"), "the server sees it")
+        await server.give_authority("lamp")
+        with pytest.raises(zmesh.UsageError, match=reason):
+            await server.forget(name)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_ephemeral", [True, False])
+def test_a_destroyed_machine_fails_no_command_once_it_is_forgotten(tmp_path: Path, is_ephemeral: bool) -> None:
+    home = tmp_path / "server"
+    with node_here(home, "--name", "server") as server:
+        server.event("banner")
+        invited = run_here("zmesh", "invite", *(["--ephemeral"] if is_ephemeral else []), home=home)
+        with start_node(tmp_path / "runner", "--name", "runner", "--join", invited.stdout.decode().strip()) as runner:
+            server.event("node_joined", node_id="runner")
+            runner.signal(signal.SIGKILL)
+        server.event("node_died", node_id="runner")
+        if not is_ephemeral:
+            assert run_via_node("losses", "--all", home=home).returncode == 5
+            assert b"zmesh forget" in run_via_node("doctor", home=home).stdout
+            assert run_via_node("forget", "runner", home=home).returncode == 0
+        for words in (["losses", "--all"], ["role", "server", "hub"], ["machines"], ["audit", "search", "--all"]):
+            done = run_via_node(*words, home=home)
+            assert (done.returncode, words) == (0, words), done.stderr
+        assert b"runner" not in run_via_node("doctor", home=home).stdout

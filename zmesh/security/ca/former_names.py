@@ -1,0 +1,63 @@
+"""``HOME/MESH/authority/former-names.msgpack``: the names of forgotten ephemeral machines, in a file of fixed size.
+
+The certificate of a forgotten ephemeral machine stays valid until it expires. So when another machine gets its name,
+the authority must sign a ruling that cancels the earlier certificate. Most names are never used again, and need no
+ruling. A Bloom filter tells the two cases apart however many machines have come and gone: a false positive only costs
+an unnecessary ruling.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from zmesh.security.crypto.keys import StoredRecord, load, save
+
+# Short, so that forgotten machines soon have no valid certificate. Renewal at half of it precedes the first warning.
+EPHEMERAL_LIFE_MS: Final = 90 * 86_400_000
+FILTER_BYTES: Final = 65_536  # with 20,000 names, one new name in 2,500 is a false positive
+HASHES: Final = 4
+
+
+class _Filters(StoredRecord):
+    """Two generations, so that each name stays for at least the life of a certificate."""
+
+    file_kind = "former names"
+
+    began_ms: int = 0  # of the current generation
+    current: bytes = b""
+    previous: bytes = b""
+
+
+class FormerNames:
+    """The file. Its methods block, and raise ``KeystoreError``. Call ``add`` in a transaction of the ledger."""
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / "former-names.msgpack"
+
+    def may_contain(self, name: str) -> bool:
+        """Whether a forgotten machine may still have a valid certificate for this name."""
+        filters = load(self._path, _Filters) or _Filters()
+        return any(
+            len(bits) == FILTER_BYTES and all(bits[byte] & mask for byte, mask in _positions(name))
+            for bits in (filters.current, filters.previous)
+        )
+
+    def add(self, names: Iterable[str], now_ms: int) -> None:
+        filters = load(self._path, _Filters) or _Filters()
+        if now_ms - filters.began_ms > EPHEMERAL_LIFE_MS:
+            filters = _Filters(began_ms=now_ms, previous=filters.current)
+        bits = bytearray(filters.current.ljust(FILTER_BYTES, b"\0"))
+        for name in names:
+            for byte, mask in _positions(name):
+                bits[byte] |= mask
+        save(self._path, _Filters(began_ms=filters.began_ms, current=bytes(bits), previous=filters.previous))
+
+
+def _positions(name: str) -> list[tuple[int, int]]:
+    """The bits of a name: for each, the index of its byte, and its mask."""
+    digest = hashlib.blake2b(name.encode(), digest_size=4 * HASHES).digest()
+    numbers = [int.from_bytes(digest[at : at + 4]) % (8 * FILTER_BYTES) for at in range(0, len(digest), 4)]
+    return [(number // 8, 1 << number % 8) for number in numbers]

@@ -1,0 +1,48 @@
+"""``NameReuse``: gives a new machine the name of one that was forgotten, or of an ephemeral one that has gone."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from zmesh.errors import KeystoreError, UsageError
+from zmesh.security.ca.administration import Administration
+from zmesh.security.ca.authority import Authority, NameRules
+from zmesh.security.rulings_file import Rulings
+
+
+class NameReuse(NameRules):
+    """The rules for names during one enrolment. Its methods block on the disk, and raise ``KeystoreError``.
+
+    The previous holder of a name may still have a valid certificate. So before the name is certified again, a ruling
+    cancels that certificate, and the previous holder cannot pose as the new one.
+    """
+
+    def __init__(
+        self, authority: Authority, rulings: Rulings, own: str, has_departed: Callable[[str, bytes], bool]
+    ) -> None:
+        """``has_departed(name, holder)``: these keys belong to an ephemeral machine that has run, and is gone."""
+        self._authority = authority
+        self._rulings = rulings
+        self._own = own
+        self._has_departed = has_departed
+
+    def is_vacant(self, name: str, holder: bytes) -> bool:
+        if self._has_departed(name, holder):
+            return True
+        if self._rulings.release_of(name, holder, 0) is None:
+            return False
+        entries = self._authority.inventory_records().machines
+        issued_ms = next((each.issued_ms for each in entries if (each.name, each.holder) == (name, holder)), 0)
+        return self._rulings.release_of(name, holder, issued_ms) is not None
+
+    def assign(self, name: str, holder: bytes, now_ms: int) -> None:
+        # An earlier release is replaced too: its time may be ahead of this clock, and would cancel the new certificate.
+        if self._authority.was_ephemeral(name, holder) or self._rulings.release_of(name, holder, 0) is not None:
+            entries = self._authority.inventory_records().machines
+            latest_ms = max((each.issued_ms for each in entries if each.name == name), default=0)
+            # With rulings of its own, so that the node finds the new one in the file and announces it.
+            administration = Administration(self._authority, self._rulings.reopened(), [self._own])
+            try:
+                administration.release_name(name, holder, max(now_ms, latest_ms + 1))
+            except UsageError as error:
+                raise KeystoreError(str(error)) from None
