@@ -156,6 +156,8 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     relayed_members: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()
     strong_group: Annotated[bytes, Meta(max_length=64)] = b""  # the id of its Raft group, if a recovery created that
     sparse_heartbeats: bool = False  # it exchanges heartbeats with few of its neighbours, and polls the others
+    # The members of the strong store whose replicas it runs. None if it can only run its own, as earlier versions do.
+    replicas: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] | None = None
 
     def changed(self, **changes: Unpack[RecordChanges]) -> NodeRecord:
         """The next version, with these changes."""
@@ -180,6 +182,7 @@ class RecordChanges(TypedDict, total=False):
     more_addresses: tuple[tuple[str, int], ...]
     relayed_members: tuple[str, ...]
     strong_group: bytes
+    replicas: tuple[str, ...]
 
 
 class Contact(Struct, array_like=True, frozen=True):
