@@ -191,7 +191,9 @@ class NetworkConfig:
 
     def with_changes(self, **changes: object) -> NetworkConfig:
         """A validated copy with some fields changed."""
-        return replace(self, **changes)  # type: ignore[arg-type]  # dataclasses.replace has no typed form for this
+        changed = replace(self, **changes)  # type: ignore[arg-type]  # dataclasses.replace has no typed form for this
+        object.__setattr__(changed, "found_elsewhere", self.found_elsewhere.difference(changes))
+        return changed
 
     def _check_sizes(self) -> None:
         if self.voter_count is not None and self.voter_count not in VOTER_COUNTS:

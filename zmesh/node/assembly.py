@@ -376,7 +376,7 @@ class Node:
         self.auditor.start()
         self.agent_manager.groups.start()
         if self.config.client:
-            self.agent_manager.groups.trees.act_as_client()
+            self.agent_manager.groups.act_as_client()
         await self.durable.start()
         if self._state_host is None:
             self._lazy_start = LazyStart(self.plane, lambda: self.state_host.channel)

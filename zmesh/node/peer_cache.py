@@ -52,16 +52,18 @@ class PeerCache:
         *,
         node_id: str,
         dial: Callable[[Sequence[tuple[str, int]], bool], None],
-        dial_local_nodes: Callable[[], None],
+        dial_local_nodes: Callable[[], bool],
         incidents: IncidentLog,
         awaited: Callable[[], set[str]],
         has_bootstrap: bool,
         wakeup: asyncio.Event,
+        is_listed: bool = False,
     ) -> None:
         """``wakeup`` is set when the members may have changed.
 
         ``has_bootstrap`` means that the user has configured addresses. If none of them answers, discovery reports it,
-        so this cache does not.
+        so this cache does not. ``dial_local_nodes`` returns whether there are any. ``is_listed`` means that nodes which
+        start on this machine dial this one, so that it need not look for them often.
         """
         self._home = home
         self._registry = registry
@@ -69,6 +71,7 @@ class PeerCache:
         self._dial = dial
         self._dial_local_nodes = dial_local_nodes
         self._wakeup = wakeup
+        self._is_listed = is_listed
         self._incidents = incidents
         self._awaited = awaited
         self._has_reported = has_bootstrap
@@ -115,9 +118,10 @@ class PeerCache:
         waited_s = 0.0
         while True:
             self._dial_some()
-            slice_s = min(wait_s, SCAN_INTERVAL_S)
-            for _ in range(round(wait_s / slice_s)):
-                self._dial_local_nodes()
+            until_s = waited_s + wait_s
+            while waited_s < until_s:
+                is_found_by_others = not self._dial_local_nodes() and self._is_listed
+                slice_s = until_s - waited_s if is_found_by_others else min(wait_s, SCAN_INTERVAL_S)
                 try:
                     return await self._registry.wait_for_others(slice_s)
                 except RequestTimeout:

@@ -83,6 +83,7 @@ class PeerFinder:
             awaited=self._connecting_peers,
             has_bootstrap=bool(self.seed_addresses()),
             wakeup=self._runtime.timers.wake_event(),
+            is_listed=not self._config.client,
         )
         self._peer_cache.start()
 
@@ -157,6 +158,9 @@ class PeerFinder:
         """The other nodes of this machine, with which this one should be connected."""
         return [node for node in self._home.local_nodes() if node.node_id != self._runtime.node_id]
 
-    def _dial_local_nodes(self) -> None:
-        for node in self._local_peers()[:MAX_LOCAL_NODES]:
+    def _dial_local_nodes(self) -> bool:
+        """Returns whether there are any."""
+        nodes = self._local_peers()[:MAX_LOCAL_NODES]
+        for node in nodes:
             self._control.dial([parse_peer_address(address) for address in node.addresses], persistent=False)
+        return bool(nodes)

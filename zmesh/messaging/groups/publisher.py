@@ -162,6 +162,7 @@ class Groups:
         self._in_queues: dict[int, dict[str, str]] = {}  # by agent: its ``queues``, if it has any
         self._is_wide = False
         self._has_few_members = True
+        self._is_client = False
         self._is_announced = False
         self._has_begun = False  # whether this node has published to a group before
         plane.dispatcher.register_topic_controls(self._receive_controls)
@@ -384,7 +385,7 @@ class Groups:
         if not self._is_announced:
             self._is_announced = True
             self._announce_publisher()
-        is_first = (self._is_wide or not self._has_few_members) and not self._has_begun
+        is_first = not self._has_begun and (self._is_wide or not all(map(self._subscribes_early, self._records())))
         await self.publisher.wait_for_subscribers(
             self._runtime.with_min_wait(FIRST_TIMEOUT_S if is_first else SUBSCRIBE_TIMEOUT_S)
         )
@@ -600,13 +601,25 @@ class Groups:
         """Among many, subscribe only to peers that publish; in a wide mesh only if an agent here is in a group."""
         present = self.subscriptions.peers.get(record.node_id)
         is_kept = present is not None and present.incarnation == record.incarnation
-        is_needed = record.publishes or self._has_few_members or is_kept
+        is_needed = record.publishes or self._subscribes_early(record) or is_kept
         if (record.publishes and is_in_groups) if self._is_wide else is_needed:
             self._subscribe_at(record, address)
         else:
             self.subscriptions.disconnect(record.node_id)  # from an earlier incarnation, perhaps
             if record.publishes:
                 self.subscriptions.decline_broadcasts(record.node_id, record.incarnation)
+
+    def _subscribes_early(self, record: NodeRecord) -> bool:
+        """Whether this node and a peer subscribe to each other before one publishes. Most clients only call."""
+        return self._has_few_members and not (self._is_client or record.client)
+
+    def _records(self) -> list[NodeRecord]:
+        return [record for node_id, (record, _) in self._peers.items() if node_id not in self._away]
+
+    def act_as_client(self) -> None:
+        """Subscribe only to the peers that publish, and let no broadcast tree lead through this node."""
+        self._is_client = True
+        self.trees.act_as_client()
 
     def _subscribe_at(self, record: NodeRecord, address: PeerAddress | None) -> None:
         self.subscriptions.connect(
