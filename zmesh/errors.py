@@ -167,7 +167,7 @@ class RequestTimeout(PeerError):
 class MinorityPartition(PeerError):
     """Too few nodes could be reached for the consistency level. Try again when they are back.
 
-    A write may have been made. Keys with weaker levels still work (docs/state.md).
+    A write may have been made. Keys with weaker levels still work (docs/reference/state.md).
     """
 
     lacks_room: bool = False  # voters could not store this large write; each try hinders other strong calls

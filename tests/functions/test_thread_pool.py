@@ -2,12 +2,10 @@
 
 import asyncio
 import contextvars
-import re
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -121,11 +119,3 @@ zmesh.run(main())
 def test_a_stuck_call_keeps_no_process_from_ending(tmp_path):
     done = subprocess.run([sys.executable, "-c", STUCK, tmp_path], capture_output=True, timeout=PATIENCE_S, check=True)
     assert done.stderr == b""
-
-
-def test_the_first_program_of_the_manual_runs(tmp_path, monkeypatch, capsys):
-    for name, value in {"HOME": str(tmp_path), "LISTEN": "127.0.0.1", "MDNS": "false"}.items():
-        monkeypatch.setenv(f"ZMESH_{name}", value)
-    page = (Path(__file__).parents[2] / "docs/functions.md").read_text(encoding="utf-8")
-    exec(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0], {"__name__": "manual"})  # noqa: S102  # our own page
-    assert capsys.readouterr().out == "the sea\n"

@@ -8,11 +8,7 @@ The arguments of zmesh's commands in ``sh`` blocks are parsed here. test_transcr
 from __future__ import annotations
 
 import argparse
-import ast
-import asyncio
-import contextlib
 import importlib
-import io
 import re
 import shlex
 import shutil
@@ -26,8 +22,9 @@ import pytest
 
 import zmesh
 from perf.harness.servers import node_port
-from tests.tools.programs import DEFAULT_TIMES, PATIENCE_S, Program, command, environment, run, run_via_node
-from zmesh.base.config import ALL_SETTINGS, NODE_SETTINGS, PLAIN_SETTINGS, read_settings_file
+from tests.project.transcripts import follow_page
+from tests.tools.programs import PATIENCE_S, Program, environment, run_via_node
+from zmesh.base.config import ALL_SETTINGS, NODE_SETTINGS, read_settings_file
 from zmesh.base.sqlite.encryption import KEY_VARIABLE
 from zmesh.security import read_policy
 from zmesh.tools.cli import shell_parser
@@ -254,28 +251,7 @@ def run_program(directory: Path, code: str, more: dict[str, str] | None = None) 
 
 
 def test_the_programs_of_the_readme_do_what_it_says(tmp_path: Path) -> None:
-    (hello,) = blocks("README.md", "python")
-    assert len(hello.splitlines()) <= 10
-    (tmp_path / "hello.py").write_text(hello, encoding="utf-8")
-    ((_, *serve),) = [words for words in commands("README.md") if "--agent" in words]
-    ((_, *call),) = [words for words in commands("README.md") if "call" in words]
-    at = ("--listen", f"tcp://127.0.0.1:{node_port()}", "--name", "desk")
-    with Program(command("zmesh-node", "--json", *at, *serve), home=tmp_path, more=DEFAULT_TIMES) as node:
-        node.event("banner")
-        assert f"# {run_program(tmp_path, hello, DEFAULT_TIMES)}" in text_of("README.md")
-        assert f"# {run('zmesh', *call, home=tmp_path).stdout.decode()}```" in text_of("README.md")
-
-
-@pytest.mark.slow
-def test_the_first_agent_answers_a_shell_and_a_program(tmp_path: Path) -> None:
-    agents, program = blocks("docs/start.md", "python")
-    (tmp_path / "my_agents.py").write_text(agents, encoding="utf-8")
-    ((_, *request),) = [words for words in commands("docs/start.md") if "call" in words]
-    at = ("--listen", f"tcp://127.0.0.1:{node_port()}", "--name", "desk")
-    with Program(command("zmesh-node", "--json", *at, "--agent", "my_agents"), home=tmp_path) as node:
-        node.event("banner")
-        assert run("zmesh", *request, home=tmp_path).stdout == b"5\n"
-        assert run_program(tmp_path, program) == "5\n"
+    follow_page(NAMES["README.md"], tmp_path)
 
 
 @pytest.mark.slow
@@ -305,29 +281,3 @@ def test_the_mesh_can_be_called_as_the_page_on_http_says(tmp_path: Path) -> None
             assert written in calling
             calling = calling.replace(written, here, 1)
         assert subprocess.check_output(shlex.split(calling), timeout=PATIENCE_S) == b"HELLO"
-
-
-# How many programs of their own come first.
-SESSIONS = {"docs/agents.md": 1, "docs/state.md": 0, "docs/coordinate.md": 0}
-
-
-@pytest.mark.parametrize("name", SESSIONS)
-def test_the_snippets_of_a_page_run_one_after_the_other(name: str, tmp_path: Path) -> None:
-    """As parts of one program, with ``network`` and ``agent``, and with ``await`` at the top."""
-    programs, snippets = blocks(name, "python")[: SESSIONS[name]], blocks(name, "python")[SESSIONS[name] :]
-    for program in programs:
-        assert run_program(tmp_path, program)
-
-    async def session() -> None:
-        where = {"home": tmp_path / "home", "mdns": False, "listen": f"tcp://127.0.0.1:{node_port()}"}
-        async with zmesh.AgentNetwork(zmesh.NetworkConfig(**PLAIN_SETTINGS | where)) as network:
-            await network.register_agent(9, ["shorten"], handler=lambda message: message.payload[:10])
-            known = {"asyncio": asyncio, "zmesh": zmesh, "network": network, "agent": await network.register_agent()}
-            for snippet in snippets:
-                compiled = compile(snippet, name, "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-                running = eval(compiled, known)  # noqa: S307 - the page's own example
-                if running is not None:
-                    await running
-
-    with contextlib.redirect_stdout(io.StringIO()):
-        asyncio.run(asyncio.wait_for(session(), PATIENCE_S))

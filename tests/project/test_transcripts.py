@@ -13,14 +13,14 @@ from tests.tools.programs import ROOT
 
 
 def case(page: Path) -> Any:
-    marks = [] if page.name == "README.md" else [pytest.mark.slow]
+    marks = [pytest.mark.slow]
     if "$ curl " in page.read_text(encoding="utf-8"):
         reason = "curl is missing (Debian: apt-get install curl)"
         marks += [pytest.mark.system, pytest.mark.skipif(shutil.which("curl") is None, reason=reason)]
-    return pytest.param(page, id=page.relative_to(ROOT).as_posix().removeprefix("docs/"), marks=marks)
+    return pytest.param(page, id=page.relative_to(ROOT / "docs").as_posix(), marks=marks)
 
 
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+PAGES = sorted((ROOT / "docs").rglob("*.md"))  # the README is in test_pages.py
 
 
 @pytest.mark.parametrize("page", [case(page) for page in PAGES if RUN_MARKER in page.read_text(encoding="utf-8")])

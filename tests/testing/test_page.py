@@ -1,4 +1,4 @@
-"""docs/testing.md: its examples run and say what the page says, and its lists are complete."""
+"""docs/reference/testing.md: its examples run and say what the page says, and its lists are complete."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from zmesh.testing.__main__ import main
 from zmesh.testing.scenario import KINDS
 from zmesh.testing.trials import SUBJECTS
 
-PAGE = (Path(__file__).parents[2] / "docs" / "testing.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "testing.md").read_text(encoding="utf-8")
 
 
 EXAMPLES = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
@@ -29,12 +29,12 @@ def example() -> str:
 def load(source: str, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     module = ModuleType("mytests")
     monkeypatch.setitem(sys.modules, "mytests", module)
-    exec(compile(source, "docs/testing.md", "exec"), module.__dict__)  # noqa: S102 - the page's own example
+    exec(compile(source, "docs/reference/testing.md", "exec"), module.__dict__)  # noqa: S102 - the page's own example
     return module
 
 
 def test_the_example_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    load(example(), monkeypatch).test_one_leads_when_all_is_well()
+    load(example(), monkeypatch).test_exactly_one_node_leads()
 
 
 def test_the_example_fails_as_the_page_says(
@@ -43,7 +43,7 @@ def test_the_example_fails_as_the_page_says(
     forgetful = example().replace("self.heard[sender] = now", "self.heard[sender] = self.heard.get(sender, now)")
     broken = load(forgetful, monkeypatch)
     with pytest.raises(AssertionError, match=r"mytests:Election: liveness failure, .*: leaders: "):
-        broken.test_one_leads_when_all_is_well()
+        broken.test_exactly_one_node_leads()
     assert main(["run", "mytests:Election", "--seed", "0"]) == 1
     assert "again:  python -m zmesh.testing run mytests:Election --seed 0" in capsys.readouterr().out
 
@@ -67,10 +67,9 @@ def run_pytest(directory: Path, *examples: str) -> str:
 @pytest.mark.slow
 def test_the_examples_for_pytest_run_as_they_stand(tmp_path: Path) -> None:
     examples = [code for code in EXAMPLES if "zmesh.testing.plugin" in code]
-    (real,) = [code for code in EXAMPLES if "tmp_path" in code]
-    assert len(examples) > 2
-    shown = run_pytest(tmp_path, real, *examples)
-    assert f"{1 + 10 * len(examples)} passed in" in shown, shown
+    assert examples
+    shown = run_pytest(tmp_path, *examples)
+    assert f"{10 * len(examples)} passed in" in shown, shown
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""Partitions: which nodes this one is cut off from, and whether strong keys can be used here (docs/coordinate.md).
+"""Which nodes are unreachable, and whether the Raft store is available here (docs/reference/coordinator.md).
 
 A partition and a power failure look the same: nodes fall silent without a sign that their processes have ended. So a
 partition is recognised by nodes that fall silent *together*: those of two machines or more, or all on other machines.

@@ -1,4 +1,4 @@
-"""How each consistency level reads, writes and deletes versioned bytes. docs/state.md has the guarantees."""
+"""How each consistency level reads, writes and deletes versioned bytes. docs/reference/state.md has the details."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Distributed bugs depend on timing, so real tests find them rarely, and cannot repeat them. Here time, the network, disks
 and randomness are simulated in one thread. A seed determines a whole run, so a failure can be replayed and shrunk.
-Every protocol core of zmesh is tested in it, and so are whole nodes. docs/testing.md shows how to test your own
+Every protocol core of zmesh is tested in it, and so are whole nodes. docs/guides/testing.md shows how to test your own
 programs, and docs/design/02-simulator.md has the design.
 
 - ``world``: the event queue, hosts, processes, the network and its connections.

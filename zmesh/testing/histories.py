@@ -1,4 +1,4 @@
-"""Histories of what clients did and saw, and checkers that say whether a store kept its promises (docs/testing.md).
+"""Histories of client operations, and consistency checkers for them (docs/reference/testing.md).
 
 ``History`` records calls. ``check_linearizability``, ``check_causality`` and ``check_isolation`` check them. Each
 returns a ``Verdict``, which names the few operations that contradict each other.

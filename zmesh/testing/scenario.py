@@ -72,7 +72,7 @@ class Draw(Struct, frozen=True):
     ``befalls`` is the number of hosts that a fault hits: 1, 2 for a pair, 0 for a random number, -1 for all.
     """
 
-    kind: str  # docs/testing.md lists them
+    kind: str  # docs/reference/testing.md lists them
     befalls: int = 1  # how many hosts
     for_s: tuple[float, float] = (0.0, 0.0)  # minimum and maximum
     amount: tuple[float, float] = (0.0, 0.0)  # minimum and maximum

@@ -4,7 +4,6 @@ import asyncio
 import json
 import re
 import signal
-import subprocess
 import sys
 import threading
 import urllib.error
@@ -17,7 +16,7 @@ from perf.harness.servers import free_port, node_port
 from tests.functions.test_examples import worker
 from tests.support.etcds import Etcd, need_etcd
 from tests.support.real_meshes import config
-from tests.tools.programs import PATIENCE_S, ROOT, Program, command, environment, example, soon
+from tests.tools.programs import PATIENCE_S, ROOT, Program, command, example, soon
 
 # The agent loop, whose process is killed once within each step, and once after it.
 DOOMED = """
@@ -102,19 +101,6 @@ def test_a_job_of_the_web_application_outlives_its_server_and_waits_for_a_worker
             report = soon(lambda: ask(f"/{queued['id']}").get("report"), "the job has not ended")
             assert report == "The causes of tides. The effects of tides. The future of tides."
             assert ask("/nothing")["status"] == 404
-
-
-@pytest.mark.slow
-def test_the_first_job_of_the_manual_runs(tmp_path):
-    (program,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "jobs.md").read_text(), re.DOTALL)
-    (tmp_path / "reports.py").write_text(program)
-    with node(tmp_path, "--agent", "reports") as served:
-        served.event("banner")
-        words = [sys.executable, "reports.py"]
-        done = subprocess.run(
-            words, cwd=tmp_path, env=environment(tmp_path), capture_output=True, text=True, timeout=PATIENCE_S
-        )
-    assert (done.stdout.splitlines()[-1], done.stderr) == ("A report on tides", "")
 
 
 def test_a_cancelled_plain_job_keeps_its_slot_until_its_thread_ends(tmp_path):

@@ -1,6 +1,6 @@
 """Shared state while processes are killed and stopped, files are damaged, and disks are full.
 
-What was acknowledged is there afterwards, and whoever can continue does (docs/state.md). ``perf/state_soak.py`` does
+Acknowledged writes survive, and nodes that can continue do (docs/reference/state.md). ``perf/state_soak.py`` does
 the same at random, for as long as one likes.
 """
 
