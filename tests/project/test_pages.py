@@ -35,7 +35,8 @@ PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]
 NAMES = {str(page.relative_to(ROOT)): page for page in PAGES}
 CODE = re.compile(r"^```(\w*)[^\n]*\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 MAX_GUIDE_BYTES = 15_000
-WRITTEN_BY_HAND = [name for name in NAMES if not name.startswith("docs/reference/")]
+GENERATED = ("docs/reference/api/", "docs/reference/commands.md", "docs/reference/settings.md")
+WRITTEN_BY_HAND = [name for name in NAMES if not name.startswith(GENERATED)]
 
 
 def text_of(name: str) -> str:
