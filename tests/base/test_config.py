@@ -68,29 +68,29 @@ def test_a_setting_is_taken_as_people_give_it(name: str, given: object, taken: o
         ("mesh", "a/b", "mesh: 'a/b' must be 1-63 of the letters"),
         ("node_id", "my node", "node_id: 'my node' must be 1-63 of the letters"),
         ("node_id", 7, "node_id must be a string, not a number"),
-        ("home", "", "home: the name of a directory must not be empty"),
+        ("home", "", "home: the directory name must not be empty"),
         ("home", 7, "home must be the path of a directory"),
-        ("home", "~nobody-of-this-name/x", "say where keys and certificates go"),
+        ("home", "~nobody-of-this-name/x", "choose a directory for keys and certificates"),
         ("listen", "foo", "listen: address 'foo' is not tcp://HOST:PORT"),
         ("listen", 7650, r"listen must be a string \(tcp://HOST:PORT\), not a number"),
-        ("bootstrap", "*", r"bootstrap: address '\*' can be listened on, but not dialled"),
+        ("bootstrap", "*", r"bootstrap: address '\*' can be listened on, but not connected to"),
         ("bootstrap", [("10.0.0.5", 7650)], r"bootstrap must be a list of strings \(tcp://HOST:PORT\)"),
         ("advertise", ["10.0.0.5:0"], "advertise: address '10.0.0.5:0' is not an address that other"),
-        ("mdns", None, "mdns is None, and must be true or false"),
+        ("mdns", None, "mdns is None, but must be true or false"),
         ("zone", "a\nb", r"zone: 'a\\nb' must be printable"),
-        ("preset", "wam", "preset is 'wam', and must be one of local, lan, wan, patient"),
-        ("request_timeout_s", math.nan, "request_timeout_s is nan, and must be a positive number of seconds"),
-        ("request_timeout_s", True, "request_timeout_s is True, and must be a positive number of seconds"),
-        ("idle_link_s", -1, "idle_link_s is -1, and must be a positive number of seconds"),
-        ("window_bytes", 1, "window_bytes=1 must lie between"),
-        ("max_message_bytes", 1.5, "max_message_bytes is 1.5, and must be a whole number of bytes"),
-        ("handler_concurrency", 0, "handler_concurrency is 0, and must be a whole number above 0"),
-        ("durable_attempts", True, "durable_attempts is True, and must be a whole number above 0"),
-        ("durable_attempts", "ten", "durable_attempts is 'ten', and must be a whole number above 0"),
+        ("preset", "wam", "preset is 'wam', but must be one of local, lan, wan, patient"),
+        ("request_timeout_s", math.nan, "request_timeout_s is nan, but must be a positive number of seconds"),
+        ("request_timeout_s", True, "request_timeout_s is True, but must be a positive number of seconds"),
+        ("idle_link_s", -1, "idle_link_s is -1, but must be a positive number of seconds"),
+        ("window_bytes", 1, "window_bytes=1 must be between"),
+        ("max_message_bytes", 1.5, "max_message_bytes is 1.5, but must be a whole number of bytes"),
+        ("handler_concurrency", 0, "handler_concurrency is 0, but must be a positive integer"),
+        ("durable_attempts", True, "durable_attempts is True, but must be a positive integer"),
+        ("durable_attempts", "ten", "durable_attempts is 'ten', but must be a positive integer"),
         ("timings", {"suspect_after_s": 3}, "timings must be a zmesh.Timings, not a table"),
-        ("timings", Timings(heartbeat_interval_s=0), "timings: heartbeat_interval_s is 0, and must be a positive"),
+        ("timings", Timings(heartbeat_interval_s=0), "timings: heartbeat_interval_s is 0, but must be a positive"),
         ("timings", Timings(resume_window_s=math.nan), "timings: resume_window_s is nan"),
-        ("timings", Timings(dead_after_s=0.5), "timings must hold 2 [*] heartbeat_interval_s <= suspect_after_s"),
+        ("timings", Timings(dead_after_s=0.5), "timings must satisfy 2 [*] heartbeat_interval_s <= suspect_after_s"),
     ],
 )
 def test_a_value_that_cannot_work_is_refused_by_its_settings_name(name: str, given: object, told: str) -> None:
@@ -146,10 +146,10 @@ def test_a_program_reads_the_file_of_its_machine(monkeypatch: pytest.MonkeyPatch
 @pytest.mark.parametrize(
     ("variable", "text", "told"),
     [
-        ("ZMESH_MDNS", "maybe", "ZMESH_MDNS is 'maybe', and must be true or false"),
+        ("ZMESH_MDNS", "maybe", "ZMESH_MDNS is 'maybe', but must be true or false"),
         ("ZMESH_BOOTSTRAP", "a:1,foo", "ZMESH_BOOTSTRAP: address 'foo' is not tcp://HOST:PORT"),
         ("ZMESH_NAME", "my node", "ZMESH_NAME: 'my node' must be 1-63"),
-        ("ZMESH_DURABLE_ATTEMPTS", "0", "ZMESH_DURABLE_ATTEMPTS is '0', and must be a whole number above 0"),
+        ("ZMESH_DURABLE_ATTEMPTS", "0", "ZMESH_DURABLE_ATTEMPTS is '0', but must be a positive integer"),
         ("ZMESH_CONFIG", "/nowhere.toml", "cannot read the configuration file /nowhere.toml"),
     ],
 )
@@ -215,23 +215,23 @@ def test_what_can_mean_one_thing_only_is_understood(text: str, host: str, port: 
 @pytest.mark.parametrize(
     ("text", "told"),
     [
-        ("foo", "write tcp://foo:7650 if foo is a host's name"),
+        ("foo", "write tcp://foo:7650 if foo is a host name"),
         ("7700", "is not tcp://HOST:PORT, as in tcp://10.0.0.5:7650"),
         (":7700", "is not tcp://HOST:PORT, as in"),
         ("", "is not tcp://HOST:PORT, as in"),
-        ("fd00::5", r"in brackets, as in tcp://\[fd00::5\]:7650"),
-        ("tcp://fd00::5:7650", r"in brackets, as in tcp://\[fd00::5:7650\]:7650, or tcp://\[fd00::5\]:7650"),
-        ("http://10.0.0.5", "only tcp:// is spoken, as in tcp://10.0.0.5:7650"),
-        ("udp://10.0.0.5:7650", "only tcp:// is spoken"),
+        ("fd00::5", r"needs brackets, as in tcp://\[fd00::5\]:7650"),
+        ("tcp://fd00::5:7650", r"needs brackets, as in tcp://\[fd00::5:7650\]:7650, or tcp://\[fd00::5\]:7650"),
+        ("http://10.0.0.5", "only tcp:// is supported, as in tcp://10.0.0.5:7650"),
+        ("udp://10.0.0.5:7650", "only tcp:// is supported"),
         ("tcp://", "is not tcp://HOST:PORT, as in"),
         ("tcp://10.0.0.5:", "is not tcp://HOST:PORT, as in"),
         ("tcp://10.0.0.5:seven", "is not tcp://HOST:PORT, as in"),
         ("tcp://10.0.0.5:-1", "is not tcp://HOST:PORT, as in"),
         ("tcp://10.0.0.5:7650/x", "is not tcp://HOST:PORT, as in"),
         ("tcp://user@host:1", "neither an IP address nor a host name"),
-        ("10.0.0.256", "no IPv4 address"),
-        ("10.0.0", "no IPv4 address"),
-        ("tcp://[fd00::x]:1", r"no IPv6 address, like \[fd00::2\]"),
+        ("10.0.0.256", "not a valid IPv4 address"),
+        ("10.0.0", "not a valid IPv4 address"),
+        ("tcp://[fd00::x]:1", r"not a valid IPv6 address, such as \[fd00::2\]"),
         ("a b.local", "is not tcp://HOST:PORT"),
         ("-x.local", "neither an IP address nor a host name"),
         ("tcp://x..y:1", "neither an IP address nor a host name"),
@@ -248,7 +248,9 @@ def test_what_cannot_be_is_refused_with_the_right_form(text: str, told: str) -> 
 @pytest.mark.parametrize("text", ["tcp://*:7650", "*", "tcp://0.0.0.0:7650", "tcp://[::]:7650", "tcp://10.0.0.5:0"])
 def test_what_can_be_listened_on_alone_is_not_dialled(text: str) -> None:
     parse_address(text)
-    with pytest.raises(ConfigurationError, match=r"but not dialled: write one as tcp://10\.0\.0\.5:7650"):
+    with pytest.raises(
+        ConfigurationError, match=r"but not connected to: use an address such as tcp://10\.0\.0\.5:7650"
+    ):
         parse_peer_address(text)
 
 
@@ -286,10 +288,10 @@ def test_an_advertised_address_may_have_a_mapped_port(text: str, kept: str, pars
         ("tcp://0.0.0.0", "not an address that other nodes can connect to"),
         ("desk:0", "not an address that other nodes can connect to"),
         ("desk:65533", "the port must be at most 65532"),
-        ("desk:17650-17659", "name only the first outer port, as in desk:17650,"),
-        ("10.0.0.5:17650:7650", "name only the first outer port, as in 10.0.0.5:17650,"),
-        ("fd00::5:17650", r"goes in brackets, as in \[fd00::5\]:17650"),
-        ("1.2.3", "no IPv4 address"),
+        ("desk:17650-17659", "give only the first external port, as in desk:17650;"),
+        ("10.0.0.5:17650:7650", "give only the first external port, as in 10.0.0.5:17650;"),
+        ("fd00::5:17650", r"needs brackets, as in \[fd00::5\]:17650"),
+        ("1.2.3", "not a valid IPv4 address"),
     ],
 )
 def test_a_wrong_advertised_address_is_refused_with_the_right_form(text: str, told: str) -> None:

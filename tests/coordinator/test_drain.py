@@ -29,11 +29,11 @@ def status_of(node):
 async def test_only_an_administrator_drains_another_node_or_ends_that(mesh):
     a, b = await mesh.node("a"), await mesh.node("b")
     await a.call(a.network.apply_policy, POLICY)
-    with pytest.raises(zmesh.Refused, match="does not let b"):
+    with pytest.raises(zmesh.Refused, match="does not allow b"):
         await b.call(b.network.drain, 1.0, node_id="a")
     assert status_of(a) is zmesh.NodeStatus.ACTIVE
     await a.call(a.network.set_maintenance, True)
-    with pytest.raises(zmesh.Refused, match="does not let b"):
+    with pytest.raises(zmesh.Refused, match="does not allow b"):
         await b.call(b.network.end_maintenance, "a")
     assert not await a.call(a.network.drain, 1.0, node_id="b")
     assert status_of(a) is status_of(b) is zmesh.NodeStatus.MAINTENANCE

@@ -269,10 +269,10 @@ async def test_serving_warns_of_an_agent_of_bytes_with_the_same_name(mesh, caplo
     a = await mesh.node("a")
     await serve(a, add)
     await serve(a, add)
-    assert "is no function" not in caplog.text
+    assert "is not a function" not in caplog.text
     await a.call(a.network.register_agent, 7, ["count"])
     await serve(a, count)
-    assert "agent 7 has the capability 'count' and is no function" in caplog.text
+    assert "agent 7 has the capability 'count' but is not a function" in caplog.text
 
 
 # -- the context, and streams ------------------------------------------------------------------------------------------

@@ -188,10 +188,10 @@ def packed(dtype, shape, data):
         (np.ndarray, packed("<f8", [10**12], b"\x01" * 8), "cannot reshape"),
         (np.ndarray, b"[[1], [1, 2]]", "rows of different shapes"),
         (np.ndarray, b'[1, "2"]', "one with a `str`"),
-        (npt.NDArray[np.uint8], b"[256]", "does not fit"),
+        (npt.NDArray[np.uint8], b"[256]", "out of range"),
         (npt.NDArray[np.int64], b"[1.5]", "array of int64, got one with a `float`"),
         (npt.NDArray[np.float32], zmesh.pack(np.ones(1)), "array of float32, got one of float64"),
-        (pydantic.BaseModel.__class__, b"{}", "cannot be sent"),
+        (pydantic.BaseModel.__class__, b"{}", "cannot be serialized"),
     ],
     ids=lambda value: "" if isinstance(value, bytes) else None,
 )
@@ -208,11 +208,11 @@ def circle():
 @pytest.mark.parametrize(
     ("value", "said"),
     [
-        (print, "`builtin_function_or_method` cannot be sent"),
-        (iter(int, 1), "cannot be sent"),
+        (print, "`builtin_function_or_method` cannot be serialized"),
+        (iter(int, 1), "cannot be serialized"),
         (circle(), "contains itself"),
         (2**64, "ints"),
-        (np.array([print]), "dtype object cannot be sent"),
+        (np.array([print]), "dtype object cannot be serialized"),
         (np.ma.array([1], mask=[True]), "would lose its mask"),
     ],
     ids=["function", "endless", "circle", "huge", "objects", "masked"],

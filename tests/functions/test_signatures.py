@@ -76,9 +76,9 @@ def test_wrong_argument_is_refused_with_its_path(payload, path, said):
 @pytest.mark.parametrize(
     ("args", "kwargs", "said"),
     [
-        (("a", 1, []), {}, "got 3 arguments by position, but takes text, max_words"),
+        (("a", 1, []), {}, "got too many positional arguments (3): it takes text, max_words"),
         (("a",), {"text": "b"}, "`text`: given twice"),
-        (("a",), {"seen": [print]}, "`seen`: a `builtin_function_or_method` cannot be sent"),
+        (("a",), {"seen": [print]}, "`seen`: a `builtin_function_or_method` cannot be serialized"),
         (("\ud83d",), {}, "`text`: .* surrogates"),
     ],
 )
@@ -88,7 +88,7 @@ def test_call_that_cannot_be_packed_is_refused_at_the_caller(args, kwargs, said)
 
 
 def test_result_that_breaks_its_annotation_is_a_failure_of_the_function():
-    with pytest.raises(zmesh.HandlerFailed, match=r"result of summarize does not fit .* expected `str`, got `int`"):
+    with pytest.raises(zmesh.HandlerFailed, match=r"result of summarize does not match .* expected `str`, got `int`"):
         Signature(summarize).read_result(zmesh.pack(7))
 
 
@@ -129,7 +129,7 @@ def with_bad_result() -> socket.socket: ...
 @pytest.mark.parametrize(
     ("function", "said"),
     [
-        (with_socket, "parameter peers .* `socket` cannot be sent"),
+        (with_socket, "parameter peers .* `socket` cannot be serialized"),
         (with_stars, r"\*words .* take a list"),
         (with_slash, "word .* remove the /"),
         (with_unknown_name, "parameter order .* 'Nowhere' is not defined"),

@@ -48,7 +48,7 @@ def test_a_thread_that_outlasts_its_call_is_a_problem_until_it_ends():
         call = asyncio.create_task(threads.call(lambda: (began.set(), may_end.wait(PATIENCE_S)), ended.set))
         await asyncio.to_thread(began.wait, PATIENCE_S)
         call.cancel()
-        assert "render goes on in 1 of its 2 threads" in (await asyncio.wait_for(told.get(), PATIENCE_S)).reason
+        assert "render is still running" in (await asyncio.wait_for(told.get(), PATIENCE_S)).reason
         may_end.set()
         await ended.wait()
         assert incidents.problems() == []

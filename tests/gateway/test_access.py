@@ -121,13 +121,13 @@ async def test_the_policy_of_the_mesh_says_what_a_role_may(tmp_path: Path) -> No
         listening = await client.get("/v1/listen/news", **guest)
         await network.apply_policy(POLICY)
         await (await network.register_agent()).publish("news", b"for others")
-        assert "does not let the role guest subscribe to news" in await listening.text()
+        assert "does not allow the role guest to subscribe to news" in await listening.text()
         assert (await status(client, "POST", "/v1/request/map", data=b"", **guest))[0] == 200
         assert (await status(client, "POST", "/v1/request/clean", data=b"", **driver))[0] == 200  # for who it is
         assert (await status(client, "POST", "/v1/request/8", data=b"", **driver))[0] == 200
         for path, who in (("/v1/request/clean", guest), ("/v1/request/8", guest), ("/v1/request/map", driver)):
             code, text = await status(client, "POST", path, data=b"", **who)
-            assert (code, "the policy of the mesh does not let the role" in text) == (403, True), path
+            assert (code, "the mesh policy does not allow the role" in text) == (403, True), path
         assert (await status(client, "GET", "/v1/state/rooms/hall", **guest))[0] == 404
         assert (await status(client, "GET", "/v1/state/door", **guest))[0] == 403
         assert (await status(client, "POST", "/v1/request/clean", data=b""))[0] == 200  # a token without a role

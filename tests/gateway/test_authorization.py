@@ -280,8 +280,7 @@ class Attempt:
 
     @property
     def is_refused(self):
-        text = self.text.replace("does not let it offer", "")  # a guess at why a job has no worker
-        return any(words in text for words in ("does not let", "does not allow", "not valid"))
+        return any(words in self.text for words in ("does not let", "does not allow", "not valid"))
 
 
 def policy(party, rights):

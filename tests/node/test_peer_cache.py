@@ -188,7 +188,7 @@ def test_the_first_node_of_a_mesh_is_alone_without_a_word(case: Case) -> None:
 def test_a_damaged_file_is_reported_and_rewritten(case: Case, content: bytes) -> None:
     case.file.write_bytes(content)
     case.file.chmod(0o600)
-    with pytest.raises(KeystoreError, match="is damaged"):
+    with pytest.raises(KeystoreError, match="is corrupt"):
         case.node_home.remembered()
     case.joined("n1")
     asyncio.run(_one_life(case))

@@ -28,8 +28,8 @@ def test_those_that_have_it_are_named_with_what_keeps_them_from_work() -> None:
     directory.add("b", AgentRecord(2, ("work",)))
     said = reason(directory, "work", {"a": "", "b": "is in maintenance"})
     assert said == (
-        "no active agent has the capability 'work' now: "
-        "agent 1 is not well, agent 2 is on node b, which is in maintenance"
+        "no active agent has the capability 'work' now: agent 1 is unhealthy, agent 2 is on node b, which is in "
+        "maintenance"
     )
 
 
@@ -37,4 +37,4 @@ def test_many_idle_agents_are_counted_and_not_named() -> None:
     directory = AgentIndex()
     for agent_id in range(NAMED_IDLERS + 3):
         directory.add("a", AgentRecord(agent_id, ("work",), healthy=False))
-    assert reason(directory, "work", {"a": ""}).endswith(f"agent {NAMED_IDLERS - 1} is not well, and 3 more")
+    assert reason(directory, "work", {"a": ""}).endswith(f"agent {NAMED_IDLERS - 1} is unhealthy, and 3 more")

@@ -58,7 +58,7 @@ def test_what_no_agent_can_match_is_refused_at_once() -> None:
         echo = Capability("echo")
         wrong: list[Any] = [echo, 5]
         for name in wrong:
-            with pytest.raises(UsageError, match="by their names"):
+            with pytest.raises(UsageError, match="by its name"):
                 await registry.wait_for_capability(name)
         for calling in (registry.wait_for_capability(None), registry.wait_for_agent("9"), registry.wait_for_nodes("2")):
             with pytest.raises(UsageError):

@@ -55,7 +55,7 @@ def test_founding_makes_an_authority_once(tmp_path: Path) -> None:
     keystore = founded(tmp_path / "a" / "b" / "home")
     assert keystore.exists()
     assert keystore.has_authority()
-    with pytest.raises(ConfigurationError, match="exists already"):
+    with pytest.raises(ConfigurationError, match="already exists"):
         keystore.found(NOW)
     assert not keystore.ensure(NOW)
 
@@ -152,7 +152,7 @@ def test_releasing_twice_does_not_affect_the_next_holder(founder: Keystore, clai
     second.announce(ADDRESSES)
     first.release()
     assert [node.node_id for node in founder.running()] == ["desk"]
-    assert "runs on this machine already" in sentence(founder, "desk")
+    assert "is already running on this machine" in sentence(founder, "desk")
 
 
 def test_the_error_for_a_name_in_use_names_the_process(founder: Keystore, claim: Callable[..., IdentityLock]) -> None:
@@ -181,8 +181,8 @@ def test_an_enrolled_machine_may_choose_names_under_its_own_only(laptop: Keystor
     assert identity_of(laptop, "laptop/worker").node_id == "laptop/worker"
     text = sentence(laptop, "worker")
     assert "--name laptop/worker" in text
-    assert "may not call itself 'worker'" in text
-    assert "may not call itself 'desk'" in sentence(laptop, "desk/2")
+    assert "does not allow the name 'worker'" in text
+    assert "does not allow the name 'desk'" in sentence(laptop, "desk/2")
 
 
 def test_a_delegated_name_has_files_of_its_own(laptop: Keystore) -> None:
@@ -345,7 +345,7 @@ def test_a_clock_that_is_behind_is_reported(founder: Keystore, laptop: Keystore,
     identity_of(founder)
     for keystore in (founder, laptop):
         text = sentence(keystore, client=client, now_ms=NOW - 10 * DAY_MS)
-        assert "becomes valid only in 10 days: set the clock" in text
+        assert "is not valid for another 10 days: correct the clock" in text
 
 
 # -- enrolled machines -----------------------------------------------------------------------------------------------
@@ -392,7 +392,7 @@ def test_joining_another_mesh_of_the_same_name_is_refused_before_the_invitation_
         lambda: other.is_member_by(invitation, NOW),
         lambda: other.save_enrolled(enrolled(founder, Keystore(tmp_path / "fresh", "lab"), "laptop")),
     ):
-        with pytest.raises(KeystoreError, match=r"holds another mesh.*--mesh, or move the directory away"):
+        with pytest.raises(KeystoreError, match=r"contains a different mesh.*--mesh, or move the directory away"):
             attempt()
     assert other.has_authority()
 
@@ -411,7 +411,7 @@ def test_a_mesh_is_not_set_aside_while_a_node_runs_in_it(founder: Keystore, tmp_
     alone = founded(tmp_path / "home")
     running = alone.claim("desk", client=False, now_ms=NOW)
     running.announce(ADDRESSES)
-    with pytest.raises(KeystoreError, match=r"desk still runs here.*stop it, and join again"):
+    with pytest.raises(KeystoreError, match=r"desk is still running.*stop it, and join again"):
         joined(founder, tmp_path / "home")
     running.release()
     joined(founder, tmp_path / "home")
@@ -429,7 +429,7 @@ def test_a_plain_start_is_in_the_mesh_that_was_joined_last(founder: Keystore, tm
 def test_a_machine_that_lost_its_keys_gets_its_name_back(founder: Keystore, laptop: Keystore, tmp_path: Path) -> None:
     fresh = Keystore(tmp_path / "fresh", "lab")
     assert enrolled(founder, fresh, "laptop").name == "laptop-2"
-    with pytest.raises(UsageError, match="no machine of the mesh is called 'tablet': the names are laptop, laptop-2"):
+    with pytest.raises(UsageError, match="no machine in the mesh is named 'tablet' \\(known names: laptop, laptop-2"):
         founder.authority().create_invitation(NOW, HOUR_MS, ADDRESSES, free_name="tablet")
     founder.authority().create_invitation(NOW, HOUR_MS, ADDRESSES, free_name="laptop")
     assert enrolled(founder, fresh, "laptop").name == "laptop"
@@ -444,7 +444,7 @@ def test_a_mesh_has_the_name_that_its_user_gives_it_here(founder: Keystore, tmp_
 
 def test_an_enrolled_machine_has_no_authority_and_says_where_it_is(laptop: Keystore) -> None:
     assert not laptop.has_authority()
-    with pytest.raises(KeystoreError, match="on the machine that founded it"):
+    with pytest.raises(KeystoreError, match="on the machine that created it"):
         laptop.authority()
 
 
@@ -461,7 +461,7 @@ def test_an_unwritable_home_is_reported_in_one_sentence(unprivileged: Path) -> N
     unprivileged.chmod(0o500)
     keystore = Keystore(unprivileged / "home", "lab")
     with pytest.raises(
-        KeystoreError, match=r"cannot make .*/home: the user '.*' has no permission.*ZMESH_HOME"
+        KeystoreError, match=r"cannot make .*/home: permission denied for the user '.*ZMESH_HOME"
     ) as caught:
         keystore.found(NOW)
     assert "\n" not in str(caught.value)
@@ -470,7 +470,7 @@ def test_an_unwritable_home_is_reported_in_one_sentence(unprivileged: Path) -> N
 def test_an_unwritable_mesh_is_reported_in_one_sentence(unprivileged: Path) -> None:
     keystore = founded(unprivileged)
     (unprivileged / "lab").chmod(0o500)
-    assert "has no permission" in sentence(keystore)
+    assert "permission denied for the user" in sentence(keystore)
 
 
 def test_an_unreadable_file_is_reported_in_one_sentence(unprivileged: Path) -> None:
@@ -482,7 +482,7 @@ def test_an_unreadable_file_is_reported_in_one_sentence(unprivileged: Path) -> N
 def test_an_unsearchable_mesh_is_reported_in_one_sentence(unprivileged: Path) -> None:
     keystore = founded(unprivileged)
     (unprivileged / "lab").chmod(0)
-    with pytest.raises(KeystoreError, match=r"cannot look at .*permission"):
+    with pytest.raises(KeystoreError, match=r"cannot access .*permission"):
         keystore.exists()
     (unprivileged / "lab").chmod(0o700)
 
@@ -528,7 +528,7 @@ def test_a_home_that_is_a_file_is_reported(tmp_path: Path) -> None:
 def test_a_mesh_directory_without_a_mesh_is_reported(tmp_path: Path) -> None:
     (tmp_path / "lab").mkdir(mode=0o700)
     (tmp_path / "lab" / "notes.txt").write_text("hello")
-    with pytest.raises(KeystoreError, match="holds files, but no mesh: move it away"):
+    with pytest.raises(KeystoreError, match="is not empty, but contains no mesh: move it away"):
         Keystore(tmp_path, "lab").found(NOW)
     assert [path.name for path in tmp_path.iterdir()] == ["lab"]
 
@@ -542,10 +542,10 @@ def test_every_changed_byte_of_a_file_is_reported_as_damage(founder: Keystore, t
     content = file.read_bytes()
     for position in range(0, len(content), 7):
         file.write_bytes(content[:position] + bytes([content[position] ^ 0x21]) + content[position + 1 :])
-        assert f"{file} is damaged" in sentence(founder, "desk" if "nodes" in path else "other")
+        assert f"{file} is corrupt" in sentence(founder, "desk" if "nodes" in path else "other")
     for cut in (content[:-1], b"", content + b"\0"):
         file.write_bytes(cut)
-        assert f"{file} is damaged" in sentence(founder, "desk" if "nodes" in path else "other")
+        assert f"{file} is corrupt" in sentence(founder, "desk" if "nodes" in path else "other")
     file.write_bytes(content)
     assert identity_of(founder, "desk").node_id == "desk"
 
@@ -557,7 +557,7 @@ def test_a_damaged_announcement_is_reported(
     file = tmp_path / "founder" / "lab" / "nodes" / "desk" / "running.json"
     for content in (b"", b"{", b"[]", b"{}", json.dumps({"pid": "x", "addresses": []}).encode(), b'"\xff"'):
         file.write_bytes(content)
-        with pytest.raises(KeystoreError, match="damaged: remove it"):
+        with pytest.raises(KeystoreError, match="corrupt: remove it"):
             founder.running()
 
 
@@ -573,7 +573,7 @@ def test_an_authority_key_of_another_mesh_is_reported(founder: Keystore, tmp_pat
     founded(tmp_path / "other")
     source = tmp_path / "other" / "lab" / "authority" / "key.msgpack"
     (tmp_path / "founder" / "lab" / "authority" / "key.msgpack").write_bytes(source.read_bytes())
-    assert "is of another mesh" in sentence(founder)
+    assert "belongs to another mesh" in sentence(founder)
 
 
 def test_an_identity_of_another_mesh_is_reported(founder: Keystore, tmp_path: Path) -> None:
@@ -581,7 +581,7 @@ def test_an_identity_of_another_mesh_is_reported(founder: Keystore, tmp_path: Pa
     identity_of(founded(tmp_path / "other"), "desk")
     source = tmp_path / "other" / "lab" / "nodes" / "desk" / "identity.msgpack"
     (tmp_path / "founder" / "lab" / "nodes" / "desk" / "identity.msgpack").write_bytes(source.read_bytes())
-    assert "belongs to another mesh" in sentence(founder, "desk")
+    assert "belongs to a different mesh" in sentence(founder, "desk")
 
 
 def test_a_certificate_for_another_name_or_key_is_reported(founder: Keystore, tmp_path: Path) -> None:
@@ -596,7 +596,7 @@ def test_a_certificate_for_another_name_or_key_is_reported(founder: Keystore, tm
         path = file if name == "desk" else file.parents[1] / "stool" / file.name
         path.parent.mkdir(mode=0o700, exist_ok=True)
         save(path, IdentityFile(name, desk.curve_secret, desk.signing_seed, certificate))
-        assert f"the certificate of {name!r} here is not for its keys" in sentence(founder, name)
+        assert f"the certificate of {name!r} does not match its keys" in sentence(founder, name)
 
 
 def test_a_failed_claim_frees_the_name(founder: Keystore, tmp_path: Path) -> None:

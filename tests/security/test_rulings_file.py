@@ -124,7 +124,7 @@ def test_a_revoked_machine_is_shown_the_ruling_on_itself_and_no_other(machines: 
 def test_a_mistake_is_taken_back_by_name(machines: Machines) -> None:
     desk = machines.desk.administration()
     desk.revoke("laptop", {}, NOW)
-    with pytest.raises(UsageError, match="`zmesh reinstate laptop` takes that back"):
+    with pytest.raises(UsageError, match="`zmesh reinstate laptop` undoes that"):
         desk.revoke("laptop", {}, NOW)
     with pytest.raises(UsageError, match=r"'lamp' is not revoked \(revoked: laptop\)"):
         desk.reinstate("lamp", NOW)
@@ -140,7 +140,7 @@ def test_a_stolen_machine_does_not_return_with_the_one_that_got_its_name(machine
     machines.desk.authority().create_invitation(NOW, HOUR_MS, ADDRESSES, free_name="laptop")
     bought = joined(machines.desk, machines.home / "bought", "laptop")
     second = desk.revoke("laptop", machines.certificates(bought), NOW).rulings[0]
-    with pytest.raises(UsageError, match="2 machines called laptop were revoked: say which") as caught:
+    with pytest.raises(UsageError, match="2 revoked machines are named laptop: choose which") as caught:
         desk.reinstate("laptop", NOW)
     label = key_label(second)
     assert f"`zmesh reinstate {label}` (" in str(caught.value)
@@ -172,13 +172,13 @@ def test_a_key_is_revoked_by_its_fingerprint_whether_its_name_is_known_or_not(ma
 
 def test_an_impossible_target_is_explained(machines: Machines) -> None:
     desk = machines.desk.administration()
-    with pytest.raises(UnknownNode, match="no node is called 'lap' \\(there are: desk, laptop, vault\\)"):
+    with pytest.raises(UnknownNode, match="no node named 'lap' \\(known: desk, laptop, vault\\)"):
         desk.revoke("lap", {}, NOW)
     with pytest.raises(UsageError, match="desk is this machine"):
         desk.revoke("desk", {}, NOW)
-    with pytest.raises(UsageError, match="a further node of the machine laptop, which can start more: revoke laptop"):
+    with pytest.raises(UsageError, match="only one node of the machine laptop, which can start others: revoke laptop"):
         desk.revoke("laptop/2", {}, NOW)
-    with pytest.raises(KeystoreError, match="this machine has no authority over the mesh 'lab'"):
+    with pytest.raises(KeystoreError, match="this machine is not a CA of the mesh 'lab'"):
         machines.laptop.administration()
 
 
@@ -192,7 +192,7 @@ def test_a_reinstalled_machine_gets_the_name_and_the_old_one_stays_out(machines:
     assert accepts(machines.vault, identity_of(again)) == ""
     assert accepts(machines.vault, stolen) == "revoked"
     there = {"laptop": stolen.certificate}
-    with pytest.raises(UsageError, match="two machines have been called laptop: say which by its fingerprint"):
+    with pytest.raises(UsageError, match="two machines have had the name laptop: specify one by its fingerprint"):
         machines.desk.administration().revoke("laptop", there, NOW)
 
 
@@ -249,7 +249,7 @@ def test_a_member_without_a_share_signs_neither_rulings_nor_policies(machines):
     (ruling,) = machines.desk.administration().revoke("vault", {}, NOW).rulings
     sign, rulings = signer(identity_of(machines.laptop)), machines.vault.rulings()
     for data in (encode_ruling(ruling, *sign(signed_part(ruling))), sign_policy(order_of(machines), sign)):
-        with pytest.raises(ProtocolViolation, match="laptop has no share in the authority"):
+        with pytest.raises(ProtocolViolation, match="laptop is not a CA of the mesh"):
             rulings.merge([data], fail)
     assert rulings.data() == ()
 
@@ -259,7 +259,7 @@ def test_a_ruling_by_which_a_share_passes_itself_on_is_refused(machines):
     assert given.standing is Standing.AUTHORITY
     machines.share()
     again = encode_ruling(given, *machines.vault.authority().sign_ruling(signed_part(given)))
-    with pytest.raises(ProtocolViolation, match="cannot pass its share in the authority on"):
+    with pytest.raises(ProtocolViolation, match="cannot delegate further"):
         machines.laptop.rulings().merge([again], fail)
 
 
@@ -288,9 +288,9 @@ def test_one_who_has_a_share_cannot_shut_out_the_founder_or_pass_it_on(machines:
     machines.share()
     vault = machines.vault.administration()
     for decide in (vault.give_authority, vault.take_authority):
-        with pytest.raises(UsageError, match="only the founding key can do that"):
+        with pytest.raises(UsageError, match="needs the root CA key"):
             decide("laptop", machines.certificates(), NOW)
-    with pytest.raises(UsageError, match="desk holds the authority itself"):
+    with pytest.raises(UsageError, match="desk is a CA machine"):
         vault.revoke("desk", machines.certificates(), NOW)
 
 
@@ -298,11 +298,11 @@ def test_a_share_goes_only_to_another_machine_and_is_taken_only_from_its_holder(
     further = identity_of(machines.laptop, "laptop/2")
     desk, there = machines.desk.administration(), {**machines.certificates(), "laptop/2": further.certificate}
     for decide, name, complaint in (
-        (desk.give_authority, "lamp", "no node is called 'lamp'"),
-        (desk.give_authority, "laptop/2", "give it to laptop"),
-        (desk.give_authority, "desk", "it needs no share"),
-        (desk.take_authority, "desk", "that cannot be taken back"),
-        (desk.take_authority, "vault", "has no share in the authority"),
+        (desk.give_authority, "lamp", "no node named 'lamp'"),
+        (desk.give_authority, "laptop/2", "delegate the CA to its machine, laptop"),
+        (desk.give_authority, "desk", "needs no delegation"),
+        (desk.take_authority, "desk", "cannot be removed as a CA"),
+        (desk.take_authority, "vault", "is not a delegated CA"),
     ):
         with pytest.raises(UsageError, match=complaint):
             decide(name, there, NOW)
@@ -323,7 +323,7 @@ def test_what_a_lost_share_has_signed_is_void_but_for_what_the_founder_confirms(
     assert [ruling.by for ruling in revocations(machines.vault.rulings())] == ["vault"]  # signed again on desk
     assert accepts(machines.laptop, identity_of(lamp)) == "revoked"
     assert accepts(machines.desk, identity_of(machines.vault)) == ""
-    with pytest.raises(KeystoreError, match="no authority over the mesh"):
+    with pytest.raises(KeystoreError, match="not a CA of the mesh"):
         machines.vault.authority()
 
 
@@ -347,7 +347,7 @@ def test_revoking_a_machine_twice_revokes_no_other_that_was_reinstated(machines)
     desk.revoke("vault", {}, NOW)
     desk.reinstate("vault", NOW)
     desk.revoke("laptop", {}, NOW)
-    with pytest.raises(UsageError, match="laptop is revoked already"):
+    with pytest.raises(UsageError, match="laptop is already revoked"):
         desk.revoke("laptop", {}, NOW)
 
 
@@ -355,18 +355,18 @@ def test_a_name_that_a_share_has_given_below_a_machine_signs_no_rulings(machines
     machines.share()
     (ruling,) = machines.desk.administration().revoke("laptop", {}, NOW).rulings
     sign = signer(identity_of(machines.vault, "vault/2"))
-    with pytest.raises(ProtocolViolation, match="vault/2 has no share"):
+    with pytest.raises(ProtocolViolation, match="vault/2 is not a CA"):
         machines.laptop.rulings().merge([encode_ruling(ruling, *sign(signed_part(ruling)))], fail)
 
 
 def test_the_founding_key_comes_back_from_its_recovery_code(machines: Machines, tmp_path: Path) -> None:
     code = machines.desk.recovery_code()
     assert len(code.split("-")) == 14
-    with pytest.raises(KeystoreError, match="run this on the machine that founded it"):
+    with pytest.raises(KeystoreError, match="run this on the machine that created the mesh"):
         machines.vault.recovery_code()
-    with pytest.raises(UsageError, match="typing error"):
+    with pytest.raises(UsageError, match="has a typo"):
         machines.vault.restore_authority(code[:-1] + ("A" if code[-1] != "A" else "B"), NOW, new_strong_store=False)
-    with pytest.raises(UsageError, match="of another mesh"):
+    with pytest.raises(UsageError, match="is not for the mesh"):
         machines.vault.restore_authority(founded(tmp_path / "o").recovery_code(), NOW, new_strong_store=False)
     machines.vault.restore_authority(code.lower().replace("-", " "), NOW, new_strong_store=False)
     machines.vault.administration().revoke("desk", machines.certificates(), NOW)
@@ -426,7 +426,7 @@ def test_a_damaged_file_of_rulings_is_named(machines: Machines) -> None:
     machines.desk.administration().revoke("laptop", {}, NOW)
     path = machines.home / "desk" / "lab" / "rulings.msgpack"
     path.write_bytes(path.read_bytes()[:-1])
-    with pytest.raises(KeystoreError, match=r"rulings.msgpack is damaged"):
+    with pytest.raises(KeystoreError, match=r"rulings.msgpack is corrupt"):
         machines.desk.open_rulings()
 
 
@@ -501,7 +501,7 @@ def test_a_later_policy_has_a_greater_number_whatever_the_clock_says(machines):
 
 def test_a_policy_names_only_machines_that_have_joined(machines):
     put, text = machines.desk.administration().put_policy, b'[a]\nnodes = ["laptop", "lamp"]\nmay.publish-to = [">"]\n'
-    with pytest.raises(PolicyError, match="names the machine 'lamp', which never joined"):
+    with pytest.raises(PolicyError, match="refers to the machine 'lamp', which has never joined"):
         put(text, (), NOW, is_observed=False)
     assert machines.desk.rulings().policy is None
     assert put(text, ["lamp"], NOW, is_observed=False).text == text

@@ -115,7 +115,7 @@ def test_a_journal_that_is_closed_leaves_no_half_copy(quick_directory: Path, mon
 
 def test_a_copy_overwrites_nothing(tmp_path: Path) -> None:
     with opened(tmp_path / "j") as journal:
-        with pytest.raises(JournalError, match="name another file"):
+        with pytest.raises(JournalError, match="choose another file name"):
             back_up(journal, tmp_path / "j")
         with pytest.raises(JournalError, match="No such file"):
             back_up(journal, tmp_path / "nowhere" / "copy")
@@ -185,13 +185,13 @@ def test_an_incomplete_copy_changes_nothing(tmp_path: Path, kind: type[Store]) -
     before = (tmp_path / "j").read_bytes()
     for content in (b"", b"hello", whole[:-8192], whole[:100] + bytes(8000) + whole[8100:]):
         copy.write_bytes(content)
-        with pytest.raises(JournalError, match="take another one"):
+        with pytest.raises(JournalError, match="use another backup"):
             restore(copy, tmp_path / "j")
     with pytest.raises(JournalError, match="No such file"):
         restore(tmp_path / "nowhere", tmp_path / "j")
     copy.write_bytes(whole)
     (tmp_path / "copy-wal").write_bytes(b"log")
-    with pytest.raises(JournalError, match="not a finished copy"):
+    with pytest.raises(JournalError, match="not a complete backup"):
         restore(copy, tmp_path / "j")
     assert (tmp_path / "j").read_bytes() == before
     assert sorted(path.name for path in tmp_path.iterdir()) == ["copy", "copy-wal", "j", "j-reserve"]
@@ -205,7 +205,7 @@ def test_a_copy_with_a_damaged_table_of_contents_is_refused(tmp_path: Path, kind
         name = table.split()[2].encode()
         at = whole.index(name * 2)  # a row has it twice, and then the statement that made the table
         copy.write_bytes(whole[:at] + b"\xbc" + whole[at + 1 :])
-        with pytest.raises(JournalError, match=r"copy.*take another one"):
+        with pytest.raises(JournalError, match=r"copy.*use another backup"):
             restore(copy, tmp_path / "j")
         assert not holds_messages(copy)
 
@@ -216,5 +216,5 @@ def test_a_copy_with_a_damaged_row_is_refused(tmp_path: Path) -> None:
         directory.mkdir()
         copy = copied(directory, KINDS[kind])
         raw(copy, f"UPDATE {table} SET {'blob' if kind == 'weak' else 'data'} = x'00'")  # noqa: S608  # names of ours
-        with pytest.raises(JournalError, match=r"fail.* checksum.*take another one"):
+        with pytest.raises(JournalError, match=r"fail.* checksum.*use another backup"):
             restore(copy, directory / "j")

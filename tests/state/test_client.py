@@ -137,7 +137,7 @@ def test_a_command_fails_when_all_who_are_up_miss_most_voters(knows: list[str], 
         return await requests.submit(SubmitCommands, b"command", 60.0).future
 
     if answer is None:
-        with pytest.raises(MinorityPartition, match=r"start x, y again.*only cut off.*begin a second store"):
+        with pytest.raises(MinorityPartition, match=r"restart x, y.*partitioned.*create a second store"):
             asyncio.run(answered())
     else:
         assert asyncio.run(answered()) == answer
@@ -149,7 +149,7 @@ async def test_where_nobody_can_begin_the_store_the_error_says_where_to_start_a_
     requests = GroupRequests(asyncio.get_running_loop(), lambda: now, lambda *_: None, list, lambda _: ())
     request = requests.submit(SubmitCommands, b"command", 5.0)
     now = 5.0
-    with pytest.raises(MinorityPartition, match=r"where the mesh was founded; nothing was changed"):
+    with pytest.raises(MinorityPartition, match=r"that created the mesh; nothing was changed"):
         await request.future
 
 

@@ -170,7 +170,7 @@ def test_a_damaged_copy_of_term_and_vote_is_made_again(tmp_path: Path, table: st
         (["UPDATE hard_state SET checksum = 0", "UPDATE hard_state_copy SET checksum = 0"], "both copies"),
         (["DELETE FROM entries WHERE position = 5"], "are missing"),
         (["DELETE FROM entries WHERE position = 1"], "are missing"),
-        (["UPDATE entries SET position = 11 WHERE position = 10"], "1 rows of its log fail their checksums"),
+        (["UPDATE entries SET position = 11 WHERE position = 10"], "checksum mismatches (rows: 1)"),
     ],
     ids=["hard state", "hole", "begin", "moved"],
 )
@@ -191,4 +191,4 @@ def test_a_damaged_log_is_left_as_it_is_and_stores_nothing(tmp_path: Path, state
         log.snapshots.begin(lambda value, error: errors.append(error))
         settle(journal)
     assert len(errors) == 2
-    assert all(isinstance(error, JournalError) and "may not be used" in str(error) for error in errors)
+    assert all(isinstance(error, JournalError) and "is not usable" in str(error) for error in errors)

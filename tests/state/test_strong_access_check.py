@@ -165,7 +165,7 @@ def test_the_leases_of_a_node_that_is_not_known_yet_are_renewed():
 def test_a_value_that_must_be_sealed_is_refused_in_either_branch(txn):
     message = submit(GrantLease(1000), SessionCommand(5, 1, 1, txn))
     assert guard().is_allowed("sensor", message) is False
-    assert "wants the value of 'secrets.a' sealed" in guard().explain("sensor", message)
+    assert "requires the value of 'secrets.a' to be sealed" in guard().explain("sensor", message)
     with pytest.raises(Refused, match="sealed"):
         guard().check(txn)
     assert guard().is_allowed("sensor", submit(does(Put("secrets.a", MAGIC)))) is True
@@ -176,7 +176,7 @@ def test_only_a_node_that_may_store_shared_state_changes_its_placement():
     assert guard("phone").is_allowed("hub", submit(placing)) is True
     assert guard().is_allowed("sensor", submit(placing)) is False
     assert guard(is_observing=True).is_allowed("sensor", submit(placing)) is True
-    with pytest.raises(Refused, match="does not let sensor read"):
+    with pytest.raises(Refused, match="does not allow sensor to read"):
         guard("sensor").check(placing)
 
 

@@ -339,9 +339,9 @@ def test_the_choices_of_an_operator_apply_at_once(choices: dict[str, bool], ther
 @pytest.mark.parametrize(
     ("name", "vote", "there", "reason"),
     [
-        ("a", False, "a b-", "no other node that may vote"),
+        ("a", False, "a b-", "no other eligible voter"),
         ("b", True, "a b-", "--no-voter"),
-        ("c", True, "a b", "c is not up"),
+        ("c", True, "a b", "c is not running"),
         ("b", True, "a b", "even number"),
     ],
 )

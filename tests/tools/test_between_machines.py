@@ -99,7 +99,7 @@ def test_without_a_terminal_a_node_says_how_to_join(two_machines: tuple[Machine,
         with start(right, tmp_path / "desk", "--name", "desk", mdns=True) as desk:
             told = desk.expect(lambda event: event["event"] == "incident" and event["kind"] == "other_mesh")
             assert "the mesh 'default' of lamp" in told["reason"]
-            assert "run `zmesh invite` on the machine that founded it, and here `zmesh-node --join" in told["reason"]
+            assert "run `zmesh invite` on the machine that created it, and `zmesh-node --join" in told["reason"]
 
 
 @pytest.mark.parametrize("family", ["ipv4", "ipv6"])

@@ -106,7 +106,7 @@ def test_an_example_ends_at_ctrl_c_without_complaint(words: tuple[str, ...], tmp
 @pytest.mark.slow
 def test_an_example_says_in_a_line_what_is_wrong(tmp_path: Path) -> None:
     with Program(example("worker", "work"), home=tmp_path, more={"ZMESH_MDNS": "maybe"}) as program:
-        assert program.wait() == (1, "ZMESH_MDNS is 'maybe', and must be true or false\n")
+        assert program.wait() == (1, "ZMESH_MDNS is 'maybe', but must be true or false\n")
 
 
 @pytest.mark.slow

@@ -124,7 +124,7 @@ async def _not_counted(context: CommandContext, status: PolicyStatus) -> Reach:
     """The nodes whose refusals are missing in a status."""
     silent = [zmesh.security.Unreached(name, "silent", "no answer for this policy") for name in status.missing]
     absent = (await context.network.reach(OFFLINE_CHECK_S)).unreached if status.text else ()
-    off = [replace(each, detail="off or cut off") for each in absent if each.cause == "off"]
+    off = [replace(each, detail="offline or unreachable") for each in absent if each.cause == "off"]
     return zmesh.security.Reach((), (*silent, *(each for each in off if each.node_id not in status.missing)))
 
 

@@ -50,7 +50,7 @@ class _Default(Struct, frozen=True):
     value: Any
 
     def __repr__(self) -> str:
-        return f"{self.value!r}, unless a variable or file says otherwise"
+        return f"{self.value!r}, unless set by an environment variable or a configuration file"
 
 
 def _unless_set(value: T) -> T:
@@ -180,7 +180,7 @@ class NetworkConfig:
                 return joined
         if len(present) > 1 and DEFAULT_MESH not in present:
             raise ConfigurationError(
-                f"{self.home} holds the meshes {', '.join(present)}: say which with mesh=, or --mesh"
+                f"{self.home} contains several meshes ({', '.join(present)}): choose one with mesh= or --mesh"
             )
         return present[0] if len(present) == 1 else DEFAULT_MESH
 
@@ -198,13 +198,13 @@ class NetworkConfig:
     def _check_sizes(self) -> None:
         if self.voter_count is not None and self.voter_count not in VOTER_COUNTS:
             raise ConfigurationError(
-                f"voter_count={self.voter_count} must be 1, 3, 5, 7 or 9: an even number of voters outlasts no more "
-                "failures than one fewer, and each voter makes writes slower"
+                f"voter_count={self.voter_count} must be 1, 3, 5, 7 or 9: an even number tolerates no more failures "
+                "than the odd number below it, and each voter slows down writes"
             )
         if not 64 * KIB <= self.window_bytes <= 1024 * MIB:
-            raise ConfigurationError(f"window_bytes={self.window_bytes} must lie between 64 KiB and 1 GiB")
+            raise ConfigurationError(f"window_bytes={self.window_bytes} must be between 64 KiB and 1 GiB")
         if not 1 <= self.max_message_bytes <= 1024 * MIB:
-            raise ConfigurationError(f"max_message_bytes={self.max_message_bytes} must lie between 1 and 1 GiB")
+            raise ConfigurationError(f"max_message_bytes={self.max_message_bytes} must be between 1 and 1 GiB")
 
 
 _FIRST_FIELDS = (  # those of the first release
@@ -276,11 +276,11 @@ def _check_timings(timings: Timings) -> None:
             continue
         if not isinstance(seconds, int | float) or not 0 < seconds < math.inf:
             zero = "0 or " if name == "least_wait_s" else ""
-            raise ConfigurationError(f"timings: {name} is {seconds!r}, and must be {zero}{ValueKind.SECONDS.value}")
+            raise ConfigurationError(f"timings: {name} is {seconds!r}, but must be {zero}{ValueKind.SECONDS.value}")
     if not timings.heartbeat_interval_s * 2 <= timings.suspect_after_s < timings.dead_after_s:
         raise ConfigurationError(
-            "timings must hold 2 * heartbeat_interval_s <= suspect_after_s < dead_after_s, "
-            f"not {timings.heartbeat_interval_s}, {timings.suspect_after_s}, {timings.dead_after_s}"
+            "timings must satisfy 2 * heartbeat_interval_s <= suspect_after_s < dead_after_s, not "
+            f"{timings.heartbeat_interval_s}, {timings.suspect_after_s}, {timings.dead_after_s}"
         )
 
 
@@ -400,7 +400,7 @@ _CONSUL_PORT = 8500
 _CONSUL_FORM = "consul://10.0.0.5:8500, consuls:// for TLS, or consul://TOKEN@HOST"
 _DNS = re.compile(r"dns://(?:(?P<server>[^@/,]+)/)?(?P<name>[^@/,:]+)(?::(?P<port>\d{1,5}))?/?")
 _DNS_PORT = 53
-_DNS_FORM = "dns://mesh.example.com, or dns://10.0.0.2:53/mesh.example.com to ask that server"
+_DNS_FORM = "dns://mesh.example.com, or dns://10.0.0.2:53/mesh.example.com to query a specific server"
 _ETCD_FORM = "etcd://10.0.0.5:2379,10.0.0.6:2379, etcds:// for TLS, or etcd://USER:PASSWORD@HOST"
 
 
@@ -450,10 +450,10 @@ def parse_listen(address: str | None) -> tuple[str, int | None]:
 
 def _split(address: str) -> tuple[str, str | None]:
     if not isinstance(address, str):
-        raise ConfigurationError(f"an address is text, as in {_EXAMPLES}, not {address!r:.80}")
+        raise ConfigurationError(f"an address must be a string, such as {_EXAMPLES}, not {address!r:.80}")
     scheme, _, rest = address.strip().rpartition("://")
     if scheme.lower() not in ("", "tcp"):
-        raise ConfigurationError(f"address {address!r}: only tcp:// is spoken, as in {_EXAMPLES}")
+        raise ConfigurationError(f"address {address!r}: only tcp:// is supported, as in {_EXAMPLES}")
     match = _HOST_AND_PORT.fullmatch(rest.removesuffix("/"))
     if match is None:
         raise ConfigurationError(f"address {address!r} is not {_form(rest)}")
@@ -471,7 +471,9 @@ def parse_peer_address(address: str) -> tuple[str, int]:
     """Parse the address of another node into ``(host, port)``. Raises ``ConfigurationError``."""
     host, port = parse_address(address)
     if host in _EVERYWHERE or port == 0:
-        raise ConfigurationError(f"address {address!r} can be listened on, but not dialled: write one as {_EXAMPLES}")
+        raise ConfigurationError(
+            f"address {address!r} can be listened on, but not connected to: use an address such as {_EXAMPLES}"
+        )
     return host, port
 
 
@@ -503,11 +505,9 @@ def parse_etcd_address(address: str) -> EtcdAddress:
     """
     match = _ETCD.fullmatch(address)
     if match is None:
-        raise ConfigurationError(f"the address of an etcd is written as {_ETCD_FORM}; in a password '@' is %40")
+        raise ConfigurationError(f"an etcd address must have the form {_ETCD_FORM}; write '@' in a password as %40")
     scheme = "https" if match["scheme"] == "etcds" else "http"
-    members = [
-        _server(member, _ETCD_PORT, "each member of an etcd", _ETCD_FORM) for member in match["hosts"].split(",")
-    ]
+    members = [_server(member, _ETCD_PORT, "each etcd endpoint", _ETCD_FORM) for member in match["hosts"].split(",")]
     endpoints = tuple(f"{scheme}://{host}:{port}" for host, port in members)
     return EtcdAddress(endpoints, unquote(match["user"] or ""), unquote(match["password"] or ""))
 
@@ -517,7 +517,7 @@ def _server(text: str, default_port: int, what: str, form: str) -> tuple[str, in
     match = _HOST_AND_PORT.fullmatch(text.strip())
     port = int(match[2] or default_port) if match is not None else 0
     if match is None or match[1] in _EVERYWHERE or not 0 < port <= 65_535:
-        raise ConfigurationError(f"{what} is a HOST or HOST:PORT, as in {form}")
+        raise ConfigurationError(f"{what} must be HOST or HOST:PORT, as in {form}")
     _check_host(match[1], f"{what}, {text.strip()!r}")
     return match[1], port
 
@@ -538,15 +538,15 @@ def parse_discovery_address(address: str) -> DiscoveryAddress:
     if scheme == "dns":
         return _parse_dns_address(address)
     raise ConfigurationError(
-        "nodes find each other at consul://HOST:8500, etcd://HOST:2379 or dns://NAME; the address of a node belongs to "
-        "--bootstrap"
+        "a discovery address must be consul://HOST:8500, etcd://HOST:2379 or dns://NAME; pass the address of a node "
+        "to --bootstrap instead"
     )
 
 
 def _parse_consul_address(address: str) -> ConsulAddress:
     match = _CONSUL.fullmatch(address)
     if match is None:
-        raise ConfigurationError(f"the address of a Consul is written as {_CONSUL_FORM}")
+        raise ConfigurationError(f"a Consul address must have the form {_CONSUL_FORM}")
     host, port = _server(match["host"], _CONSUL_PORT, "a Consul", _CONSUL_FORM)
     scheme = "https" if match["scheme"] == "consuls" else "http"
     return ConsulAddress(f"{scheme}://{host}:{port}", unquote(match["token"] or ""))
@@ -556,7 +556,8 @@ def _parse_dns_address(address: str) -> DnsAddress:
     match = _DNS.fullmatch(address)
     if match is None or _is_ipv4(match["name"]) or not _NAME.fullmatch(match["name"]):
         raise ConfigurationError(
-            f"a name for discovery is written as {_DNS_FORM}, with :PORT if nodes have another one"
+            f"a DNS discovery address must have the form {_DNS_FORM}; add :PORT if the nodes do not use the default "
+            "port"
         )
     if match["server"] is None:
         return DnsAddress(match["name"], _port(match["port"], address))
@@ -593,9 +594,12 @@ def _advertised_form(text: str) -> str:
     """Suggest the right form of an advertised address, similar to what was written if possible."""
     host, _, port = text.rpartition(":")
     if _is_ipv6(host) and port.isdigit():
-        return f"clear: an IPv6 address with a port goes in brackets, as in [{host}]:{port}"
+        return f"valid: an IPv6 address with a port needs brackets, as in [{host}]:{port}"
     if ports := re.fullmatch(r"(\[.+\]|[^:]+):(\d{1,5})[-:][-:\d]+", text):
-        return f"HOST:PORT: name only the first outer port, as in {ports[1]}:{ports[2]}, since the others follow it"
+        return (
+            f"HOST:PORT: give only the first external port, as in {ports[1]}:{ports[2]}; the others follow it "
+            "consecutively"
+        )
     return "HOST or HOST:PORT, as in 203.0.113.5, home.example.org:17650 or [2001:db8::5]:17650"
 
 
@@ -609,10 +613,10 @@ def _advertised(text: str) -> str:
 def _check_host(host: str, what: str) -> None:
     if host.startswith("["):
         if not _is_ipv6(host[1:-1]):
-            raise ConfigurationError(f"{what}: {host} is no IPv6 address, like [fd00::2]")
+            raise ConfigurationError(f"{what}: {host} is not a valid IPv6 address, such as [fd00::2]")
     elif re.fullmatch(r"[\d.]+", host):
         if not _is_ipv4(host):
-            raise ConfigurationError(f"{what}: {host} is no IPv4 address, like 10.0.0.5")
+            raise ConfigurationError(f"{what}: {host} is not a valid IPv4 address, such as 10.0.0.5")
     elif host != "*" and (len(host) > MAX_NAME_LENGTH or not _NAME.fullmatch(host)):
         raise ConfigurationError(f"{what}: {host!r} is neither an IP address nor a host name")
 
@@ -621,7 +625,8 @@ def _port(text: str | None, address: str) -> int:
     port = int(text) if text is not None else DEFAULT_PORT
     if port > MAX_PORT:
         raise ConfigurationError(
-            f"address {address!r}: the port must be at most {MAX_PORT}, since a node uses {PORTS_PER_NODE} from there"
+            f"address {address!r}: the port must be at most {MAX_PORT}, because a node uses {PORTS_PER_NODE} "
+            "consecutive ports"
         )
     return port
 
@@ -636,11 +641,11 @@ def _form(host: str) -> str:
     if _is_ipv6(host):
         shorter, _, port = host.rpartition(":")
         or_with_port = f", or tcp://[{shorter}]:{port}" if port.isdigit() and _is_ipv6(shorter) else ""
-        return f"clear: an IPv6 address goes in brackets, as in tcp://[{host}]:{DEFAULT_PORT}{or_with_port}"
+        return f"valid: an IPv6 address needs brackets, as in tcp://[{host}]:{DEFAULT_PORT}{or_with_port}"
     if host.isascii() and host.isdigit():
         return f"tcp://HOST:PORT, as in {_EXAMPLES}"
     if _NAME.fullmatch(host):
-        return f"tcp://HOST:PORT: write {_SCHEME}{host}:{DEFAULT_PORT} if {host} is a host's name"
+        return f"tcp://HOST:PORT: write {_SCHEME}{host}:{DEFAULT_PORT} if {host} is a host name"
     return f"tcp://HOST:PORT, as in {_EXAMPLES}"
 
 
@@ -679,7 +684,7 @@ class ValueKind(enum.Enum):
     LIST = "a list of strings"
     SWITCH = "true or false"
     SECONDS = "a positive number of seconds"
-    COUNT = "a whole number above 0"
+    COUNT = "a positive integer"
     SIZE = "a whole number of bytes"
 
 
@@ -729,11 +734,11 @@ class Setting(Struct, frozen=True):
         try:
             return _NUMBERS[self.kind](value)
         except (KeyError, OverflowError, TypeError, ValueError):
-            raise ConfigurationError(f"{source} is {value!r:.100}, and must be {self.kind.value}") from None
+            raise ConfigurationError(f"{source} is {value!r:.100}, but must be {self.kind.value}") from None
 
     def _parsed(self, text: str, source: str) -> str:
         if self.choices and text not in self.choices:
-            raise ConfigurationError(f"{source} is {text!r}, and must be one of {', '.join(self.choices)}")
+            raise ConfigurationError(f"{source} is {text!r}, but must be one of {', '.join(self.choices)}")
         try:
             return self.parse(text)
         except ConfigurationError as error:
@@ -743,13 +748,13 @@ class Setting(Struct, frozen=True):
 def _directory(path: str | bytes, source: str) -> Path:
     text = os.fsdecode(path)
     if not text.strip():  # an empty path would mean the current directory
-        raise ConfigurationError(f"{source}: the name of a directory must not be empty")
+        raise ConfigurationError(f"{source}: the directory name must not be empty")
     try:
         return Path(text).expanduser()
     except RuntimeError:
         raise ConfigurationError(
-            f"there is no home directory that {text} could be in: say where keys and certificates go, with --home, "
-            "ZMESH_HOME or NetworkConfig(home=)"
+            f"cannot expand {text}, because the user has no home directory: choose a directory for keys and "
+            "certificates with --home, ZMESH_HOME or NetworkConfig(home=)"
         ) from None
 
 
@@ -807,8 +812,8 @@ _TYPE_NAMES: Mapping[type, str] = {
     int: "a number",
     float: "a number",
     str: "a string",
-    list: "a list of other things",
-    tuple: "a list of other things",
+    list: "a list with other types of items",
+    tuple: "a list with other types of items",
     dict: "a table",
 }
 
@@ -831,7 +836,7 @@ def _node_name(name: str) -> str:
 
 def _zone(zone: str) -> str:
     if len(zone) > MAX_ZONE_CHARACTERS or not zone.isprintable():
-        raise ConfigurationError(f"{zone!r:.300} must be printable, and of {MAX_ZONE_CHARACTERS} characters at most")
+        raise ConfigurationError(f"{zone!r:.300} must be printable, and have at most {MAX_ZONE_CHARACTERS} characters")
     return zone
 
 
@@ -839,7 +844,7 @@ def _origin(text: str) -> str:
     """Normalise an origin as browsers write it: lower case, no path. Raises ``ConfigurationError``."""
     origin = text.lower().removesuffix("/")
     if not re.fullmatch(r"https?://[^\s/]+", origin):
-        raise ConfigurationError(f"{text!r} must be the beginning of a page's address: https://HOST")
+        raise ConfigurationError(f"{text!r} must be a web origin, such as https://HOST")
     return origin
 
 
@@ -853,60 +858,68 @@ def _validated_by(parse: Callable[[str], object]) -> Callable[[str], str]:
     return validate
 
 
-_FILE = Setting("config", "a TOML file holding any of these settings", metavar="FILE.toml", in_file=False)
+_FILE = Setting("config", "read settings from this TOML file", metavar="FILE.toml", in_file=False)
 LISTEN = Setting(
     "listen",
-    "the first of four ports (default: every interface, from 7650)",
+    "address to listen on; the node uses four consecutive ports (default: all interfaces, from port 7650)",
     metavar="tcp://HOST:PORT",
     parse=_validated_by(parse_address),
 )
 COMMON_SETTINGS = (
     Setting(
         "mesh",
-        "the mesh's name in the home directory (default: the one joined last, or the only one)",
+        "which mesh in the home directory to use (default: the one joined last, or the only one)",
         metavar="NAME",
         parse=_mesh_name,
     ),
-    Setting("home", "directory of keys and certificates (default: ~/.zmesh)", ValueKind.DIRECTORY, metavar="DIRECTORY"),
+    Setting(
+        "home",
+        "directory for keys, certificates and data (default: ~/.zmesh)",
+        ValueKind.DIRECTORY,
+        metavar="DIRECTORY",
+    ),
     Setting(
         "bootstrap",
-        "a node to dial; may be repeated",
+        "address of a node to connect to; may be repeated",
         ValueKind.LIST,
         metavar="tcp://HOST:PORT",
         parse=_validated_by(parse_peer_address),
     ),
     Setting(
         "discover",
-        "where nodes find each other: consul://HOST, etcd://HOST,HOST or dns://NAME; may be repeated",
+        "discovery service: consul://HOST, etcd://HOST,HOST or dns://NAME; may be repeated",
         ValueKind.LIST,
         metavar="URL",
         separator=r",(?=\s*[A-Za-z]+://)",  # the members of an etcd are separated by commas too
         parse=_validated_by(parse_discovery_address),
     ),
-    Setting("mdns", "look for nodes on the local network, and be found there (default: yes)", ValueKind.SWITCH),
+    Setting(
+        "mdns", "discover nodes on the local network with mDNS, and announce this one (default: yes)", ValueKind.SWITCH
+    ),
     Setting(
         "unix_sockets",
-        "exchange messages with your other nodes on this machine over Unix sockets, not TCP (default: yes)",
+        "use Unix sockets instead of TCP between your nodes on this machine (default: yes)",
         ValueKind.SWITCH,
     ),
     Setting(
         "tls",
-        "exchange messages with other machines over TLS, not ZeroMQ, where that works (default: yes)",
+        "use TLS instead of ZeroMQ between machines, where possible (default: yes)",
         ValueKind.SWITCH,
     ),
     Setting(
         "strong",
-        "an etcd to hold strong keys and locks, the same on all nodes (default: the mesh holds them)",
+        "use an external etcd for strong keys and locks; must be the same on all nodes (default: the built-in Raft "
+        "store)",
         metavar="etcd://HOST:PORT,...",
         parse=_validated_by(parse_etcd_address),
     ),
     Setting(
         "preset",
-        "how soon a silent node counts as dead, the same on all nodes: wan for slow links, patient for machines that "
+        "failure detection timeouts; must be the same on all nodes: wan for slow links, patient for machines that "
         "stall (default: lan)",
         choices=tuple(PRESETS),
     ),
-    Setting("json", "print one JSON object a line", ValueKind.SWITCH),
+    Setting("json", "print one JSON object per line", ValueKind.SWITCH),
     Setting(
         "log_level", "the lowest level to log (default: warning for zmesh-node, error for zmesh)", choices=LOG_LEVELS
     ),
@@ -918,56 +931,59 @@ _NODE_ONLY = (
     LISTEN,
     Setting(
         "advertise",
-        "a name or address at which others reach this machine, with the port that leads to the node's first one if "
-        "that is mapped; may be repeated",
+        "host name or address at which other nodes reach this machine, with the external port if the node's first "
+        "port is forwarded; may be repeated",
         ValueKind.LIST,
         metavar="HOST[:PORT]",
         parse=_advertised,
     ),
     Setting(
         "zone",
-        "where this node is, in your own words: nodes of one zone are near each other (default: none)",
+        "availability zone or site, as a free-form label: nodes in the same zone count as close to each other "
+        "(default: none)",
         parse=_zone,
     ),
     Setting(
         "voter",
-        "let this node vote in the strong store; say no where it is often off, as on a laptop (default: yes)",
+        "allow this node to be a Raft voter; turn this off on machines that are often offline, such as laptops "
+        "(default: yes)",
         ValueKind.SWITCH,
     ),
     Setting(
         "voter_count",
-        "the most voters of the strong store: 1, 3, 5, 7 or 9 (default: 5 on as many machines, 3 on one)",
+        "maximum number of Raft voters: 1, 3, 5, 7 or 9 (default: 5 on as many machines, 3 on one)",
         ValueKind.COUNT,
         metavar="N",
     ),
     Setting(
         "relay",
-        "forward for members that cannot be dialled, such as those behind a NAT (default: yes)",
+        "relay connections for nodes that cannot be reached directly, such as those behind a NAT (default: yes)",
         ValueKind.SWITCH,
     ),
     Setting(
         "http",
-        "serve programs, browsers and assistants by HTTP here, with tokens from 'zmesh token'; https:// for TLS",
+        "serve the HTTP gateway and dashboard on this address; use https:// for TLS. Clients need a token from 'zmesh "
+        "token'",
         metavar="HOST:PORT",
         parse=_validated_by(parse_http_address),
     ),
     Setting(
         "http_certificate",
-        "your certificate for https://, read again when it changes (default: one that the mesh issues)",
+        "TLS certificate file for https://, reloaded when it changes (default: one issued by the mesh CA)",
         metavar="FILE.pem",
     ),
-    Setting("http_key", "its key, if that is in another file", metavar="FILE.pem"),
+    Setting("http_key", "private key file of the TLS certificate, if it is separate", metavar="FILE.pem"),
     Setting(
         "http_origin",
-        "let scripts on this site's pages use the HTTP address; may be repeated",
+        "allow cross-origin (CORS) requests to the gateway from this origin; may be repeated",
         ValueKind.LIST,
         metavar="https://HOST",
         parse=_origin,
     ),
-    Setting("join", "enrol in the mesh of this join string, which 'zmesh invite' prints", metavar="STRING"),
+    Setting("join", "join a mesh with this join string from 'zmesh invite'", metavar="STRING"),
     Setting(
         "agent",
-        "serve the functions of this module, or one agent of it; may be repeated",
+        "serve this module's functions, or one agent from it; may be repeated",
         ValueKind.LIST,
         "MODULE[:OBJECT]",
     ),
@@ -986,43 +1002,44 @@ _NODE_ONLY = (
     ),
     Setting(
         "durable_limit_bytes",
-        "how many bytes of durable messages may wait here to be sent (default: 1 GiB)",
+        "maximum bytes of outgoing durable messages stored on this node (default: 1 GiB)",
         ValueKind.SIZE,
         metavar="BYTES",
     ),
     Setting(
         "durable_inbox_limit_bytes",
-        "how many bytes of durable messages may wait here for agents of this node (default: 1 GiB)",
+        "maximum bytes of incoming durable messages stored on this node (default: 1 GiB)",
         ValueKind.SIZE,
         metavar="BYTES",
     ),
     Setting(
         "durable_attempts",
-        "how often the handler of a durable message may fail before the message is a dead letter (default: 10)",
+        "delivery attempts before a durable message is dead-lettered (default: 10)",
         ValueKind.COUNT,
         metavar="N",
     ),
     Setting(
         "durable_silence_s",
-        "how long a handler of a durable message may work without message.progress (default: a day)",
+        "how long the handler of a durable message may run without calling message.progress (default: a day)",
         ValueKind.SECONDS,
         metavar="SECONDS",
     ),
     Setting(
         "durable_takeover_s",
-        "how long a node may be silent before others take over its work, where they can (default: 10)",
+        "how long a node may be unresponsive before its durable messages are redelivered to other nodes, where "
+        "possible (default: 10)",
         ValueKind.SECONDS,
         metavar="SECONDS",
     ),
     Setting(
         "durable_absence_s",
-        "how long durable messages are kept for an absent member of a group (default: a week)",
+        "how long durable messages are kept for an offline subscriber (default: a week)",
         ValueKind.SECONDS,
         metavar="SECONDS",
     ),
 )
 
-_CLIENT_ONLY = (Setting("timeout", "give up after this long (default: 10)", ValueKind.SECONDS, "SECONDS"),)
+_CLIENT_ONLY = (Setting("timeout", "timeout in seconds (default: 10)", ValueKind.SECONDS, "SECONDS"),)
 
 NODE_SETTINGS = _NODE_ONLY + COMMON_SETTINGS
 CLIENT_SETTINGS = COMMON_SETTINGS + _CLIENT_ONLY
@@ -1084,7 +1101,11 @@ def read_settings_file(path: str) -> dict[str, Value]:
     except tomllib.TOMLDecodeError as error:
         what, line = _split_toml_error(str(error), text)
         typeset = re.search("[\N{NO-BREAK SPACE}\u2018-\u201f]", text.splitlines()[line - 1] if text else "")
-        advice = f" (it has {typeset[0]!a}, which is no plain blank or quotation mark)" if typeset else ""
+        advice = (
+            f" (the line contains {typeset[0]!a}, a non-breaking space or a curly quote: replace it with a plain one)"
+            if typeset
+            else ""
+        )
         raise ConfigurationError(f"{path}, line {line}: not valid TOML: {what}{advice}") from None
     known = {setting.key: setting for setting in ALL_SETTINGS if setting.in_file}
     for key in found:
@@ -1104,7 +1125,7 @@ def _text_of(path: str) -> str:
         return re.sub("\r\n?", "\n", data.decode("utf-16" if is_utf_16 else "utf-8-sig"))
     except UnicodeDecodeError as error:
         raise ConfigurationError(
-            f"{path}: not UTF-8 text at byte {error.start}, as TOML must be: save it as UTF-8 in your editor"
+            f"{path}: invalid UTF-8 at byte {error.start}: save the file as UTF-8, which TOML requires"
         ) from None
 
 

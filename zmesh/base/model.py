@@ -143,12 +143,12 @@ def destination(word: str) -> int | Capability:
     Raises ``UsageError``.
     """
     if not word:
-        raise UsageError("an agent's id or a capability must not be empty")
+        raise UsageError("an agent id or a capability must not be empty")
     if not (word.isascii() and word.isdigit()):
         return Capability(word)
     if len(word) > _MAX_ID_DIGITS or not is_agent_id(int(word)):
         shown = word if len(word) <= _MAX_ID_DIGITS else f"{word[:_MAX_ID_DIGITS]}... ({len(word):,} digits)"
-        raise UsageError(f"agent id {shown} is too large: ids go from 0 to 2**64 - 1")
+        raise UsageError(f"agent id {shown} is too large: ids range from 0 to 2**64 - 1")
     return int(word)
 
 
@@ -315,7 +315,7 @@ class AgentMessage(msgspec.Struct, gc=False):
         no longer waits, it does nothing. While the link has no credit, the call waits. Raises ``UsageError`` if
         ``fraction`` is invalid, and for a message that was not received.
         """
-        raise UsageError(f"{self!r:.200} is not a request, so it has no requester to report progress to")
+        raise UsageError(f"cannot report progress on {self!r:.200}, because it is not a request")
 
 
 @exported_from("zmesh")
@@ -350,7 +350,8 @@ def check_state_key(key: object) -> str:
     except UnicodeEncodeError:
         pass
     raise UsageError(
-        f"a key is a text of 1 to {_STATE_KEY_BYTES} bytes that does not begin with {RESERVED_KEYS!r}, not {key!r:.80}"
+        f"a key must be a string of 1 to {_STATE_KEY_BYTES} bytes that does not start with {RESERVED_KEYS!r}, not "
+        f"{key!r:.80}"
     )
 
 
@@ -377,6 +378,12 @@ def payload_fields(payload: bytes) -> dict[str, object]:
 def is_agent_id(value: object) -> bool:
     """Whether ``value`` is an unsigned 64-bit integer, as agent ids are."""
     return isinstance(value, int) and not isinstance(value, bool) and 0 <= value <= _MAX_U64
+
+
+def show_count(count: int, singular: str, plural: str = "") -> str:
+    """Format a count with its noun: ``1 entry``, ``2,000 entries``. The default plural adds an "s"."""
+    noun = singular if count == 1 else plural or f"{singular}s"
+    return f"{count:,} {noun}"
 
 
 def clean(text: str) -> str:

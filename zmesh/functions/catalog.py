@@ -203,7 +203,9 @@ class Catalog:
         infos = await self.describe(name)
         versions = [version for version, info in self._known.items() if version[0] == name and info.durable]
         if infos and not versions:
-            raise UsageError(f"{name} cannot be spawned: mark it with @zmesh.function(durable=True) where it is served")
+            raise UsageError(
+                f"cannot spawn {name} as a job: decorate it with @zmesh.function(durable=True) on the worker"
+            )
         for worker in self.workers(name):
             if worker.version in versions and not worker.is_silent and self._may_ask(worker):
                 payload = DESCRIBE + (arguments or b"{}")
@@ -236,7 +238,7 @@ class Catalog:
         runtime = self._runtime
         version = workers[0].version
         with without_deadline():  # other lists wait for it too
-            task = runtime.tasks.spawn(self._fetch(workers), "description of a function")
+            task = runtime.tasks.spawn(self._fetch(workers), "fetching a function's schema")
         task.add_done_callback(lambda _: self._fetches.pop(version))
         wait_s = 0.0 if all(worker.is_silent for worker in workers) else runtime.with_min_wait(LIST_WAIT_S)
         self._fetches[version] = task, runtime.clock() + wait_s
@@ -268,11 +270,11 @@ class Catalog:
                 worker.agent_id, DESCRIBE, timeout_s=self._runtime.with_min_wait(FETCH_S)
             )
             if len(answer.payload) > MAX_DESCRIPTION_BYTES or hash_of(answer.payload) != announced:
-                raise ValueError("its answer is too large, or is not the one that it has announced")
+                raise ValueError("its reply is too large, or does not match the announced digest")
             info = msgspec.json.decode(answer.payload, type=FunctionInfo)
             if info.name != name or not isinstance(info.arguments.get("properties", {}), dict):
-                raise ValueError("it has described something else")
+                raise ValueError("it described a different function")
         except (NetworkError, msgspec.MsgspecError, ValueError, RecursionError) as error:
-            logger.info("node %s has not described its function %r: %s", worker.node_id, name, error)
+            logger.info("could not get from node %s the schema of its function %r: %s", worker.node_id, name, error)
         else:
             self._known[worker.version] = info

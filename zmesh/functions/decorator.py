@@ -72,7 +72,7 @@ def function(
         inner = target.__func__ if isinstance(target, staticmethod | classmethod) else target
         if not callable(inner) or inspect.isclass(inner):
             advice = f": write @zmesh.function(name={inner!r:.100})" if isinstance(inner, str) else ""
-            raise UsageError(f"@zmesh.function marks a function, not {inner!r:.100}{advice}")
+            raise UsageError(f"@zmesh.function decorates a function, not {inner!r:.100}{advice}")
         try:
             setattr(inner, OPTIONS_ATTRIBUTE, options)
         except AttributeError:  # a bound method or a built-in function takes no attributes
@@ -123,16 +123,18 @@ def checked_function_options(
 ) -> FunctionOptions:
     """Raises ``UsageError``."""
     if name is not None and (type(name) is not str or not name):
-        raise UsageError(f"name={name!r:.100} must be a text that is not empty")
+        raise UsageError(f"name={name!r:.100} must be a non-empty string")
     if concurrency is not None and (type(concurrency) is not int or not 1 <= concurrency <= MAX_CONCURRENCY):
-        raise UsageError(f"concurrency={concurrency!r:.100} must be a number of calls from 1 to {MAX_CONCURRENCY:,}")
+        raise UsageError(f"concurrency={concurrency!r:.100} must be an integer from 1 to {MAX_CONCURRENCY:,}")
     classes: tuple[Any, ...] = tuple(raises) if isinstance(raises, Iterable) else (raises,)
     if not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
-        raise UsageError(f"raises={raises!r:.100} must list classes of exceptions, such as (KeyError, ValueError)")
+        raise UsageError(f"raises={raises!r:.100} must be a tuple of exception classes, such as (KeyError, ValueError)")
     if durable not in (True, False) or type(retries) is not int or retries < 0:
-        raise UsageError(f"durable={durable!r:.60} must be True or False, and retries={retries!r:.60} a number from 0")
+        raise UsageError(
+            f"durable={durable!r:.60} must be True or False, and retries={retries!r:.60} must be a non-negative integer"
+        )
     if retries and not durable:
-        raise UsageError("only jobs are retried: add durable=True, and start the function with spawn")
+        raise UsageError("retries only applies to jobs: add durable=True, and start the function with spawn")
     return FunctionOptions(name, concurrency, classes, durable, retries)
 
 
@@ -140,7 +142,7 @@ def check_durable_name(name: object) -> str:
     """Raises ``UsageError``."""
     if not (isinstance(name, str) and 0 < len(name) <= MAX_DURABLE_NAME_CHARS and name.isprintable()) or "/" in name:
         raise UsageError(
-            f"the name of a durable function has 1 to {MAX_DURABLE_NAME_CHARS} characters without '/', unlike "
+            f"the name of a durable function must have 1 to {MAX_DURABLE_NAME_CHARS} characters without '/', not "
             f"{name!r:.100}"
         )
     return name

@@ -75,7 +75,7 @@ def pack(value: object) -> bytes:
     try:
         return write(value)
     except Mismatch as error:
-        raise UsageError(f"this value cannot be packed: {error}") from None
+        raise UsageError(f"cannot serialize this value: {error}") from None
 
 
 @overload
@@ -94,7 +94,7 @@ def unpack(payload: Payload, kind: object = Any) -> Any:
         # In MessagePack, a first byte outside 0x80 to 0xDF is a whole number, and nothing follows it.
         return reader_of(kind).read(payload, as_json=len(payload) > 1 and is_json(payload))
     except Mismatch as error:
-        raise UsageError(f"this payload cannot be unpacked as {name_of(kind)}: {error}") from None
+        raise UsageError(f"cannot deserialize this payload as {name_of(kind)}: {error}") from None
 
 
 def name_of(kind: object) -> str:
@@ -176,7 +176,7 @@ def _plain_by_pydantic(value: Any, *, as_json: bool) -> Any:
         if not isinstance(value, Iterator):  # pydantic would read it, and it may never end
             with suppress(ValueError):
                 return core.to_jsonable_python(value)
-    raise TypeError(f"a `{type(value).__name__}` cannot be sent: {_SERIALIZABLE_TYPES}")
+    raise TypeError(f"a `{type(value).__name__}` cannot be serialized: {_SERIALIZABLE_TYPES}")
 
 
 def _fields_of(model: Any, *, as_json: bool) -> Any:
@@ -187,7 +187,7 @@ def _fields_of(model: Any, *, as_json: bool) -> Any:
 
 
 _SERIALIZABLE_TYPES: Final = (
-    "use plain values, lists, dicts, dataclasses, msgspec's Structs, pydantic's models or numpy's arrays"
+    "use plain values, lists, dicts, dataclasses, msgspec Structs, pydantic models or numpy arrays"
 )
 _CONVERSIONS: Final[tuple[tuple[Any, Any], ...]] = (
     (str, str.__str__),  # subclasses, such as the safe strings of web frameworks
@@ -267,7 +267,7 @@ def read_untyped(payload: bytes) -> Any:
     try:
         return reader_of(Any).read(payload)
     except Mismatch as error:
-        raise HandlerFailed("TypeError", f"its answer is not that of a function: {error}") from None
+        raise HandlerFailed("TypeError", f"the reply is not a valid function result: {error}") from None
 
 
 @lru_cache(CACHED_TYPES)
@@ -365,7 +365,7 @@ def _explained(text: str, info: Any, payload: Payload, as_json: bool) -> Mismatc
             problem = f"expected one of {', '.join(choices[:SHOWN_CHOICES])}{more}"
     problem = f"{problem[:1].lower()}{problem[1:]:.500}"
     if is_key:
-        problem = f"a key is wrong: {problem}"
+        problem = f"invalid key: {problem}"
     elif len(payload) <= EXPLAINED_BYTES:
         with suppress(msgspec.DecodeError, RecursionError, LookupError, TypeError, ValueError):
             came = _value_at(path, (msgspec.json if as_json else msgspec.msgpack).decode(payload))
@@ -435,7 +435,7 @@ def readable(kind: Any) -> Any:
             _check_classes(kind)
             return kind
         refusal: Exception = TypeError(
-            "only pydantic can check its limits, and it does not know this type: use msgspec.Meta"
+            "its constraints need pydantic, which does not support this type: use msgspec.Meta"
         )
     except (TypeError, NameError, ValueError) as error:
         refusal = error
@@ -460,7 +460,7 @@ def _check_classes(whole: Any) -> None:
             kind = typing.get_origin(info.cls) or info.cls
             is_path = isinstance(kind, type) and issubclass(kind, PurePath)
             if not (kind is object or is_path or is_array_type(kind) or _is_model(kind)):
-                raise _UnknownClass(f"a `{name_of(kind)}` cannot be sent: {_SERIALIZABLE_TYPES}")
+                raise _UnknownClass(f"a `{name_of(kind)}` cannot be serialized: {_SERIALIZABLE_TYPES}")
 
 
 def _has_rules_of_pydantic(kind: Any, seen: set[type]) -> bool:
@@ -530,7 +530,9 @@ def is_packed_array(value: object) -> bool:
 def write_array(array: Any, *, as_json: bool) -> Any:
     """``{dtype, shape, data}``, or nested lists for JSON. Raises ``TypeError``."""
     if not _DTYPE.fullmatch(array.dtype.str):
-        raise TypeError(f"an array with the dtype {array.dtype} cannot be sent: use numbers, times or texts")
+        raise TypeError(
+            f"an array with the dtype {array.dtype} cannot be serialized: use numbers, datetimes or strings"
+        )
     if hasattr(array, "mask"):
         raise TypeError("a masked array would lose its mask: send its data and its mask as two arrays")
     if as_json:
@@ -550,7 +552,7 @@ def read_array(value: Any, kind: object = None) -> Any:
     dtype = value["dtype"]
     shape = value["shape"]
     if not (isinstance(dtype, str) and _DTYPE.fullmatch(dtype) and isinstance(shape, list)):
-        raise ValueError(f"Expected an array of numbers, times or texts, got the dtype {dtype!r:.40}")
+        raise ValueError(f"Expected an array of numbers, datetimes or strings, got the dtype {dtype!r:.40}")
     array = numpy.frombuffer(value["data"].view.toreadonly(), dtype).reshape(shape)  # no copy
     if scalar_type is None or numpy.issubdtype(array.dtype, scalar_type):
         return array
@@ -613,4 +615,4 @@ def _from_lists(lists: list[Any], scalar_type: Any) -> Any:
         with numpy.errstate(over="raise"):
             return numpy.array(lists, dtype=dtype)
     except (OverflowError, FloatingPointError) as error:
-        raise ValueError(f"Expected an array of {name}, got a number that does not fit: {error}") from None
+        raise ValueError(f"Expected an array of {name}, got a number that is out of range: {error}") from None

@@ -108,12 +108,13 @@ class FunctionService:
         )
         server = FunctionServer(function, options, node.plane.runtime, self._context, self._network)
         if server.name in ("", "<lambda>", "__call__"):
-            raise UsageError(f"{function!r:.100} has no name for its callers: write serve(function, name=...)")
+            raise UsageError(f"{function!r:.100} has no name that callers could use: write serve(function, name=...)")
         namesakes = node.registry.agents(capability=server.name)
         others = [agent for agent in namesakes if DESCRIPTION_HASH_KEY not in agent.metadata]
         if others:
             logger.warning(
-                "agent %d has the capability %r and is no function, but gets calls of this one too: use another name",
+                "agent %d has the capability %r but is not a function, and will also receive calls of this function: "
+                "use another name",
                 others[0].agent_id,
                 server.name,
             )

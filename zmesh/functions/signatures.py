@@ -74,7 +74,7 @@ class Signature:
         try:
             declared = inspect.signature(function)
         except (TypeError, ValueError, NameError) as error:
-            raise UsageError(f"the signature of {function!r:.100} cannot be read: {error}") from None
+            raise UsageError(f"cannot read the signature of {function!r:.100}: {error}") from None
 
         parameters = list(declared.parameters.values())
         hints = {
@@ -107,9 +107,9 @@ class Signature:
         if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
             stars = str(parameter).partition(parameter.name)[0]
             remedy = "take a list or a dict instead" if stars else "remove the / after it"
-            raise UsageError(f"{self.name}: callers cannot pass {stars}{parameter.name} by its name: {remedy}")
+            raise UsageError(f"{self.name}: callers cannot pass {stars}{parameter.name} by keyword: {remedy}")
         if _is_context(hint):
-            raise UsageError(f"{self.name}: parameter {parameter.name} is a Context, so it must be the first one")
+            raise UsageError(f"{self.name}: parameter {parameter.name} is a Context, so it must be the first parameter")
         if (typing.get_origin(hint) or hint) is collections.abc.Iterable:  # pydantic would check it only as it is read
             hint = GenericAlias(list, typing.get_args(hint) or Any)
         if parameter.default is None and hint is not Any:  # as in ``limit: int = None``
@@ -121,7 +121,7 @@ class Signature:
             return readable(hint)
         except Mismatch as error:
             raise UsageError(
-                f"{self.name}: {what} has the type {name_of(hint)}, which cannot travel: {error}"
+                f"{self.name}: {what} has the type {name_of(hint)}, which cannot be serialized: {error}"
             ) from None
 
     # -- the caller's side ---------------------------------------------------------------------------------------------
@@ -138,9 +138,11 @@ class Signature:
         if len(named) != count + len(kwargs):
             for name in self._by_position[: len(args)]:
                 if name in kwargs:
-                    raise _refusal(self.name, name, "given twice, by position and by name")
+                    raise _refusal(self.name, name, "given twice, by position and by keyword")
             taken = ", ".join(self._by_position) or "nothing"
-            raise _refusal(self.name, "", f"got {len(args)} arguments by position, but takes {taken} that way")
+            raise _refusal(
+                self.name, "", f"got too many positional arguments ({len(args)}): it takes {taken} by position"
+            )
         try:
             return write_quickly(named)
         except UNWRITABLE:
@@ -156,7 +158,9 @@ class Signature:
         try:
             return self._result.read(payload)
         except Mismatch as error:
-            failure = HandlerFailed("TypeError", f"the result of {self.name} does not fit its annotation: {error}")
+            failure = HandlerFailed(
+                "TypeError", f"the result of {self.name} does not match its return annotation: {error}"
+            )
         failure.args = (failure.error_text,)  # the function has raised nothing
         raise failure
 
@@ -217,7 +221,9 @@ def result_reader(function: Callable[..., Any], name: str) -> Reader:
     try:
         return reader_of(Any if hint in (typing.NoReturn, typing.Never) else hint)
     except Mismatch as error:
-        raise UsageError(f"{name}: the result has the type {name_of(hint)}, which cannot be stored: {error}") from None
+        raise UsageError(
+            f"{name}: the result has the type {name_of(hint)}, which cannot be serialized: {error}"
+        ) from None
 
 
 def _hint(annotation: Any, function: Any, name: str, what: str) -> Any:
@@ -229,8 +235,8 @@ def _hint(annotation: Any, function: Any, name: str, what: str) -> Any:
         return typing.get_type_hints(holder, names, _enclosed(function), include_extras=True)["hint"]
     except (NameError, TypeError, AttributeError, SyntaxError) as error:
         raise UsageError(
-            f"{name}: the annotation of {what} cannot be read: {error}. Define or import its types at the top of the "
-            "module, and not under TYPE_CHECKING"
+            f"{name}: cannot resolve the annotation of {what}: {error}. Define or import its types at module level, "
+            "and not under TYPE_CHECKING"
         ) from None
 
 

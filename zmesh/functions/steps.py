@@ -43,7 +43,7 @@ class Step:
         if not callable(work):
             if inspect.iscoroutine(work):
                 work.close()
-            raise UsageError(f"a step is a function with its arguments, as in step(search, topic), not {work!r:.100}")
+            raise UsageError(f"step takes a function and its arguments, as in step(search, topic), not {work!r:.100}")
         self.call = partial(work, *args, **kwargs)
         self._args = args
         self._kwargs = kwargs
@@ -56,8 +56,8 @@ class Step:
         self.name = getattr(work, "__name__", type(work).__name__)
         if self.name == "<lambda>":
             raise UsageError(
-                "a step is known by its name and arguments, and a lambda hides both: write step(search, topic) for "
-                "step(lambda: search(topic))"
+                "a step is identified by its function's name and its arguments, and a lambda hides both: write "
+                "step(search, topic) instead of step(lambda: search(topic))"
             )
         function = getattr(work, "__func__", work)
         known = _KNOWN.get(function) if inspect.isfunction(function) else None
@@ -77,18 +77,20 @@ class Step:
             return write_in_order((self.name, args, kwargs))
         except Mismatch as error:
             raise UsageError(
-                f"the step {self.name} is known by its arguments, but {error}. Let its function get clients and "
-                "connections from a global or from self"
+                f"the step {self.name} is identified by its arguments, but {error}. Pass only serializable arguments, "
+                "and get clients and connections from a global or from self"
             ) from None
 
     def write(self, result: object) -> bytes:
         try:
             return write(result)
         except Mismatch as error:
-            raise TypeError(f"the result of the step {self.name} cannot be recorded: {error}") from None
+            raise TypeError(f"cannot record the result of the step {self.name}: {error}") from None
 
     def read(self, data: bytes) -> Any:
         try:
             return self._read(data)
         except Mismatch as error:
-            raise TypeError(f"the result of the step {self.name} does not fit its annotation: {error}") from None
+            raise TypeError(
+                f"the result of the step {self.name} does not match its return annotation: {error}"
+            ) from None

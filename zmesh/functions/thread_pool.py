@@ -158,9 +158,9 @@ class ThreadPool:
         self._overdue += change
         if self._incidents is not None and self._overdue and not self._is_closed:
             reason = (
-                f"{self._name} goes on in {self._overdue} of its {self._limit} threads although nobody has waited for "
-                f"that for {self._overdue_s:g} s, and each keeps a place. Python cannot stop a thread: give its slow "
-                "calls a timeout, let it look at context.is_cancelled, or restart this node"
+                f"{self._name} is still running {self._overdue_s:g} s after its call was cancelled or timed out "
+                f"({self._overdue}/{self._limit} concurrency slots are held by such calls). Python cannot stop a "
+                "thread: add timeouts to its slow calls, check context.is_cancelled in it, or restart this node"
             )
             self._incidents.begin(IncidentKind.WORK_GOES_ON, source=self._name, reason=reason)
         elif self._incidents is not None:

@@ -149,7 +149,9 @@ class Administrator:
             self._policy.wait_until_everywhere(order.number, timeout_s), self._propagation.wait(timeout_s)
         )
         # A node can have a policy, and fail to read it.
-        reach = reach.without(status.missing, "refused", "has not put it in force: 'zmesh doctor' says why")
+        reach = reach.without(
+            status.missing, "refused", "has not applied the policy: run 'zmesh doctor' for the reason"
+        )
         warnings = await self._inventory.warnings() if text else ()
         return replace(status, reach=reach, warnings=warnings)
 

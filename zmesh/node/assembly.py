@@ -399,9 +399,9 @@ class Node:
             issuers=self.administrator.issuers,
             timers=self.plane.runtime.timers,
         )
-        self._tasks.supervise("renewal of the certificate", renew)
+        self._tasks.supervise("certificate renewal", renew)
         if not self.config.client:
-            self._tasks.supervise("check of the disk", self._watch_disk)
+            self._tasks.supervise("disk space check", self._watch_disk)
         if not self.config.client and identity.certificate:  # a simulated node has none
             self._tasks.supervise("inventory", self.inventory.run)
         if self.home.directory is not None:
@@ -410,13 +410,13 @@ class Node:
             cleaner = StoppedNodeCleaner(
                 identity.node_id, self.home.directory, self.state_host, self.access, self._roles_of, self._incidents
             )
-            self._tasks.supervise("cleaning of stopped nodes' files", cleaner.run)
+            self._tasks.supervise("cleanup of stopped nodes' files", cleaner.run)
 
     async def _watch_disk(self) -> None:
         directory = str(self.config.home)
         reason = (
-            f"the disk of {directory} is full, so new durable messages and values cannot be stored: free space there. "
-            "'zmesh dead-letters list --waiting' shows the messages that wait on it"
+            f"the disk of {directory} is full, so new durable messages and shared values cannot be stored: free some "
+            "space. 'zmesh dead-letters list --waiting' shows the undelivered messages on it"
         )
         while True:
             if await self.home.is_disk_full():
@@ -453,7 +453,7 @@ class Node:
         left = await flush_links(self.plane, self.registry, drain_s)
         if left:
             # Some records belong to no agent. Lost messages of agents are reported separately, each with its cause.
-            logger.info("left the mesh with %d records that were not acknowledged", left)
+            logger.info("left the mesh with unacknowledged messages (%d)", left)
 
     async def close(self, leaving: asyncio.Task[Any] | None) -> None:
         """Leave the mesh, and close everything, also if a part fails. ``leaving`` is that of ``finish``."""
@@ -471,7 +471,7 @@ class Node:
         limit_s = self.plane.runtime.with_min_wait(ABANDON_STEP_S)
         steps = [self._tasks.close, *self._closing_steps(None), self._environment.abort, self.home.release]
         for failure in await do_all(steps, limit_s):
-            logger.debug("a part of a node that could not start has failed to close", exc_info=failure)
+            logger.debug("a component failed to close after the node failed to start", exc_info=failure)
 
     def _closing_steps(self, leaving: asyncio.Task[Any] | None) -> list[Callable[[], object] | None]:
         error = PeerLost("this node has left the mesh")
@@ -561,7 +561,7 @@ class Node:
     async def ping(self, node_id: str, timeout_s: float) -> float:
         """See ``AgentNetwork.ping``."""
         if node_id not in self.registry.names() and node_id != self.record.node_id:
-            raise UsageError(f"no node {node_id!r} is in the mesh{nearest(node_id, self.registry.names())}")
+            raise UsageError(f"there is no node {node_id!r} in the mesh{nearest(node_id, self.registry.names())}")
         began = self.plane.runtime.clock()
         if node_id != self.record.node_id:
             try:
@@ -595,7 +595,7 @@ class Node:
         elif incident.kind in HALF_CONNECTED and not self.is_leaving:
             sleep = partial(self.plane.runtime.timers.sleep_intervals, 1)
             publishing = self.one_way_diagnosis.publish_changes(self._own_record.write_address_file, sleep)
-            self._tasks.spawn(publishing, "note of a missing way")
+            self._tasks.spawn(publishing, "connectivity report")
         self._report(incident)
 
     def _handle_control_notice(self, notice: ControlNotice) -> None:
@@ -637,8 +637,8 @@ class Node:
         owner = "this node" if is_ours else f"node {other}"
         second = f"node {other}" if is_ours else "this node"
         reason = (
-            f"agent {agent_id} is registered on {owner}, and later also on {second}: other nodes send its messages "
-            f"only to {owner}. Give each agent an id of its own, or register them without one: they can share a "
-            "capability"
+            f"duplicate agent id: agent {agent_id} was registered on {owner}, and later also on {second}, so other "
+            f"nodes send its messages only to {owner}. Give each agent a unique id, or register them without one and "
+            "share a capability"
         )
         self._incidents.report(IncidentKind.SHARED_AGENT_ID, source=other, reason=reason, always=True)

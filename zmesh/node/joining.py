@@ -130,5 +130,5 @@ class Joiner:
         if self._control.statistics().incidents.keys() & PROOFS_OF_ANSWER:
             return  # a node answered, but refused or cannot dial back, and another incident says so
         addresses = ", ".join(seeds)
-        reason = f"no node has answered at {addresses} within {self._timeout_s:g} s; this node keeps trying"
+        reason = f"no node responded at {addresses} within {self._timeout_s:g} s; still trying"
         self._incidents.report(IncidentKind.NOBODY_ANSWERED, source=addresses, reason=reason, always=True)

@@ -126,8 +126,8 @@ def _explain_fd_limit() -> Iterator[None]:
         if getattr(error, "errno", None) not in (errno.EMFILE, errno.ENFILE):
             raise
         raise ConfigurationError(
-            "this process cannot open the files and connections that a node needs: close some, or start it with a "
-            "higher limit (`ulimit -n`)"
+            "this process has too few file descriptors left to start a node: close some, or start it with a higher "
+            "limit (`ulimit -n`)"
         ) from error
 
 
@@ -172,7 +172,7 @@ class AgentNetwork:
         with starting():
             async with self._joining:
                 if self._node is not None:
-                    raise UsageError("this network has joined already")
+                    raise UsageError("this network has already joined the mesh")
                 with _explain_fd_limit():
                     node = await self._start(addresses)
             try:
@@ -441,7 +441,7 @@ class AgentNetwork:
         Raises ``Refused`` if the data was sealed for other nodes or another purpose, or was changed; ``NotJoined``.
         """
         if not isinstance(sealed, bytes | bytearray | memoryview):
-            raise UsageError(f"sealed data is bytes, not {type(sealed).__name__}")
+            raise UsageError(f"sealed data must be bytes, not {type(sealed).__name__}")
         return self._joined.sealer.open(bytes(sealed), purpose_of_data(purpose))
 
     # -- dead letters --------------------------------------------------------------------------------------------------
@@ -518,7 +518,7 @@ class AgentNetwork:
         """
         is_complete = await self._node_on_loop.initial_sync.wait_until_complete()
         if not is_complete:
-            logger.warning("nodes that this one expects have not answered yet, so its registry may be incomplete")
+            logger.warning("some known nodes have not responded yet, so this node's registry may be incomplete")
         return is_complete
 
     @property
@@ -812,7 +812,7 @@ class AgentNetwork:
                 if key in self._policy_listeners:
                     callback()
             except Exception as error:  # noqa: BLE001  # reported: the others must still be called
-                self._joined.plane.runtime.tasks.failed("a callback of on_policy_change", error)
+                self._joined.plane.runtime.tasks.failed("an on_policy_change callback", error)
 
     def note_refusal(self, door: str, cause: str, who: str = "", what: str = "", rule: str = "") -> None:
         """Count a request that a program has refused to one of its clients, as the gateway does for a wrong token.
@@ -855,7 +855,7 @@ class AgentNetwork:
         """
         check_seconds(timeout_s=timeout_s)
         if not isinstance(machine, str | None):
-            raise UsageError(f"a machine is given by its name, not {machine!r:.80}")
+            raise UsageError(f"machine must be the name of a machine, not {machine!r:.80}")
         node = await self._synced_node()
         return await node.auditor.accept(reason, machine, timeout_s)
 
@@ -866,7 +866,7 @@ class AgentNetwork:
         """
         check_seconds(timeout_s=timeout_s)
         if not isinstance(query, AuditQuery):
-            raise UsageError(f"a query is an AuditQuery, as AuditQuery(words=('desk',)), not {query!r:.80}")
+            raise UsageError(f"query must be an AuditQuery, such as AuditQuery(words=('desk',)), not {query!r:.80}")
         node = await self._synced_node()
         return await node.audit_search.find(query, timeout_s)
 
@@ -945,7 +945,9 @@ class AgentNetwork:
     @property
     def _joined(self) -> Node:
         if self._node is None:
-            raise NotJoined("this network is not joined: await network.join_network() first, or use it with async with")
+            raise NotJoined(
+                "this network has not joined a mesh: await network.join_network() first, or use it in 'async with'"
+            )
         return self._node
 
     @property
@@ -976,6 +978,6 @@ def _checked(config: object) -> NetworkConfig:
         return config
     node_id = config if isinstance(config, str) else "node-1"
     raise ConfigurationError(
-        f"the settings of an AgentNetwork are a NetworkConfig, not {config!r:.100}: write "
-        f"AgentNetwork(NetworkConfig(node_id={node_id!r})), for example, to give the node a name"
+        f"AgentNetwork takes a NetworkConfig, not {config!r:.100}: to name the node, for example, write "
+        f"AgentNetwork(NetworkConfig(node_id={node_id!r}))"
     )

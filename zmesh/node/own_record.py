@@ -119,12 +119,16 @@ class OwnRecord:
         try:
             incarnation = self._home.bump_incarnation(above)
         except KeystoreError as error:
-            reason = f"the mesh remembers a later start of {name}, and a later number could not be stored: {error}"
+            reason = (
+                f"the mesh has a record of a later start of {name}, and a higher incarnation number could not be "
+                f"stored: {error}"
+            )
             incidents.report(IncidentKind.RENUMBERING_FAILED, source=name, reason=reason, always=True)
             return
         reason = (
-            f"the mesh remembers a later start of {name} than this one: was the clock set back, or the key directory "
-            f"restored? It continues as start {incarnation} instead of {before}; look at the clock"
+            f"the mesh has a record of a later start of {name}, so the clock may have been set back, or the key "
+            f"directory restored. The node continues with incarnation number {incarnation} instead of {before}: check "
+            "the clock"
         )
         incidents.report(IncidentKind.RENUMBERED, source=name, reason=reason, always=True)
 

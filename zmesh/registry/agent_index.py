@@ -135,7 +135,7 @@ class AgentIndex:
             if healthy:
                 idlers.append(f"agent {agent_id} is on node {node_id}, which {idle(node_id)}")
             else:
-                idlers.append(f"agent {agent_id} is not well")
+                idlers.append(f"agent {agent_id} is unhealthy")
         more = f", and {len(capable) - NAMED_IDLERS} more" if len(capable) > NAMED_IDLERS else ""
         return f" now: {', '.join(idlers)}{more}"
 

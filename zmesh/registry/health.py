@@ -45,7 +45,7 @@ class HealthCheck(Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if not callable(self.check):
-            raise ConfigurationError(f"a health check is a function without arguments, not {self.check!r:.100}")
+            raise ConfigurationError(f"a health check must be a function without arguments, not {self.check!r:.100}")
         for name, value in (("interval_s", self.interval_s), ("timeout_s", self.timeout_s)):
             if not is_number(value) or not 0 < value < inf:
                 raise ConfigurationError(f"{name}={value!r:.100} of a health check must be a positive, finite number")
@@ -86,7 +86,7 @@ class HealthMonitor:
         if health is not None:
             self._healthy[agent_id] = False
             task = partial(self._check_loop, agent_id, health)
-            self._check_tasks[agent_id] = self._tasks.supervise(f"health of agent {agent_id}", task)
+            self._check_tasks[agent_id] = self._tasks.supervise(f"health check of agent {agent_id}", task)
 
     async def forget(self, agent_id: int) -> None:
         """Stop checking an agent, and cancel a check that runs."""
@@ -106,7 +106,7 @@ class HealthMonitor:
         task.cancel()
         _, running = await asyncio.wait((task,), timeout=STOP_TIMEOUT_S)
         if running:
-            logger.warning("the health check of agent %d still runs although it was cancelled", agent_id)
+            logger.warning("the health check of agent %d is still running after it was cancelled", agent_id)
 
     async def _check_loop(self, agent_id: int, health: HealthCheck) -> None:
         while True:
@@ -125,9 +125,9 @@ class HealthMonitor:
             return
         self._healthy[agent_id] = is_well
         if is_well:
-            logger.info("agent %d is well", agent_id)
+            logger.info("agent %d is healthy", agent_id)
         else:
-            logger.warning("agent %d is not well: its check %s", agent_id, failure, exc_info=error)
+            logger.warning("agent %d is unhealthy: its health check %s", agent_id, failure, exc_info=error)
         if self._notification is None:
             self._notification = self._loop.call_soon(self._notify)
 
@@ -154,9 +154,9 @@ async def _ended(checking: asyncio.Task[bool]) -> None:
 def _failure(checking: asyncio.Task[bool], timeout_s: float) -> tuple[str | None, BaseException | None]:
     """Why a check did not pass, and its exception; None if it passed."""
     if not checking.done():
-        return f"has not finished within {timeout_s:g} s", None
+        return f"did not finish within {timeout_s:g} s", None
     if checking.cancelled():
         return "was cancelled", None
     if (error := checking.exception()) is not None:
         return f"raised {type(error).__name__}", error
-    return (None if checking.result() else "says no"), None
+    return (None if checking.result() else "returned False"), None

@@ -132,7 +132,7 @@ class InitialSync:
             if left_s <= 0:
                 return
             with suppress(RequestTimeout):
-                await self._registry.table.wait(condition, min(POLL_INTERVAL_S, left_s), "nobody was met")
+                await self._registry.table.wait(condition, min(POLL_INTERVAL_S, left_s), "no peer was found")
 
     def _is_known(self, to: int | Capability) -> bool:
         if isinstance(to, Capability):

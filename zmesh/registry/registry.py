@@ -24,7 +24,7 @@ logger = logging.getLogger("zmesh.registry")
 SILENCE_S: Final = 1.0  # how long a program may wait in a mesh without other nodes before the log says so
 WHY_IDLE: Final = {  # why a node is given no work by capability
     NodeStatus.ACTIVE: "",
-    NodeStatus.INACTIVE: "is silent",
+    NodeStatus.INACTIVE: "is not responding",
     NodeStatus.DISCONNECTED: "is gone",
     NodeStatus.MAINTENANCE: "is in maintenance",
 }
@@ -110,12 +110,12 @@ class Registry:
 
     async def wait_for_agent(self, agent_id: int, timeout_s: float = 10.0) -> AgentNode:
         """Wait until there is an agent with this id. Raises ``RequestTimeout``, ``NotJoined``, ``UsageError``."""
-        _check_number("an agent's id", agent_id)
+        _check_number("an agent id", agent_id)
         error_text = f"agent {agent_id} did not appear"
         await self._wait_with_warning(lambda: self.home_of(agent_id) is not None, timeout_s, error_text)
         agent = self.agent(agent_id)
         if agent is None:
-            raise UnknownAgent(f"agent {agent_id} appeared, but is gone again")
+            raise UnknownAgent(f"agent {agent_id} appeared, but has gone again")
         return agent
 
     async def wait_for_capability(self, capability: str, timeout_s: float = 10.0) -> AgentNode:
@@ -202,7 +202,7 @@ class Registry:
     def check_alive(self, node_id: str) -> None:
         """Raises ``PeerLost`` if the node is not alive."""
         if not self.is_alive(node_id):
-            raise PeerLost(f"node {node_id} is silent and presumed dead: ask again when it is back")
+            raise PeerLost(f"node {node_id} stopped responding and is presumed dead: try again when it is back")
 
     def distance_to(self, node_id: str) -> int:
         """How far a node is: 0 this one, 1 on this machine, 2 in this zone, 3 elsewhere."""
@@ -315,12 +315,12 @@ def _on(node: NodeInfo, agent: AgentNode) -> AgentNode:
 def _check_filters(capability: object, status: object) -> None:
     """Raises ``UsageError`` for what no agent could match."""
     if capability is not None and type(capability) is not str:
-        raise UsageError(f"the registry knows capabilities by their names, such as 'echo', not by {capability!r:.100}")
+        raise UsageError(f"a capability must be given by its name, such as 'echo', not {capability!r:.100}")
     if status is not None and not isinstance(status, NodeStatus):
-        raise UsageError(f"status={status!r:.100} is not a zmesh.NodeStatus, such as NodeStatus.ACTIVE")
+        raise UsageError(f"status={status!r:.100} must be a zmesh.NodeStatus, such as NodeStatus.ACTIVE")
 
 
 def _check_number(what: str, value: object) -> None:
     """Raises ``UsageError``."""
     if not isinstance(value, Integral):
-        raise UsageError(f"{what} is an integer, not {value!r:.100}")
+        raise UsageError(f"{what} must be an integer, not {value!r:.100}")

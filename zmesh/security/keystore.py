@@ -183,10 +183,10 @@ class Keystore:
     def found(self, now_ms: int) -> None:
         """Create the mesh and its authority. Raises ``ConfigurationError`` if the mesh exists."""
         if not self.ensure(now_ms):
-            origin = "founded on this machine" if self.has_authority() else "founded on another machine"
+            origin = "created on this machine" if self.has_authority() else "created on another machine"
             raise ConfigurationError(
-                f"the mesh {self._name!r} exists already in {self._directory} (id {self.mesh_id()}, {origin}): start "
-                "`zmesh-node` to use it, give --mesh NAME to make another, or move the directory away to start afresh"
+                f"the mesh {self._name!r} already exists in {self._directory} (id {self.mesh_id()}, {origin}): run "
+                "`zmesh-node` to use it, pass --mesh NAME to create another, or move the directory away to start over"
             )
 
     def mesh_id(self) -> str:
@@ -213,14 +213,14 @@ class Keystore:
             share = self._issuer(mesh).share()
             if share is None:
                 raise KeystoreError(
-                    f"this machine has no authority over the mesh {self._name!r}: run this on the machine that founded "
-                    "it, or on another that `zmesh authority list` names"
+                    f"this machine is not a CA of the mesh {self._name!r}: run this on the machine that created the "
+                    "mesh, or on another one listed by `zmesh authority list`"
                 )
             make_directory(directory)
             return Authority(directory, mesh, share)
         check_directory(directory, private=True)
         if signing_public_of(key.signing_seed) != mesh.authority_public:
-            raise KeystoreError(f"the authority's key in {directory} is of another mesh: restore it from a backup")
+            raise KeystoreError(f"the CA key in {directory} belongs to another mesh: restore it from a backup")
         return Authority(directory, mesh, key)
 
     def recovery_code(self) -> str:
@@ -228,7 +228,8 @@ class Keystore:
         key = load(self._directory / "authority" / "key.msgpack", AuthorityFile)
         if key is None:
             raise KeystoreError(
-                f"the founding key of the mesh {self._name!r} is not here: run this on the machine that founded it"
+                f"this machine does not have the root CA key of the mesh {self._name!r}: run this on the machine that "
+                "created the mesh"
             )
         return recovery_code_of(key.signing_seed)
 
@@ -242,15 +243,13 @@ class Keystore:
         directory = self._directory / "authority"
         has_left_store = self.has_authority() and AuthorityStore(directory).read().strong_founder == FIRST_MACHINE
         if self.has_authority() and not (has_left_store and new_strong_store):
-            raise UsageError("this machine has the founding key already")
+            raise UsageError("this machine already has the root CA key")
         try:
             seed = parse_recovery_code(code)
         except ValueError:
-            raise UsageError("the recovery code has a typing error: compare it group by group") from None
+            raise UsageError("the recovery code has a typo: check it group by group") from None
         if signing_public_of(seed) != mesh.authority_public:
-            raise UsageError(
-                f"the recovery code is of another mesh than {self._name!r}: choose the right one with --mesh"
-            )
+            raise UsageError(f"the recovery code is not for the mesh {self._name!r}: choose the right mesh with --mesh")
         make_directory(directory)
         with AuthorityStore(directory).transaction(now_ms) as records:
             records.next_serial = max(records.next_serial, now_ms)  # above all serials that the lost machine has used
@@ -500,7 +499,7 @@ class Keystore:
         """Encrypt the files of this machine's nodes. Raises ``KeystoreError``, ``JournalError``, ``UsageError``."""
         running = ", ".join(node.node_id for node in self.running())
         if running:
-            raise UsageError(f"a running node uses its files: stop {running} first")
+            raise UsageError(f"a running node is using its files: stop {running} first")
         return encrypt_mesh(self._directory)
 
     def check_key(self) -> None:
@@ -559,7 +558,7 @@ class Keystore:
             aside = f"{self._name}{ASIDE}{mesh_id_of(mine.authority_public)[:8]}"
             with explained("rename", self._directory):
                 self._directory.rename(self._home / aside)
-            logger.warning("the mesh %r, in which this machine was alone, is now called %r", self._name, aside)
+            logger.warning("the mesh %r, which had only this machine, was renamed to %r", self._name, aside)
         if not self.exists():
             with self._new_mesh(mesh) as directory:
                 make_directory(directory / "nodes")
@@ -568,7 +567,9 @@ class Keystore:
             self._nodes.save(node)
             write_private(self._directory / MACHINE, f"{enrolled.name}\n".encode())
         rulings = self.rulings()
-        if rulings.merge(enrolled.rulings, lambda violation: logger.warning("a ruling was dropped: %s", violation)):
+        if rulings.merge(
+            enrolled.rulings, lambda violation: logger.warning("ignored an invalid record from the CA: %s", violation)
+        ):
             rulings.store()
         rulings.note_members({enrolled.name: enrolled.certificate})
         write_private(self._home / JOINED_LAST, self._name.encode())
@@ -576,7 +577,7 @@ class Keystore:
     def _mesh(self) -> MeshFile:
         if not self.exists():
             raise KeystoreError(
-                f"there is no mesh {self._name!r} in {self._home}: run `zmesh-node` once to make or join one. In a "
+                f"there is no mesh {self._name!r} in {self._home}: run `zmesh-node` once to create or join one. In a "
                 "script, use `zmesh init` or `zmesh-node --join STRING`"
             )
         check_directory(self._home, private=False)
@@ -595,14 +596,15 @@ class Keystore:
         """Raise ``KeystoreError`` if the present mesh has other members, or running nodes."""
         if not self.is_alone():
             raise KeystoreError(
-                f"{self._directory} holds another mesh ({mesh_id_of(mine.authority_public)[:8]}...) than the "
-                f"invitation's ({mesh_id_of(other)[:8]}...): choose another name for it with --mesh, or move the "
-                "directory away"
+                f"{self._directory} contains a different mesh ({mesh_id_of(mine.authority_public)[:8]}...) than the "
+                f"invitation is for ({mesh_id_of(other)[:8]}...): choose another name for the new mesh with --mesh, "
+                "or move the directory away"
             )
         running = [node.node_id for node in self._nodes.running()]
         if running:
             raise KeystoreError(
-                f"{', '.join(running)} still runs here, in a mesh of this machine alone: stop it, and join again"
+                f"{', '.join(running)} is still running in this machine's own single-machine mesh: stop it, and join "
+                "again"
             )
 
     @contextmanager
@@ -621,7 +623,7 @@ class Keystore:
         finally:
             shutil.rmtree(directory, ignore_errors=True)  # it was renamed, unless something above failed
         if not is_ours and not self.exists():
-            raise KeystoreError(f"{self._directory} holds files, but no mesh: move it away, and try again")
+            raise KeystoreError(f"{self._directory} is not empty, but contains no mesh: move it away, and try again")
 
 
 @exported_from("zmesh.security")
@@ -711,7 +713,7 @@ class IdentityLock:
         path = self._directory / "incarnation"
         data = read_private(path) or b"0"
         if not (data.isdigit() and len(data) < MAX_DIGITS):
-            raise KeystoreError(f"the file {path} is damaged: remove it")
+            raise KeystoreError(f"the file {path} is corrupt: remove it")
         incarnation = next_incarnation(now_ms, max(above, int(data)))
         write_private(path, str(incarnation).encode())
         self.incarnation = incarnation
@@ -746,7 +748,7 @@ def read_addresses(path: Path) -> tuple[str, ...]:
         for address in addresses:
             parse_peer_address(address)
     except (UnicodeDecodeError, ConfigurationError):
-        raise KeystoreError(f"the file {path} is damaged: it must have an address a line") from None
+        raise KeystoreError(f"the file {path} is corrupt: it must have one address per line") from None
     return addresses
 
 
@@ -820,11 +822,13 @@ class NodeStore:
         if stored is None:
             return None
         if stored.name != name:
-            raise KeystoreError(f"the file {path} belongs to the node {stored.name!r}: move it back there")
+            raise KeystoreError(
+                f"the file {path} belongs to the node {stored.name!r}: move it back to that node's directory"
+            )
         try:
             keys = NodeKeys(curve_secret=stored.curve_secret, signing_seed=stored.signing_seed)
         except ValueError:
-            raise KeystoreError(f"the file {path} holds no proper keys: restore it from a backup") from None
+            raise KeystoreError(f"the file {path} contains no valid keys: restore it from a backup") from None
         return StoredNode(name, keys, stored.certificate)
 
     def save(self, node: StoredNode) -> None:
@@ -858,7 +862,7 @@ class NodeStore:
             relays = tuple(map(str, content.get("relays", ())))
             return RunningNode(name, int(content["pid"]), addresses, relays, str(content.get("no_way", "")))
         except (ValueError, KeyError, TypeError):
-            raise KeystoreError(f"the file {path} is damaged: remove it") from None
+            raise KeystoreError(f"the file {path} is corrupt: remove it") from None
 
     def running(self) -> list[RunningNode]:
         """The running nodes that were announced. The lock of a node that has crashed is free."""
@@ -991,7 +995,7 @@ class NodeIssuer:
     def _candidates(self, node_id: str | None, now_ms: int) -> Iterator[str]:
         if node_id is not None:
             if not NAME_PATTERN.fullmatch(node_id):
-                raise KeystoreError(f"{node_id!r} is not a node name: use 1-63 letters, digits, '.', '_' or '-'")
+                raise KeystoreError(f"invalid node name {node_id!r}: use 1-63 letters, digits, '.', '_' or '-'")
             yield node_id
         elif self._authority is not None:
             yield from self._founders_names()
@@ -1022,18 +1026,22 @@ class NodeIssuer:
         names = self.own_names()
         if not names:
             raise KeystoreError(
-                "this machine has no certificate of the mesh: get a join string with `zmesh invite` on the machine "
-                "that founded it, and run `zmesh-node --join STRING`"
+                "this machine has no certificate for the mesh: get a join string with `zmesh invite` on the machine "
+                "that created it, and run `zmesh-node --join STRING`"
             )
         return [name for name in names if self._is_valid(name, now_ms)] or names
 
     def _in_use(self, node_id: str | None) -> KeystoreError:
         if node_id is None:
-            return KeystoreError(f"{MAX_NAMES_TRIED} nodes of this mesh run on this machine: stop some of them")
+            return KeystoreError(
+                f"{MAX_NAMES_TRIED} nodes of this mesh are already running on this machine, which is the limit: stop "
+                "some of them"
+            )
         running = self._nodes.announcement(node_id)
         process = f"process {running.pid}" if running is not None else "another process"
         return KeystoreError(
-            f"the node {node_id!r} runs on this machine already ({process}): stop it, or give this one another name"
+            f"the node {node_id!r} is already running on this machine ({process}): stop it, or give the new node "
+            "another name"
         )
 
     def _client_issuer(self, node_id: str | None, now_ms: int) -> StoredNode:
@@ -1071,8 +1079,8 @@ class NodeIssuer:
             return self._authority.issue(name, keys.curve_public, keys.signing_public, now_ms)
         names = self._enrolled_names(now_ms)
         raise KeystoreError(
-            f"this machine may not call itself {name!r}: use --name {names[0]}, --name {names[0]}/{name[:31]}, "
-            "or join under that name with a new join string"
+            f"this machine's certificate does not allow the name {name!r}: use --name {names[0]}, --name "
+            f"{names[0]}/{name[:31]}, or join under that name with a new join string"
         )
 
     def _needs_renewal(self, stored: StoredNode, now_ms: int) -> bool:
@@ -1110,7 +1118,7 @@ class NodeIssuer:
                 remedy = "; to renew it, run `zmesh-node --join STRING` with a new string from `zmesh invite`"
             raise KeystoreError(f"this node cannot start: {refusal}{remedy}") from None
         if verified.name != node.name or verified.signing_public != node.keys.signing_public:
-            raise KeystoreError(f"the certificate of {node.name!r} here is not for its keys: restore it from a backup")
+            raise KeystoreError(f"the certificate of {node.name!r} does not match its keys: restore it from a backup")
 
     def _is_valid(self, name: str, now_ms: int) -> bool:
         node = self._nodes.load(name)

@@ -80,20 +80,22 @@ def read_ruling(data: bytes, mesh_id: str, authority_public: bytes) -> SignedRul
     Like a certificate, it has a single encoding, so that every changed bit is noticed.
     """
     if len(data) > MAX_BYTES:
-        raise ProtocolViolation("malformed_ruling", f"{len(data)} bytes, {MAX_BYTES} at most are allowed")
+        raise ProtocolViolation("malformed_ruling", f"{len(data)} bytes exceeds the limit of {MAX_BYTES}")
     try:
         outer = _decode_signed(data)
         ruling = _decode_ruling(outer.body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolViolation("malformed_ruling", str(error)) from None
     if encode_ruling(ruling, outer.signature, outer.certificate) != data:
-        raise ProtocolViolation("malformed_ruling", "it is not in the one encoding allowed")
+        raise ProtocolViolation("malformed_ruling", "it is not canonically encoded")
     check_ruling(ruling, mesh_id)
     signing_public, signer = signer_of(outer.certificate, mesh_id, authority_public)
     if signer is not None and ruling.standing is Standing.AUTHORITY:
-        raise ProtocolViolation("forged_ruling", f"{ruling.by} cannot pass its share in the authority on")
+        raise ProtocolViolation("forged_ruling", f"{ruling.by} is a delegated CA, and cannot delegate further")
     if not is_genuine(signing_public, signed_part(ruling), outer.signature):
-        raise ProtocolViolation("forged_ruling", f"the ruling on {ruling.name or 'a key'} has a false signature")
+        raise ProtocolViolation(
+            "forged_ruling", f"the CA record about {ruling.name or 'a key'} has an invalid signature"
+        )
     return SignedRuling(ruling, signer, data)
 
 
@@ -107,9 +109,9 @@ def signer_of(certificate: bytes, mesh_id: str, authority_public: bytes) -> tupl
     try:
         _, verified, keys = prove(certificate, mesh_id, authority_public)
     except CertificateRefused as refusal:
-        raise ProtocolViolation("forged_ruling", f"its signer cannot prove who it is: {refusal}") from None
+        raise ProtocolViolation("forged_ruling", f"its signer's certificate is invalid: {refusal}") from None
     if verified.issuer or AUTHORITY_ROLE not in verified.roles:
-        raise ProtocolViolation("forged_ruling", f"{verified.name} has no share in the authority")
+        raise ProtocolViolation("forged_ruling", f"{verified.name} is not a CA of the mesh")
     return verified.signing_public, keys.public_keys[0]
 
 
@@ -122,7 +124,10 @@ class RulingsFile(StoredRecord):
 
 
 def _damaged(violation: ProtocolViolation) -> None:
-    raise KeystoreError(f"the file of rulings is damaged: move it away, and other nodes send them again ({violation})")
+    raise KeystoreError(
+        "the file of CA records (revocations and delegations) is corrupt: move it away, and other nodes will send "
+        f"them again ({violation})"
+    )
 
 
 class MembersFile(StoredRecord):
@@ -320,7 +325,7 @@ class Rulings:
         """
         if self._path is None:
             return ()
-        with explained("look at", self._path):
+        with explained("access", self._path):
             try:
                 status = os.stat(self._path)
             except FileNotFoundError:

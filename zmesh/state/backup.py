@@ -75,7 +75,9 @@ def back_up_strong_state(path: Path | str, copy: Path | str) -> list[JournalLoss
 
 def _back_up_file(path: Path, copy: Path, kind: Schema) -> list[JournalLoss]:
     if not path.exists():
-        raise JournalError(f"there is no file {path}: the node has stored nothing there, or its home is elsewhere")
+        raise JournalError(
+            f"the file {path} does not exist: the node has not stored anything, or uses another home directory"
+        )
     losses: list[JournalLoss] = []
     journal = Journal(path, kind, on_loss=losses.append)
     try:
@@ -115,13 +117,13 @@ def back_up(journal: Journal, target: Path) -> None:
     The new file is complete, or is not created at all. It has everything that was committed before this call.
     """
     if target.exists():
-        raise JournalError(f"there is something at {target} already: name another file for the copy")
+        raise JournalError(f"{target} already exists: choose another file name for the backup")
     try:
         with written_atomically(target) as new, closing(connect(new, like=journal.path)) as connection:
             connection.execute("PRAGMA synchronous = OFF")  # synced when it appears, and not by the thread that commits
             journal.copy_into(connection)
     except OSError as error:
-        raise JournalError(f"the copy {target} cannot be written ({error.strerror}): check {error.filename}") from error
+        raise JournalError(f"cannot write the backup {target} ({error.strerror}): check {error.filename}") from error
 
 
 def restore(copy: Path, path: Path, kind: Schema | None = None) -> Path | None:
@@ -133,7 +135,7 @@ def restore(copy: Path, path: Path, kind: Schema | None = None) -> Path | None:
     try:
         schema = _kind_of(copy, path)
         if kind not in (None, schema):
-            raise Unreadable(f"it holds {schema.name}")
+            raise Unreadable(f"it contains {schema.name}")
         _check_not_in_use(path)
         with written_atomically(path) as new:
             _copy_file(copy, new)
@@ -145,9 +147,9 @@ def restore(copy: Path, path: Path, kind: Schema | None = None) -> Path | None:
     except (Unreadable, UnicodeDecodeError, sqlite3.Error) as error:
         if isinstance(error, sqlite3.Error) and not is_of_contents(error):
             raise explain(error, path) from error
-        raise JournalError(f"the copy {copy} cannot be restored ({error}): take another one") from error
+        raise JournalError(f"cannot restore the backup {copy} ({error}): use another backup") from error
     except OSError as error:
-        raise JournalError(f"{copy} cannot be restored ({error.strerror}): check {error.filename}") from error
+        raise JournalError(f"cannot restore {copy} ({error.strerror}): check {error.filename}") from error
 
 
 def _copy_file(copy: Path, new: Path) -> None:
@@ -171,16 +173,16 @@ def _kind_of(copy: Path, path: Path) -> Schema:
     copy.open("rb").close()  # raises a clear error if there is no such file, or it is a directory
     log = with_suffix_added(copy, "-wal")
     if log.exists() and log.stat().st_size > 0:
-        raise Unreadable("it has a write-ahead log beside it, so it is not a finished copy")
+        raise Unreadable("it has a write-ahead log next to it, so it is not a complete backup")
     _check_key(copy, path)
     with closing(connect_to_read(copy, like=path)) as connection:
         connection.text_factory = bytes
         schema = next((kind for kind in _KINDS if has_tables_of(connection, kind)), None)
         if schema is None:
-            raise Unreadable("it is no journal of this version of zmesh")
+            raise Unreadable("it is not a journal that this version of zmesh can read")
         verify(connection, schema)
         if connection.execute("PRAGMA user_version").fetchone() != (schema.version,):
-            raise Unreadable("its schema is one that no version of zmesh has written")
+            raise Unreadable("it has an unknown schema version")
     return schema
 
 
@@ -194,7 +196,7 @@ def _check_key(copy: Path, path: Path) -> None:
         return
     if find_key(path) is None:
         raise JournalError(
-            f"the copy {copy} is encrypted, and the files of this machine are not: name its key with {KEY_VARIABLE}, "
+            f"the backup {copy} is encrypted, but this machine's files are not: set {KEY_VARIABLE} to its key file, "
             "run 'zmesh encrypt', and restore it again"
         )
     with closing(connect_to_read(copy, like=path)) as connection:
@@ -202,8 +204,8 @@ def _check_key(copy: Path, path: Path) -> None:
             connection.execute("PRAGMA user_version").fetchone()
         except sqlite3.DatabaseError:
             raise JournalError(
-                f"the copy {copy} is encrypted with another key than the files of this machine, or its first page is "
-                "damaged: restore it on a machine that was encrypted with its key"
+                f"the backup {copy} is not encrypted with this machine's key, or its first page is corrupt: restore "
+                "it on a machine that uses its key"
             ) from None
 
 

@@ -86,7 +86,9 @@ class Causal(Eventual):
         use, shard = await self._caught_up(state.state_id, timeout_s)
         causes = encode_causes(self._past.vectors)
         if len(causes) > CAUSES_BYTES:
-            raise UsageError("too many nodes have written CAUSAL keys for a value to name them all: use QUORUM")
+            raise UsageError(
+                "too many nodes have written CAUSAL keys for their vector clock to fit in a value: use QUORUM"
+            )
         written = self._versioned.put(shard, state.state_id, state, ttl_s=ttl_s, seen=seen, causes=causes)
         self._add_seen({use.number: written.vector_clock})
         return written
@@ -118,8 +120,8 @@ class Causal(Eventual):
                     await self._store.replicator.wait_for_message()
         except TimeoutError:
             raise MinorityPartition(
-                f"a write that this node must read first has not arrived within {timeout_s:g} s: the nodes that have "
-                "it cannot be reached; EVENTUAL reads still work"
+                f"this read depends on a write that did not arrive within {timeout_s:g} s, because the nodes that "
+                "have it are unreachable; EVENTUAL reads still work"
             ) from None
         return use, shard
 
@@ -311,7 +313,7 @@ class Quorum(Eventual):
                 yield
         except TimeoutError:
             cause: object = self._store.committer.disk_error or self._store.why_no_quorum(use.number)
-            raise MinorityPartition(f"too few replicas of this key answered within {timeout_s:g} s: {cause}") from None
+            raise MinorityPartition(f"too few replicas of this key responded within {timeout_s:g} s: {cause}") from None
 
     async def _is_done(self, use: ShardUse, operation: QuorumOperation, attempt_s: float) -> bool:
         """Wait until a majority has answered. False: ask the replicas again. Raises ``MinorityPartition``."""
@@ -330,7 +332,7 @@ class Quorum(Eventual):
                 if missing_s > GONE_S:
                     why = self._store.why_no_quorum(use.number)
                     raise MinorityPartition(
-                        f"most replicas of this key are gone, or cut off from here: {why}"
+                        f"a majority of this key's replicas is down or unreachable: {why}"
                     ) from None
             # a refusal can arrive before the epoch that it names
             if max(operation.newer_epoch, epochs.number) > operation.epoch:
@@ -387,14 +389,14 @@ class Strong:
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
         if ttl_s is not None or seen is not None:
-            raise UsageError("a strong value has no ttl_s and no siblings: use a lock, or state.strong(key)")
+            raise UsageError("strong values do not support ttl_s or siblings: use a lock, or state.strong(key)")
         key = state.state_id
         writer = f"{WRITER_PREFIX}{state.state_id}"
         set_writer = Put(writer, str(state.agent_id).encode()) if state.agent_id else Delete(writer)
         txn = Txn((), (Put(key, state.data), set_writer, Get(key), Get(writer)))
         found = self._state_of((await self._store.transact(txn, timeout_s)).answers[2:])
         if found is None:
-            raise InternalError("the strong store does not have what was just written")
+            raise InternalError("the Raft store does not have the value that was just written")
         return found
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:

@@ -34,7 +34,7 @@ class LazyStart:
         self._begin = begin
         plane.dispatcher.register(self._receive, Kind.STATE)
         self._dispatcher = plane.dispatcher
-        self._waiting = plane.runtime.tasks.spawn(self._wait(), "start of shared state")
+        self._waiting = plane.runtime.tasks.spawn(self._wait(), "shared state startup")
 
     async def _wait(self) -> None:
         await asyncio.sleep(DELAY_S)

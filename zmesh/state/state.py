@@ -162,9 +162,11 @@ class State:
         ``UsageError``, ``MessageTooLarge``.
         """
         if not isinstance(data, bytes):
-            raise UsageError(f"a versioned value is bytes, not {type(data).__name__}; a register takes plain data")
+            raise UsageError(
+                f"a versioned value must be bytes, not {type(data).__name__}; use a register for other data"
+            )
         if not is_agent_id(agent_id):
-            raise UsageError(f"agent_id is an agent's number, or 0 for nobody's, not {agent_id!r}")
+            raise UsageError(f"agent_id must be an agent id, or 0 for none, not {agent_id!r}")
         if readers is not None:
             await self._peers.wait_until_complete()  # a node that has just joined does not know the readers yet
             data = self._sealed(check_state_key(key), data, readers)
@@ -178,7 +180,7 @@ class State:
 
     def _sealed(self, key: str, data: bytes, readers: Sequence[str]) -> bytes:
         if self._sealer is None:
-            raise UsageError("this node has no keys to seal with")
+            raise UsageError("cannot seal the value: this node has no keys")
         return self._sealer.seal(data, readers, purpose_of_value(key))
 
     def _opened(self, state: DistributedState) -> DistributedState:
@@ -214,11 +216,11 @@ class State:
         ``replicas`` or a ``version``. Raises the same errors as ``put``.
         """
         if not isinstance(state, DistributedState):
-            raise UsageError(f"a value is shared as a zmesh.DistributedState, not as {state!r:.80}")
+            raise UsageError(f"expected a zmesh.DistributedState, not {state!r:.80}")
         if not state.vector_clock and (state.replicas or state.version):
             raise UsageError(
-                f"the mesh chooses the replicas and the version of {state.state_id!r}: leave them out, and read them "
-                "in the returned state"
+                f"the replicas and the version of {state.state_id!r} are assigned by the mesh: omit them, and read "
+                "them from the returned state"
             )
         seen = [state] if state.vector_clock and state.consistency_level is not ConsistencyLevel.STRONG else None
         return await self.put(
@@ -228,7 +230,7 @@ class State:
     def _level(self, consistency: ConsistencyLevel, timeout_s: float, act: Act, key: str) -> Level:
         """The implementation of a level. Raises ``Refused`` if the mesh's policy does not allow the access."""
         if not isinstance(consistency, ConsistencyLevel):
-            raise UsageError(f"consistency is a zmesh.ConsistencyLevel, not {consistency!r}")
+            raise UsageError(f"consistency must be a zmesh.ConsistencyLevel, not {consistency!r}")
         check_timeout(timeout_s, is_optional=False)
         self._store.access_check.check(act, check_state_key(key))
         return self._levels[consistency]
@@ -318,7 +320,7 @@ class State:
         """
         check_timeout(timeout_s, is_optional=False)
         if type(node_id) is not str or type(vote) not in (bool, type(None)):
-            raise UsageError(f"give a node's name, and True, False or None, not {node_id!r:.80} and {vote!r:.80}")
+            raise UsageError(f"expected a node name and True, False or None, not {node_id!r:.80} and {vote!r:.80}")
         await self._peers.wait_until_complete()
         return await self._strong.set_voter(node_id, vote, timeout_s)
 
@@ -417,15 +419,17 @@ def _checked_seen(key: str, seen: object) -> Sequence[DistributedState] | None:
         return None
     states = [seen] if isinstance(seen, DistributedState) else seen
     if not isinstance(states, Sequence) or not all(isinstance(each, DistributedState) for each in states):
-        raise UsageError("seen must be what get or siblings returned, or the states of a ConcurrentWrites")
+        raise UsageError("seen must be the result of get or siblings, or the states of a ConcurrentWrites error")
     for state in states:
         if state.state_id != key:
-            raise UsageError(f"seen has a state of {state.state_id!r}: pass states of {key!r}, which this replaces")
+            raise UsageError(
+                f"seen contains a state of {state.state_id!r}: pass only the states of {key!r} that this write replaces"
+            )
         try:
             msgspec.convert(state.vector_clock, VectorClock)
         except msgspec.ValidationError as error:
             raise UsageError(
-                f"vector_clock must be that of a value that was read, not {state.vector_clock!r:.80} ({error})"
+                f"vector_clock must come from a value that was read, not {state.vector_clock!r:.80} ({error})"
             ) from None
     return states
 
@@ -433,7 +437,7 @@ def _checked_seen(key: str, seen: object) -> Sequence[DistributedState] | None:
 def _checked_prefix(prefix: str) -> str:
     """Raises ``UsageError``."""
     if not isinstance(prefix, str):
-        raise UsageError(f"a prefix is the text that keys begin with, or an empty one for all, not {prefix!r:.80}")
+        raise UsageError(f"prefix must be a string (empty for all keys), not {prefix!r:.80}")
     return prefix
 
 

@@ -116,11 +116,11 @@ class Counter(Shared[int]):
     async def add(self, amount: int = 1) -> None:
         """Add a whole number, which may be negative. Raises ``UsageError``, also if this node's sum gets too large."""
         if type(amount) is not int or not -MAX_SUM <= amount <= MAX_SUM:
-            raise UsageError(f"a counter counts in whole numbers between -2^63 and 2^63, not in {amount!r}")
+            raise UsageError(f"a counter amount must be an integer between -2^63 and 2^63, not {amount!r}")
         use = self._use
         if not (self._store.writable_now(use) or await self._store.writable(use, self.key)).count(self.key, amount):
             raise UsageError(
-                f"the counter {self.key!r} cannot take {amount:+}: what one node adds stays between -2^63 and 2^63"
+                f"cannot add {amount:+} to the counter {self.key!r}: each node's total must stay between -2^63 and 2^63"
             )
         self._store.wrote(use, self.key)
 
@@ -343,9 +343,9 @@ def _name_of(field: str) -> bytes:
     try:
         name = field.encode()
     except (AttributeError, UnicodeEncodeError):
-        raise UsageError(f"the fields of a map have texts for names, not {field!r:.80}") from None
+        raise UsageError(f"a map's field names must be strings, not {field!r:.80}") from None
     if len(name) > VALUE_BYTES:
-        raise MessageTooLarge(f"a field's name of {len(name)} bytes exceeds the limit of {VALUE_BYTES} bytes")
+        raise MessageTooLarge(f"a field name of {len(name)} bytes exceeds the limit of {VALUE_BYTES} bytes")
     return name
 
 
@@ -353,7 +353,7 @@ def _name_of(field: str) -> bytes:
 
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
 _decode = msgspec.msgpack.Decoder(strict=False).decode
-PLAIN_DATA: Final = "None, bool, int, float, str, bytes, and lists and dicts of these, where texts are the keys"
+PLAIN_DATA: Final = "None, bool, int, float, str, bytes, and lists and dicts of these, with strings as keys"
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
 # with their subclasses, since the decoded value is equal
 _EQUAL: Final = (int, float, str, bytes, bytearray, memoryview)
@@ -367,11 +367,11 @@ def encode_value(value: Any) -> bytes:
     try:
         data = _encode(value)
     except (TypeError, OverflowError, ValueError, RecursionError) as error:
-        raise UsageError(f"{reprlib.repr(value)} cannot be shared ({error}): use {PLAIN_DATA}") from None
+        raise UsageError(f"{reprlib.repr(value)} cannot be serialized ({error}): use {PLAIN_DATA}") from None
     if (part := _converted(value)) is not None:
-        raise UsageError(f"{part!r:.80} would come back as another type than {type(part).__name__}: use {PLAIN_DATA}")
+        raise UsageError(f"{part!r:.80} would not be deserialized as a {type(part).__name__}: use {PLAIN_DATA}")
     if len(data) > VALUE_BYTES:
-        raise MessageTooLarge(f"a value of {len(data)} bytes exceeds the limit of {VALUE_BYTES}: share it in parts")
+        raise MessageTooLarge(f"a value of {len(data)} bytes exceeds the limit of {VALUE_BYTES}: split it into parts")
     return data
 
 
@@ -438,7 +438,9 @@ class Versioned:
     def set_policy(self, prefix: str, policy: Policy) -> None:
         """Set the policy for all keys with a prefix. If several prefixes match a key, the longest applies."""
         if not isinstance(policy, Resolution) and not callable(policy):
-            raise UsageError(f"a policy is a Resolution or a function that merges states, not {policy!r:.80}")
+            raise UsageError(
+                f"the conflict policy must be a Resolution or a function that merges states, not {policy!r:.80}"
+            )
         self._policies[prefix] = policy
 
     def _policy_of(self, key: str) -> Policy:
@@ -494,7 +496,7 @@ class Versioned:
             raise ConcurrentWrites(key, tuple(found))
         data = policy(found)
         if not isinstance(data, bytes):
-            raise UsageError(f"the function that merges {key!r} returned {type(data).__name__}, and not bytes")
+            raise UsageError(f"the merge function of {key!r} must return bytes, not {type(data).__name__}")
         merged = DistributedState(
             state_id=key, agent_id=found[-1].agent_id, data=data, consistency_level=found[-1].consistency_level
         )
@@ -564,7 +566,7 @@ class Document:
     async def __aenter__(self) -> pycrdt.Doc[Any]:
         """Raises ``ConfigurationError`` if pycrdt is missing, and ``UsageError`` if this object is open already."""
         if self._doc is not None:
-            raise UsageError(f"this object has {self.key!r} open already: make another one with state.document()")
+            raise UsageError(f"this object already has {self.key!r} open: create another one with state.document()")
         try:
             import pycrdt  # an extra: only programs with documents need it
         except ImportError:
@@ -607,7 +609,7 @@ class Document:
                     if not await self._store.watchers.changed_and_readable(event, self.key):
                         return
         except NetworkError as error:
-            logger.warning("the document %r gets no more changes: %s", self.key, error)
+            logger.warning("the document %r no longer receives changes: %s", self.key, error)
             self._refusal = error
         finally:
             self._store.watchers.remove(self.key, event)
@@ -622,7 +624,7 @@ class Document:
                     try:
                         doc.apply_update(update)
                     except ExceptionGroup:  # of the program's observers; the update is applied
-                        logger.exception("an observer of the document %r has failed", self.key)
+                        logger.exception("an observer of the document %r raised an exception", self.key)
         finally:
             self._is_applying = False
         self._seen = dict.fromkeys(updates)
@@ -639,8 +641,8 @@ class Document:
         if len(update) > VALUE_BYTES:
             self._unshared = update  # a later change cannot be applied without this one
             raise MessageTooLarge(
-                f"a change of {len(update)} bytes exceeds {VALUE_BYTES}, so neither it nor what follows is shared: "
-                "open the document again, and make the change in parts"
+                f"a change of {len(update)} bytes exceeds the limit of {VALUE_BYTES}, so neither it nor later changes "
+                "are replicated: reopen the document, and make the change in smaller parts"
             )
         shard = self._store.shard(self._use)
         merged = dict[Dot, bytes]()

@@ -56,7 +56,7 @@ def test_a_file_that_may_not_grow(tmp_path: Path) -> None:
     number, error, text = out.strip().split("|")
     assert error == "JournalError"
     assert str(tmp_path / "j") in text
-    assert "free some space" in text
+    assert "free space" in text
     with opened(tmp_path / "j") as journal:
         assert numbers_of(journal) == list(range(1, int(number) + 1))
         assert journal.losses == {}

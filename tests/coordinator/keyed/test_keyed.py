@@ -104,7 +104,7 @@ async def test_agents_end_with_the_lease_of_their_node_and_their_requests_say_so
     await ask(first, agents)
     asking = first.call(agents.request, "key", b"2")
     with mesh.partition("first"):
-        with pytest.raises(zmesh.HandlerFailed, match="the request may or may not have been processed"):
+        with pytest.raises(zmesh.HandlerFailed, match="whether the agent acted on the request is unknown"):
             await asking
         await asyncio.sleep(1.5)
         assert agents.running == 0, "what they remember may be out of date"

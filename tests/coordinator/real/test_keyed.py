@@ -128,7 +128,7 @@ async def test_misuse_raises_an_error(home: Path) -> None:
             await accounts.request("x", "hello")
         with pytest.raises(zmesh.UsageError, match="already"):
             await a.coordinator.keyed("nobody")
-        with pytest.raises(zmesh.UsageError, match="ttl_s is between"):
+        with pytest.raises(zmesh.UsageError, match="ttl_s must be between"):
             await a.coordinator.keyed("short", Account, ttl_s=0)
 
         async def make(key: str, state: object) -> None:

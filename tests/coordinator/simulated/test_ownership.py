@@ -82,8 +82,8 @@ def test_a_second_node_gets_nothing_until_the_first_gives_the_id_up() -> None:
         mesh.has_it = {"zoe", "abe"}
         mesh.start("newcomer")
         await mesh.reaches({"asker": "zoe", "newcomer": "zoe"})
-        assert "agent 7 is registered on node zoe, and later also on this node" in mesh.told["abe"][0]
-        assert "agent 7 is registered on this node, and later also on node abe" in mesh.told["zoe"][0]
+        assert "agent 7 was registered on node zoe, and later also on this node" in mesh.told["abe"][0]
+        assert "agent 7 was registered on this node, and later also on node abe" in mesh.told["zoe"][0]
         mesh.has_it = {"abe"}
         await mesh.reaches({"asker": "abe", "newcomer": "abe", "zoe": "abe"})
         mesh.has_it = {"abe", "zoe"}
@@ -120,6 +120,6 @@ def test_where_two_parts_of_a_mesh_meet_again_all_agree_on_the_earlier_one() -> 
             await mesh.reaches({"left": "abe", "right": "zoe"})
         mesh.start("newcomer")
         await mesh.reaches({"left": "zoe", "right": "zoe", "newcomer": "zoe"})
-        assert "agent 7 is registered on node zoe" in mesh.told["abe"][0]
+        assert "agent 7 was registered on node zoe" in mesh.told["abe"][0]
 
     run(scenario)

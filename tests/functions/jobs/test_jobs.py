@@ -62,8 +62,8 @@ async def test_a_job_outlives_its_caller_and_waits_for_a_worker(mesh):
     job = await caller.remote(double).spawn(Order("tea"))
     status = await job.status()
     assert (status.state, status.caller) == (JobState.QUEUED, "caller")
-    assert "no worker takes jobs of 'double'" in status.obstacle
-    with pytest.raises(zmesh.RequestTimeout, match="has not ended within 3 s: no worker takes"):
+    assert "no worker is accepting jobs of 'double'" in status.obstacle
+    with pytest.raises(zmesh.RequestTimeout, match="did not finish within 3 s: no worker is accepting"):
         await job.result(3)
     assert [each.kind for each in caller.past_incidents()] == [zmesh.IncidentKind.JOBS_WAITING]
     await caller.leave_network()
@@ -86,7 +86,7 @@ async def test_a_job_says_at_once_that_the_last_worker_was_killed(mesh):
     worker.kill()
     job = await desk.remote(double).spawn(Order("tea"))
     await asyncio.sleep(5.0)
-    assert "no worker takes" in (await job.status()).obstacle
+    assert "no worker is accepting" in (await job.status()).obstacle
     assert [each.workers for each in await desk.jobs.counts()] == [0]
 
 
@@ -112,14 +112,14 @@ async def test_mistakes_are_refused_before_a_job_is_stored(mesh):
         (node.remote(plain).spawn(), zmesh.UsageError, "durable=True"),
         (node.remote(double).spawn_as("a/b", Order("tea")), zmesh.UsageError, "without '/'"),
         (node.remote(double, to=7).spawn(Order("tea")), zmesh.UsageError, "whoever is free"),
-        (node.remote(keep).spawn(bytes(512 * KIB)), zmesh.MessageTooLarge, "pass its name"),
+        (node.remote(keep).spawn(bytes(512 * KIB)), zmesh.MessageTooLarge, "pass a reference to it"),
         (node.remote(double).job("nothing").result(), zmesh.UnknownJob, "has no job 'nothing'"),
         (node.jobs.list(state="late"), zmesh.UsageError, "queued, running"),
     ]:
         with pytest.raises(error, match=text):
             await spawn
     assert await node.jobs.list() == []
-    with pytest.raises(zmesh.UsageError, match="only jobs are retried"):
+    with pytest.raises(zmesh.UsageError, match="retries only applies to jobs"):
         zmesh.function(retries=2)
 
 
@@ -146,7 +146,7 @@ async def test_a_question_takes_the_first_answer_that_fits(mesh):
     assert (status.question, status.schema) == ("Ship tea?", {"type": "boolean"})
     assert json.loads(await job.arguments_json()) == {"what": "tea"}
     for _ in range(2):
-        with pytest.raises(zmesh.InvalidArguments, match="asks again"):
+        with pytest.raises(zmesh.InvalidArguments, match="still waiting for input"):
             await job.answer("perhaps")
     with pytest.raises(zmesh.WrongJobState, match="another question"):
         await job.answer(True, question_id="earlier")
@@ -202,7 +202,7 @@ async def test_errors_are_retried_with_backoff_and_retry_continues_from_the_step
         return number
 
     job = await (await serving(mesh, shaky)).remote(shaky).spawn()
-    with pytest.raises(zmesh.HandlerFailed, match="has failed with ValueError: not yet"):
+    with pytest.raises(zmesh.HandlerFailed, match="failed with ValueError: not yet"):
         await job.result()
     assert [round(later - earlier) for earlier, later in itertools.pairwise(starts)] == [1, 2]
     await job.retry()
@@ -261,7 +261,7 @@ async def test_steps_check_what_they_are_given_and_are_plain_calls_outside_a_job
     remote = (await serving(mesh, try_step)).remote(try_step)
     assert await remote("tea") == "tea None"
     assert await (await remote.spawn_as("j", "tea")).result() == "tea j"
-    for way, text in [("lambda", "a lambda hides both"), ("socket", "is known by its arguments")]:
+    for way, text in [("lambda", "a lambda hides both"), ("socket", "is identified by its arguments")]:
         with pytest.raises(zmesh.HandlerFailed, match=text):
             await (await remote.spawn(way)).result()
     with pytest.raises(zmesh.HandlerFailed, match="only a job can ask"):
@@ -330,7 +330,7 @@ async def test_one_owner_leaves_room_in_the_backlog_for_others(mesh):
     for owner, share in ("anna", 9), ("ben", 4):
         for number in range(share):
             job = await spawn(owner, number)
-        with pytest.raises(zmesh.BacklogFull, match=f"jobs of '{owner}' fill their share"):
+        with pytest.raises(zmesh.BacklogFull, match=f"'{owner}' has used up its share"):
             await spawn(owner, share)
     assert not (await spawn("ben", 0)).is_new
     await job.cancel()

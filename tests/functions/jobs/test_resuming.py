@@ -163,7 +163,7 @@ async def test_an_outage_of_the_store_cancels_no_job(mesh):
     await mesh.until(lambda: counting.begun, 5.0)
     mesh.kill("store")
     await asyncio.sleep(2.0)
-    with pytest.raises(zmesh.MinorityPartition, match="cannot get the job"):
+    with pytest.raises(zmesh.MinorityPartition, match="cannot submit job"):
         await spawn(a, counting.count)
     await store.start()
     assert await a.call(job.result) == ["a", "a", "a"]
@@ -189,7 +189,7 @@ async def test_a_job_that_keeps_killing_its_node_fails_and_its_neighbour_does_no
         await mesh.until(lambda number=number: len(deadly) > number, 10.0)
         await a.start()
     await serve(a, work)
-    with pytest.raises(zmesh.HandlerFailed, match="NodesLost: its node has ended or stood still 4 times"):
+    with pytest.raises(zmesh.HandlerFailed, match="NodesLost: the job's worker crashed or stalled 4 times"):
         await store.call(jobs[0].result)
     assert await store.call(jobs[1].result) == "ended"
     await store.call(jobs[0].retry)
@@ -255,7 +255,7 @@ async def test_steps_are_known_by_their_arguments_in_any_order_and_children_are_
     assert await store.call(job.result) == ["X", "Y"]
     assert calls == {"x": 1, "y": 1, "child": 1, "late": 1, "changed": 1}
     (reason,) = a.incidents("job_steps_unused")
-    assert "1 recorded steps (upper)" in reason
+    assert "1 recorded step(s) (upper)" in reason
 
 
 @pytest.mark.slow
@@ -286,7 +286,7 @@ async def jobs_that_do_not_fit(mesh, is_step):
     store.host.disk.conditions.capacity_bytes = store.host.disk.used_bytes + 30_000
     await serve(a, fill)
     for job in jobs:
-        with pytest.raises(zmesh.RequestTimeout, match=r"waits for room.*cannot write on .*store"):
+        with pytest.raises(zmesh.RequestTimeout, match=r"waiting for space.*cannot write on .*store"):
             await store.call(job.result, 6.0 if job is jobs[0] else 0.1)
     assert "cannot write on" in stalled(a)[0]
     return store, a, jobs
@@ -297,7 +297,7 @@ async def jobs_that_do_not_fit(mesh, is_step):
 async def test_a_job_that_does_not_fit_on_the_disk_says_so_and_continues_when_there_is_room(mesh, is_step):
     store, a, jobs = await jobs_that_do_not_fit(mesh, is_step)
     status = await store.call(jobs[0].status)
-    assert (status.state, "waits for room" in status.obstacle) == (JobState.RUNNING, True)
+    assert (status.state, "waiting for space" in status.obstacle) == (JobState.RUNNING, True)
     store.host.disk.conditions.capacity_bytes = None
     for job in jobs:
         assert not (await until(store, job, JobState.ASKING if is_step else JobState.DONE)).obstacle

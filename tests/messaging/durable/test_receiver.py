@@ -334,7 +334,7 @@ async def test_what_a_new_policy_forbids_is_not_delivered_although_it_is_stored(
     await mesh.until(lambda: worker.begun, 2.0)
     await sender.node.call(sender.node.network.apply_policy, b'[everyone]\nmay.subscribe-to = ["news"]\n')
     await sender.handled(first)
-    with pytest.raises(zmesh.MessageFailed, match="does not let a send"):
+    with pytest.raises(zmesh.MessageFailed, match="does not allow a to send"):
         await sender.handled(second)
     assert (worker.begun, b.statistics.lost_refused, held_bytes(b)) == ([b"0"], 1, 0)
 

@@ -71,7 +71,7 @@ async def test_a_change_that_is_wrong_is_refused_and_leaves_all_as_it_was(home: 
             del agent.metadata["size"]
         assert (agent.weight, agent.capabilities, agent.metadata) == (1, ("sum",), {"model": "old"})
         await agent.close()
-        with pytest.raises(UnknownAgent, match="was closed"):
+        with pytest.raises(UnknownAgent, match="is closed"):
             agent.metadata["model"] = "new"
 
 
@@ -110,7 +110,7 @@ async def test_of_agents_with_one_id_one_gets_the_work_and_both_nodes_are_told(h
             async with asyncio.timeout(PATIENCE_S):
                 told = await anext(each async for each in node.incidents() if each.kind == "shared_agent_id")
             assert (told.source, "agent 7" in told.reason) == (other, True)
-            assert "Give each agent an id of its own" in told.reason
+            assert "Give each agent a unique id" in told.reason
 
 
 def test_an_agent_that_moves_at_once_is_not_said_to_share_its_id() -> None:
@@ -184,10 +184,10 @@ async def test_arguments_of_another_kind_are_named(home: Path) -> None:
         a = await mesh.node("a")
         wrong: Any = [3]
         for call, says in (
-            (lambda: a.unregister_agent(wrong), "an agent is an integer"),
-            (lambda: a.other_mesh_at(wrong), "an address is text"),
-            (lambda: a.search_audit_logs(wrong), "a query is"),
-            (lambda: asyncio.to_thread(a.unseal, wrong), "is bytes, not list"),
+            (lambda: a.unregister_agent(wrong), "must be an agent id"),
+            (lambda: a.other_mesh_at(wrong), "an address must be a string"),
+            (lambda: a.search_audit_logs(wrong), "query must be"),
+            (lambda: asyncio.to_thread(a.unseal, wrong), "must be bytes, not list"),
         ):
             with pytest.raises(UsageError, match=says):
                 await call()

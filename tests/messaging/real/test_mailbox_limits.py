@@ -478,7 +478,7 @@ WRONG: list[tuple[dict[str, Any], str]] = [
     ({"mailbox_limit": 0}, "mailbox_limit=0"),
     ({"mailbox_limit": True}, "mailbox_limit=True"),
     ({"mailbox_limit": "9"}, "mailbox_limit='9'"),
-    ({"overflow": "block"}, "overflow='block' is not a zmesh.Overflow"),
+    ({"overflow": "block"}, "overflow='block' must be a zmesh.Overflow"),
 ]
 
 

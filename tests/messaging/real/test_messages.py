@@ -117,7 +117,7 @@ async def test_64_mib_is_the_most_that_a_message_holds(home: Path) -> None:
 async def test_a_limit_of_ones_own_counts(home: Path) -> None:
     async with Mesh(home) as mesh:
         seven, nine = await agents(*await mesh.pair(max_message_bytes=100))
-        with pytest.raises(zmesh.MessageTooLarge, match="101 bytes, and max_message_bytes is 100"):
+        with pytest.raises(zmesh.MessageTooLarge, match="101 bytes, but max_message_bytes is 100"):
             await seven.send(9, bytes(101))
         await seven.send(9, bytes(100))
         assert [len(message.payload) for message in await read(nine, 1)] == [100]
@@ -133,9 +133,9 @@ async def test_bytes_like_payloads_are_taken_and_others_refused(home: Path) -> N
         await seven.send(9, memoryview(b"-second-")[1:-1])
         assert [message.payload for message in await read(nine, 2)] == [b"first", b"second"]
         for wrong in ("text", None, [1]):
-            with pytest.raises(zmesh.UsageError, match="a payload is bytes"):
+            with pytest.raises(zmesh.UsageError, match="the payload must be bytes"):
                 await seven.send(9, wrong)
-            with pytest.raises(zmesh.UsageError, match="a payload is bytes"):
+            with pytest.raises(zmesh.UsageError, match="the payload must be bytes"):
                 await seven.request(9, wrong)
 
 

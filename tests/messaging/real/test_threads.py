@@ -140,6 +140,6 @@ def test_a_network_belongs_to_the_event_loop_in_which_it_has_joined(home: Path) 
         async def send() -> None:
             await agent.send(7, b"")
 
-        with pytest.raises(zmesh.UsageError, match=r"within one zmesh\.run\(main\(\)\)"):
+        with pytest.raises(zmesh.UsageError, match=r"within a single zmesh\.run\(main\(\)\)"):
             second_loop.run(send())
         first_loop.run(network.leave_network())

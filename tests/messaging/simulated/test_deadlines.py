@@ -278,10 +278,10 @@ async def test_requests_to_a_node_that_is_taken_for_dead_end_at_once(mesh: Simul
     assert "presumed dead" in str(results[0])
     assert [info.node_id for info in a.registry.nodes(zmesh.NodeStatus.DISCONNECTED)] == ["b"]
     logs = {each.node_id: each.trouble for each in await a.search_audit_logs(AuditQuery())}
-    assert logs["b"] == "it is disconnected, and its log was not searched"
+    assert logs["b"] == "it is disconnected, so its log was not searched"
     sent = a.statistics().messages_sent
     for timeout_s in (None, FOR_EVER_S, FOR_EVER_S):
-        with pytest.raises(zmesh.PeerLost, match="ask again when it is back"):
+        with pytest.raises(zmesh.PeerLost, match="try again when it is back"):
             await seven.request(9, number_payload(99), timeout_s=timeout_s)
     assert a.statistics().messages_sent == sent, "a request that was refused is not sent"
 

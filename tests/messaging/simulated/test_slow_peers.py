@@ -139,7 +139,7 @@ async def test_a_resumable_stream_whose_only_node_stays_away_ends_as_lost(mesh):
     reading = client.call(lambda: read(agent.stream(ECHO, b"60", resume=True)))
     await asyncio.sleep(0.12)
     mesh.pause("s1")
-    with pytest.raises(zmesh.PeerLost, match="2 items had arrived"):
+    with pytest.raises(zmesh.PeerLost, match="items received: 2"):
         await reading
 
 

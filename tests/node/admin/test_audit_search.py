@@ -45,7 +45,7 @@ async def test_those_who_administer_the_mesh_can_read_what_all_machines_have_see
         assert told(await mesh["desk"].search_audit_logs(query)) == everything
         own, refused = await mesh["lamp"].search_audit_logs(query)
         assert (own.node_id, len(own.entries)) == ("lamp", 2)
-        assert (refused.entries, "does not let lamp administer" in refused.trouble) == ((), True)
+        assert (refused.entries, "does not allow lamp to administer" in refused.trouble) == ((), True)
 
 
 @in_loop

@@ -31,7 +31,7 @@ async def test_each_refusal_is_written_once_also_when_a_new_policy_resets_the_co
     assert found == [("phone", "read door", *rest) for rest in ((3, "refused"), (2, "refused"), (1, "allowed"))]
     assert [each.detail.split("; ")[-2] for each in written(tmp_path, AuditEvent.POLICY_APPLIED)] == [
         "is in force",
-        "beside it, another is observed",
+        "in addition, another is observed",
     ]
 
 

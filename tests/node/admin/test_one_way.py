@@ -14,7 +14,7 @@ from zmesh.base.model import now_ms
 from zmesh.base.records import contact_of
 from zmesh.security import Keystore
 
-REASON = "laptop reaches this node, but does not answer"
+REASON = "laptop can connect to this node, but does not respond"
 HOUR_MS = 3_600_000
 
 
@@ -34,7 +34,7 @@ async def test_a_program_gives_the_reason_of_the_node_beside_it_while_that_lasts
         node.control.call(lambda loop: loop.membership.cannot_dial(laptop))
         await until(lambda: REASON in reasons()[0], "the server has stored the reason")
         async with network(client=True) as program:
-            with pytest.raises(zmesh.UnknownFunction, match=f"node server of this machine reports that {REASON}"):
+            with pytest.raises(zmesh.UnknownFunction, match=f"node server on this machine reports that {REASON}"):
                 await program.remote("greet")(name="Ada")
         node.control.call(lambda loop: loop.membership.heard_ms.pop("laptop"))
         await until(lambda: reasons() == [""], "the reason is gone")

@@ -62,7 +62,7 @@ async def test_a_machine_is_admitted_by_the_code_that_it_shows() -> None:
         await request.admit(await at.codes.get())
         assert await asking == "zmesh1.secret"
         assert not request.is_open
-        with pytest.raises(InvitationError, match="does not ask to join any more"):
+        with pytest.raises(InvitationError, match="is no longer asking to join"):
             await request.admit("123456")
 
 
@@ -76,7 +76,7 @@ async def test_each_code_allows_one_guess_and_three_are_shown() -> None:
             seen.add(code)
             with pytest.raises(InvitationError, match="wrong pairing code"):
                 await request.admit(another(code))
-        with pytest.raises(InvitationError, match="3 wrong codes"):
+        with pytest.raises(InvitationError, match="3 wrong pairing codes"):
             await asking
         assert len(seen) == pairing.CODES
         assert at.invited == 0
@@ -100,7 +100,7 @@ async def test_a_machine_that_has_gone_cannot_be_admitted() -> None:
         request = await at.requests.get()
         asking.cancel()
         await until(lambda: not request.is_open, "the request is closed")
-        with pytest.raises(InvitationError, match="does not ask"):
+        with pytest.raises(InvitationError, match="is no longer asking"):
             await request.admit("123456")
 
 
@@ -143,7 +143,7 @@ async def test_the_last_slot_of_the_listener_is_usable_and_guests_that_leave_fre
 @in_loop
 async def test_nobody_there() -> None:
     port = free_port()
-    with pytest.raises(InvitationError, match=f"port {port} of {HOST} cannot be reached"):
+    with pytest.raises(InvitationError, match=f"cannot reach port {port} of {HOST}"):
         await ask_to_join((HOST,), port, "desk", print)
 
 

@@ -169,7 +169,7 @@ async def test_an_agent_that_fails_a_fifth_of_its_requests_is_a_problem_until_it
     await ask(seven, [b"bad", *[b"good"] * 4] * 4)
     await until(b.problems, "b has noticed", 2.0)
     (fault,) = await faults(a)
-    assert "agent 9 has failed on 4 of its last 20 messages" in fault
+    assert "agent 9 failed on 4 of its last 20 messages" in fault
     assert fault.endswith("ValueError: the secret is wrong")
     assert "secret" not in b.problems()[0].reason  # which goes into the audit log
 
@@ -263,7 +263,7 @@ async def test_many_problems_fit_into_one_record_and_hide_no_other_kind(mesh: Si
     incidents.begin(IncidentKind.AUDIT_FAILED, source="b", reason="full")
     told = (await a.activity("b")).problems
     assert "audit_failed" in {problem.kind for problem in told}
-    assert f"and {151 - len(told)} more problems" in told[-1].reason
+    assert f"and {151 - len(told)} more:" in told[-1].reason
     assert len(msgspec.msgpack.encode([problem.reason for problem in told])) < INLINE_BYTES
 
 

@@ -209,9 +209,9 @@ def test_a_blocking_call_in_the_thread_of_a_node_is_refused(worker, mesh):
         return mesh.remote(share, timeout_s=1)(2)
 
     worker.serve(share, blocks)
-    with pytest.raises(zmesh.HandlerFailed, match="would stop the node"):
+    with pytest.raises(zmesh.HandlerFailed, match="would deadlock the node"):
         mesh.remote(blocks)()
-    with pytest.raises(zmesh.UsageError, match="would stop the node"):
+    with pytest.raises(zmesh.UsageError, match="would deadlock the node"):
         mesh.run(lambda _: mesh.functions())
 
 

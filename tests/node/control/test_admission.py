@@ -417,7 +417,7 @@ def test_a_member_cannot_give_another_ones_key_a_name_of_its_own(pair: tuple[Nod
     alive = replace(alive, signature=signer.sign(alive.payload()))
     with client(x, a.identity.curve_public, a.port + 1) as dealer:
         dealer.send(encode_membership(Proposal(0, (alive,))))
-        reason = "the certificate of x/2 is for the key of b"
+        reason = "the certificate of x/2 has the same key as b"
         wait_for(lambda: reason in [incident.reason for incident in a.incidents()], "it is refused")
     admitted = a.plane.allowed.by_key(b.identity.curve_public)
     assert admitted is not None

@@ -58,7 +58,7 @@ def test_a_member_starts_all_the_same_when_nobody_renews_it(
     monkeypatch.setattr(planes, "ENROL_TIMEOUT_S", 0.1)
     ends = member_with_days_left(keystore, tmp_path / "home", 20)
     assert take(keystore, tmp_path / "home", f"tcp://127.0.0.1:{free_port()}") == ends
-    assert "was not renewed: this machine was not let in" in caplog.text
+    assert "was not renewed: this machine was not admitted" in caplog.text
 
 
 def test_a_member_with_time_left_asks_nobody(keystore: Keystore, tmp_path: Path) -> None:
@@ -70,7 +70,7 @@ def test_a_machine_that_is_no_member_does_not_start(
     keystore: Keystore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(planes, "ENROL_TIMEOUT_S", 0.1)
-    with pytest.raises(InvitationError, match="this machine was not let in"):
+    with pytest.raises(InvitationError, match="this machine was not admitted"):
         take(keystore, tmp_path / "home", f"tcp://127.0.0.1:{free_port()}")
     assert not (tmp_path / "home").exists()
 
@@ -86,7 +86,7 @@ def test_a_server_that_does_not_know_its_public_address_is_asked_at_the_bootstra
         assert f"127.0.0.1:{node.port}" in membership.addresses, "which are stored for the other programs here"
         invitation = parse_join_string(join)
         spare = [f"127.0.0.1:{node.port}"]
-        with pytest.raises(InvitationError, match="was not let in within"):  # the refusal there has not ended it
+        with pytest.raises(InvitationError, match="was not admitted within"):  # the refusal there has not ended it
             enrol(invitation, "b", NodeKeys.generate(), SPARE_AFTER_S + 0.3, spare=spare)
 
 

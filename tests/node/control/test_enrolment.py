@@ -110,7 +110,7 @@ def test_a_member_without_the_authority_cannot_enrol_and_the_founder_beside_it_d
         addresses = [f"tcp://127.0.0.1:{node.port}" for node in (other, founder)]
         assert enrol(invitation_to(mesh, *addresses), "laptop", NodeKeys.generate(), PATIENCE_S).name == "laptop"
         let_time_run_out_at_the_first_answer(monkeypatch)
-        with pytest.raises(InvitationError, match="does not hold the mesh authority"):
+        with pytest.raises(InvitationError, match="is not a CA of the mesh"):
             enrol(invitation_to(mesh, addresses[0]), "tablet", NodeKeys.generate(), PATIENCE_S)
 
 
@@ -134,7 +134,7 @@ def test_a_failed_enrolment_names_the_addresses(mesh: Mesh, monkeypatch: pytest.
 def test_a_node_that_is_too_busy_to_answer_is_not_called_foreign(mesh: Mesh) -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as mute,
-        pytest.raises(InvitationError, match="something listens there and has not answered: a busy node"),
+        pytest.raises(InvitationError, match="the port is open but did not respond"),
     ):
         enrol(invitation_to(mesh, f"tcp://127.0.0.1:{mute.getsockname()[1]}"), "laptop", NodeKeys.generate(), 0.3)
 
@@ -146,7 +146,7 @@ def test_an_abandoned_enrolment_ends_soon(mesh: Mesh) -> None:
         asked.append(time.monotonic())
         return len(asked) == 3
 
-    with pytest.raises(InvitationError, match="given up"):
+    with pytest.raises(InvitationError, match="cancelled before any node replied"):
         enrol(invitation_to(mesh, f"tcp://127.0.0.1:{free_port()}"), "laptop", NodeKeys.generate(), 600.0, is_abandoned)
     assert len(asked) == 3
 
@@ -155,7 +155,7 @@ def test_another_mesh_does_not_answer(mesh: Mesh, tmp_path: Path, monkeypatch: p
     monkeypatch.setattr(handshake, "PROBE_TIMEOUT_S", PATIENCE_S)
     other = Mesh(tmp_path / "other", "other")
     with Node(other.identity("x"), authority=other.authority) as stranger:
-        with pytest.raises(InvitationError, match="no node of this mesh"):
+        with pytest.raises(InvitationError, match="not a node of this mesh"):
             enrol(invitation_to(mesh, f"tcp://127.0.0.1:{stranger.port}"), "laptop", NodeKeys.generate(), 0.5)
         assert stranger.plane.statistics().enrolments == 0
 
@@ -245,5 +245,5 @@ def test_a_machine_with_an_expired_certificate_needs_an_invitation(mesh: Mesh, f
 
 def test_nobody_is_certified_by_the_certificate_of_another(mesh: Mesh, founder: Node) -> None:
     thief = StoredNode("b", NodeKeys.generate(), mesh.identity("b").certificate)
-    with pytest.raises(InvitationError, match="for another key"):
+    with pytest.raises(InvitationError, match="does not match the key"):
         renew(invitation_to(mesh, f"tcp://127.0.0.1:{founder.port}"), thief, PATIENCE_S)

@@ -163,7 +163,7 @@ def test_another_node_at_the_same_address_is_not_taken_for_the_one_that_asks(sta
     start("twin", host=NOWHERE[0], hosts=NOWHERE, port=laptop.port)
     laptop.dial(server)
     wait_until_all_see_all(server, laptop)
-    wait_for_finding(laptop, server, lambda failure: "another node has that address" in failure)
+    wait_for_finding(laptop, server, lambda failure: "a different node is listening at that address" in failure)
     wait_until_heard(laptop, server)
 
 

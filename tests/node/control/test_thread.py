@@ -188,7 +188,10 @@ def test_a_node_behind_a_firewall_is_named_with_its_ports(mesh: Mesh) -> None:
         b.dial(a)
         wait_for(lambda: a.incidents("one_sided"), "a has noticed")
         (incident,) = a.incidents("one_sided")
-        assert f"b reaches this node, but does not answer at 127.0.0.2: open its ports {b.port} to" in incident.reason
+        assert (
+            f"b can connect to this node, but does not respond at 127.0.0.2: open its ports {b.port} to"
+            in incident.reason
+        )
 
 
 def test_a_node_that_has_just_left_is_not_blamed_for_a_firewall(mesh: Mesh) -> None:
@@ -317,7 +320,10 @@ def test_a_node_that_may_open_no_more_files_says_so_and_connects_later(mesh: Mes
 
 @pytest.mark.parametrize(
     ("listener", "says"),
-    [pytest.param(_silent, "has not answered: a busy node", marks=pytest.mark.slow), (_web, "not a node of this mesh")],
+    [
+        pytest.param(_silent, "did not respond, possibly because the node is busy", marks=pytest.mark.slow),
+        (_web, "not a node of this mesh"),
+    ],
 )
 def test_the_report_about_a_seed_says_how_it_failed(
     mesh: Mesh, listener: Callable[[socket.socket], None], says: str

@@ -160,7 +160,7 @@ def test_a_machine_cannot_certify_the_key_of_another_machine(gate, holder, name,
     try:
         gate.allowed.admit_by_statement(statement(name, b"another"), verifier, now_ms())
     except CertificateRefused as refusal:
-        assert str(refusal).endswith(f"the certificate of {name} is for the key of {holder}")  # noqa: PT017
+        assert str(refusal).endswith(f"the certificate of {name} has the same key as {holder}")  # noqa: PT017
     assert gate.allowed.names_of([verified.curve_public]) == [holder if is_refused else name]
 
 

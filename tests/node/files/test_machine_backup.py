@@ -80,7 +80,7 @@ def test_a_damaged_or_cut_backup_is_refused_and_nothing_is_made(tmp_path):
     flipped = [data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :] for at in places]
     for wrong in (*flipped, *(data[:at] for at in places), data + b"\n"):
         (tmp_path / "wrong").write_bytes(wrong)
-        with pytest.raises(JournalError, match="damaged"):
+        with pytest.raises(JournalError, match="corrupt"):
             restore_machine(tmp_path / "wrong", tmp_path / "new", None, None)
         assert not (tmp_path / "new").exists()
     (tmp_path / "wrong").write_bytes(data.replace(b"backup 1", b"backup 2", 1))
@@ -96,7 +96,7 @@ def test_no_path_in_a_backup_leaves_the_home(tmp_path):
             writer = BackupWriter(file, written, None)
             writer.add(BackupEntry(path, 1, 0), io.BytesIO(b"x"))
             writer.end()
-        with pytest.raises((JournalError, UsageError), match=r"not within the home|give it a name"):
+        with pytest.raises((JournalError, UsageError), match=r"outside the home|choose a name"):
             restore_machine(tmp_path / "b", tmp_path / "new", None, None)
         assert [path.name for path in tmp_path.iterdir()] == ["b"]
 
@@ -104,16 +104,16 @@ def test_no_path_in_a_backup_leaves_the_home(tmp_path):
 def test_neither_command_replaces_anything(tmp_path):
     keystore = founded(tmp_path / "old")
     file = back_up(tmp_path / "old", tmp_path / "b")
-    with pytest.raises(UsageError, match="there is something at"):
+    with pytest.raises(UsageError, match="already exists"):
         back_up(tmp_path / "old", file)
-    with pytest.raises(UsageError, match="would be lost together"):
+    with pytest.raises(UsageError, match="would be lost with it"):
         back_up(tmp_path / "old", tmp_path / "old/default/b")
     for name in (None, "second"):
-        with pytest.raises(UsageError, match="holds a mesh"):
+        with pytest.raises(UsageError, match="already contains a mesh"):
             restore_machine(file, tmp_path / "old", name, None)
     claim = keystore.claim("desk", client=False, now_ms=now_ms())
     claim.announce(["tcp://127.0.0.1:1"])
-    with pytest.raises(UsageError, match="desk runs in"):
+    with pytest.raises(UsageError, match="desk is running in"):
         restore_machine(file, tmp_path / "old", None, None)
     claim.release()
     (tmp_path / "new/default/notes").mkdir(parents=True)
@@ -140,7 +140,7 @@ def test_a_backup_or_restore_that_fails_leaves_nothing(tmp_path, monkeypatch, fa
 def test_a_damaged_journal_is_not_called_a_backup(tmp_path):
     journal = founded(tmp_path / "old").journals()["desk"]
     journal.write_bytes(journal.read_bytes()[:8192] + bytes(journal.stat().st_size - 8192))
-    with pytest.raises(JournalError, match=r"messages\.sqlite is damaged"):
+    with pytest.raises(JournalError, match=r"messages\.sqlite is corrupt"):
         back_up(tmp_path / "old", tmp_path / "b")
 
 
@@ -150,7 +150,7 @@ def test_the_backup_of_an_encrypted_machine_needs_its_key_and_shows_no_secret(tm
     for secret in (key, tmp_path / "old/default/authority/key.msgpack"):
         assert secret.read_bytes()[-32:] not in file.read_bytes()
     (tmp_path / "other").write_text("ab" * 32)
-    for given, said in ((None, "its key is not in it"), (tmp_path / "other", "with another key")):
+    for given, said in ((None, "does not contain its key"), (tmp_path / "other", "is not encrypted with the key in")):
         with pytest.raises(UsageError, match=said):
             restore_machine(file, tmp_path / "new", None, given)
     assert not (tmp_path / "new").exists()
@@ -165,7 +165,7 @@ def test_the_backup_of_an_encrypted_machine_needs_its_key_and_shows_no_secret(tm
 
 def test_a_copy_of_the_state_that_is_encrypted_is_called_so(tmp_path):
     source = founded(tmp_path / "old", is_encrypted=True).journals()["desk"]
-    for name, said in (("plain", "run 'zmesh encrypt'"), ("encrypted", "with another key")):
+    for name, said in (("plain", "run 'zmesh encrypt'"), ("encrypted", "is not encrypted with the key in")):
         files = founded(tmp_path / name, is_encrypted=name == "encrypted").state_files()["desk"]
         with pytest.raises(JournalError, match=said):
             zmesh.restore_state(source, files.weak)

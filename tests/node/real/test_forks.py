@@ -138,7 +138,7 @@ async def test_a_child_gets_an_error_if_it_uses_the_network_of_its_parent(home: 
                 reader, writer = FORK.Pipe(duplex=False)
                 process = FORK.Process(target=_try, args=(call, to, writer))
                 process.start()
-                assert "join a network in this process" in await asyncio.to_thread(reader.recv)
+                assert "join again in this process" in await asyncio.to_thread(reader.recv)
                 await asyncio.to_thread(process.join)
                 process.close()
                 reader.close()

@@ -109,7 +109,7 @@ async def test_what_a_transaction_raises_by_itself_is(home: Path) -> None:
             await asyncio.wait_for(network.state.transact(write_beside, timeout_s=PATIENCE_S), PATIENCE_S)
         with pytest.raises(ValueError, match="its own"):
             await network.state.transact(fail, timeout_s=PATIENCE_S)
-        with pytest.raises(zmesh.UsageError, match="does not begin with"):
+        with pytest.raises(zmesh.UsageError, match="does not start with"):
             await network.state.transact(reserved, timeout_s=PATIENCE_S)
         with pytest.raises(zmesh.UsageError, match="bytes"):
             network.coordinator.leader("group").lead("ann")

@@ -349,7 +349,7 @@ async def test_each_version_of_consul_says_in_its_own_words_that_it_has_lost_an_
         (200, "<html>", "is not a Consul"),
         (200, "{}", "is not a Consul"),
         pytest.param(200, "endless", f"more than {consul.MAX_ANSWER_BYTES} bytes", marks=pytest.mark.slow),
-        pytest.param(0, "", "does not answer", marks=pytest.mark.slow),
+        pytest.param(0, "", "is not responding", marks=pytest.mark.slow),
     ],
 )
 @in_loop

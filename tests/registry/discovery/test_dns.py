@@ -70,7 +70,7 @@ async def test_containers_come_and_go_and_no_answer_means_no_change(dns: Dnsmasq
 async def test_a_misspelt_name_is_reported(dns: Dnsmasq) -> None:
     async with Member("a", dns.address("mehs.test")) as a:
         assert not await a.discovery.wait_for_listing()
-        assert "mehs.test: the DNS has no such name: check its spelling" in a.failed[0]
+        assert "mehs.test: no such name in DNS: check its spelling" in a.failed[0]
 
 
 @in_loop

@@ -82,7 +82,7 @@ async def two_workers(mesh: Mesh, health: zmesh.HealthCheck) -> tuple[zmesh.Agen
 
 FAILURES = {
     "raises": ValueError("broken"),
-    "says no": False,
+    "returned False": False,
     "hangs": "hang",
     "was cancelled": asyncio.CancelledError(),
 }
@@ -197,7 +197,7 @@ async def test_a_capability_whose_agents_are_all_unhealthy_is_waited_for(home: P
         await b.registry.wait_for_agent(1, PATIENCE_S)
         with pytest.raises(zmesh.UnknownAgent, match=r"no active agent has the capability 'play'; .*known: work$"):
             await nine.request(Capability("play"), b"")
-        with pytest.raises(zmesh.UnknownAgent, match=r"'work' now: agent 1 is not well$"):
+        with pytest.raises(zmesh.UnknownAgent, match=r"'work' now: agent 1 is unhealthy$"):
             await nine.request(WORK, b"")
         waiting = asyncio.create_task(b.registry.wait_for_capability("work", PATIENCE_S))
         patient.outcome = True
@@ -225,7 +225,7 @@ async def test_a_check_that_ignores_being_cancelled_keeps_nobody_from_leaving(
         await a.register_agent(1, health=zmesh.HealthCheck(stubborn, timeout_s=PATIENCE_S))
         await started.wait()
         await a.leave_network()
-    assert "the health check of agent 1 still runs although it was cancelled" in caplog.text
+    assert "the health check of agent 1 is still running after it was cancelled" in caplog.text
     released.set()
 
 

@@ -144,7 +144,7 @@ async def test_agent_ids_are_taken_once_per_node(home: Path) -> None:
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         seven = await a.register_agent(7)
-        with pytest.raises(zmesh.AgentExists, match="agent 7 is registered on this node already"):
+        with pytest.raises(zmesh.AgentExists, match="agent 7 is already registered on this node"):
             await a.register_agent(7)
         await a.unregister_agent(7)
         with pytest.raises(zmesh.UnknownAgent, match="agent 7 is not registered"):
@@ -222,7 +222,7 @@ async def test_two_agents_with_one_id_on_two_nodes(home: Path, caplog: pytest.Lo
         await c.registry.wait_for_agent(7)
         on_b = await b.register_agent(7, handler=lambda message: heard.append("b"))
         await until(lambda: len(c.registry.agents()) == 2, "both are known")
-        told = "agent 7 is registered on node a, and later also on this node"
+        told = "agent 7 was registered on node a, and later also on this node"
         await until(lambda: told in caplog.text, "and an incident is reported")
         one = await c.register_agent(1)
         for _ in range(3):
@@ -353,7 +353,7 @@ async def test_before_joining_and_after_leaving_every_call_says_so(home: Path) -
     await refuses_everything()
     async with network:
         agent = await network.register_agent(1)
-        with pytest.raises(zmesh.UsageError, match="joined already"):
+        with pytest.raises(zmesh.UsageError, match="already joined"):
             await network.join_network()
     await refuses_everything()
     for call in (agent.send(1, b""), agent.request(1, b""), agent.publish("lab", b""), agent.broadcast(b"")):

@@ -69,7 +69,7 @@ async def test_a_node_with_a_lost_incarnation_is_admitted_at_once_and_works(home
     async with Mesh(home) as mesh:
         a = await _remembered_with_a_later_start(mesh)
         b = await mesh.node("b", by=a)
-        assert "clock set back" in _incidents(b, "renumbered")[0]
+        assert "clock may have been set back" in _incidents(b, "renumbered")[0]
         incarnation = b.info().incarnation
         assert int(_file(home, "b").read_text()) == incarnation
         assert {info.node_id: info.incarnation for info in a.registry.nodes()}["b"] == incarnation

@@ -68,6 +68,6 @@ async def test_a_node_that_gets_no_answer_reports_it_and_keeps_asking(
     await early.join_network([SILENT])
     assert mesh.now == pytest.approx(waited_s, abs=AT_ONCE_S)
     (incident,) = inspect_node(early).incidents_of("nobody_answered")
-    assert f"no node has answered at {SILENT} within {waited_s} s" in incident.reason
+    assert f"no node responded at {SILENT} within {waited_s} s" in incident.reason
     await mesh.network("late", preset=preset).join_network()
     await early.registry.wait_for_nodes(2, PATIENCE_S)

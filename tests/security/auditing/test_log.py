@@ -315,7 +315,7 @@ def test_a_home_that_was_removed_does_not_come_back(founder: Keystore) -> None:
     write(founder, 1)
     home = founder.audit().directory.parents[1]
     shutil.rmtree(home)
-    with pytest.raises(KeystoreError, match="is gone"):
+    with pytest.raises(KeystoreError, match="no longer exists"):
         write(founder, 1)
     assert not home.exists()
 
@@ -335,7 +335,7 @@ def test_entries_wait_while_the_log_cannot_be_written_and_those_without_room_are
     log.call_with_end(ends.put)
     log.start()
     try:
-        assert "is gone" in told.get(timeout=30)
+        assert "no longer exists" in told.get(timeout=30)
         assert ends.empty()
         (tmp_path / "lab").mkdir()
         log.call_with_end(ends.put)  # which also makes it try again at once
@@ -385,7 +385,7 @@ def test_an_act_of_the_authority_is_done_though_it_cannot_be_written_and_that_is
     with small_disk(founder.audit().directory) as fill:
         fill()
         assert founder.authority().create_invitation(NOW, YEAR_MS // 365, ["tcp://10.0.0.5:7650"])
-    assert "an act of administration is missing in the audit log" in caplog.text
+    assert "an administrative action could not be written to the audit log" in caplog.text
     assert "the disk is full" in caplog.text
 
 

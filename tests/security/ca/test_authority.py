@@ -89,7 +89,7 @@ def test_a_name_belongs_to_its_first_pair_of_keys(lab: Authority) -> None:
 @pytest.mark.parametrize("name", ["", "desk/2", "a b", "-desk", "x" * 64, "desk\n"])
 def test_the_authority_does_not_certify_delegated_or_impossible_names(lab: Authority, name: str) -> None:
     keys = NodeKeys.generate()
-    with pytest.raises(KeystoreError, match="cannot certify"):
+    with pytest.raises(KeystoreError, match="invalid machine name"):
         lab.issue(name, keys.curve_public, keys.signing_public, NOW)
 
 
@@ -109,7 +109,7 @@ def test_an_invitation_needs_addresses(lab: Authority, addresses: list[str]) -> 
 
 
 def test_an_invitation_that_is_too_long_is_refused(lab: Authority) -> None:
-    with pytest.raises(UsageError, match="too long"):
+    with pytest.raises(UsageError, match="do not fit in one invitation"):
         lab.create_invitation(NOW, HOUR_MS, ["tcp://" + "a" * 5000])
 
 
@@ -117,7 +117,7 @@ def test_invitations_are_limited_in_number(lab: Authority, monkeypatch: pytest.M
     monkeypatch.setattr(authority_module, "MAX_INVITATIONS", 3)
     for _ in range(3):
         invited(lab)
-    with pytest.raises(UsageError, match="3 invitations already"):
+    with pytest.raises(UsageError, match="already 3 invitations"):
         invited(lab)
     assert lab.create_invitation(NOW + 8 * DAY_MS, HOUR_MS, ADDRESSES)  # the old ones are forgotten by then
 
@@ -125,7 +125,7 @@ def test_invitations_are_limited_in_number(lab: Authority, monkeypatch: pytest.M
 def test_an_invitation_can_be_redeemed_once(lab: Authority) -> None:
     invitation = invited(lab)
     lab.enrol(request_for(invitation), NOW)
-    with pytest.raises(InvitationError, match="used already"):
+    with pytest.raises(InvitationError, match="already used"):
         lab.enrol(request_for(invitation), NOW)
 
 
@@ -141,7 +141,7 @@ def test_a_stolen_join_string_cannot_put_a_new_key_under_its_first_users_name(la
     invitation, victim, thief = invited(lab), NodeKeys.generate(), NodeKeys.generate()
     lab.enrol(request_for(invitation, keys=victim), NOW)
     mixed = NodeKeys(curve_secret=thief.curve_secret, signing_seed=victim.signing_seed)
-    with pytest.raises(InvitationError, match="used already"):
+    with pytest.raises(InvitationError, match="already used"):
         lab.enrol(request_for(invitation, keys=mixed), NOW)
 
 
@@ -150,7 +150,7 @@ def test_an_invitation_for_several_machines_lets_in_no_more(lab: Authority) -> N
     first, second, third = (request_for(invitation) for _ in range(3))
     for request in (first, second, second, third):  # the answer to the second was lost
         assert lab.enrol(request, NOW).sealed
-    with pytest.raises(InvitationError, match="used already"):
+    with pytest.raises(InvitationError, match="already used"):
         lab.enrol(request_for(invitation), NOW)
 
 
@@ -163,13 +163,13 @@ def test_an_invitation_expires_by_the_authoritys_clock(lab: Authority) -> None:
 
 def test_an_invitation_is_forgotten_a_week_after_its_end(lab: Authority) -> None:
     invitation = invited(lab)
-    with pytest.raises(InvitationError, match="unknown here, or expired long ago"):
+    with pytest.raises(InvitationError, match="unknown to this CA, or expired long ago"):
         lab.enrol(request_for(invitation), NOW + HOUR_MS + 7 * DAY_MS)
 
 
 def test_an_invitation_of_another_mesh_is_unknown(lab: Authority, tmp_path: Path) -> None:
     other = founded(tmp_path / "other").authority()
-    with pytest.raises(InvitationError, match="unknown here"):
+    with pytest.raises(InvitationError, match="unknown to this CA"):
         lab.enrol(request_for(invited(other)), NOW)
 
 
@@ -214,7 +214,7 @@ def test_a_malformed_request_is_an_invitation_error(lab: Authority, changes: dic
 def test_an_unusable_curve_key_is_refused_and_the_invitation_stays_open(lab: Authority) -> None:
     invitation, keys = invited(lab), NodeKeys.generate()
     object.__setattr__(keys, "curve_public", z85_encode(bytes(32)))
-    with pytest.raises(InvitationError, match="no proper CURVE key"):
+    with pytest.raises(InvitationError, match="no valid CURVE key"):
         lab.enrol(request_for(invitation, keys=keys), NOW)
     lab.enrol(request_for(invitation), NOW)
 
@@ -237,7 +237,7 @@ def test_of_many_processes_redeeming_one_invitation_one_succeeds(founder: Keysto
     processes = [start("redeem", str(tmp_path / "founder"), join_string, f"laptop{number}") for number in range(4)]
     printed = outputs(processes)
     assert sorted(text.strip() == "enrolled" for text in printed) == [False, False, False, True]
-    assert sum("used already" in text for text in printed) == 3
+    assert sum("already used" in text for text in printed) == 3
 
 
 @pytest.mark.slow
@@ -383,9 +383,9 @@ def test_a_join_string_of_impossible_fields_is_refused(change: dict[int, object]
     assert parse_join_string(with_body(fields)).mesh == "lab"
     for position, value in change.items():
         fields[position] = value
-    with pytest.raises(InvitationError, match="copy the whole line again"):
+    with pytest.raises(InvitationError, match=r"(?i)copy the whole line again"):
         parse_join_string(with_body(fields))
-    with pytest.raises(InvitationError, match="copy the whole line again"):
+    with pytest.raises(InvitationError, match=r"(?i)copy the whole line again"):
         parse_join_string(with_body([*fields, 1]))
 
 
@@ -406,7 +406,7 @@ def test_an_answer_gives_a_certificate_for_the_joiners_keys(founder: Keystore, j
 def test_only_the_joiner_can_open_its_answer(founder: Keystore, join_string: str) -> None:
     invitation = parse_join_string(join_string)
     answer = founder.authority().enrol(make_request(invitation, "laptop", NodeKeys.generate()), NOW)
-    with pytest.raises(InvitationError, match="cannot be read"):
+    with pytest.raises(InvitationError, match="cannot read the CA's reply"):
         open_answer(invitation, NodeKeys.generate(), answer, NOW)
 
 
@@ -433,13 +433,13 @@ def test_an_answer_of_another_mesh_is_refused(founder: Keystore, join_string: st
     other = founded(tmp_path / "other")
     theirs = parse_join_string(other.authority().create_invitation(NOW, HOUR_MS, ADDRESSES))
     answer = other.authority().enrol(make_request(theirs, "laptop", keys), NOW)
-    with pytest.raises(InvitationError, match="came from another mesh"):
+    with pytest.raises(InvitationError, match="came from a different mesh"):
         open_answer(invitation, keys, answer, NOW)
     with pytest.raises(InvitationError, match="invalid signature"):  # the right gate, and still the wrong authority
         open_answer(replace(theirs, authority_public=invitation.authority_public), keys, answer, NOW)
     gate_secret = identity_of(founder).gate_secret
     forged = seal_answer(open_answer(theirs, keys, answer, NOW).certificate, gate_secret, keys.curve_public)
-    with pytest.raises(InvitationError, match="another mesh"):
+    with pytest.raises(InvitationError, match="a different mesh"):
         open_answer(invitation, keys, forged, NOW)
 
 
@@ -447,14 +447,17 @@ def test_an_answer_with_a_gate_key_that_does_not_fit_is_refused(founder: Keystor
     invitation, keys = parse_join_string(join_string), NodeKeys.generate()
     answer = founder.authority().enrol(make_request(invitation, "laptop", keys), NOW)
     certificate = open_answer(invitation, keys, answer, NOW).certificate
-    with pytest.raises(InvitationError, match="came from another mesh"):
+    with pytest.raises(InvitationError, match="came from a different mesh"):
         open_answer(invitation, keys, seal_answer(certificate, new_curve_secret(), keys.curve_public), NOW)
 
 
 def test_an_answer_for_other_keys_is_refused(founder: Keystore, join_string: str) -> None:
     invitation, keys, other = parse_join_string(join_string), NodeKeys.generate(), NodeKeys.generate()
     gate_secret = identity_of(founder).gate_secret
-    for name, curve, signing, words in (("a", other, keys, "another key"), ("b", keys, other, "another signing key")):
+    for name, curve, signing, words in (
+        ("a", other, keys, "does not match the key"),
+        ("b", keys, other, "a different signing key"),
+    ):
         certificate = founder.authority().issue(name, curve.curve_public, signing.signing_public, NOW)
         with pytest.raises(InvitationError, match=words):
             open_answer(invitation, keys, seal_answer(certificate, gate_secret, keys.curve_public), NOW)
@@ -499,11 +502,11 @@ def test_a_join_string_is_taken_as_people_paste_it(lab: Authority) -> None:
 @pytest.mark.parametrize(
     ("roles", "complaint"),
     [
-        (["authority"], "is given with 'zmesh authority'"),
-        (["guest", "guest"], "each once"),
+        (["authority"], "grant it with 'zmesh authority'"),
+        (["guest", "guest"], "without duplicates"),
         ([f"role{number}" for number in range(100)], "at most"),
-        (["two words"], "cannot be a role"),
-        (["r" * (MAX_ROLE_LENGTH - 1) + "/r"], "cannot be a role"),
+        (["two words"], "invalid role name"),
+        (["r" * (MAX_ROLE_LENGTH - 1) + "/r"], "invalid role name"),
     ],
 )
 def test_an_invitation_gives_only_proper_roles(lab, roles, complaint):

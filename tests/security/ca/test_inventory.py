@@ -100,7 +100,7 @@ def test_a_decision_that_cannot_be_stored_is_not_made(tmp_path: Path) -> None:
     desk = founder(tmp_path)
     join(tmp_path, desk, invite(desk), "laptop")
     (obstacle := tmp_path / "desk" / "lab" / "rulings.lock").mkdir()
-    with pytest.raises(KeystoreError, match="this was not done"):
+    with pytest.raises(KeystoreError, match="the change was not made"):
         desk.administration().revoke("laptop", {}, NOW)
     obstacle.rmdir()
     assert desk.administration().revoke("laptop", {}, NOW).rulings[0].name == "laptop"
@@ -123,7 +123,7 @@ def test_the_later_change_of_roles_counts_on_both_sides_of_a_partition(tmp_path:
 def test_a_share_cannot_change_the_roles_of_a_holder(tmp_path: Path) -> None:
     desk = founder(tmp_path)
     vault = with_share(tmp_path, desk)
-    with pytest.raises(UsageError, match="only the founding key"):
+    with pytest.raises(UsageError, match="needs the root CA key"):
         vault.administration().set_roles("desk", ["guest"], certificate_of(desk), NOW)
     (tmp_path / "vault" / "lab" / "rulings.msgpack").unlink()  # so it forgets that desk is a holder
     changed = Keystore(tmp_path / "vault", "lab")

@@ -266,9 +266,9 @@ def test_only_what_the_policy_names_must_be_sealed(mesh):
     assert [access.may_hold("secrets/door", value) for value in (MAGIC, b"open", None)] == [True, False, False]
     assert access.may_hold("door", b"open")
     assert [access.may_publish_unsealed("hub", group) for group in ("alarms.fire", "news", None)] == [False, True, True]
-    with pytest.raises(Refused, match="wants the value of 'secrets/door' sealed"):
+    with pytest.raises(Refused, match="requires the value of 'secrets/door' to be sealed"):
         access.check_sealed("secrets/door", b"open")
-    with pytest.raises(Refused, match=r"wants messages to the group 'alarms\.fire' sealed"):
+    with pytest.raises(Refused, match=r"requires messages to the group 'alarms\.fire' to be sealed"):
         access.check_publish_unsealed("alarms.fire")
     access.check_publish_unsealed("news")
     assert access.may_publish_unsealed("here", "alarms.fire")  # it was checked when it was published
@@ -323,7 +323,7 @@ def test_a_node_knows_what_others_allow_it(mesh):
     access.install(STATE)
     assert (access.allows(Act.READ, "rooms.hall"), access.allows(Act.READ, "door")) == (True, False)
     access.check_below(Act.READ, "ro")
-    with pytest.raises(Refused, match="does not let here read door"):
+    with pytest.raises(Refused, match="does not allow here to read door"):
         access.check_below(Act.READ, "door")
     access.install(STATE, is_observing=True)
     assert (access.allows(Act.READ, "door"), access.is_granted("here", Act.READ, "door")) == (True, False)
@@ -362,7 +362,7 @@ def test_a_role_must_be_allowed_to_reach_every_agent_that_may_be_chosen(mesh, ac
     assert mesh.access.allows_roles(("guest", "driver"), act, target, reached) is is_allowed
     if is_allowed:
         mesh.access.check_roles(("driver",), act, target, reached)
-    with pytest.raises(Refused, match="does not let the role guest"):
+    with pytest.raises(Refused, match="does not allow the role guest"):
         mesh.access.check_roles(("guest",), act, target, reached)
     mesh.access.install(DRIVERS, is_observing=True)
     mesh.access.check_roles(("guest",), act, target, reached)

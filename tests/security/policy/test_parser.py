@@ -61,7 +61,7 @@ def problems(text: str) -> list[tuple[int, str]]:
         ("may.publish-to", "may.do", 11, "everything"),
         ("may.publish-to", "may.read", 11, "no machine is allowed to store the keys that hub may read"),
         ("may.publish-to", "may.write", 11, 'may.read = [">"] and may.write = [">"]'),
-        ('may.publish-to = ["control.>"', 'may.lock = ["door/front"', 11, "write 'door.front'"),
+        ('may.publish-to = ["control.>"', 'may.lock = ["door/front"', 11, "use 'door.front'"),
         ("robots may ask", "robot may ask", 13, "did you mean 'robots'"),
         ("robots may ask", "robots can ask", 13, "cannot parse the statement"),
         ("robots may ask map", "robots may ask lights", 13, 'may.ask = ["lights"] in [robots]'),

@@ -76,7 +76,7 @@ async def test_a_new_role_counts_whatever_certificate_the_machine_shows(tmp_path
 
         outcome = await desk.set_roles("phone", ["famly"], timeout_s=PATIENCE_S)
         assert outcome.reach.reached == ("desk", "lamp", "phone")
-        assert outcome.warnings == ("the policy gives no rights to the role 'famly'; did you mean 'family'?",)
+        assert outcome.warnings == ("the policy grants nothing to the role 'famly'; did you mean 'family'?",)
         with pytest.raises(zmesh.Refused):
             await user.request(light.agent_id, b"", timeout_s=PATIENCE_S)
 

@@ -103,13 +103,13 @@ async def test_messages_and_requests_open_sessions_included(home: Path) -> None:
         await apply(hub, HOME)
         assert (await agent.request(1, b"lights")).payload == b"done"
         assert (await agent.request(Capability("lights"), b"by name")).payload == b"done"
-        with pytest.raises(Refused, match="does not let phone send to agent 2") as known:
+        with pytest.raises(Refused, match="does not allow phone to send to agent 2") as known:
             await agent.request(2, b"doors")
         with pytest.raises(Refused, match=r'may\.ask = \["doors"\]'):
             await agent.request(Capability("doors"), b"by name")
         receipt = await agent.send(2, b"doors")
         await until(lambda: receipt.cause, "the sender is told")
-        with pytest.raises(MessageRefused, match="does not let phone"):
+        with pytest.raises(MessageRefused, match="does not allow phone"):
             await receipt.delivered()
         assert heard == [b"before", b"lights", b"by name"]
         assert hub.statistics().lost_refused == 2
@@ -182,7 +182,7 @@ async def test_durable_messages_that_wait_are_checked_when_they_are_handed_out(h
         late = await agent.send(3, b"late", durable=True)
         await hub.register_agent(3, ["doors"], lambda message: heard.append(message.payload))
         for receipt in (waits, late):
-            with pytest.raises(MessageRefused, match="does not let phone send to agent 3"):
+            with pytest.raises(MessageRefused, match="does not allow phone to send to agent 3"):
                 await receipt.handled(PATIENCE_S)
         allowed = await agent.send(1, b"allowed", durable=True)
         await allowed.delivered(PATIENCE_S)
@@ -206,7 +206,7 @@ async def test_of_durable_messages_that_were_sent_together_each_is_checked_by_it
             if sender is planner:
                 await receipt.handled(PATIENCE_S)
             else:
-                with pytest.raises(MessageRefused, match="does not let phone send to agent 3"):
+                with pytest.raises(MessageRefused, match="does not allow phone to send to agent 3"):
                     await receipt.handled(PATIENCE_S)
         assert heard == [b"0", b"3", b"5"]
 
@@ -428,7 +428,7 @@ async def test_strong_keys_and_locks(home: Path) -> None:
         async with phone.coordinator.lock("washing"):
             pass
         for refused in (front.get(), front.put(b"open"), phone.state.strong_items(), phone.state.strong_snapshot()):
-            with pytest.raises(Refused, match=r"does not let phone .* it needs the line may\."):
+            with pytest.raises(Refused, match=r"does not allow phone .* it needs the line may\."):
                 await refused
         with pytest.raises(Refused, match=r'may\.lock = \["doors"\]'):
             await phone.coordinator.lock("doors").acquire()
@@ -520,7 +520,7 @@ async def test_shared_values_are_read_and_written_as_the_policy_says(home: Path)
             phone.state.delete("rooms.hall"),
             anext(phone.state.watch("doors")),  # it would wait for ever
         ):
-            with pytest.raises(Refused, match=r"does not let phone (read|write) "):
+            with pytest.raises(Refused, match=r"does not allow phone to (read|write) "):
                 await refused
         quorum = zmesh.ConsistencyLevel.QUORUM
         await hub.state.put("rooms.kitchen.heat", b"21", consistency=quorum)

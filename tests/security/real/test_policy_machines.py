@@ -91,13 +91,13 @@ async def test_nodes_of_earlier_versions_stay_and_are_named(tmp_path: Path, earl
             await until(lambda: [each for each in there() if each.node_id == "old"], "its agent is known")
             (echo,) = (each.agent_id for each in there() if each.node_id == "old")
             assert (await agent.request(echo, b"still here")).payload == b"still here"
-            with pytest.raises(UsageError, match="old runs an earlier version"):
+            with pytest.raises(UsageError, match="old runs an older version"):
                 await mesh["desk"].activity("old")
             while "'agent_id': 3" not in str(await asyncio.to_thread(old.type, "agents")):
                 pass  # until it knows of the lamp's agent
             for typed_there in ("request 3 hello", "send 3 hello", "publish news hello"):
                 answer = await asyncio.to_thread(old.type, typed_there)
-                assert "not let old" in str(answer) or not typed_there.startswith("request")
+                assert "not allow old" in str(answer) or not typed_there.startswith("request")
             members = await asyncio.to_thread(old.type, "members")
             assert all(name in str(members) for name in ("desk", "lamp", "old"))
             await until(lambda: mesh["lamp"].statistics().lost_refused >= 2, "the request and the message are refused")

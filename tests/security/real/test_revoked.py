@@ -104,7 +104,7 @@ async def test_all_others_end_what_they_have_with_a_revoked_machine(tmp_path: Pa
         await until(lambda: not sees(mesh["lamp"], "thief") and not sees(mesh["desk"], "thief"), "it is gone")
         for name in ("thief", "lamp"):
             await until(lambda name=name: incidents(mesh[name], "revoked"), f"{name} is told")
-            assert "thief was taken out of the mesh by `zmesh revoke`" in incidents(mesh[name], "revoked")[0]
+            assert "thief was revoked by `zmesh revoke`" in incidents(mesh[name], "revoked")[0]
         heard.clear()
         with pytest.raises(zmesh.NetworkError):
             await thief.request(1, b"after", timeout_s=1.0)
@@ -223,7 +223,7 @@ async def test_who_was_revoked_by_mistake_is_back_once_that_is_undone(tmp_path: 
     async with machines(tmp_path, "desk", "lamp", "laptop") as mesh:
         await mesh["desk"].revoke("laptop")
         await until(lambda: not sees(mesh["lamp"], "laptop"), "it is out")
-        with pytest.raises(zmesh.KeystoreError, match="has no authority over the mesh"):
+        with pytest.raises(zmesh.KeystoreError, match="is not a CA of the mesh"):
             await mesh["lamp"].reinstate("laptop")
         await mesh["desk"].reinstate("laptop")
         await until(lambda: sees(mesh["lamp"], "laptop") and sees(mesh["laptop"], "lamp"), "it is back")
@@ -251,7 +251,7 @@ async def test_while_the_founding_machine_is_away_another_one_admits_and_revokes
         assert outcome.must_join_again == ()
         await until(lambda: [each.node_id for each in lamp.authority()] == ["desk"], "the share is taken back")
         assert sees(lamp, "vault")
-        with pytest.raises(zmesh.KeystoreError, match="has no authority over the mesh"):
+        with pytest.raises(zmesh.KeystoreError, match="is not a CA of the mesh"):
             mesh["vault"].invite()
 
 
@@ -313,7 +313,7 @@ async def test_nothing_is_sealed_for_a_revoked_member_of_a_group_and_the_others_
         assert desk.statistics().lost_unknown_agent == 1
         await sender.publish("family", b"at once", sealed=True)
         await until(lambda: heard[-1].payload == b"at once", "the other member has it")
-        with pytest.raises(zmesh.UsageError, match="cannot seal data for 'thief': thief was taken out"):
+        with pytest.raises(zmesh.UsageError, match="cannot seal data for 'thief': thief was revoked"):
             await desk.state.put("code", b"1234", readers=["desk", "thief"])
 
 

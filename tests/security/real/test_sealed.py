@@ -77,7 +77,9 @@ async def test_a_sealed_message_survives_restarts_and_failures_of_its_handler(ho
         await a.registry.wait_for_agent(2)
         await b.leave_network()
         await until(lambda: a.registry.agent(2) is None, "a knows that b has left")
-        with pytest.raises(zmesh.UnknownAgent, match=r"no node has it now: wait for it with .*wait_for_agent\(2\)"):
+        with pytest.raises(
+            zmesh.UnknownAgent, match=r"not registered on any node: wait for it with .*wait_for_agent\(2\)"
+        ):
             await agent.send(2, SECRET, sealed=True)
         receipt = await agent.send(2, SECRET, durable=True, sealed=True)
         again = await mesh.node("b")
@@ -249,7 +251,9 @@ async def test_the_policy_can_want_values_sealed(home: Path) -> None:
         await a.apply_policy(POLICY, timeout_s=PATIENCE_S)
         for level in (ConsistencyLevel.EVENTUAL, ConsistencyLevel.STRONG):
             for node in (a, b):
-                with pytest.raises(Refused, match=r"wants the value of 'secrets/door' sealed: .* readers=\['desk'\]"):
+                with pytest.raises(
+                    Refused, match=r"requires the value of 'secrets/door' to be sealed: .* readers=\['desk'\]"
+                ):
                     await node.state.put("secrets/door", SECRET, consistency=level, timeout_s=PATIENCE_S)
             await a.state.put(f"secrets/{level.name}", SECRET, readers=["a"], consistency=level, timeout_s=PATIENCE_S)
         for refused in (a.state.counter, a.state.register, a.state.set, a.state.map):
@@ -267,7 +271,7 @@ async def test_the_strong_store_refuses_an_open_value_of_a_node_that_does_not_mi
         await a.state.strong("open", timeout_s=PATIENCE_S).put(OPEN)  # a holds the store
         await a.apply_policy(POLICY, timeout_s=PATIENCE_S)
         node_of(b).access.install(None)  # a machine that somebody has tampered with
-        with pytest.raises(Refused, match="wants the value of 'secrets/door' sealed"):
+        with pytest.raises(Refused, match="requires the value of 'secrets/door' to be sealed"):
             await b.state.strong("secrets/door", timeout_s=PATIENCE_S).put(SECRET)
 
 
@@ -290,7 +294,7 @@ async def test_the_policy_can_want_what_is_published_sealed(home: Path) -> None:
         await reader.join_group("alarms.fire", last=10)
         for agent in (sender, tampered):
             with pytest.raises(
-                Refused, match=r"'alarms.fire' sealed: agent.publish\('alarms.fire', payload, sealed=True"
+                Refused, match=r"'alarms.fire' to be sealed: use agent.publish\('alarms.fire', payload, sealed=True"
             ):
                 await agent.publish("alarms.fire", OPEN)
         await sender.publish("news", OPEN)
@@ -419,7 +423,7 @@ async def test_what_a_group_cannot_seal_is_said(home: Path) -> None:
     async with Mesh(home) as mesh:
         desk = await mesh.node("desk")
         agent, worker = await desk.register_agent(1), await desk.register_agent(2)
-        with pytest.raises(UsageError, match="leave key out"):
+        with pytest.raises(UsageError, match="key cannot be used with"):
             await agent.publish("news", SECRET, key="door", sealed=True)
         await worker.join_group("jobs", queue="workers")
         with pytest.raises(UsageError, match=r"cannot seal messages to group .* it has queue groups"):

@@ -260,7 +260,7 @@ def test_a_stream_ends_when_it_is_not_allowed_any_more(unknown_s, monkeypatch):
         lights, doors = agent.stream(1, b""), agent.stream(2, b"")
         assert (await anext(lights), await anext(doors)) == (b"0", b"0")
         is_streaming.append(began := clock())
-        with pytest.raises(Refused, match="does not let phone ask doors"):
+        with pytest.raises(Refused, match="does not allow phone to ask doors"):
             async for _ in doors:
                 pass
         assert clock() - began == pytest.approx(min(unknown_s, UNKNOWN_S), abs=1.0)

@@ -331,7 +331,7 @@ async def test_durable_messages_that_the_receiver_refuses_can_be_replayed(mesh, 
     await asyncio.sleep(0.5)
     await hub.apply_policy(HUB)
     gate.set()
-    with pytest.raises(MessageRefused, match="does not let phone"):
+    with pytest.raises(MessageRefused, match="does not allow phone"):
         await receipts[1].handled()
     assert await replay_all(hub) == 1
     await asyncio.sleep(0.5)

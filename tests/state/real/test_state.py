@@ -116,7 +116,7 @@ async def test_a_document_gets_changes_after_an_observer_has_failed(
             for _ in range(2):
                 here += "word "
                 await until(lambda here=here: str(there) == str(here), "both have all words")
-    assert "an observer of the document 'notes' has failed" in caplog.text
+    assert "an observer of the document 'notes' raised an exception" in caplog.text
     caplog.clear()
 
 
@@ -133,8 +133,8 @@ async def test_after_a_change_that_is_too_large_nothing_is_said_to_be_shared(hom
             for words in (" and a book" * 100_000, " and a word"):  # the second rests on the first
                 with pytest.raises(ExceptionGroup) as raised:
                     text += words
-                assert raised.group_contains(zmesh.MessageTooLarge, match="open the document again")
-            with pytest.raises(zmesh.UsageError, match="open already"):
+                assert raised.group_contains(zmesh.MessageTooLarge, match="reopen the document")
+            with pytest.raises(zmesh.UsageError, match="already has"):
                 await notes.__aenter__()
         async with notes as doc:
             text = doc.get("text", type=pycrdt.Text)
@@ -167,9 +167,9 @@ async def test_concurrent_values_are_kept_or_merged_as_the_policy_says(home: Pat
         await holds(lambda: both_have_two(a, b, "keep.y"), "both know both")
         for number in range(62):  # nobody reads them
             await a.state.put("keep.y", b"%d" % number)
-        with pytest.raises(zmesh.ConcurrentWrites, match="64 values"):
+        with pytest.raises(zmesh.ConcurrentWrites, match="64 concurrent values"):
             await a.state.put("keep.y", b"one too many")
-        with pytest.raises(zmesh.ConcurrentWrites, match="64 values"):
+        with pytest.raises(zmesh.ConcurrentWrites, match="64 concurrent values"):
             await a.state.put("keep.y", b"one too many", seen=())
         total = await b.state.get("sum.x")
         assert total is not None
@@ -271,11 +271,11 @@ async def test_invalid_values_are_refused_with_an_explanation(home: Path) -> Non
         a = await mesh.node("a")
         with pytest.raises(zmesh.UsageError, match="use None, bool"):
             await a.state.register("x").set(object())
-        with pytest.raises(zmesh.UsageError, match="whole numbers"):
+        with pytest.raises(zmesh.UsageError, match="must be an integer"):
             await a.state.counter("x").add(0.5)
-        with pytest.raises(zmesh.UsageError, match="a key is a text"):
+        with pytest.raises(zmesh.UsageError, match="a key must be a string"):
             a.state.counter("")
-        with pytest.raises(zmesh.UsageError, match="a versioned value is bytes"):
+        with pytest.raises(zmesh.UsageError, match="a versioned value must be bytes"):
             await a.state.put("x", "text")
         with pytest.raises(zmesh.MessageTooLarge):
             await a.state.put("x", bytes(2 << 20))
@@ -294,7 +294,7 @@ async def test_what_readers_would_get_as_another_type_is_refused(home: Path, val
             state.set("s").add,
             lambda value: state.map("m").set("field", value),
         ):
-            with pytest.raises(zmesh.UsageError, match="would come back as another type"):
+            with pytest.raises(zmesh.UsageError, match="would not be deserialized as"):
                 await write(value)
 
 
@@ -311,7 +311,7 @@ async def test_a_full_counter_refuses_more_and_keeps_working(home: Path) -> None
     async with zmesh.AgentNetwork(config(home, "a")) as network:
         counter = network.state.counter("jobs")
         await counter.add((1 << 63) - 1)
-        with pytest.raises(zmesh.UsageError, match="'jobs' cannot take"):
+        with pytest.raises(zmesh.UsageError, match=r"cannot add .* to the counter 'jobs'"):
             await counter.add()
         await counter.add(-1)
         assert await counter.value() == (1 << 63) - 2
@@ -321,7 +321,7 @@ async def test_a_full_counter_refuses_more_and_keeps_working(home: Path) -> None
 async def test_a_state_says_nothing_that_is_not_heeded(home: Path) -> None:
     async with zmesh.AgentNetwork(config(home, "a")) as network:
         for chosen in ({"replicas": ["b"]}, {"version": 5}):
-            with pytest.raises(zmesh.UsageError, match="leave them out"):
+            with pytest.raises(zmesh.UsageError, match="omit them"):
                 await network.sync_state(zmesh.DistributedState(state_id="plan", agent_id=1, **chosen))
         first = await network.sync_state(zmesh.DistributedState(state_id="plan", agent_id=1, data=b"1"))
         first.data = b"2"
@@ -333,7 +333,7 @@ async def test_a_state_says_nothing_that_is_not_heeded(home: Path) -> None:
 async def test_a_clock_that_cannot_be_stored_is_refused(home: Path, clock: Any) -> None:
     """It would be stored with the value, and a file that it has made unreadable is set aside."""
     async with zmesh.AgentNetwork(config(home, "a")) as network:
-        with pytest.raises(zmesh.UsageError, match="vector_clock must be"):
+        with pytest.raises(zmesh.UsageError, match="vector_clock must come"):
             await network.sync_state(zmesh.DistributedState(state_id="plan", agent_id=1, vector_clock=clock))
 
 
@@ -343,18 +343,18 @@ async def test_wrong_arguments_are_named(home: Path) -> None:
         state = network.state
         other = await state.put("other", b"")
         for call, name in (
-            (lambda: state.put("plan", b"", seen=other), "seen has a state of 'other'"),
+            (lambda: state.put("plan", b"", seen=other), "seen contains a state of 'other'"),
             (lambda: state.put("plan", b"", seen=5), "seen must be"),
             (lambda: state.put("plan", b"", agent_id="7"), "agent_id"),
             (lambda: state.get("plan", timeout_s="5"), "timeout_s"),
             (lambda: state.get("plan", timeout_s=None), "timeout_s"),
             (lambda: state.delete("plan", consistency=[]), "consistency"),
-            (lambda: state.keys(None), "a prefix"),
-            (lambda: anext(state.watch(5)), "a prefix"),
-            (lambda: state.map("who").get(5), "the fields of a map"),
-            (lambda: state.map("who").set("\ud800", 1), "the fields of a map"),
+            (lambda: state.keys(None), "prefix must be a string"),
+            (lambda: anext(state.watch(5)), "prefix must be a string"),
+            (lambda: state.map("who").get(5), "a map's field names"),
+            (lambda: state.map("who").set("\ud800", 1), "a map's field names"),
             (lambda: network.sync_state("plan"), "DistributedState"),
-            (lambda: state.strong_items(None), "a prefix"),
+            (lambda: state.strong_items(None), "prefix must be a string"),
             (lambda: state.transact(lambda transaction: transaction.put("plan", b"")), "async def"),
         ):
             with pytest.raises(zmesh.UsageError, match=name):
@@ -399,7 +399,7 @@ async def test_the_largest_values_survive_a_restart_and_larger_ones_are_refused(
         await a.state.put("plain", largest)
         await a.state.put("caused", largest, consistency=CAUSAL)
         await a.state.map("m").set("f" * len(largest), 1)
-        with pytest.raises(zmesh.MessageTooLarge, match="a field's name"):
+        with pytest.raises(zmesh.MessageTooLarge, match="a field name"):
             await a.state.map("m").set("f" * (len(largest) + 1), 1)
         for wrong in ({"ttl_s": 1e17}, {"agent_id": -1}, {"seen": b"1"}):
             with pytest.raises(zmesh.UsageError):

@@ -377,9 +377,9 @@ async def test_waiting_for_a_full_disk_raises_an_error(home: Path, monkeypatch: 
             ballast = fill(place)
             await b.state.put("k", bytes(1_000_000))
             monkeypatch.setattr("zmesh.state.weak.store.FLUSH_S", 0.1)
-            with pytest.raises(zmesh.JournalError, match="free space there"):
+            with pytest.raises(zmesh.JournalError, match="free some space"):
                 await b.state.flushed()
-            with pytest.raises(zmesh.MinorityPartition, match="free space there"):
+            with pytest.raises(zmesh.MinorityPartition, match="free some space"):
                 await b.state.put("other", b"3", consistency=ConsistencyLevel.QUORUM, timeout_s=1.0)
             ballast.unlink()
             monkeypatch.setattr("zmesh.state.weak.store.FLUSH_S", PATIENCE_S)

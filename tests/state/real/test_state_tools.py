@@ -105,12 +105,12 @@ async def test_the_strong_store_reports_its_status_and_changes_its_leader(
         nodes = [await mesh.node(name) for name in "abc"]
         client = await mesh.node(None, client=True)
         assert await client.state.strong_status() == zmesh.StrongStatus()
-        with pytest.raises(zmesh.UsageError, match="no strong store yet"):
+        with pytest.raises(zmesh.UsageError, match="no Raft store yet"):
             await client.state.strong_snapshot()
         with monkeypatch.context() as patch:
             patch.setattr(VoterPlanner, "plan_next", lambda *_: None)  # the others get no vote yet
             await client.state.strong("boss", timeout_s=PATIENCE_S).put(b"ann")
-            with pytest.raises(zmesh.UsageError, match="has one voter: start more nodes"):
+            with pytest.raises(zmesh.UsageError, match="has only one voter: start more nodes"):
                 await client.state.strong_transfer()
         before = await _status_of_three(client)
         assert (before.node_id, before.role, before.keys, before.learners) == (before.leader, "leader", 1, ())
@@ -125,7 +125,7 @@ async def test_the_strong_store_reports_its_status_and_changes_its_leader(
         assert (after.leader, after.term > before.term) == (successor, True)
         assert (await client.state.strong_transfer(successor)).leader == successor
         assert (await client.state.strong_transfer(timeout_s=PATIENCE_S)).leader != successor
-        with pytest.raises(zmesh.UsageError, match="'x' has no vote in the strong store, and cannot lead it"):
+        with pytest.raises(zmesh.UsageError, match="'x' is not a Raft voter, so it cannot become the leader"):
             await client.state.strong_transfer("x")
         assert await client.state.strong("boss").get() == b"ann"
 

@@ -98,7 +98,7 @@ async def test_a_watch_has_every_change_in_order(home: Path, strong: str | None)
                 await ours.put(value or b"")
             await ours.delete()
             assert [await anext(watching) for _ in range(20)] == [*expected, None]
-        with pytest.raises(zmesh.UsageError, match="since is a revision"):
+        with pytest.raises(zmesh.UsageError, match="since must be a revision"):
             await anext(tsuccessors.watch("1"))
 
 
@@ -141,9 +141,9 @@ async def test_waiting_too_long_for_a_lock_times_out(home: Path, strong: str | N
             for timeout_s in (0.2, 2.0, 20.0):  # on a busy machine the store may not even answer in time
                 with pytest.raises(zmesh.RequestTimeout, match=f"within {timeout_s:g} s") as waited:
                     await b.coordinator.lock("door", timeout_s=timeout_s).acquire()
-                if "did not answer" not in str(waited.value):
+                if "did not respond" not in str(waited.value):
                     break
-            waited.match("the lock was not free")
+            waited.match("the lock did not become free")
         async with b.coordinator.lock("door", timeout_s=PATIENCE_S):
             pass
 
@@ -216,7 +216,7 @@ async def test_only_a_lock_that_was_held_has_a_fence(home: Path, strong: str | N
             waiting = b.coordinator.lock("door")
             queued = asyncio.create_task(waiting.acquire())
             await until(lambda: waiting.fencing_token, "it is in the queue")
-            with pytest.raises(zmesh.UsageError, match="never held"):
+            with pytest.raises(zmesh.UsageError, match="never acquired"):
                 _ = waiting.fence
             with pytest.raises(zmesh.UsageError, match=r"fence=lock\.fence"):
                 await a.state.strong("k").put(b"", fence=waiting)

@@ -86,7 +86,7 @@ async def test_voter_that_has_forgotten_elects_nobody_and_votes_again_when_it_ha
     await c.start()
     await forgetful.start()
     await _is_refused(c)
-    assert "does not vote" in _complaint(forgetful)
+    assert "will not vote" in _complaint(forgetful)
     await witness.start()
     assert await _get_soon(c) == b"new"
     await mesh.until(lambda: not _complaint(forgetful), 15)
@@ -135,7 +135,7 @@ async def test_founder_that_has_lost_its_copy_begins_no_second_store(mesh):
     await a.start()
     with pytest.raises(zmesh.MinorityPartition):
         await _put(a, b"other")
-    assert "begins no second store" in _complaint(a)
+    assert "will not create a second store" in _complaint(a)
 
 
 @pytest.mark.slow
@@ -149,7 +149,7 @@ async def test_only_voter_that_was_rolled_back_serves_nothing_while_a_learner_kn
     await a.start()
     with pytest.raises(zmesh.MinorityPartition):
         await _get(a)
-    assert "set back: b remembers" in _complaint(a)
+    assert "rolled back: b has seen" in _complaint(a)
 
 
 @directed

@@ -132,7 +132,7 @@ async def test_without_checking_which_nodes_are_up_it_does(
     mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ShardMap, "is_up", lambda shard_map, node_id: True)
-    with pytest.raises(zmesh.MinorityPartition, match="no node that holds this key answered"):
+    with pytest.raises(zmesh.MinorityPartition, match="no replica of this key responded"):
         await read_as_a_client(mesh)
 
 
@@ -145,7 +145,7 @@ async def test_a_client_waits_until_a_node_has_what_it_has_written(mesh: Simulat
     assert await node.state.counter("jobs").value() == 1
     await node.leave_network()
     await client.state.counter("jobs").add()
-    with pytest.raises(zmesh.MinorityPartition, match="lost when the client ends"):
+    with pytest.raises(zmesh.MinorityPartition, match="lost when the client exits"):
         await client.state.flushed()
 
 
@@ -156,7 +156,7 @@ async def test_a_client_without_an_answer_does_not_read_an_empty_value(
     await mesh.node("a")
     client = await mesh.node("client", client=True)
     monkeypatch.setattr(AntiEntropy, "receive", lambda *arguments: [])
-    with pytest.raises(zmesh.MinorityPartition, match="no node that holds this key answered"):
+    with pytest.raises(zmesh.MinorityPartition, match="no replica of this key responded"):
         await client.state.get("plan")
 
 

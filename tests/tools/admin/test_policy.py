@@ -127,7 +127,7 @@ def test_a_policy_is_in_force_on_all_machines_and_can_be_asked_and_removed(house
     assert lines_of(guest, "policy", "show") == HOUSE.splitlines()
     refused = run_via_node("request", "echo", "hello", home=guest)
     assert refused.returncode == ExitCode.REFUSED
-    assert 'does not let phone ask echo: it needs the line may.ask = ["echo"]' in refused.stderr.decode()
+    assert 'does not allow phone to ask echo: it needs the line may.ask = ["echo"]' in refused.stderr.decode()
     assert lines_of(guest, "policy", "explain", "phone", "ask", "echo") == [
         "phone may not ask echo",
         '  this line would allow it: may.ask = ["echo"] in [guests]',
@@ -180,7 +180,7 @@ def test_a_machine_without_authority_cannot_put_a_policy_in_force(house: tuple[P
     (guest / "policy.toml").write_text(HOUSE)
     done = run_via_node("policy", "apply", home=guest)
     assert done.returncode == ExitCode.USAGE
-    assert "run this on the machine that founded it" in done.stderr.decode()
+    assert "run this on the machine that created the mesh" in done.stderr.decode()
 
 
 def test_a_policy_cannot_name_a_machine_whose_name_is_free(house: tuple[Path, Path]) -> None:
@@ -188,5 +188,5 @@ def test_a_policy_cannot_name_a_machine_whose_name_is_free(house: tuple[Path, Pa
     (hub / "house.toml").write_text(HOUSE.replace('["hub"]', '["hub", "phon"]'))
     done = run_via_node("policy", "apply", "house.toml", home=hub)
     assert done.returncode == ExitCode.USAGE
-    assert "house.toml:1: [hub] names the machine 'phon', which never joined; " in done.stderr.decode()
+    assert "house.toml:1: [hub] refers to the machine 'phon', which has never joined; " in done.stderr.decode()
     assert "did you mean 'phone'?" in done.stderr.decode()

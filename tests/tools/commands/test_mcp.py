@@ -305,7 +305,7 @@ def test_a_signal_ends_it_well(number: signal.Signals, tmp_path: Path) -> None:
         (["--nmae", "x"], "unknown argument '--nmae'"),
         (["--as", "j\xf6rg"], "--as: 'j\xf6rg' is no name for an assistant"),
         (["--as", "123"], "others would take it for an id"),
-        (["--group", "team.>", "--group", "a..b"], "--group: 'a..b' is no name for a group"),
+        (["--group", "team.>", "--group", "a..b"], "--group: invalid group name 'a..b'"),
     ],
 )
 def test_wrong_settings_are_said_at_once(tmp_path: Path, arguments: list[str], told: str) -> None:

@@ -42,7 +42,7 @@ def test_a_machine_is_revoked_listed_and_reinstated(nodes: dict[str, NodeHere], 
     assert b"laptop is taken out of the mesh" in done.stdout
     assert b"by mistake? 'zmesh reinstate laptop'" in done.stdout
     told = nodes["laptop"].event("incident", kind="revoked")
-    assert "laptop was taken out of the mesh by `zmesh revoke`" in told["reason"]
+    assert "laptop was revoked by `zmesh revoke`" in told["reason"]
     (listed,) = [json.loads(line) for line in zmesh(desk, "revoked", "--json").stdout.splitlines()]
     assert (listed["event"], listed["node_id"], listed["by"]) == ("revoked", "laptop", "desk")
 

@@ -133,10 +133,10 @@ def test_strong_keys_are_others(zmesh_run: Run) -> None:
     assert lines[1] == "  desk  voter  leads"
     assert zmesh_run("raft", "transfer")[::2] == (
         2,
-        "zmesh: the strong store has one voter: start more nodes, and others become voters by themselves\n",
+        "zmesh: the Raft store has only one voter: start more nodes, which become voters automatically\n",
     )
     code, _, said = zmesh_run("raft", "remove", "desk")
-    assert (code, "no other node that may vote" in said) == (2, True)
+    assert (code, "no other eligible voter" in said) == (2, True)
     assert zmesh_run("raft", "add", "desk")[1].endswith(b"added by 'zmesh raft add': desk\n")
     assert b"added" not in zmesh_run("raft", "auto", "desk")[1]
 
@@ -170,7 +170,7 @@ def test_a_stopped_node_is_copied_and_restored(tmp_path: Path, zmesh_run: Run) -
         desk.wait()
     (done,) = events(zmesh_run("state", "backup", str(copy), "--json", home=tmp_path))
     assert done == {"event": "backed_up", "node_id": "desk", "file": str(copy)}
-    assert "there is something at" in zmesh_run("state", "backup", str(copy), home=tmp_path)[2]
+    assert "already exists" in zmesh_run("state", "backup", str(copy), home=tmp_path)[2]
     state = tmp_path / "default" / "nodes" / "desk" / "state.sqlite"
     state.write_bytes(b"lost")
     (restored,) = events(zmesh_run("state", "restore", str(copy), "--json", home=tmp_path))
@@ -178,7 +178,7 @@ def test_a_stopped_node_is_copied_and_restored(tmp_path: Path, zmesh_run: Run) -
     messages = tmp_path / "messages.sqlite"
     Journal(messages, MESSAGES_FILE).close()
     told = zmesh_run("state", "restore", str(messages), home=tmp_path)[2]
-    assert "cannot be restored (it holds a journal of messages): take another one" in told
+    assert "(it contains a journal of messages): use another backup" in told
     assert "cannot be restored (Is a directory)" in zmesh_run("state", "restore", ".", home=tmp_path)[2]
     strong = tmp_path / "strong copy.sqlite"
     events(zmesh_run("state", "backup", str(strong), "--strong", "--json", home=tmp_path))
@@ -217,7 +217,7 @@ def test_what_a_stopped_node_has_stored_is_encrypted(tmp_path: Path) -> None:
         ("state counter x --add much", "'much' is not a whole number"),
         ("state watch --count 0", "'0' is not a whole number above 0"),
         ("state watch --strong", "say which key to watch"),
-        ("state get ~x", "does not begin with '~'"),
+        ("state get ~x", "does not start with '~'"),
         ("state backup x --node attic", "no node 'attic' here (--node; there are: desk)"),
         ("raft", "the following arguments are required: COMMAND"),
         ("raft status now", "unknown argument 'now'"),

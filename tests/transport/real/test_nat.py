@@ -231,7 +231,7 @@ def test_a_released_node_continues_beside_a_hidden_one(
     both_ways("talk", old, server)
     server("changes")
     laptop = mesh.start("laptop", hidden(internet), preset="lan")  # so that it would accuse the silent one soon
-    assert "update it" in laptop.says("old answers this node")
+    assert "upgrade it" in laptop.says("old replies to this node")
     is_gone(old, seen_by=laptop)
     both_ways("talk", laptop, server)
     both_ways("talk", old, server)

@@ -50,7 +50,8 @@ MAX_WAITING: Final = 4096  # requests for one key; the senders of further ones t
 # the first byte of an answer from an agent, and the whole answer that says "ask again"
 SERVED = b"\0"
 NOT_HERE = b"\1"
-CUT_OFF: Final = "the agent's node was disconnected; the request may or may not have been processed"
+# Callers, including those of earlier releases, compare this text: do not reword it.
+CUT_OFF: Final = "the agent's node was cut off: whether the agent acted on the request is unknown"
 HUNG: Final = "the handler took too long and was cancelled; the request may or may not have been processed"
 
 

@@ -53,7 +53,7 @@ class HedgedRequest:
         now = self._clock()
         caller = asyncio.current_task()
         if caller is None:
-            raise UsageError("a request is awaited in a task of asyncio")
+            raise UsageError("a request must be awaited inside an asyncio task")
         self._plan.begin(now)
         self._record_attempt(0, first)
         self._waiting = caller

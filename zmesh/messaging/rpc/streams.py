@@ -98,7 +98,7 @@ class Stream:
         if self._is_over:
             raise StopAsyncIteration
         if followed.waiter is not None:
-            raise UsageError("another task waits for an item of this stream already")
+            raise UsageError("another task is already waiting for an item of this stream")
         try:
             if followed.items and followed.until < inf and self._runtime.clock() >= followed.until:
                 raise self._requests.silence(self._agent_id, followed)
@@ -280,15 +280,17 @@ class Stream:
                 return await self._open()
             except (PeerLost, UnknownAgent) as error:
                 if clock() >= deadline:
-                    lost = PeerLost(f"its node was lost, and no agent has come to resume it: {error}")
+                    lost = PeerLost(f"the stream's node was lost, and no other agent took over: {error}")
                     raise self._explained(error if isinstance(error, PeerLost) else lost) from None
             await asyncio.sleep(RETRY_S)
 
     def _explained(self, error: BaseException) -> BaseException:
         """The error as the consumer gets it."""
-        had = f"{self._came} items had arrived"
+        had = f"items received: {self._came}"
         if isinstance(error, HandlerFailed) and error.error_type == NOT_RESUMABLE:
-            return PeerLost(f"its node was lost, and agent {self._agent_id} cannot resume: {error.error_text}; {had}")
+            return PeerLost(
+                f"the stream's node was lost, and agent {self._agent_id} cannot resume it: {error.error_text}; {had}"
+            )
         if isinstance(error, PeerLost):
             return PeerLost(f"{error}; {had}")
         if isinstance(error, RequestTimeout):

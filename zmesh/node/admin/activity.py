@@ -37,8 +37,8 @@ from zmesh.security.propagation import Unreached
 
 MICROSECONDS: Final = 1_000_000
 REPORT_BYTES: Final = INLINE_BYTES - 64  # a report is one record
-WITHHELD: Final = "the policy does not let this node 'administer': type 'zmesh doctor' on that machine for the details"
-TOO_MANY: Final = f"only {MAX_REPORTED} nodes are asked: type the command there"
+WITHHELD: Final = "the policy does not allow this node to 'administer': run 'zmesh doctor' on that machine for details"
+TOO_MANY: Final = f"only {MAX_REPORTED} nodes are queried: run the command on that machine"
 
 T = TypeVar("T")
 
@@ -87,7 +87,7 @@ class MeshActivity:
         if node_id not in self._registry.names():
             raise PeerLost(f"node {node_id} is not in the mesh")
         if not self._registry.table.supports_activity(node_id):
-            raise UsageError(f"node {node_id} runs an earlier version of zmesh, which does not report its activity")
+            raise UsageError(f"node {node_id} runs an older version of zmesh that does not report its activity")
         try:
             async with asyncio.timeout(timeout_s):
                 report = await self._rpc.call(node_id, AskActivity, ActivityReport)
@@ -129,7 +129,7 @@ class MeshActivity:
         ]
         reported = _fitting(problems, _room_in(report))
         if may_read and 0 < len(reported) < len(problems):
-            more = f"... and {len(problems) - len(reported):,} more problems: type 'zmesh doctor' on that machine"
+            more = f"... and {len(problems) - len(reported):,} more: run 'zmesh doctor' on that machine"
             reported[-1] = (*reported[-1][:3], f"{reported[-1][3][: MAX_DETAIL_CHARS - len(more)]}{more}")
         report = replace(report, problems=reported)
         return replace(report, errors=_fitting(self._errors(), _room_in(report))) if may_read else report
@@ -146,7 +146,7 @@ class MeshActivity:
             unreached = [
                 *(each for each in failed if self._propagation.is_awaited(each.node_id)),
                 *(Unreached(each.node_id, "not_asked", TOO_MANY) for each in records[MAX_REPORTED:]),
-                *(Unreached(name, "off", "off or cut off") for name in off),
+                *(Unreached(name, "off", "offline or unreachable") for name in off),
             ]
             for each in sorted(unreached, key=lambda each: each.node_id):
                 on_unreached(each)
@@ -157,16 +157,18 @@ class MeshActivity:
     async def _losses_of(self, record: NodeRecord, timeout_s: float) -> list[Loss] | Unreached:
         name = record.node_id
         if not record.supports_activity:
-            return Unreached(name, "earlier_version", "an earlier version, which does not tell its losses")
+            return Unreached(name, "earlier_version", "runs an older version that does not report lost messages")
         try:
             async with asyncio.timeout(timeout_s):
                 report = await self._rpc.call(name, AskLosses, LossReport)
         except TimeoutError:
             return Unreached(name, "silent", f"no answer within {timeout_s:g} s")
         except NetworkError:
-            return Unreached(name, "off", "off or cut off")
+            return Unreached(name, "off", "offline or unreachable")
         if not report.losses and not self._runtime.access.may_some(self._own, Act.ADMINISTER):  # a refusal is empty
-            return Unreached(name, "refused", "the policy does not let this node 'administer': type the command there")
+            return Unreached(
+                name, "refused", "the policy does not allow this node to 'administer': run the command on that machine"
+            )
         known = frozenset(LossCause)  # a later version may have more causes
         losses = [each for each in reversed(report.losses) if each.cause in known]
         return [Loss(LossCause(each.cause), *astuple(each)[1:]) for each in losses]

@@ -30,8 +30,8 @@ MAX_BYTES: Final = 1024 * 1024  # the total of these entries, since control mess
 REPORT_BYTES: Final = INLINE_BYTES - 64  # a report is one record
 HEADER_BYTES: Final = 5  # for each entry in a report
 MORE: Final = "it has older entries, too: --until finds them"
-AWAY: Final = "it is disconnected, and its log was not searched"
-EARLIER: Final = "it runs an earlier version of zmesh, which does not send its entries"
+AWAY: Final = "it is disconnected, so its log was not searched"
+EARLIER: Final = "it runs an older version of zmesh that does not support remote audit searches"
 SILENT: Final = "it did not answer"
 _CAUSES: Final[dict[str, Cause]] = {AWAY: "off", EARLIER: "earlier_version"}
 

@@ -160,9 +160,7 @@ class Auditor:
     def acted(self, event: AuditEvent, count: int = 1, outcome: str = "done") -> None:
         """Write an entry for something that the program of this node has done to it."""
         if count:
-            self.record(
-                event, self._runtime.node_id, count=count, outcome=outcome, rule="the program of the node itself"
-            )
+            self.record(event, self._runtime.node_id, count=count, outcome=outcome, rule="the node's own program")
 
     # -- events --------------------------------------------------------------------------------------------------------
 
@@ -178,7 +176,7 @@ class Auditor:
         elif isinstance(notice, PolicyNotice):
             order = notice.order
             texts = zip(("is in force", "is observed"), texts_of(order), strict=True)
-            detail = "; beside it, another ".join(f"{what}; {_digest_of(text)}" for what, text in texts if text)
+            detail = "; in addition, another ".join(f"{what}; {_digest_of(text)}" for what, text in texts if text)
             detail = detail or f"allows everything; {_digest_of(b'')}"
             self.record(AuditEvent.POLICY_APPLIED, order.by, f"policy {order.number}", outcome="allowed", detail=detail)
 
@@ -269,7 +267,7 @@ class Auditor:
             more = total - self._written[kind]
             if more > 0 and _is_refused_connection(kind):
                 self._written[kind] = total
-                detail = "more refusals, from sources that earlier entries name, or that were too many to name"
+                detail = "further refusals, from sources listed in earlier entries or too numerous to list"
                 self.record(AuditEvent.CONNECTION_REFUSED, count=more, outcome="refused", rule=kind, detail=detail)
         refused = Counter({(one.node, one.what, one.observed): one.count for one in self._runtime.access.refusals()})
         refused -= self._runtime.access.logged_elsewhere
@@ -285,7 +283,7 @@ class Auditor:
         for (name, agent_id), total in self._runtime.access.impostors.items():
             if more := total - self._impostors[name, agent_id]:
                 self._impostors[name, agent_id] = total
-                rule = "an agent belongs to one node, and only that one speaks for it"
+                rule = "an agent belongs to one node, and no other node may send as that agent"
                 target = f"speak for agent {agent_id}"
                 self.record(AuditEvent.REQUEST_REFUSED, name, target, count=more, outcome="refused", rule=rule)
 
@@ -301,7 +299,7 @@ class Auditor:
         try:
             await in_thread(self._rulings.refresh)
         except KeystoreError as error:
-            logger.debug("rulings cannot be read: %s", error)  # the control plane reports it
+            logger.debug("cannot read the CA's records: %s", error)  # the control plane reports it
             return
         finally:
             self._is_reading_rulings = False
@@ -349,7 +347,7 @@ class Auditor:
         try:
             self._runtime.loop.call_soon_threadsafe(self._handle_write_error, reason)
         except RuntimeError:
-            logger.warning("the audit log: %s", reason or "it is written again")  # the loop is closed
+            logger.warning("audit log: %s", reason or "writable again")  # the loop is closed
 
     def _handle_write_error(self, reason: str) -> None:
         access = self._runtime.access
@@ -357,12 +355,16 @@ class Auditor:
         own = self._runtime.node_id
         access.set_audit_state(is_written=not reason)
         if reason:
-            what = "until then the policy lets no message in" if access.is_suspended else "the node continues"
-            reason = f"the audit log cannot be written, and is tried again each second; {what}: {reason}"
+            what = (
+                "until then the policy denies all incoming messages"
+                if access.is_suspended
+                else "the node keeps running"
+            )
+            reason = f"cannot write the audit log, retrying every second; {what}: {reason}"
             incidents.begin(IncidentKind.AUDIT_FAILED, source=own, reason=reason)
         else:
             incidents.end(IncidentKind.AUDIT_FAILED, source=own)
-            reason = "the audit log is written again"
+            reason = "the audit log is writable again"
             incidents.report(IncidentKind.AUDIT_RESTORED, source=own, reason=reason, always=True)
 
     # -- countersignatures ---------------------------------------------------------------------------------------------
@@ -376,7 +378,7 @@ class Auditor:
     def _files(self) -> AuditFiles:
         files = self._home.audit
         if files is None:
-            raise KeystoreError("this node has no key directory, and so no audit log")
+            raise KeystoreError("this node has no key directory, so it has no audit log")
         return files
 
     async def _remembered(
@@ -395,7 +397,10 @@ class Auditor:
         remembered, asked = await self._remembered(among, log)
         verdict = await in_thread(check_log, files, identity.mesh_id, identity.authority_public, remembered)
         if verdict.problem is not None and self._log is not None:
-            reason = f"the audit log is damaged: {verdict.problem.text}. Find out why, then run 'zmesh audit accept'"
+            reason = (
+                f"the audit log is corrupt: {verdict.problem.text}. Investigate the cause, then run 'zmesh audit "
+                "accept'"
+            )
             self._damaged_log = log
             self._runtime.incidents.begin(
                 IncidentKind.AUDIT_CHANGED, source=machine_of(identity.node_id), reason=reason
@@ -433,7 +438,7 @@ class Auditor:
         problem = (await self.check()).problem
         for each in self._runtime.incidents.problems():  # the witness that has shown the damage may be away now
             if problem is None and each.kind == IncidentKind.AUDIT_CHANGED:
-                problem = AuditProblem(0, "", f"this was reported: {each.reason}")
+                problem = AuditProblem(0, "", f"a witness reported: {each.reason}")
         await in_thread(end_log, self._files, signed, problem, self._runtime.wall_ms())
         self._end_alarm()
 
@@ -455,21 +460,28 @@ class Auditor:
         await self.witness.accept(signed)
         answers = await asyncio.gather(*(self.witness.send_reset(name, signed) for name in others))
         away = [each for each in self._registry.nodes(NodeStatus.DISCONNECTED) if not (each.is_client or each.has_left)]
-        later = [Unreached(each.node_id, "off", "it is told when it is next asked about the log") for each in away]
+        later = [
+            Unreached(each.node_id, "off", "it will be notified the next time it is asked about the log")
+            for each in away
+        ]
         accepted = tuple(name for name, answer in zip(others, answers, strict=True) if answer is None)
         return Reach(accepted, (*filter(None, answers), *later))
 
     async def _order_reset(self, machine: str, reason: str, timeout_s: float) -> SignedLogReset:
         nodes = [name for name in self.witness.others() if machine_of(name) == machine]
         if not nodes:
-            raise UsageError(f"no node of a machine {machine!r:.80} is up: start one ('zmesh members' lists them)")
+            raise UsageError(f"no node is running on a machine named {machine!r:.80}: start one (see 'zmesh members')")
         ended = await self.witness.own_logs_of(machine)
         for name in dict.fromkeys((machine, *nodes)):
             ended += [each.log for each in (await self.witness.remembered(name))[0]]
         signed = sign_log_reset(self._home.identity, machine, ended, reason, self._runtime.wall_ms())
         if refusal := await self.witness.send_reset(nodes[0], signed, timeout_s):
-            why = "it runs an earlier version: update it" if refusal.cause == "earlier_version" else refusal.detail
-            raise Refused(f"{nodes[0]} has not confirmed a new audit log: {why}")
+            why = (
+                "it runs an older version of zmesh: upgrade it"
+                if refusal.cause == "earlier_version"
+                else refusal.detail
+            )
+            raise Refused(f"{nodes[0]} did not confirm the new audit log: {why}")
         return signed
 
     async def checkpoint(self) -> int:

@@ -99,7 +99,10 @@ class MeshInventory:
         }
         if not (off or asked or self._is_issuer()):
             off = {FOUNDER}
-        unreached = (*filter(None, verdicts), *(Unreached(name, "off", "off or cut off") for name in sorted(off)))
+        unreached = (
+            *filter(None, verdicts),
+            *(Unreached(name, "off", "offline or unreachable") for name in sorted(off)),
+        )
         reached = tuple(record.node_id for record, verdict in zip(asked, verdicts, strict=True) if verdict is None)
         return InventoryListing(machines, listing.invitations, Reach(reached, unreached))
 
@@ -117,7 +120,7 @@ class MeshInventory:
     async def _open(self) -> Inventory:
         inventory = await in_thread(self._home.inventory)
         if inventory is None:
-            raise UsageError("a simulated mesh has no inventory: its registry lists the nodes")
+            raise UsageError("a simulated mesh has no machine inventory: use the registry to list its nodes")
         return inventory
 
     # -- contacts ------------------------------------------------------------------------------------------------------
@@ -166,7 +169,7 @@ class MeshInventory:
                 await in_thread(inventory.note_contacts, contacts, self._runtime.wall_ms(), slack_ms)
                 await self._prune(inventory)
         except KeystoreError as error:
-            reason = f"'zmesh machines' will lack recent contacts: {error}"
+            reason = f"the last-seen times in 'zmesh machines' will be out of date: {error}"
             self._runtime.incidents.begin(IncidentKind.INVENTORY_NOT_STORED, source=own, reason=reason)
         else:
             self._runtime.incidents.end(IncidentKind.INVENTORY_NOT_STORED, source=own)
@@ -248,7 +251,9 @@ class MeshInventory:
         pages = list[bytes]()
         first = 0
         if not record.supports_rulings:
-            return Unreached(name, "earlier_version", "an earlier version, which does not say whom it has admitted")
+            return Unreached(
+                name, "earlier_version", "runs an older version that does not report the machines it has admitted"
+            )
         try:
             async with asyncio.timeout(timeout_s):
                 while (first or not pages) and len(pages) < MAX_PAGES:
@@ -261,14 +266,16 @@ class MeshInventory:
         except TimeoutError:
             return Unreached(name, "silent", f"no answer within {timeout_s:g} s")
         except KeystoreError as error:
-            return Unreached(name, "not_stored", f"its answer cannot be stored here: {error}")
+            return Unreached(name, "not_stored", f"its reply cannot be stored on this machine: {error}")
         except NetworkError as error:
             return Unreached(name, "refused", str(error))
         return None
 
     def _handle_request(self, reply_to: Outbox, request: AskInventory) -> None:
         if self._answering >= MAX_ANSWERING:
-            reply_to.append_control(InventoryPage(request.ticket, refusal="too many nodes ask it at once: try again"))
+            reply_to.append_control(
+                InventoryPage(request.ticket, refusal="it is busy with too many queries: try again")
+            )
             return
         self._answering += 1
         self._runtime.tasks.spawn(self._answer(reply_to, request))
@@ -287,7 +294,9 @@ class MeshInventory:
                     request.ticket, refusal=explain_refusal(asker, Act.ADMINISTER, "")[:MAX_DETAIL_CHARS]
                 )
         except NetworkError:
-            answer = InventoryPage(request.ticket, refusal="it cannot read its inventory: run 'zmesh machines' there")
+            answer = InventoryPage(
+                request.ticket, refusal="it cannot read its inventory: run 'zmesh machines' on that machine"
+            )
         finally:
             self._answering -= 1
         if reply_to.closed is None:

@@ -51,7 +51,7 @@ class OneWayDiagnosis:
             with suppress(KeystoreError):
                 for node in self._home.local_nodes():
                     if node.no_way and node.node_id != self._home.identity.node_id:
-                        self._local_reason = f"node {node.node_id} of this machine reports that {node.no_way}"
+                        self._local_reason = f"node {node.node_id} on this machine reports that {node.no_way}"
         return self._local_reason
 
     async def publish_changes(self, publish: Callable[[], None], sleep: Callable[[], Awaitable[object]]) -> None:

@@ -100,11 +100,13 @@ class _PairingConnection:
                 size = int.from_bytes(await self._reader.readexactly(2))
                 return msgspec.msgpack.decode(await self._reader.readexactly(size), type=kind)
         except msgspec.DecodeError as error:
-            raise InvitationError(f"the other machine sent something that is no part of a pairing: {error}") from None
+            raise InvitationError(
+                f"the other machine sent a message that is not part of the pairing protocol: {error}"
+            ) from None
         except TimeoutError:
-            raise InvitationError(f"the other machine has not answered for {timeout_s:g} s") from None
+            raise InvitationError(f"the other machine did not respond for {timeout_s:g} s") from None
         except (OSError, asyncio.IncompleteReadError):
-            raise InvitationError("the other machine has hung up") from None
+            raise InvitationError("the other machine closed the connection") from None
 
     async def wait_closed(self) -> None:
         """Wait until the other side closes the connection, or sends something unexpected."""
@@ -138,9 +140,11 @@ class JoinRequest:
         """
         digits = parse_code(code)
         if digits is None:
-            raise InvitationError(f"{code!r} is no code: it has {CODE_DIGITS} digits, as in {show_code('482913')}")
+            raise InvitationError(
+                f"{code!r} is not a pairing code: a code has {CODE_DIGITS} digits, as in {show_code('482913')}"
+            )
         if not self.is_open:
-            raise InvitationError(f"{self.name} does not ask to join any more")
+            raise InvitationError(f"{self.name} is no longer asking to join")
         self._typed.set_result(digits)
         await outcome(self._outcome)
 
@@ -183,7 +187,7 @@ class PairingListener:
         try:
             await self._receive(connection)
         except InvitationError as error:
-            logger.info("%s has connected, and does not ask to join: %s", connection.peer_host, error)
+            logger.info("%s connected, but did not ask to join: %s", connection.peer_host, error)
         finally:
             del self._guests[task]
             connection.close()
@@ -241,7 +245,7 @@ async def ask_to_join(hosts: Sequence[str], port: int, name: str, show: Callable
             return guest.open((await connection.receive(_Invitation, ANSWER_S)).sealed)
         finally:
             connection.close()
-    raise InvitationError(f"{CODES} wrong codes were typed: start this program again to try once more")
+    raise InvitationError(f"{CODES} wrong pairing codes were entered: restart this program to try again")
 
 
 async def _connect(hosts: Sequence[str], port: int, timeout_s: float = ANSWER_S) -> _PairingConnection:
@@ -253,8 +257,8 @@ async def _connect(hosts: Sequence[str], port: int, timeout_s: float = ANSWER_S)
         except (OSError, TimeoutError) as error:
             why = why or str(error) or "no answer"
     raise InvitationError(
-        f"port {port} of {', '.join(hosts)} cannot be reached: {why}. Open it there and start this program again, or "
-        "run `zmesh invite` there, and `zmesh-node --join STRING` here"
+        f"cannot reach port {port} of {', '.join(hosts)}: {why}. Open that port and restart this program, or run "
+        "`zmesh invite` on that machine and `zmesh-node --join STRING` on this one"
     )
 
 
@@ -441,23 +445,25 @@ async def _hello_of(host: str, port: int, timeout_s: float) -> PairingHello:
 def how_to_join(address: str, mesh: NearbyMesh, *, by_program: bool) -> str:
     """Advice for a user who has given the address of another mesh, to a program or to ``zmesh-node``."""
     name = f", {mesh.name!r} of {mesh.node_id}" if mesh.node_id else ""
-    what = f"{address} is a node of another mesh{name}, and this machine is not a member of it."
+    what = f"{address} is a node of another mesh{name}, which this machine has not joined."
     if by_program:
         return (
-            f"{what} To join it, run `zmesh-node --bootstrap {address}` here, and type the code that it shows into the "
-            "`zmesh-node` over there; or run `zmesh invite` on the machine that founded that mesh, and give the string "
-            "to NetworkConfig(join=...)"
+            f"{what} To join it, run `zmesh-node --bootstrap {address}` on this machine, and enter the pairing code "
+            "that it shows at the `zmesh-node` prompt of the other machine; or run `zmesh invite` on the machine that "
+            "created that mesh, and pass the join string to NetworkConfig(join=...)"
         )
     pairing_port = parse_peer_address(address)[1] + PORTS_PER_NODE
     return (
-        f"{what} To join it by a code, run `zmesh-node` in a terminal of the machine that founded it, and open port "
-        f"{pairing_port} there. Without a code, run `zmesh invite` there, and `zmesh-node --join STRING` here"
+        f"{what} To join with a pairing code, run `zmesh-node` in a terminal on the machine that created the mesh, "
+        f"and open its port {pairing_port}. Otherwise, run `zmesh invite` on that machine, and `zmesh-node --join "
+        "STRING` on this one"
     )
 
 
 def advice(mesh: NearbyMesh) -> str:
     """Advice on how to join without a code."""
     return (
-        f"the mesh {mesh.name!r} of {mesh.node_id} ({mesh.hosts[0]}) is on this network too, and this machine is alone "
-        "in its own: to join it, run `zmesh invite` on the machine that founded it, and here `zmesh-node --join STRING`"
+        f"this machine is the only member of its mesh, but the mesh {mesh.name!r} of {mesh.node_id} ({mesh.hosts[0]}) "
+        "is on the same network: to join it, run `zmesh invite` on the machine that created it, and `zmesh-node "
+        "--join STRING` on this one"
     )

@@ -135,13 +135,17 @@ class MeshPolicy:
             incidents.end(IncidentKind.POLICY_NOT_UNDERSTOOD, source=author)
         if isinstance(enforced, PolicyError):
             reason = (
-                f"this version of zmesh does not understand the mesh's policy, and keeps the previous one: {enforced}"
+                "this version of zmesh cannot parse the mesh policy, so it keeps enforcing the previous one: "
+                f"{enforced}"
             )
             incidents.begin(IncidentKind.POLICY_NOT_UNDERSTOOD, source=order.by, reason=reason)
             self._access.end_waiting()
             return
         if isinstance(observed, PolicyError):
-            reason = f"this version of zmesh does not understand the observed policy, and counts nothing: {observed}"
+            reason = (
+                "this version of zmesh cannot parse the observed (dry-run) policy, so it counts no violations: "
+                f"{observed}"
+            )
             incidents.begin(IncidentKind.POLICY_NOT_UNDERSTOOD, source=order.by, reason=reason)
             observed = None
         self._order = order
@@ -166,7 +170,9 @@ class MeshPolicy:
         own = self._runtime.node_id
         for capability in capabilities:
             if not self._access.may_offer(own, capability):
-                logger.warning("no agent here gets work: %s", explain_refusal(own, Act.OFFER, capability))
+                logger.warning(
+                    "agents on this node will receive no requests: %s", explain_refusal(own, Act.OFFER, capability)
+                )
 
     @property
     def is_in_force(self) -> bool:

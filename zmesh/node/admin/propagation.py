@@ -29,9 +29,9 @@ from zmesh.security.rulings_file import Rulings
 OWN_S: Final = 5.0  # for the control thread of this node, which needs milliseconds
 FIRST_POLL_S: Final = 0.02
 LONGEST_POLL_S: Final = 0.5
-OFF: Final = "off or cut off: told when back"
-NOT_STORED: Final = "cannot store it, and will forget it at a restart: 'zmesh doctor' there says why"
-IGNORES: Final = "an earlier version, which ignores it: install this one"
+OFF: Final = "offline or unreachable: will be updated when it reconnects"
+NOT_STORED: Final = "cannot store the change, and will lose it on restart: run 'zmesh doctor' on that machine"
+IGNORES: Final = "runs an older version that ignores the change: upgrade it"
 
 
 class PropagationCheck:
@@ -84,7 +84,9 @@ class PropagationCheck:
             async with asyncio.timeout(self._runtime.with_min_wait(OWN_S)):
                 await self._until_own_applied()
         except TimeoutError:
-            return Reach((), (Unreached(own, "silent", "it has not read the decision yet, and has told nobody"),))
+            return Reach(
+                (), (Unreached(own, "silent", "it has not loaded the change yet, so no other node has been notified"),)
+            )
         verdicts = await asyncio.gather(*(self._confirm(record, until, timeout_s, ignored) for record in records))
         reached = [
             machine_of(record.node_id) if record.client else record.node_id
@@ -152,7 +154,7 @@ class PropagationCheck:
         if not record.has_policies:
             return Unreached(name, "earlier_version", IGNORES)
         if ignored and not record.supports_rulings:
-            return Unreached(name, "earlier_version", f"an earlier version, which {ignored}: install this one")
+            return Unreached(name, "earlier_version", f"runs an older version that {ignored}: upgrade it")
         pause_s = FIRST_POLL_S
         with suppress(TimeoutError):
             async with asyncio.timeout(max(until - self._runtime.clock(), FIRST_POLL_S)):
@@ -166,7 +168,7 @@ class PropagationCheck:
                     await asyncio.sleep(pause_s)
                     pause_s = min(2 * pause_s, LONGEST_POLL_S)
                 return Unreached(name, "off", OFF)
-        return Unreached(name, "silent", f"no confirmation within {timeout_s:g} s: told as soon as possible")
+        return Unreached(name, "silent", f"no confirmation within {timeout_s:g} s: will be updated as soon as possible")
 
     async def _report_of(self, record: NodeRecord) -> RulingsReport | None:
         if record.node_id == self._runtime.node_id:

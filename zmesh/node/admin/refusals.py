@@ -13,7 +13,7 @@ MAX_WAITING: Final = 20  # different refusals that wait for the rate limit; furt
 MAX_NAMED: Final = 1000  # tokens with a rate limit of their own; further ones share the strangers'
 MAX_KINDS: Final = 100  # pairs of a frontend and a cause
 OTHERS: Final = "others"
-TOO_MANY: Final = "too many different refusals to name"
+TOO_MANY: Final = "too many different refusals to list"
 
 
 class FrontendRefusal(NamedTuple):

@@ -72,8 +72,8 @@ def _is_up(registry: Registry, node_id: str) -> bool:
 
 STALLED_S: Final = 10.0  # twice as long as a connection takes to break and to be reopened
 BY_MTU: Final = (
-    "the line may drop large packets, as a VPN or tunnel with a wrong MTU does (try 'ping -M do -s 1472' to that "
-    "machine, and lower the MTU)"
+    "the network may be dropping large packets, as a VPN or tunnel with a wrong MTU does (try 'ping -M do -s 1472' to "
+    "that machine, and lower the MTU)"
 )
 
 
@@ -123,9 +123,9 @@ class LinkWatch:
         stall.waited_s += CHECK_INTERVAL_S
         if stall.waited_s >= self._limit_s:
             reason = (
-                f"messages to {node_id} do not get through: it sends heartbeats, but has acknowledged nothing for "
-                f"{stall.waited_s:.0f} s. Its event loop may be blocked; {BY_MTU}; or a firewall closes some of the "
-                "four ports of either node"
+                f"messages to {node_id} are not getting through: it sends heartbeats, but has acknowledged nothing "
+                f"for {stall.waited_s:.0f} s. Its event loop may be blocked; {BY_MTU}; or a firewall may be blocking "
+                "some of the four ports of either node"
             )
             self._incidents.begin(IncidentKind.LINK_STALLED, source=node_id, reason=reason)
 
@@ -170,8 +170,8 @@ class FeedWatch:
                 self._runtime.incidents.end(IncidentKind.GROUPS_STALLED, source=node_id)
             elif gaps.waited_s >= self._limit_s:
                 reason = (
-                    f"messages that {node_id} publishes to groups do not arrive, although its heartbeats do: a "
-                    f"firewall may close the last of its four ports; {BY_MTU}; or its event loop is blocked"
+                    f"messages that {node_id} publishes are not arriving, although its heartbeats are: a firewall may "
+                    f"be blocking the last of its four ports; {BY_MTU}; or its event loop may be blocked"
                 )
                 self._runtime.incidents.begin(IncidentKind.GROUPS_STALLED, source=node_id, reason=reason)
         return now if self._gaps or self._lacking else inf
@@ -237,10 +237,10 @@ class LoopWatch:
         own = self._runtime.node_id
         if blocked_s >= self._limit_s:
             reason = (
-                f"the event loop was blocked for {blocked_s:.0f} of the last {LOOP_WINDOW_S:.0f} s, for up to "
-                f"{max(late_s for _, late_s in self._blocks):.2f} s at a time, and all messages wait meanwhile: put "
-                "slow calls into 'await asyncio.to_thread(...)' (PYTHONASYNCIODEBUG=1 names them), or give the "
-                "machine less to do"
+                f"the event loop was blocked for {min(blocked_s, LOOP_WINDOW_S):.0f} of the last {LOOP_WINDOW_S:.0f} "
+                f"s, for up to {max((late_s for _, late_s in self._blocks)):.2f} s at a time, which delays all "
+                "messages: move slow calls into 'await asyncio.to_thread(...)' (PYTHONASYNCIODEBUG=1 logs them), or "
+                "reduce the load on the machine"
             )
             self._runtime.incidents.begin(IncidentKind.BLOCKED, source=own, reason=reason)
         elif blocked_s < self._limit_s / 2:
@@ -332,8 +332,8 @@ class AgentWatch:
             # Only its type: the text may quote a payload, and incidents go into the audit log and into reports.
             error_type = next(reversed(mailbox.failures.errors)).partition(":")[0]
             reason = (
-                f"{source}{able} has failed on {failures:,} of its last {messages:,} messages, last with "
-                f"{error_type}: see the log of its node"
+                f"{source}{able} failed on {failures:,} of its last {messages:,} messages, most recently with "
+                f"{error_type}: see its node's log"
             )
             incidents.begin(IncidentKind.AGENT_FAILING, source=source, reason=reason)
         elif failures <= FAILING_SHARE / 2 * messages:

@@ -121,8 +121,8 @@ class Witness:
                 self._write_entry(AuditEvent.COUNTERSIGNED, node_id, f"entry {end.number}", proof=proof)
                 return True
             reason = (
-                f"{node_id} has countersigned entry {checkpoint.number} of another audit log of this node, or of this "
-                "log before it was changed: run `zmesh audit verify`"
+                f"{node_id} has countersigned entry {checkpoint.number} of a different audit log of this node, or of "
+                "this log before it was modified: run `zmesh audit verify`"
             )
             self._runtime.incidents.begin(
                 IncidentKind.AUDIT_CHANGED, source=machine_of(self._runtime.node_id), reason=reason
@@ -166,7 +166,9 @@ class Witness:
         if report is None:
             return Unreached(node_id, "silent", "it did not answer")
         if report.refusal is None:
-            return Unreached(node_id, "earlier_version", "it runs an earlier version, and reports the new log once")
+            return Unreached(
+                node_id, "earlier_version", "it runs an older version of zmesh, and will report the new log once"
+            )
         return Unreached(node_id, "refused", report.refusal) if report.refusal else None
 
     async def _own_reset(self) -> SignedLogReset | None:
@@ -183,7 +185,7 @@ class Witness:
             try:
                 checkpoint = read_checkpoint(proof, identity.mesh_id, identity.authority_public)
             except ProtocolViolation as violation:
-                logger.warning("a countersignature was dropped: %s", violation)
+                logger.warning("ignored an invalid countersignature: %s", violation)
                 continue
             if checkpoint.node == node_id or (machine_of(checkpoint.node), checkpoint.log) == (node_id, log):
                 found.append((checkpoint, proof))
@@ -275,9 +277,10 @@ class Witness:
         if known is not None:
             checkpoint, proof = known
             reason = (
-                f"the audit log of {node_id} ends with entry {end.number} of log {end.log[:8]}, and does not continue "
-                f"entry {checkpoint.number} of log {checkpoint.log[:8]}, which this node has countersigned: it "
-                "was cut off, changed or replaced. Find out why, and then run 'zmesh audit accept'"
+                f"the audit log of {node_id} was truncated, modified or replaced: it ends with entry {end.number} of "
+                f"log {end.log[:8]}, and does not continue from entry {checkpoint.number} of log "
+                f"{checkpoint.log[:8]}, which this node has countersigned. Investigate the cause, then run 'zmesh "
+                "audit accept'"
             )
             if signed.record_contradiction(node_id, key, end.log):
                 self._write_entry(AuditEvent.REWOUND, node_id, f"entry {end.number}", outcome="failed", detail=reason)
@@ -396,7 +399,7 @@ def _read_signed(files: AuditFiles, mesh_id: str, authority_public: bytes) -> Si
                 elif entry.event is AuditEvent.ACCEPTED and entry.node:
                     signed.end(read_log_reset(entry.proof, mesh_id, authority_public).reset)
             except ProtocolViolation as violation:
-                logger.warning("a countersignature in the audit log is damaged: %s", violation)
+                logger.warning("a countersignature in the audit log is corrupt: %s", violation)
     except KeystoreError as error:
-        logger.warning("earlier countersignatures cannot be read: %s", error)
+        logger.warning("cannot read earlier countersignatures: %s", error)
     return signed

@@ -35,8 +35,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 MAX_RECEIVED: Final = 8  # clients with different settings that a process keeps for the pickles that it gets
 OWN_THREAD: Final = (
-    "a blocking call would stop the node that runs in this thread: write 'await network.remote(function)(...)' here. "
-    "An 'async def' function has the network in its zmesh.Context, and a plain 'def' may block"
+    "a blocking call would deadlock the node that runs in this thread: use 'await network.remote(function)(...)' "
+    "here. An 'async def' function gets the network from its zmesh.Context; only a plain 'def' may block"
 )
 _starting = threading.RLock()  # for the node of any client
 
@@ -158,7 +158,9 @@ class BlockingClient:
             if not callable(work):
                 if inspect.iscoroutine(work):  # type: ignore[unreachable]  # a usual mistake
                     work.close()
-                raise UsageError(f"run takes a function of the network, not {work!r:.100}: write mesh.run(main)")
+                raise UsageError(
+                    f"run expects a function that takes the network, not {work!r:.100}: write mesh.run(main)"
+                )
             portal = self._portal()
             return outcome_of(ThreadWaiter(portal), partial(_run, portal, work, args, kwargs))
         except BaseException as error:
@@ -213,10 +215,10 @@ class BlockingClient:
         if is_exiting():
             if threading.current_thread() is not threading.main_thread():
                 raise SystemExit  # ends a daemon thread without a traceback
-            raise NotJoined("the program has ended, and this client has left the mesh: make the call earlier")
+            raise NotJoined("the program is exiting, and this client has already left the mesh: make the call earlier")
         with _starting:
             if self._is_closed:
-                raise NotJoined("this client is closed: make another one with zmesh.connect()")
+                raise NotJoined("this client is closed: create a new one with zmesh.connect()")
             if self._node is None or self._node.is_ended:
                 node = NodeThread(ClientNetwork(_of_client(self._config or NetworkConfig())))
                 node.start()

@@ -24,10 +24,12 @@ CLOSE_S: Final = 10.0  # for a graceful shutdown at ``close``: twice what a node
 EXIT_S: Final = 2.0  # the same when the program ends
 HURRY_S: Final = 2.0  # after either, for announcing the departure alone
 CANCELLED_S: Final = 1.0  # for cancelled calls to end, before the node leaves without them
-FORKED: Final = "this call was begun in the parent process, and cannot continue after a fork: make the call again here"
+FORKED: Final = (
+    "this call was started in the parent process, and cannot continue after a fork: repeat the call in this process"
+)
 GREEN: Final = (
-    "zmesh needs real threads and sockets, and {} has replaced them: run gunicorn with '--worker-class gthread "
-    "--threads N', or call functions by HTTP at a gateway ('zmesh-node --http')"
+    "zmesh needs real threads and sockets, but {} has monkey-patched them: run gunicorn with '--worker-class gthread "
+    "--threads N', or call functions over HTTP through a gateway ('zmesh-node --http')"
 )
 
 
@@ -58,8 +60,8 @@ class NodeThread(LoopPortal):
         except RuntimeError as error:
             _program.nodes.pop(self)
             raise UsageError(
-                f"zmesh cannot start its thread ({error}). Python 3.12.0 to 3.12.2 start none after the main thread "
-                "has ended: make a first call before that, or use a later version"
+                f"zmesh cannot start its thread ({error}). Python 3.12.0 to 3.12.2 cannot start threads after the "
+                "main thread has exited: make the first call before that, or upgrade Python"
             ) from None
 
     def failure(self) -> BaseException | None:

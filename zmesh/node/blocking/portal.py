@@ -26,7 +26,7 @@ logger = logging.getLogger("zmesh.requests")
 POLL_S: Final = 0.1  # between two checks for what does not wake a waiting thread, such as its own cancellation
 MAX_REPORTS: Final = 64  # that wait for ``on_progress``; beyond them, the oldest are dropped
 MAX_ITEMS: Final = 16  # of a stream, that wait for the reader's thread
-LEFT: Final = "the node has left the mesh before this call had its answer"
+LEFT: Final = "the node left the mesh before this call completed"
 
 
 class LoopPortal:
@@ -112,7 +112,7 @@ class ThreadWaiter:
             try:
                 self._on_progress(reports.popleft())  # type: ignore[misc]  # there are no reports without it
             except Exception:
-                logger.exception("on_progress raised; the request continues")
+                logger.exception("the on_progress callback raised an exception; the request continues")
 
 
 class LoopCall:

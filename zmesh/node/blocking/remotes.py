@@ -120,7 +120,9 @@ class BaseBlockingRemote:
 
     def _map(self, columns: tuple[Iterable[Any], ...], fixed: dict[str, Any]) -> Generator[Any]:
         if not columns or not all(isinstance(column, Iterable) for column in columns):
-            raise UsageError("map takes a plain iterable for each parameter, and fixed arguments by name")
+            raise UsageError(
+                "map takes a plain (not async) iterable for each parameter, and fixed arguments by keyword"
+            )
         return self._results(zip(*columns, strict=False), fixed)
 
     def _results(self, rows: Iterator[tuple[Any, ...]], fixed: dict[str, Any]) -> Generator[Any]:
@@ -378,6 +380,6 @@ def no_node_found(network: AgentNetwork, what: str) -> UnknownFunction:
     reasons = [incident.reason for incident in network.past_incidents() if incident.kind in EXPLANATIONS]
     return UnknownFunction(
         f"{what}: no other node of the mesh {network.info().mesh!r} in {network.config.home} was found. Start "
-        "'zmesh-node --agent MODULE', or give the address of a node that runs with ZMESH_BOOTSTRAP=tcp://HOST:PORT"
+        "'zmesh-node --agent MODULE', or set ZMESH_BOOTSTRAP=tcp://HOST:PORT to the address of a running node"
         + "".join(f" ({reason})" for reason in reasons[-1:])
     )

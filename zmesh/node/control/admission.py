@@ -115,7 +115,7 @@ class AllowList:
         if holder is None or "/" not in verified.name:
             return
         if holder.node_id.partition("/")[0] != verified.name.partition("/")[0]:
-            reason = f"the certificate of {verified.name} is for the key of {holder.node_id}"
+            reason = f"the certificate of {verified.name} has the same key as {holder.node_id}"
             raise CertificateRefused(RefusalReason.WRONG_KEY, reason)
 
     def forget(self, node_id: str) -> None:
@@ -265,7 +265,10 @@ class ZapHandler:
         for key in [key for key, stranger in self.strangers.items() if stranger.since <= long_ago]:
             stranger = self.strangers.pop(key)
             if self.allowed.by_key(key) is None:
-                reason = f"a client of {stranger.domain} uses a key for which this node has seen no certificate"
+                reason = (
+                    f"a client connected to the {stranger.domain} socket with a key for which this node has no "
+                    "certificate"
+                )
                 self._incidents.report(IncidentKind.REFUSED_KEY, source=stranger.address, reason=reason)
 
     def _answer(self, request: tuple[bytes, bytes], status: bytes, user_id: bytes) -> None:
@@ -297,9 +300,13 @@ class ZapHandler:
         address = frames[5].decode("utf-8", "replace")
         address = address.removeprefix("::ffff:")  # the form of an IPv4 address on a dual-stack socket
         if frames[7] != b"CURVE" or len(frames) != REQUEST_FRAMES or len(frames[8]) != KEY_BYTES:
-            return self._refuse(IncidentKind.REFUSED_MECHANISM, address, f"a client of {domain} does not speak CURVE")
+            return self._refuse(
+                IncidentKind.REFUSED_MECHANISM,
+                address,
+                f"a client connected to the {domain} socket without CURVE encryption",
+            )
         if domain not in ZAP_DOMAINS:
-            return self._refuse(IncidentKind.REFUSED_DOMAIN, address, f"the domain {domain!r} is not one of zmesh's")
+            return self._refuse(IncidentKind.REFUSED_DOMAIN, address, f"unknown ZAP domain {domain!r}")
         key = _in_z85(frames[8])
         if domain == ZAP_DOMAINS[0]:
             return self._accept(address, key)
@@ -318,7 +325,9 @@ class ZapHandler:
 
     def _decide_known(self, admitted: AdmittedNode, address: str) -> tuple[bytes, bytes]:
         if admitted.not_after_ms < self.now_ms():
-            reason = f"the certificate of {admitted.node_id} has expired: renew it there by a new join string"
+            reason = (
+                f"the certificate of {admitted.node_id} has expired: renew it on that machine with a new join string"
+            )
             self._incidents.report(IncidentKind.EXPIRED_CERTIFICATE, source=admitted.node_id, reason=reason)
             return self._retry_later()  # the certificate may be renewed, or this machine's clock corrected
         self._addresses_of.setdefault(admitted.curve_public, set()).add(address)
@@ -346,11 +355,11 @@ class ZapHandler:
 
 # -- connections that fail before ZAP is asked -------------------------------------------------------------------------
 
-_NO_CURVE = (IncidentKind.REFUSED_MECHANISM, "it speaks ZeroMQ, but not CURVE")
-_OTHER_KEY = (IncidentKind.REFUSED_KEY, "it expects another key here: a node of another mesh?")
-_MALFORMED = (IncidentKind.MALFORMED_HANDSHAKE, "it does not speak ZeroMQ")
-_SILENT = (IncidentKind.SILENT_CONNECTION, "it connected and sent nothing")
-_ABANDONED = (IncidentKind.ABANDONED_HANDSHAKE, "it hung up in mid-handshake, as clients without CURVE do")
+_NO_CURVE = (IncidentKind.REFUSED_MECHANISM, "it uses ZeroMQ without CURVE encryption")
+_OTHER_KEY = (IncidentKind.REFUSED_KEY, "it expects a different server key, so it may be a node of another mesh")
+_MALFORMED = (IncidentKind.MALFORMED_HANDSHAKE, "it does not use the ZeroMQ protocol")
+_SILENT = (IncidentKind.SILENT_CONNECTION, "it connected but sent nothing")
+_ABANDONED = (IncidentKind.ABANDONED_HANDSHAKE, "it disconnected during the handshake, as clients without CURVE do")
 
 QUIET_S: Final = 5.0  # a node tries several connections at once and drops all but one, which is established by then
 MAX_UNFINISHED: Final = 256

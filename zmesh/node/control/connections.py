@@ -408,7 +408,7 @@ class ControlLinks:
 
 def report_no_more_files(incidents: IncidentLog, own: str, peer: str, error: NoMoreFiles) -> None:
     """Report once that the node ``own`` cannot connect to a peer. The callers retry by themselves."""
-    incidents.report(IncidentKind.NO_MORE_FILES, source=own, reason=f"no connection to {peer} can be made now: {error}")
+    incidents.report(IncidentKind.NO_MORE_FILES, source=own, reason=f"cannot connect to {peer} right now: {error}")
 
 
 # -- host names --------------------------------------------------------------------------------------------------------
@@ -441,7 +441,7 @@ class Resolver:
         It runs on another thread, unless the call fails at once.
         """
         if not self._slots.acquire(blocking=False):
-            answer((), "too many names are being looked up")
+            answer((), "too many DNS lookups are in progress")
             return
         start_thread(lambda: self._look_up(host, answer), f"zmesh-resolve-{host}")
 

@@ -92,19 +92,22 @@ class DialBackService:
         if incarnation != contact.incarnation:
             if not relays_of(contact):
                 return ""
-            failure = "it has said so itself"
+            failure = "as it reports itself"
         if relays := [via.relay for via in relays_of(contact) if via.relay != own.node_id]:
-            remedy = f"this node does not get through its relay {relays[0]}: let it reach all ten ports of that node"
+            remedy = (
+                f"this node cannot connect through its relay {relays[0]}: make all ten ports of that node reachable "
+                "from here"
+            )
         elif own.relay_part != RelayPart.OFFERS:
-            remedy = "this node does not relay: start it, or another that both can reach, without --no-relay"
+            remedy = "this node does not relay: start it, or another node that both can reach, without --no-relay"
         elif self._offset:
             port = own.introduction_port + self._offset
-            remedy = f"it has not reached this node's relay: open port {port} in the firewall of this machine"
+            remedy = f"it cannot reach this node's relay: open port {port} in this machine's firewall"
         else:
-            remedy = "it uses no relay: start a member that both can reach"
+            remedy = "it has no relay: start a node that both can reach"
         return (
-            f"{contact.node_id} reaches this node, but cannot be dialled back ({failure}), and {remedy}. Or make its "
-            f"ports {first} to {first + PORTS_PER_NODE - 1} reachable"
+            f"{contact.node_id} can connect to this node, but this node cannot connect back ({failure}), and "
+            f"{remedy}. Alternatively, make its ports {first} to {first + PORTS_PER_NODE - 1} reachable"
         )
 
     def _open_port(self) -> int:
@@ -112,7 +115,9 @@ class DialBackService:
         own = self._membership.record.node_id
         self._offset = offset
         if not offset:
-            reason = "this node cannot relay for others, since the ports 5 to 8 above its first one are in use"
+            reason = (
+                "this node cannot act as a relay, because the ports at offsets 5 to 8 from its first port are in use"
+            )
             self._incidents.report(IncidentKind.RELAY_FULL, source=own, reason=reason)
         return offset
 

@@ -120,13 +120,13 @@ class DirectChecks:
                     self._probe(check, (host, address[1]), 0)
                 self._fail(check, address, error)
 
-        self._expect(check, address, "its name was not looked up in time", self._answer_s)
+        self._expect(check, address, "the DNS lookup timed out", self._answer_s)
         self._resolver.resolve(address[0], lambda *result: self._reactor.call(partial(looked_up, *result)))
 
     def _probe(self, check: _DialCheck, address: Address, number: int) -> None:
         key = str(next(self._numbers))
         port = address[1] + number
-        self._expect(check, address, f"port {port} does not answer" if number else "nothing answers", check.wait_s)
+        self._expect(check, address, f"port {port} does not respond" if number else "no response", check.wait_s)
         self._of_probe[key] = check, address, number
         self._probes.probe(key, ControlAddress(address[0], min(port, 65_535), b""))
 
@@ -137,7 +137,7 @@ class DirectChecks:
         if outcome is ProbeOutcome.REFUSED:
             self._fail(check, address, f"port {address[1] + number} is closed")
         elif outcome is ProbeOutcome.SILENT:
-            self._fail(check, address, "there is no route")
+            self._fail(check, address, "no route to host")
         elif not number:
             dial = next(self._numbers)
             self._of_dial[dial] = check
@@ -160,9 +160,9 @@ class DirectChecks:
                 check.deadline = 0.0  # nothing else is awaited, so the next probe sets the deadline
             self._probe(check, address, 1)
         elif isinstance(answer, Rejection) and answer.code != "self":
-            self._fail(check, address, f"the introduction is refused ({answer.code})")
+            self._fail(check, address, f"the handshake was refused ({answer.code})")
         else:
-            self._fail(check, address, "another node has that address")
+            self._fail(check, address, "a different node is listening at that address")
 
     def _failed(self, dial: int, address: Address, failure: DialFailure) -> None:
         if (check := self._of_dial.pop(dial, None)) is not None:
@@ -183,7 +183,7 @@ class DirectChecks:
     def _end(self, check: _DialCheck, address: Address | None) -> None:
         self._close(check)
         errors = [f"at {endpoint_of(*each)} {error}" for each, error in check.errors.items() if error]
-        error = ", ".join(errors[:SHOWN]) or "it announces no address"
+        error = ", ".join(errors[:SHOWN]) or "it advertises no address"
         may_be_busy = DialFailure.SILENT.value in check.errors.values()
         for done in check.callbacks:
             done(DialResult(None, error, may_be_busy) if address is None else DialResult(address))

@@ -101,7 +101,7 @@ logger = logging.getLogger("zmesh.control")
 _Address = tuple[str, int]
 FindAuthority = Callable[[], Authority | None]  # returns this machine's share in the authority, which may change
 
-REVOKED_KEYS: Final = "the keys of this machine were revoked: it needs new ones"
+REVOKED_KEYS: Final = "this machine's keys were revoked: it must join again with new ones"
 RETRY_WAITING_S: Final = 0.05  # between checks whether waiting requests can be answered
 MAX_WAITING: Final = 256
 RENEW_INTERVAL_S: Final = 10.0  # for one member: each renewal waits for the disk, and blocks this thread
@@ -207,15 +207,15 @@ class HandshakeServer:
             if error.errno not in (zmq.EHOSTUNREACH, zmq.EAGAIN):
                 raise
             # Not an error: another of our addresses has answered the dialler, which has disconnected here.
-            logger.debug("an introduction was not waited for: %s", error)
+            logger.debug("stopped waiting for a handshake: %s", error)
 
     def _answer(self, frames: list[zmq.Frame], source: str) -> HandshakeMessage | None:
         try:
             if len(frames) != 2:
-                raise ProtocolViolation("malformed_frame", f"{len(frames) - 1} parts instead of one")
+                raise ProtocolViolation("malformed_frame", f"expected one message part, got {len(frames) - 1}")
             message = decode_handshake(frames[1].bytes)
         except ProtocolViolation as violation:
-            reason = f"an introduction from {source} was dropped: {violation}"
+            reason = f"dropped a handshake request from {source}: {violation}"
             self._incidents.report(IncidentKind(violation.reason), source=source, reason=reason)
             return None
         key = str(frames[1].get("User-Id")).encode()
@@ -225,7 +225,7 @@ class HandshakeServer:
             return self._answer_enrol(message, key, source)
         if isinstance(message, Renew):
             return self._answer_renew(message, key, source)
-        reason = f"{source} sent an answer to the introduction port"
+        reason = f"{source} sent a reply to the handshake port"
         self._incidents.report(IncidentKind.MALFORMED_FRAME, source=source, reason=reason)
         return None
 
@@ -234,9 +234,11 @@ class HandshakeServer:
     ) -> HandshakeMessage | None:
         if CONTROL_VERSION not in request.versions:
             spoken = ", ".join(map(str, request.versions))
-            return self._reject("version", f"this node speaks control version {CONTROL_VERSION}, not {spoken}", source)
+            return self._reject(
+                "version", f"this node uses control protocol version {CONTROL_VERSION}, not {spoken}", source
+            )
         if request.mesh_id != self._identity.mesh_id:
-            return self._reject("other_mesh", "this node is of another mesh", source)
+            return self._reject("other_mesh", "this node belongs to another mesh", source)
         try:
             verified = self._verifier.verify(request.certificate, self._now_ms(), key)
         except CertificateRefused as refusal:
@@ -274,9 +276,11 @@ class HandshakeServer:
     def _answer_enrol(self, enrol: Enrol, key: bytes, source: str) -> HandshakeMessage:
         authority = self._authority()
         if authority is None:
-            return Rejection("no_authority", "this machine does not hold the mesh authority and cannot enrol others")
+            return Rejection("no_authority", "this machine is not a CA of the mesh, so it cannot admit machines")
         if enrol.curve_public != key:
-            return self._reject("wrong_key", "the keys to be enrolled are not those of the connection", source)
+            return self._reject(
+                "wrong_key", "the keys in the join request do not match the keys of the connection", source
+            )
         request = EnrolRequest(enrol.invitation_id, enrol.name, enrol.curve_public, enrol.signing_public, enrol.proof)
         try:
             if self._is_revoked(key_names(enrol.curve_public, enrol.signing_public)):
@@ -285,11 +289,11 @@ class HandshakeServer:
         except InvitationError as error:
             return self._reject("invitation", str(error), source)
         except KeystoreError as error:
-            reason = f"a machine with a join string could not be let in: {error}"
+            reason = f"could not admit a machine with a join string: {error}"
             self._incidents.report(IncidentKind.ENROLMENT_FAILED, source=source, reason=reason)
-            return Rejection("authority_failed", "the machine with the authority cannot write its files: see its log")
+            return Rejection("authority_failed", "the CA machine cannot write its files: see its log")
         except ValueError:
-            return self._reject("invitation", "the enrolment request has no proper CURVE key", source)
+            return self._reject("invitation", "the join request has no valid CURVE key", source)
         self.enrolments += 1
         return SealedEnrolment(answer.sealed, self._lacking(enrol.rulings))
 
@@ -350,11 +354,13 @@ class HandshakeServer:
         """Renew a member's certificate. The member has proved its keys, and shown a valid certificate for them."""
         authority = self._authority()
         if authority is None:
-            return Rejection("no_authority", "this machine does not hold the mesh authority and cannot certify others")
+            return Rejection("no_authority", "this machine is not a CA of the mesh, so it cannot issue certificates")
         try:
             verified = self._verifier.verify(renew.certificate, self._now_ms(), key)
             if "/" in verified.name:
-                return self._reject("wrong_name", "the machine itself certifies its further nodes", source)
+                return self._reject(
+                    "wrong_name", "certificates for a machine's additional nodes are issued by that machine", source
+                )
             if time.monotonic() - self._renewed_at.get(verified.name, -RENEW_INTERVAL_S) < RENEW_INTERVAL_S:
                 return self._reject("too_often", f"the certificate of {verified.name} has just been renewed", source)
             certificate = authority.renew(
@@ -367,7 +373,7 @@ class HandshakeServer:
         except CertificateRefused as refusal:
             return self._reject(str(refusal.reason_code), str(refusal), source)
         except (KeystoreError, InvitationError) as error:
-            reason = f"a certificate could not be renewed: {error}"
+            reason = f"could not renew a certificate: {error}"
             self._incidents.report(IncidentKind.RENEWAL_REFUSED, source=source, reason=reason)
             return Rejection("authority_failed", str(error)[:MAX_DETAIL])
         if len(self._renewed_at) >= MAX_RENEWED:
@@ -377,7 +383,7 @@ class HandshakeServer:
         return SealedEnrolment(sealed, self._lacking(renew.rulings))
 
     def _reject(self, code: str, detail: str, source: str) -> Rejection:
-        reason = f"an introduction from {source} was refused: {detail}"
+        reason = f"refused a handshake from {source}: {detail}"
         self._incidents.report(IncidentKind.REFUSED_INTRODUCTION, source=source, reason=reason)
         return Rejection(code, detail)
 
@@ -405,9 +411,9 @@ class _Dial(Struct):
 class DialFailure(enum.Enum):
     """The reasons why a CURVE handshake failed."""
 
-    SILENT = "something listens there and has not answered: a busy node, perhaps"
+    SILENT = "the port is open but did not respond, possibly because the node is busy"
     HUNG_UP = "the connection was closed"  # by a node of another mesh, by one that has just stopped, or by a proxy
-    FOREIGN = "what answers there is not a node of this mesh"
+    FOREIGN = "the process at that address is not a node of this mesh"
 
 
 class HandshakeSockets:
@@ -555,13 +561,15 @@ def _failure_of(event: MonitorEvent) -> DialFailure:
 LOOPBACK = "127.0.0.1"
 FAILURES_REPORTED = 3  # failed CURVE handshakes of one dial; fewer may come from a node that was just stopped
 _WHY = {
-    "duplicate_name": "a running node of the mesh has this name already: choose another",
-    "superseded": "a node of this name that was started later is in the mesh. If it still runs, choose another name "
-    "for one of the two. If it has just ended, this one asks again by itself, and is let in when the mesh has noticed",
+    "duplicate_name": "a running node of the mesh already has this name: choose another",
+    "superseded": (
+        "a more recently started node with this name is in the mesh. If it is still running, rename one of the two. "
+        "If it has just stopped, this node retries automatically, and is admitted once the mesh notices"
+    ),
 }
 HAS_ENDED = (
-    "the mesh remembers a later start of this node, which has ended: was the clock set back, or the key directory "
-    "restored? The node corrects this and asks again by itself; with an earlier version of zmesh, wait ten minutes"
+    "the mesh has a record of a later start of this node, so the clock may have been set back, or the key directory "
+    "restored. The node corrects this and retries automatically; with an older version of zmesh, wait ten minutes"
 )
 MAX_ASKED_AGAIN = 64
 
@@ -680,7 +688,7 @@ class HandshakeClient:
         contact = request.contact
         refusal = self._membership.machine.refuses(contact)
         if refusal == "self":
-            return Rejection("self", "this is the node that asks")
+            return Rejection("self", "that is this node's own address")
         if refusal:
             return self._reject(contact, refusal)
         if request.rulings == self._membership.rulings.digest:
@@ -695,7 +703,7 @@ class HandshakeClient:
     def _reject(self, contact: Contact, refusal: str) -> Rejection:
         ended_in = self._membership.machine.ended_in(contact) if refusal == "superseded" else 0
         why = HAS_ENDED if ended_in else _WHY[refusal]
-        who = f"node {contact.node_id}" if ended_in else f"a second node that calls itself {contact.node_id}"
+        who = f"node {contact.node_id}" if ended_in else f"a second node named {contact.node_id}"
         self._incidents.report(IncidentKind(refusal), source=contact.node_id, reason=f"{who} was refused: {why}")
         return Rejection(refusal, why, ended_in)
 
@@ -738,7 +746,7 @@ class HandshakeClient:
         elif isinstance(answer, Rejection):
             self._refuse(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
         else:
-            self._refuse(dial, address, IncidentKind.MALFORMED_FRAME, "it is not an answer to an introduction")
+            self._refuse(dial, address, IncidentKind.MALFORMED_FRAME, "it is not a handshake reply")
 
     def _on_superseded(self, dial: int, address: tuple[str, int], answer: Rejection) -> None:
         """Handle a peer that knows a higher incarnation of this node's name.
@@ -783,7 +791,7 @@ class HandshakeClient:
 
     def _refuse(self, dial: int, address: tuple[str, int], kind: IncidentKind, reason: str, code: str = "") -> None:
         where = shown_address(*address)
-        self._incidents.report(kind, source=where, reason=f"the introduction at {where} failed: {reason}")
+        self._incidents.report(kind, source=where, reason=f"the handshake with {where} failed: {reason}")
         self._do(self._dialler.rejected(self._clock(), dial, code, reason))
 
     def _on_unresolved(self, dial: int, reason: str) -> None:
@@ -824,7 +832,7 @@ class HandshakeClient:
                     if where in self._foreign:  # just reported as another mesh
                         del self._foreign[where]
                     else:
-                        reason = f"{where}: {reason}; it is tried again"
+                        reason = f"{where}: {reason}; retrying"
                         self._incidents.report(IncidentKind.SEED_UNANSWERED, source=where, reason=reason)
 
     def _succeed(self, contact: Contact, host: str, port: int) -> None:
@@ -908,7 +916,7 @@ def _ask(
         attempt.close()
         context.term()
     if answer is None:
-        raise InvitationError("enrolment was given up before anybody had answered")
+        raise InvitationError("the attempt to join was cancelled before any node replied")
     return answer
 
 
@@ -966,7 +974,7 @@ class _EnrolmentAttempt:
         try:
             host, port = parse_peer_address(address)
         except ConfigurationError as error:
-            raise InvitationError(f"the join string names an address that is none: {error}") from None
+            raise InvitationError(f"the join string contains an invalid address: {error}") from None
         if is_literal(host):
             self._connect(address, host, port)
         else:
@@ -991,9 +999,9 @@ class _EnrolmentAttempt:
         try:
             dealer.send(self._frame, zmq.NOBLOCK)
             self._poller.register(dealer, zmq.POLLIN)
-            self._why[self._dealers[dealer]] = "it was asked and did not answer"
+            self._why[self._dealers[dealer]] = "it did not reply to the join request"
         except zmq.Again:
-            self._why[self._dealers[dealer]] = "the connection broke"
+            self._why[self._dealers[dealer]] = "the connection was lost"
         return None
 
     def _receive(self, dealer: zmq.Socket[bytes]) -> SealedEnrolment | None:
@@ -1001,7 +1009,7 @@ class _EnrolmentAttempt:
         try:
             answer = decode_answer(dealer.recv_multipart()[0])
         except ProtocolViolation as violation:
-            self._why[address] = f"an answer could not be read: {violation}"
+            self._why[address] = f"its reply could not be read: {violation}"
             return None
         if isinstance(answer, SealedEnrolment):
             return answer
@@ -1022,11 +1030,11 @@ class _EnrolmentAttempt:
         reasons = [self._why.get(address) or probes[address].result() for address in addresses]
         tried = "; ".join(f"{address}: {reason}" for address, reason in zip(addresses, reasons, strict=True))
         return (
-            f"this machine was not let in within {timeout_s:g} s ({tried}): start `zmesh-node` on the machine that "
-            "made the join string, and open its port in firewalls. If it has another address from here, as a server "
-            "in a cloud has, start it with `--advertise HOST` and make a new string. If it is behind a NAT, as "
-            "a laptop is, others cannot join by it: make the string on a member that can be dialled, after `zmesh "
-            "authority give MEMBER`, or found the mesh on such a machine"
+            f"this machine was not admitted within {timeout_s:g} s ({tried}): start `zmesh-node` on the machine that "
+            "created the join string, and open its port in any firewalls. If that machine has a different public "
+            "address, as cloud servers do, start it with `--advertise HOST` and create a new join string. If it is "
+            "behind a NAT, as a laptop is, machines cannot join through it: create the join string on a reachable "
+            "machine, after `zmesh authority give MEMBER`, or create the mesh on such a machine"
         )
 
 
@@ -1036,7 +1044,7 @@ def _probe(address: str) -> str:
     try:
         connection = socket.create_connection((host, port), PROBE_TIMEOUT_S)
     except TimeoutError:
-        return "nothing answers there"
+        return "no response"
     except OSError as error:
         return (error.strerror or str(error)).lower()
     with connection, contextlib.suppress(ConnectionError):
@@ -1044,4 +1052,4 @@ def _probe(address: str) -> str:
             connection.recv(1)  # a node sends first
         except TimeoutError:
             return DialFailure.SILENT.value
-    return "something answers there, but no node of this mesh"
+    return "the process at that address is not a node of this mesh"

@@ -90,7 +90,10 @@ class MemberNotices:
         record = known_record(data)
         stated = (alive.node_id, alive.incarnation, alive.certificate)
         if (record.node_id, record.incarnation, record.certificate) != stated:
-            raise ProtocolViolation("forged_record", f"it is of {record.node_id}, or of another start of it")
+            raise ProtocolViolation(
+                "forged_record",
+                f"the record is of {record.node_id}, which does not match the stated node, incarnation or certificate",
+            )
         member.alive = alive
         member.record = record
         self.settle(alive.node_id)
@@ -111,7 +114,7 @@ class MemberNotices:
             member.announced = member.record
             self._send_notice(kind, member.announced, reason)
         elif member.announced is not None and route != member.route:
-            self._send_notice(MemberEventKind.CHANGED, member.announced, f"reached {_describe(route)} now")
+            self._send_notice(MemberEventKind.CHANGED, member.announced, f"now reached {_describe(route)}")
 
     def _record_change(self, member: _KnownMember | None, kind: MemberEventKind, alive: Alive, reason: str) -> None:
         if member is None:

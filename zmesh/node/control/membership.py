@@ -233,11 +233,11 @@ class MembershipDriver:
         if sender in self.plane_state.expelled:
             return
         if admitted is None:
-            reason = f"{sender} was silent for too long and must introduce itself again"
+            reason = f"{sender} was unresponsive for too long, and must repeat the handshake"
             self._incidents.report(IncidentKind.UNKNOWN_SENDER, source=sender, reason=reason)
             return
         if admitted.not_after_ms < now_ms():
-            reason = f"the certificate of {sender} has expired: renew it there by a new join string"
+            reason = f"the certificate of {sender} has expired: renew it on that machine with a new join string"
             self._incidents.report(IncidentKind.EXPIRED_CERTIFICATE, source=sender, reason=reason)
             return
         self.received += 1
@@ -245,10 +245,10 @@ class MembershipDriver:
         self._senders[int(frames[-1].get(zmq.SRCFD))] = sender
         try:
             if len(frames) != 2:
-                raise ProtocolViolation("malformed_frame", f"{len(frames) - 1} parts instead of one")
+                raise ProtocolViolation("malformed_frame", f"expected one message part, got {len(frames) - 1}")
             message = decode_membership(frames[1].bytes)
         except ProtocolViolation as violation:
-            reason = f"a control frame from {sender} was dropped: {violation}"
+            reason = f"dropped a control frame from {sender}: {violation}"
             self._incidents.report(IncidentKind(violation.reason), source=sender, reason=reason)
             return
         self._outgoing.knows_us(sender)
@@ -476,7 +476,7 @@ class MembershipDriver:
         try:
             data = encode_record(record)
         except MessageTooLarge as error:
-            reason = f"other nodes cannot learn of this node's agents: {error}"
+            reason = f"cannot announce this node's agents to other nodes: {error}"
             self._incidents.begin(IncidentKind.RECORD_TOO_LARGE, source=record.node_id, reason=reason)
             return
         self._incidents.end(IncidentKind.RECORD_TOO_LARGE, source=record.node_id)
@@ -612,7 +612,7 @@ class MembershipDriver:
         try:
             self._notices.record(alive, record)
         except ProtocolViolation as violation:
-            reason = f"the record of {alive.node_id} was dropped: {violation}"
+            reason = f"dropped the membership record of {alive.node_id}: {violation}"
             self._incidents.report(IncidentKind(violation.reason), source=alive.node_id, reason=reason)
         else:
             known = self._notices.record_of(alive.node_id)
@@ -672,7 +672,7 @@ class Outgoing:
             try:
                 self._encoded = (message, encode_membership(message))
             except MessageTooLarge as error:
-                reason = f"a neighbour cannot get news: {error}"
+                reason = f"cannot send membership updates to a neighbour: {error}"
                 self._incidents.report(IncidentKind.VIEW_TOO_LARGE, source=self._node_id, reason=reason)
                 self._encoded = (message, encode_membership(ViewUpdate(0, 0)))
             if isinstance(message, ViewUpdate):

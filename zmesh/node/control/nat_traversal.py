@@ -308,7 +308,7 @@ class NatTraversal:
         first = self._membership.record.introduction_port
         route = self._links.route_of(unreached.relay.relay) if unreached.relay is not None else None
         open_ports = (
-            f"let it reach the ports {first} to {first + PORTS_PER_NODE - 1} of this machine, with --advertise "
+            f"make ports {first} to {first + PORTS_PER_NODE - 1} of this machine reachable from it, with --advertise "
             "HOST:PORT if they are forwarded"
         )
         if answer is None:
@@ -320,22 +320,22 @@ class NatTraversal:
             ):
                 return
             reason = (
-                f"{node_id} answers this node, but does not dial back. It runs a version of zmesh that cannot reach "
-                f"a node behind a NAT or a firewall: update it, or {open_ports}"
+                f"{node_id} replies to this node, but does not connect back. It runs a version of zmesh that cannot "
+                f"reach nodes behind a NAT or a firewall: upgrade it, or {open_ports}"
             )
             if len(self._membership.view) == 1:
-                reason += ". To join those that are up to date, give the address of one with --bootstrap"
+                reason += ". To join through an up-to-date node, pass its address to --bootstrap"
         elif unreached.relay is not None and route is not None:
             relay = unreached.relay.relay
             port = route.port - 1 + unreached.relay.offset
             reason = (
-                f"{node_id} cannot dial back ({answer.failure}), and the relay of {relay} cannot be used "
-                f"({unreached.failure}): open port {port} in the firewall of its machine"
+                f"{node_id} cannot connect back to this node ({answer.failure}), and the relay on {relay} is unusable "
+                f"({unreached.failure}): open port {port} in the firewall of the relay's machine"
             )
         else:
             reason = (
-                f"{node_id} cannot dial back ({answer.failure}), and there is no relay that both can reach: start "
-                f"a member without --no-relay, or {open_ports}"
+                f"{node_id} cannot connect back to this node ({answer.failure}), and there is no relay that both can "
+                f"reach: start a node without --no-relay, or {open_ports}"
             )
         if not self._is_heard(node_id):
             self._incidents.begin(IncidentKind.NOT_DIALLED, source=node_id, reason=reason)

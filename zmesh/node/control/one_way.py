@@ -64,9 +64,9 @@ class OneWayDetector:
             return
         host = next((host for host, _ in addresses_of(contact)), "any address")
         reason = self._why_not_dialled(contact) or (
-            f"{node_id} reaches this node, but does not answer at {host}: open its ports {first} to "
-            f"{first + PORTS_PER_NODE - 1} in the firewall of its machine. If it is behind a NAT and runs an earlier "
-            "version of zmesh, update it"
+            f"{node_id} can connect to this node, but does not respond at {host}: open its ports {first} to "
+            f"{first + PORTS_PER_NODE - 1} in its machine's firewall. If it is behind a NAT and runs an older version "
+            "of zmesh, upgrade it"
         )
         self._incidents.begin(IncidentKind.ONE_SIDED, source=node_id, reason=reason)
 

@@ -54,7 +54,10 @@ class MemberRulings:
             self._rulings.store()
         except KeystoreError as error:
             self._is_stored = False
-            reason = f"revocations, roles and the policy hold here only until a restart: {error}"
+            reason = (
+                "revocations, roles and the policy cannot be stored, so they apply on this node only until it "
+                f"restarts: {error}"
+            )
             self._incidents.begin(IncidentKind.RULINGS_NOT_STORED, source=self._own, reason=reason)
         else:
             self._is_stored = True
@@ -85,14 +88,14 @@ class MemberRulings:
         self._try_storing(lambda: self._rulings.note_members(certificates))
 
     def _refused(self, violation: ProtocolViolation) -> None:
-        reason = f"a ruling was dropped: {violation}"
+        reason = f"ignored an invalid record from the CA: {violation}"
         self._incidents.report(IncidentKind(violation.reason), source=self._own, reason=reason)
 
     def _try_storing(self, action: Callable[[], T]) -> T | None:
         try:
             return action()
         except KeystoreError as error:
-            reason = f"revocations could not be stored: {error}"
+            reason = f"could not store revocations: {error}"
             self._incidents.report(IncidentKind.RULINGS_NOT_STORED, source=self._own, reason=reason)
             return None
 
@@ -130,7 +133,7 @@ class RulingEnforcer:
         before = self._revoked
         self._revoked = self._rulings.revoked()
         for name in sorted(before - self._revoked):
-            self._incidents.report(IncidentKind.REINSTATED, source=name, reason=f"{name} may be in the mesh again")
+            self._incidents.report(IncidentKind.REINSTATED, source=name, reason=f"{name} was reinstated")
             self._incidents.settle(IncidentKind.REVOKED, name)
         for name in self._revoked - before:
             self._incidents.settle(IncidentKind.REINSTATED, name)

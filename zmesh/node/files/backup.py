@@ -81,8 +81,12 @@ def back_up_machine(home: Path, mesh: str, target: Path, timeout_s: float) -> Ma
             status = target.stat()
     except OSError as error:
         is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-        remedy = f"{target.parent} needs room for twice the data" if is_full else f"check {error.filename or target}"
-        raise JournalError(f"no backup was made ({error.strerror}): {remedy}") from error
+        remedy = (
+            f"{target.parent} needs free space for twice the size of the data"
+            if is_full
+            else f"check {error.filename or target}"
+        )
+        raise JournalError(f"the backup failed ({error.strerror}): {remedy}") from error
     running = [node.node_id for node in keystore.running()]
     where = str(key_file(directory)) if key is not None else ""
     return MadeBackup(keystore.names(), running, count, status.st_size, where, not status.st_mode & OTHERS)
@@ -90,11 +94,15 @@ def back_up_machine(home: Path, mesh: str, target: Path, timeout_s: float) -> Ma
 
 def _check_target(target: Path, directory: Path) -> None:
     if os.path.lexists(target):
-        raise UsageError(f"there is something at {target} already: name a new file for the backup")
+        raise UsageError(f"{target} already exists: choose a new file name for the backup")
     if not os.path.isdir(target.parent):
-        raise UsageError(f"there is no directory {target.parent}: make it, or name another file for the backup")
+        raise UsageError(
+            f"the directory {target.parent} does not exist: create it, or choose another path for the backup"
+        )
     if target.resolve().is_relative_to(directory.resolve()):
-        raise UsageError(f"{target} would be lost together with {directory}: name a file outside of it")
+        raise UsageError(
+            f"{target} is inside {directory}, and would be lost with it: choose a path outside that directory"
+        )
 
 
 @contextmanager
@@ -102,7 +110,7 @@ def _backup_lock(directory: Path) -> Iterator[None]:
     """Exclude other backups, whose copies would wait for ours, and remove what killed ones have left."""
     lock = FileLock(directory / "backup.lock")
     if not lock.try_acquire():
-        raise UsageError("another backup of this machine is being made: try again when it has ended")
+        raise UsageError("another backup of this machine is in progress: try again when it has finished")
     try:
         for left in directory.glob(f"nodes/*/{COPY_PREFIX}*"):
             left.unlink(missing_ok=True)
@@ -136,7 +144,7 @@ def _write_with_retries(
     try:
         return _write(keystore, directory, new, key, timeout_s)
     except (_Disturbed, NoFileService) as error:
-        raise JournalError(f"no backup was made: {error}") from None
+        raise JournalError(f"the backup failed: {error}") from None
 
 
 def _write(keystore: Keystore, directory: Path, new: Path, key: StorageKey | None, timeout_s: float) -> int:
@@ -216,12 +224,14 @@ def _copy_journals(
     for client in clients.values():
         client.ask(FinishCopies(), None)
     if not all([client.ask(ReleaseCopies(), bool) for client in clients.values()]):  # noqa: C419  # all must be asked
-        raise _Disturbed("a node was too slow to finish its copy together with the others: try again")
+        raise _Disturbed("a node was too slow to take its snapshot at the same time as the others: try again")
     for path, stamp in unchanged.items():
         if not _is_same(path, copies[path]) or _stamp(path) != stamp:
-            raise _Disturbed(silent.get(path.parent, f"{path} changes, because a node starts or stops: try again"))
+            raise _Disturbed(
+                silent.get(path.parent, f"{path} is changing, because a node is starting or stopping: try again")
+            )
     if journals != sorted(directory.glob(JOURNALS)):
-        raise _Disturbed("nodes keep making new files: try again")
+        raise _Disturbed("nodes keep creating new files: try again")
     return copies
 
 
@@ -237,7 +247,10 @@ def _connect(
             client = FileClient(folder, node.pid, timeout_s, greeting_s=GREETING_S)
             clients[folder] = stack.enter_context(closing(client))
         except NoFileService as error:
-            silent[folder] = f"the node {node.node_id!r} keeps writing, and cannot be asked: {error}. Stop it first"
+            silent[folder] = (
+                f"the node {node.node_id!r} is writing to its files, and cannot be asked for a snapshot: {error}. "
+                "Stop it first"
+            )
     return clients, silent
 
 
@@ -272,12 +285,14 @@ def _settle(copy: Path, path: Path) -> None:
         damage = "" if fault == b"ok" else fault.decode(errors="replace")
     except (sqlite3.Error, UnicodeDecodeError) as error:
         if not is_of_contents(error):
-            raise JournalError(f"no backup was made ({error}): check that there is room for {copy}") from error
+            raise JournalError(
+                f"the backup failed ({error}): check that there is enough free space for {copy}"
+            ) from error
         damage = str(error)
     if damage or not copy.stat().st_size:
         raise JournalError(
-            f"no backup was made, because {path} is damaged ({damage or 'it is empty'}): start or restart its node, "
-            "which sets the file aside, and try again"
+            f"the backup failed, because {path} is corrupt ({damage or 'it is empty'}): start or restart its node, "
+            "which moves the file aside, and try again"
         )
 
 
@@ -291,6 +306,6 @@ def _verify(new: Path, target: Path, key: StorageKey | None) -> None:
 
 def _publish(new: Path, target: Path) -> None:
     if os.path.lexists(target):
-        raise UsageError(f"another program has made {target} meanwhile: name a new file for the backup")
+        raise UsageError(f"another program created {target} in the meantime: choose a new file name for the backup")
     new.rename(target)
     sync_directory(target.parent)

@@ -153,7 +153,7 @@ class FileService:
                 self._listener.bind(address)
             self._listener.listen(MAX_CALLERS)
         except OSError as error:
-            logger.warning("backups and 'zmesh dead-letters' cannot ask this node: %s", error)
+            logger.warning("backups and 'zmesh dead-letters' cannot reach this node: %s", error)
             return
         self._listener.setblocking(False)
         direct_descriptors.add(self._listener.fileno())
@@ -191,13 +191,13 @@ class FileService:
             return
         peer = PeerProcess.of(connection)
         if peer.uid != os.geteuid():
-            reason = f"process {peer.pid} of user {peer.uid} has asked for the files of this node, which are not its"
+            reason = f"process {peer.pid} of another user ({peer.uid}) asked for this node's files, and was refused"
             self._incidents.report(IncidentKind.REFUSED_UNIX_CONNECTION, source=f"user {peer.uid}", reason=reason)
         if peer.uid != os.geteuid() or len(self._callers) >= MAX_CALLERS:
             connection.close()
             return
         self._callers[connection] = None
-        self._tasks.spawn(self._serve(connection), "service for the files")
+        self._tasks.spawn(self._serve(connection), "file service")
 
     async def _serve(self, connection: socket.socket) -> None:
         copies: list[_OpenCopy] = []
@@ -225,7 +225,7 @@ class FileService:
             value = await self._do(msgspec.msgpack.decode(data, type=FileRequest), copies)
         except (msgspec.MsgspecError, UnicodeDecodeError):
             error = UsageError.__name__
-            value = "the running node does not know this request: restart it, to update it"
+            value = "the running node does not support this request: restart it so that it runs the current version"
         except NetworkError as failure:
             error = type(failure).__name__
             value = str(failure)
@@ -283,7 +283,7 @@ class _OpenCopy:
             try:
                 self.path.touch(0o600, exist_ok=False)
             except OSError as error:
-                raise JournalError(f"the node cannot write {self.path} ({error.strerror}): make room there") from None
+                raise JournalError(f"the node cannot write {self.path} ({error.strerror}): free some space") from None
         self._target = connect(self.path, like=journal.path)
         self._target.execute("PRAGMA journal_mode = OFF")
         self._target.execute("PRAGMA synchronous = OFF")  # the thread that commits must not wait for this disk
@@ -323,11 +323,11 @@ class FileClient:
                 self._connection.connect(address)
             if PeerProcess.of(self._connection).uid == os.geteuid() and self._file.read(len(GREETING)) == GREETING:
                 return
-            reason = "it serves only its own user, and only a few commands at a time"
+            reason = "it only serves its own user, and only a few commands at a time"
         except (TimeoutError, BlockingIOError):
-            reason = f"it has not answered within {greeting_s:g} s, because it is suspended or a handler blocks it"
+            reason = f"it did not respond within {greeting_s:g} s, because it is suspended or blocked by a handler"
         except OSError:
-            reason = "it is of an earlier version of zmesh, or runs in another container or network namespace"
+            reason = "it runs an older version of zmesh, or runs in another container or network namespace"
         self.close()
         raise NoFileService(reason)
 
@@ -339,7 +339,9 @@ class FileClient:
             data = self._file.read(_LENGTH.unpack(self._file.read(_LENGTH.size))[0])
             answer = msgspec.msgpack.decode(data, type=FileAnswer)
         except TimeoutError:
-            raise RequestTimeout(f"the node has not answered within {self._timeout_s:g} s, and may still act") from None
+            raise RequestTimeout(
+                f"the node did not respond within {self._timeout_s:g} s, but may still carry out the command"
+            ) from None
         except (OSError, struct.error, msgspec.MsgspecError):
             raise NoFileService("the node has stopped: the command may or may not have taken effect") from None
         if answer.error:

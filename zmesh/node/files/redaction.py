@@ -128,7 +128,7 @@ class StoppedFiles:
 
 
 def _inode(path: Path) -> int:
-    with explained("look at", path), suppress(FileNotFoundError):
+    with explained("access", path), suppress(FileNotFoundError):
         return path.stat().st_ino
     return 0
 
@@ -216,7 +216,7 @@ class StoppedNodeCleaner:
                 try:
                     reasons = {} if policy is None else await self._scan(policy)
                 except KeystoreError as error:
-                    reasons = {str(self._directory): f"the files of stopped nodes cannot be checked: {error}"}
+                    reasons = {str(self._directory): f"cannot check the files of stopped nodes: {error}"}
                 if not self._rights_changed.is_set():
                     self._report(reasons)
                 with suppress(TimeoutError):
@@ -234,8 +234,8 @@ class StoppedNodeCleaner:
                 left = await self._clean(node, may_read) if may_read is not None else None
             except (JournalError, KeystoreError) as error:
                 reasons[node.name] = (
-                    f"the files of the stopped node {node.name} may have shared values that its machine may not "
-                    f"read, and cannot be cleaned: {error}"
+                    f"the files of the stopped node {node.name} may contain shared values that its machine is not "
+                    f"allowed to read, and cannot be cleaned: {error}"
                 )
             else:
                 if left is not None and (left.keys or left.has_strong):
@@ -316,9 +316,9 @@ def _explain(name: str, left: Forbidden) -> str:
     if left.keys:
         kept.append(f"shared keys that no other node is known to have ({left.keys:,})")
     if left.has_strong:
-        kept.append("a copy of the strong store, of which it may still be a member")
+        kept.append("a replica of the Raft store, of which it may still be a member")
     return (
-        f"the files of the stopped node {name} have what the policy does not let its machine read: "
+        f"the files of the stopped node {name} contain data that the policy does not allow its machine to read: "
         f"{', and '.join(kept)}. Run 'zmesh-node --name {name}' on that machine for a minute, with its --home and "
-        "--mesh, while a node runs that may read and write everything"
+        "--mesh, while a node that may read and write everything is running"
     )

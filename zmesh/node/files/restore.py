@@ -71,7 +71,9 @@ def restore_machine(source: Path, home: Path, mesh: str | None, key_path: Path |
             reader = BackupReader(file, source)
             directory = home / (mesh or reader.header.mesh)
             if not (mesh or (NAME_PATTERN.fullmatch(reader.header.mesh) and "/" not in reader.header.mesh)):
-                raise UsageError(f"the backup calls its mesh {reader.header.mesh!r:.100}: give it a name with --mesh")
+                raise UsageError(
+                    f"the backup has the invalid mesh name {reader.header.mesh!r:.100}: choose a name with --mesh"
+                )
             _check_free(directory, reader.header)
             key = _key_for(reader.header, source, key_path)
             make_directory(home)
@@ -79,10 +81,12 @@ def restore_machine(source: Path, home: Path, mesh: str | None, key_path: Path |
             return _restore(reader, source, directory, key)
     except OSError as error:
         is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-        remedy = f"make room in {home}" if is_full else f"check {error.filename or source}"
+        remedy = f"free some space in {home}" if is_full else f"check {error.filename or source}"
         raise JournalError(f"nothing was restored ({error.strerror or error}): {remedy}") from error
     except sqlite3.Error as error:
-        raise JournalError(f"nothing was restored ({error}): check that there is room in {home}") from error
+        raise JournalError(
+            f"nothing was restored ({error}): check that there is enough free space in {home}"
+        ) from error
     finally:
         if is_home_new:
             with suppress(OSError):  # it is not empty, since all went well
@@ -96,33 +100,39 @@ def _check_free(directory: Path, header: BackupHeader) -> None:
         if path.parent != directory and keystore.mesh_id() != header.mesh_id:
             continue
         if running := ", ".join(node.node_id for node in keystore.running()):
-            raise UsageError(f"{running} runs in {path.parent}: stop it and move that directory away, or give --home")
-        raise UsageError(f"{path.parent} holds a mesh, and a restore replaces nothing: move it away, or give --home")
+            raise UsageError(
+                f"{running} is running in {path.parent}: stop it and move that directory away, or pass --home"
+            )
+        raise UsageError(
+            f"{path.parent} already contains a mesh, and a restore never overwrites: move it away, or pass --home"
+        )
     if os.path.lexists(directory) and (directory.is_symlink() or not directory.is_dir() or any(directory.iterdir())):
-        raise UsageError(f"{directory} is not empty, and a restore replaces nothing: move it away, or give --home")
+        raise UsageError(f"{directory} is not empty, and a restore never overwrites: move it away, or pass --home")
 
 
 def _key_for(header: BackupHeader, source: Path, key_path: Path | None) -> StorageKey | None:
     if not header.key_id:
         if key_path is not None:
-            raise UsageError(f"the backup {source} is not encrypted: leave --key out, and run 'zmesh encrypt' later")
+            raise UsageError(f"the backup {source} is not encrypted: omit --key, and run 'zmesh encrypt' afterwards")
         return None
     check_driver()
     paths = [path for path in (key_path, _key_of_variable()) if path is not None]
     if not paths:
         raise UsageError(
-            f"the backup {source} is encrypted, and its key is not in it: name a copy of the machine's {KEY} with "
+            f"the backup {source} is encrypted, and does not contain its key: pass a copy of the machine's {KEY} with "
             f"--key FILE, or with {KEY_VARIABLE}"
         )
     key = None
     for path in paths:  # nodes read the variable, so it must be right too
         key = read_key_file(path)
         if key is None:
-            raise UsageError(f"the backup {source} is encrypted, and there is no key {path}: correct the path")
+            raise UsageError(
+                f"the backup {source} is encrypted, but the key file {path} does not exist: correct the path"
+            )
         if key.key_id != header.key_id:
             raise UsageError(
-                f"the backup {source} is encrypted with another key than that of {path} (it is {key.key_id}, and the "
-                f"backup needs {header.key_id!r:.40}): name the right one"
+                f"the backup {source} is not encrypted with the key in {path} (its id is {key.key_id}, but the backup "
+                f"needs {header.key_id!r:.40}): pass the correct key"
             )
     return key
 
@@ -145,13 +155,13 @@ def _restore(reader: BackupReader, source: Path, directory: Path, key: StorageKe
         if key is not None and _key_of_variable() is None:
             write_private(new / KEY, f"{key.secret.hex()}\n".encode())
         if not (new / "mesh.msgpack").is_file() or find_key(new / AUDIT) != key:
-            raise reader.damaged("its files do not fit its header")
+            raise reader.damaged("its files do not match its header")
         restored = _repair(new, directory, reader.header, source)
         for folder, _, _ in os.walk(new):
             sync_directory(Path(folder))
         write_private(directory.parent / JOINED_LAST, directory.name.encode())  # it counts once the mesh is there
         if not rename_unless_exists(new, directory):
-            raise UsageError(f"a node has made {directory} meanwhile: stop it, and move that directory away")
+            raise UsageError(f"a node created {directory} in the meantime: stop it, and move that directory away")
         return restored
     finally:
         shutil.rmtree(new, ignore_errors=True)  # it was renamed, unless something above failed

@@ -130,7 +130,7 @@ class CatalogDiscovery:
         self._restart_listings()
         if self._describe is not None:
             self._entry_task = self._tasks.supervise(
-                f"entry in {self._name}", partial(self._keep_registered, self._describe)
+                f"registration in {self._name}", partial(self._keep_registered, self._describe)
             )
 
     async def stop(self) -> None:
@@ -146,7 +146,7 @@ class CatalogDiscovery:
                     self._entry_task.cancel()
                     await self._catalog.withdraw(wait_s)
         except (NetworkError, TimeoutError) as error:
-            logger.info("%s did not remove this node's entry, which expires by itself: %s", self._name, error)
+            logger.info("%s did not remove this node's entry, which will expire on its own: %s", self._name, error)
         finally:
             await self._tasks.close()
             await self._catalog.close()
@@ -188,14 +188,16 @@ class CatalogDiscovery:
             self._registered = own
             self._unlisted = 0 if self._is_listed or "listing" in self._errors else self._unlisted + 1
             if self._unlisted >= MAX_UNLISTED:
-                raise Refused(f"it accepts this node's entry, and does not list it: {self._catalog.advice_if_hidden}")
+                raise Refused(
+                    f"it accepts this node's registration, but does not list it: {self._catalog.advice_if_hidden}"
+                )
 
     # -- other nodes ---------------------------------------------------------------------------------------------------
 
     def _restart_listings(self) -> None:
         if self._listings_task is not None:
             self._listings_task.cancel()
-        self._listings_task = self._tasks.supervise(f"listings of {self._name}", self._listings_loop)
+        self._listings_task = self._tasks.supervise(f"watch of {self._name}", self._listings_loop)
 
     async def _listings_loop(self) -> None:
         failures = 0
@@ -233,7 +235,7 @@ class CatalogDiscovery:
         self._works.discard(what)
         if not self._is_reported:
             self._is_reported = True
-            self._failed(f"cannot get the nodes from {self._name}, trying again: {error}")
+            self._failed(f"cannot fetch the list of nodes from {self._name}, retrying: {error}")
 
 
 # -- etcd --------------------------------------------------------------------------------------------------------------
@@ -245,7 +247,9 @@ WATCH_RETRY_S: Final = 0.2
 class EtcdCatalog:
     """See ``ServiceCatalog``. Each node has a key with an ``Announcement`` in JSON, attached to a lease of its own."""
 
-    advice_if_hidden = "check that all its addresses belong to one etcd, and that nothing deletes keys below zmesh/"
+    advice_if_hidden = (
+        "check that all its addresses belong to the same etcd cluster, and that nothing deletes keys under zmesh/"
+    )
 
     def __init__(self, address: EtcdAddress, least_wait_s: float = 0.0) -> None:
         self._client = EtcdClient(address, asyncio.get_running_loop().time, least_wait_s=least_wait_s)
@@ -317,5 +321,5 @@ def _announced(item: EtcdKeyValue) -> Announcement | None:
     try:
         return msgspec.json.decode(item.value, type=Announcement)
     except (msgspec.DecodeError, RecursionError) as error:
-        logger.info("the key %r in etcd describes no node: %s", item.key, error)
+        logger.info("the etcd key %r is not a valid node entry: %s", item.key, error)
         return None

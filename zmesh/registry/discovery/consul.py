@@ -51,7 +51,7 @@ class _Instance(msgspec.Struct):
 class ConsulCatalog:
     """Implements ``ServiceCatalog`` with the HTTP API of a Consul agent."""
 
-    advice_if_hidden = f"{PERMISSION}, and see that the agent's own checks pass"
+    advice_if_hidden = f"{PERMISSION}, and make sure that the Consul agent's own health checks pass"
 
     def __init__(self, address: ConsulAddress, least_wait_s: float = 0.0) -> None:
         """Without a token in the address, the one in ``CONSUL_HTTP_TOKEN`` is used, as by Consul's own tools."""
@@ -136,9 +136,9 @@ class ConsulCatalog:
         except aiohttp.ClientConnectorCertificateError as error:
             raise untrusted_certificate(self._url, error) from None
         except TimeoutError:
-            raise PeerError(f"{self._url} does not answer") from None
+            raise PeerError(f"{self._url} is not responding") from None
         except (aiohttp.ClientError, OSError) as error:
-            raise PeerError(f"{self._url} cannot be reached ({error}): does a Consul agent run there?") from None
+            raise PeerError(f"cannot reach {self._url} ({error}): check that a Consul agent is running there") from None
         if response.status != OK:
             raise failure_of(self._url, response.status, data)
         return response.headers, data
@@ -149,7 +149,7 @@ async def _read(url: str, response: aiohttp.ClientResponse) -> bytes:
     async for part in response.content.iter_any():
         data += part
         if len(data) > MAX_ANSWER_BYTES:
-            raise PeerError(f"{url} answers with more than {MAX_ANSWER_BYTES} bytes: is it a Consul?")
+            raise PeerError(f"{url} responded with more than {MAX_ANSWER_BYTES} bytes: check that it is a Consul agent")
     return bytes(data)
 
 
@@ -188,7 +188,7 @@ def entries_in(url: str, data: bytes) -> Listing:
     try:
         instances = msgspec.json.decode(data, type=list[_Instance])
     except (msgspec.DecodeError, RecursionError) as error:
-        raise PeerError(f"{url} is not a Consul: {data[:MAX_SHOWN]!r} ({error})") from None
+        raise PeerError(f"{url} is not a Consul agent: {data[:MAX_SHOWN]!r} ({error})") from None
     found: dict[str, Announcement] = {}
     for service in (instance.service for instance in instances):
         meta = dict(service.meta or {})
@@ -198,6 +198,6 @@ def entries_in(url: str, data: bytes) -> Listing:
             )
         except msgspec.ValidationError as error:
             logger.info(
-                "the instance %r of the service %s in Consul describes no node: %s", service.name, SERVICE, error
+                "the instance %r of the Consul service %s is not a valid node entry: %s", service.name, SERVICE, error
             )
     return found

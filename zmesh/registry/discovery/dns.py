@@ -126,7 +126,7 @@ class DnsDiscovery:
         is_first = not self._error
         self._error = reason
         if is_first:
-            self._failed(f"{self._name}: {reason}; it is looked up again from time to time")
+            self._failed(f"{self._name}: {reason}; the lookup is retried periodically")
 
     # -- queries -------------------------------------------------------------------------------------------------------
 
@@ -153,13 +153,13 @@ class DnsDiscovery:
             try:
                 return dns.asyncresolver.Resolver()
             except dns.resolver.NoResolverConfiguration as error:
-                raise PeerError(f"this machine names no DNS server ({error})") from None
+                raise PeerError(f"this machine has no DNS server configured ({error})") from None
         resolver = dns.asyncresolver.Resolver(configure=False)
         host, resolver.port = self._address.server
         try:
             found = await look_up(host, resolver.port, type=socket.SOCK_DGRAM)
         except OSError as error:
-            raise PeerError(f"the DNS server {host} has no address ({error.strerror})") from None
+            raise PeerError(f"cannot resolve the DNS server {host} ({error.strerror})") from None
         resolver.nameservers = [str(found[0][4][0])]
         return resolver
 
@@ -211,7 +211,7 @@ async def ask_servers(
         single = copy.copy(resolver)
         single.nameservers = [server]
         queries.append(asyncio.create_task(_ask_one(single, name, kind, timeout_s, position * HEAD_START_S)))
-    failure = PeerError("this machine names no DNS server")
+    failure = PeerError("this machine has no DNS server configured")
     try:
         for answer in asyncio.as_completed(queries):
             try:
@@ -234,11 +234,11 @@ async def _ask_one(
     try:
         return await resolver.resolve(name, kind, lifetime=timeout_s, search=True)
     except (dns.resolver.NXDOMAIN, dns.resolver.NoAnswer):
-        raise NoSuchName("the DNS has no such name: check its spelling, and that nodes run") from None
+        raise NoSuchName("no such name in DNS: check its spelling, and that nodes are running") from None
     except dns.exception.Timeout:
-        raise PeerError("the DNS servers do not answer") from None
+        raise PeerError("the DNS servers are not responding") from None
     except (dns.exception.DNSException, OSError) as error:
-        raise PeerError(f"the DNS look-up failed ({error})") from None
+        raise PeerError(f"the DNS lookup failed ({error})") from None
 
 
 def _seconds(answer: dns.resolver.Answer) -> float:

@@ -57,7 +57,7 @@ class _FrameCodec(Generic[_M]):
     def decode(self, data: bytes) -> _M:
         """Decode the message in a frame. Raises only ``ProtocolViolation``."""
         if len(data) > self._max_bytes:
-            raise ProtocolViolation("oversize_frame", f"{len(data)} bytes, {self._max_bytes} at most are allowed")
+            raise ProtocolViolation("oversize_frame", f"{len(data)} bytes exceeds the limit of {self._max_bytes}")
         if data[:1] != self._version:
             raise ProtocolViolation("wrong_version", f"the frame starts with {data[:1].hex() or 'nothing'}")
         try:
@@ -91,7 +91,7 @@ def check_agent(agent: AgentRecord) -> None:
     try:
         _agent_decoder.decode(_encode(agent))
     except (msgspec.MsgspecError, OverflowError, TypeError, UnicodeError) as error:
-        raise ConfigurationError(f"agent {agent.agent_id} cannot be described to peers: {error}") from None
+        raise ConfigurationError(f"cannot announce agent {agent.agent_id} to peers: {error}") from None
 
 
 # -- messages between members: docs/spec/06-membership.md, section 2 ---------------------------------------------------

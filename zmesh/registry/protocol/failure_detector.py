@@ -234,7 +234,7 @@ class FailureDetector:
         for node_id, neighbour in before.items():
             member = state.view.members.get(node_id)
             if node_id not in self._neighbours and member is not None:
-                self._clear(neighbour, member, "others watch it now")
+                self._clear(neighbour, member, "other nodes monitor it now")
         self.plan()
 
     def plan(self) -> None:
@@ -309,7 +309,7 @@ class FailureDetector:
         neighbour.ask_at = FOREVER
         neighbour.probe = None
         neighbour.is_suspect = False
-        self._clear(neighbour, neighbour.alive, "heard of again")
+        self._clear(neighbour, neighbour.alive, "it is responding again")
         if neighbour.is_accused and not neighbour.is_lossy:
             neighbour.is_accused = False
             self._proposals.withdraw(neighbour.alive.node_id)
@@ -549,11 +549,11 @@ class FailureDetector:
         if not neighbour.is_reported:
             neighbour.is_reported = True
             if neighbour.probe is ProbeOutcome.REFUSED:
-                reason = "its process has ended"
+                reason = "its process has exited"
             elif neighbour.heard_at + neighbour.timings.suspect_after_s > self.state.now:
-                reason = "other nodes hear nothing from it"
+                reason = "other nodes receive no heartbeats from it"
             else:
-                reason = f"nothing heard for {self.state.now - neighbour.heard_at:.1f} s"
+                reason = f"no heartbeat for {self.state.now - neighbour.heard_at:.1f} s"
             self.state.effects.append(NotifyMember(MemberEventKind.SUSPECTED, neighbour.alive, reason))
 
     def _accuse(self, neighbour: Neighbour, reason: AccusationReason) -> None:
@@ -568,7 +568,7 @@ class FailureDetector:
         if neighbour.is_accused and not neighbour.is_lossy:
             self.local_health = min(self.local_health + 1, MAX_LOCAL_HEALTH)
         neighbour.is_accused = neighbour.is_lossy = neighbour.is_suspect = neighbour.is_disconnected = False
-        self._clear(neighbour, neighbour.alive, "it states that it lives")
+        self._clear(neighbour, neighbour.alive, "it reports that it is alive")
         neighbour.heard_at = self.state.now
         if neighbour.is_connected:  # the statement may be older than its silence
             neighbour.monitored_until = max(neighbour.monitored_until, self.state.now + self.timings.interval_s)

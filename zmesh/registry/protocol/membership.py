@@ -300,7 +300,7 @@ class Membership:
         own = self.state.own
         if record is not None:
             self.records.put_own(record)
-        check(contact is None or contact.incarnation >= own.incarnation, "an incarnation never goes back")
+        check(contact is None or contact.incarnation >= own.incarnation, "an incarnation number must not decrease")
         self._self_state.restate(
             version=own.version + 1,
             contact=own.contact if contact is None else contact,
@@ -339,7 +339,7 @@ class Membership:
 
     def start_in(self, view: View) -> None:
         """For simulations: begin as a member of this view, which must contain this node's own statement."""
-        check(view.members[self.own.node_id] == self.own, "the view is of others")
+        check(view.members[self.own.node_id] == self.own, "the membership view does not include this node")
         self.state.view = view
         self._detector.follow()
         self._heartbeats.hurry()
@@ -485,10 +485,11 @@ class Membership:
         state = self.state
         name = state.own.node_id
         kind = IncidentKind.SUPERSEDED if message.code == "superseded" else IncidentKind.DUPLICATE_NAME
-        reason = f"{sender} refuses this node: a running node is called {name} already; choose another name"
+        reason = f"{sender} refused this node: a running node is already named {name}; choose another name"
         if kind is IncidentKind.SUPERSEDED:
             reason = (
-                f"{sender} knows a later start of {name}: was the clock set back, or does another node use the name?"
+                f"{sender} has a record of a later start of {name}: the clock may have been set back, or another node "
+                "uses the name"
             )
         state.report(kind, source=sender, reason=reason)
 
@@ -709,5 +710,5 @@ class ViewMerger:
         own = state.own
         if alive.incarnation != own.incarnation:
             state.send_to(alive.contact, JoinRefusal("duplicate_name", own.incarnation))
-            reason = f"another running node calls itself {own.node_id} too: rename one of them"
+            reason = f"another running node is also named {own.node_id}: rename one of them"
             state.report(IncidentKind.DUPLICATE_NAME, source=own.node_id, reason=reason)

@@ -456,12 +456,16 @@ class MembershipState:
                 self.effects.append(NotifyMember(MemberEventKind.LEFT, before, reason))
                 continue
             if isinstance(gone, Left):
-                self.effects.append(NotifyMember(MemberEventKind.LEFT, before, "it said goodbye", has_ended=True))
+                self.effects.append(
+                    NotifyMember(MemberEventKind.LEFT, before, "it shut down gracefully", has_ended=True)
+                )
                 continue
             self.lost[gone.node_id] = before
             self.strangers.pop(gone.node_id, None)
             silent_to = len(gone.accusations)
-            reason = f"{silent_to} nodes hear nothing from it" if silent_to > 1 else "nothing is heard from it"
+            reason = (
+                f"{silent_to} nodes receive no heartbeats from it" if silent_to > 1 else "its heartbeats have stopped"
+            )
             has_ended = any(accusation.reason is AccusationReason.ENDED for accusation in gone.accusations)
             self.effects.append(NotifyMember(MemberEventKind.DIED, before, reason, has_ended=has_ended))
         for alive in put:

@@ -202,7 +202,7 @@ class ViewLeader:
     def _refuse(self, conflict: Alive, incarnation: int) -> None:
         self.state.send_to(conflict.contact, JoinRefusal("duplicate_name", incarnation))
         name = conflict.node_id
-        reason = f"a second node that calls itself {name} was refused: choose another name, or stop that one"
+        reason = f"a second node named {name} was refused: choose another name, or stop the first one"
         self.state.report(IncidentKind.DUPLICATE_NAME, source=name, reason=reason)
 
     def _take_left(self, left: Left) -> None:

@@ -210,7 +210,8 @@ class AuditFiles:
         # the mesh was removed: do not create its directory again, with nothing but a log
         if not self.directory.parent.is_dir():
             raise KeystoreError(
-                f"the directory {self.directory.parent} is gone: restore it from a backup, or start anew"
+                f"the directory {self.directory.parent} no longer exists: restore it from a backup, or set up this "
+                "machine again"
             )
         make_directory(self.directory)
         with self.locked(), explained("write the audit log in", self.directory):
@@ -319,11 +320,13 @@ class AuditFiles:
         box = self.box()
         before = self.ended()
         if len(before) >= MAX_ENDED_LOGS:
-            raise KeystoreError(f"{before[0].parent} has {len(before)} earlier logs: move some away, and try again")
+            raise KeystoreError(
+                f"{before[0].parent} already has {len(before)} archived audit logs: move some elsewhere, and try again"
+            )
         last_number = max((int(each.name) for each in before), default=0)
         ended_directory = self.directory.with_name(ENDED) / str(last_number + 1)
         make_directory(self.directory)
-        with self.locked(), explained("begin a new audit log in", self.directory):
+        with self.locked(), explained("start a new audit log in", self.directory):
             old = self.segments()
             digest = hashlib.sha256()
             for path in old:
@@ -502,12 +505,12 @@ def _shortened(entry: AuditEntry) -> AuditEntry:
 
 
 def _trimmed(last: int) -> AuditEntry:
-    detail = f"entries up to {last} were removed, to keep the log to its size"
+    detail = f"entries up to {last} were removed to keep the log within its size limit"
     return AuditEntry(at_ms=now_ms(), event=AuditEvent.TRIMMED, target=str(last), detail=detail)
 
 
 def _repaired(path: Path, size: int) -> AuditEntry:
-    detail = f"{size} bytes of an entry that was not written to its end were removed from {path.name}"
+    detail = f"removed an incomplete entry ({size} bytes) from {path.name}"
     return AuditEntry(at_ms=now_ms(), event=AuditEvent.REPAIRED, detail=detail)
 
 
@@ -518,7 +521,7 @@ def _read_end(path: Path, found: Sequence[bytes]) -> LogEnd:
         header = decode_header(first)
     except msgspec.MsgspecError:
         raise KeystoreError(
-            f"the audit log {path} is damaged in its first line: find out why, and then begin a new log with "
+            f"the first line of the audit log {path} is corrupt: investigate the cause, then start a new log with "
             "'zmesh audit accept'"
         ) from None
     number = header.first + len(lines) - 1
@@ -534,7 +537,7 @@ def _read_entry(line: bytes, number: int, path: Path) -> AuditEntry:
     try:
         return decode_entry(decode_line(line).entry)
     except (msgspec.MsgspecError, UnicodeDecodeError):
-        detail = f"entry {number} in {path.name} cannot be read: `zmesh audit verify` checks the whole log"
+        detail = f"cannot read entry {number} in {path.name}: run `zmesh audit verify` to check the whole log"
         return AuditEntry(number=number, at_ms=0, event=AuditEvent.INCIDENT, outcome="failed", detail=detail)
 
 
@@ -597,7 +600,7 @@ class AuditLog:
             while receivers and not self._pending and self._end is not None:
                 receivers.pop(0)(self._end)
         if self._pending or self._lost:
-            logger.error("%d entries of the audit log are lost: %s", len(self._pending) + self._lost, self._error)
+            logger.error("audit log entries were lost (%d): %s", len(self._pending) + self._lost, self._error)
 
     def _collect(self, receivers: list[Callable[[LogEnd], None]]) -> bool:
         """Take all items from the queue, and wait if there is nothing to write. Returns whether to stop."""
@@ -622,7 +625,7 @@ class AuditLog:
     def _write(self, *, is_end_wanted: bool) -> None:
         entries = list(self._pending)
         if self._lost:
-            detail = f"{self._lost} entries were lost, as the log could not be written: {self._error}"
+            detail = f"{self._lost} entries were lost because the log could not be written: {self._error}"
             lost = AuditEntry(at_ms=now_ms(), event=AuditEvent.LOST, count=self._lost, detail=detail)
             entries.append(lost)
         try:
@@ -664,7 +667,9 @@ def note_at_once(mesh_directory: Path, entries: Iterable[AuditEntry]) -> None:
     try:
         AuditFiles(mesh_directory).append(list(entries), may_use_reserve=True)
     except KeystoreError as error:
-        logger.error("an act of administration is missing in the audit log: %s", error)  # its text has all details
+        logger.error(
+            "an administrative action could not be written to the audit log: %s", error
+        )  # its text has all details
 
 
 # -- queries -----------------------------------------------------------------------------------------------------------

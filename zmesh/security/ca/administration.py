@@ -49,8 +49,8 @@ from zmesh.security.rulings_file import Rulings, encode_ruling, signed_part
 
 MAX_NAMED: Final = 10  # in one error's text
 FOUNDING_ONLY: Final = (
-    "only the founding key can do that: run it on the machine that founded the mesh, or on one where "
-    "`zmesh authority restore` has put the recovery code"
+    "this needs the root CA key: run the command on the machine that created the mesh, or on one where the key was "
+    "restored with `zmesh authority restore`"
 )
 
 
@@ -87,7 +87,7 @@ class Outcome(Struct, frozen=True):
         if amendment is None:
             return ""
         is_roles = amendment.kind is AmendmentKind.ROLES
-        return "goes by the roles in the certificate that it is shown" if is_roles else "still accepts the invitation"
+        return "uses the roles in the machine's certificate" if is_roles else "still accepts the invitation"
 
 
 class _Member(Struct, frozen=True):
@@ -131,7 +131,8 @@ class Administration:
         name, keys = self._find(who, members, now_ms)
         if name.partition("/")[0] in [own.partition("/")[0] for own in self._own]:
             raise UsageError(
-                f"{name} is this machine: revoke it on another one that holds the authority (`zmesh authority list`)"
+                f"{name} is this machine, and cannot revoke itself: run the command on another CA machine (see `zmesh "
+                "authority list`)"
             )
         known = self._rulings.ruling_on(_key_names(keys))
         if known is not None and known.standing is Standing.REVOKED:
@@ -141,16 +142,16 @@ class Administration:
                 known = reinstated
         names = _key_names(keys)
         if known is not None and known.standing is Standing.REVOKED:
-            raise UsageError(f"{name or who} is revoked already: `zmesh reinstate {name or who}` takes that back")
+            raise UsageError(f"{name or who} is already revoked: `zmesh reinstate {name or who}` undoes that")
         if known is not None and known.standing is Standing.AUTHORITY and self._authority.share is not None:
-            raise UsageError(f"{name} holds the authority itself, and {FOUNDING_ONLY}")
+            raise UsageError(f"{name} is a CA machine, so {FOUNDING_ONLY}")
         confirmed = self._confirm(names)
         ruling = self._rule(keys, Standing.REVOKED, name, now_ms)
         outcome = Outcome((ruling, *confirmed), self._orphans(names, members))
         try:
             return self._withdraw_known_to(keys, outcome, now_ms)
         except KeystoreError as error:
-            warning = f"its invitations were not looked at, so check 'zmesh invite --list': {error}"
+            warning = f"its invitations could not be checked, so review 'zmesh invite --list': {error}"
             return replace(outcome, warnings=(warning,))
 
     def reinstate(self, who: str, now_ms: int) -> Outcome:
@@ -162,7 +163,7 @@ class Administration:
             raise UsageError(f"{who!r} is not revoked (revoked: {present})")
         if len(found) > 1:  # a stolen machine, for example, and the one that got its name
             each_one = ", ".join(f"`zmesh reinstate {key_label(each)}` ({show_time(each.at_ms)})" for each in found)
-            raise UsageError(f"{len(found)} machines called {who} were revoked: say which one may return: {each_one}")
+            raise UsageError(f"{len(found)} revoked machines are named {who}: choose which to reinstate: {each_one}")
         return Outcome((self._rule(found[0].subject, Standing.MEMBER, found[0].name, now_ms),))
 
     def _reinstated(self, name: str) -> Ruling | None:
@@ -206,7 +207,7 @@ class Administration:
             return who
         name, _ = self._find(who, self._read(certificates), now_ms)
         if not name:
-            raise UnknownNode(f"no machine with the key {who} is known here: 'zmesh machines' lists them")
+            raise UnknownNode(f"no known machine has the key {who}: see 'zmesh machines'")
         return name
 
     def release_name(self, name: str, successor: bytes, now_ms: int) -> Ruling:
@@ -244,7 +245,7 @@ class Administration:
         if found is None:
             present = ", ".join([each.id for each in listed if each.is_open][-MAX_NAMED:]) or "none"
             shown = label[: 2 * LABEL_DIGITS]  # it may be a part of a secret
-            raise UnknownNode(f"no invitation {shown!r} is known here (open ones: {present})")
+            raise UnknownNode(f"unknown invitation {shown!r} (open invitations: {present})")
         return self._withdraw([found], Outcome(()), now_ms)
 
     def _withdraw(self, invitations: Sequence[InvitationStatus], outcome: Outcome, now_ms: int) -> Outcome:
@@ -268,8 +269,8 @@ class Administration:
         others = [each.name for each in holders(self._rulings) if each.name not in self._own]
         if others and not used:
             warning = (
-                f"it is not known here which invitation it has used. If {' or '.join(others)} has made that one for "
-                "several machines and runs an earlier version, it admits others until it expires"
+                f"this machine does not know which invitation it used. If {' or '.join(others)} issued a multi-use "
+                "invitation and runs an older version of zmesh, that invitation still admits machines until it expires"
             )
             outcome = replace(outcome, warnings=(warning,))
         return self._withdraw(known, outcome, now_ms)
@@ -290,17 +291,17 @@ class Administration:
         check_roles(roles)
         name, keys = self._find(who, self._read(certificates), now_ms)
         if not name or len(keys) == FINGERPRINT_BYTES:
-            raise UnknownNode(f"no machine with the key {who} is known here: 'zmesh machines' lists them")
+            raise UnknownNode(f"no known machine has the key {who}: see 'zmesh machines'")
         known = self._rulings.ruling_on(_key_names(keys))
         if known is not None and known.standing is Standing.REVOKED:
-            raise UsageError(f"{name} is revoked, and has no roles: `zmesh reinstate {name}` lets it in again")
+            raise UsageError(f"{name} is revoked, so it has no roles: run `zmesh reinstate {name}` first")
         if known is not None and known.standing is Standing.AUTHORITY and self._authority.share is not None:
-            raise UsageError(f"{name} holds the authority itself, and {FOUNDING_ONLY}")
+            raise UsageError(f"{name} is a CA machine, so {FOUNDING_ONLY}")
         records = self._records(now_ms)
         used = {label for entry in records.machines if entry.holder == keys for label in entry.invitations}
         warnings = [
-            f"{name} knows the invitation {each.id}, with which it can join again under new keys, and get "
-            f"{' and '.join(each.roles) or 'no role'}: 'zmesh invite --withdraw {each.id}' prevents that"
+            f"{name} still has the invitation {each.id}, so it can rejoin with new keys and get "
+            f"{' and '.join(each.roles) or 'no role'}: prevent that with 'zmesh invite --withdraw {each.id}'"
             for each in self._invitations(records, now_ms)
             if each.is_open and each.id in used and set(each.roles) != set(roles)
         ]
@@ -324,11 +325,13 @@ class Administration:
         members = self._read(certificates)
         member = members.get(name)
         if member is None:
-            raise UnknownNode(f"no node is called {name!r} ({_list_names(members)})")
+            raise UnknownNode(f"there is no node named {name!r} ({_list_names(members)})")
         if "/" in name:
-            raise UsageError(f"{name} is a further node of its machine: give it to {name.partition('/')[0]}")
+            raise UsageError(
+                f"{name} is a node, not a machine: delegate the CA to its machine, {name.partition('/')[0]}"
+            )
         if name in self._own:
-            raise UsageError(f"{name} is this machine, which has the founding key: it needs no share")
+            raise UsageError(f"{name} is this machine, which has the root CA key and needs no delegation")
         verified = member.verified
         if EPHEMERAL_MARK in verified.roles:
             raise UsageError(f"{name} is an ephemeral machine: give the authority to a machine that stays")
@@ -358,11 +361,11 @@ class Administration:
         if self._authority.share is not None:
             raise UsageError(FOUNDING_ONLY)
         if name in self._own:
-            raise UsageError(f"{name} is this machine, which has the founding key: that cannot be taken back")
+            raise UsageError(f"{name} is this machine, which has the root CA key: it cannot be removed as a CA")
         found = next((each for each in holders(self._rulings) if each.name == name), None)
         if found is None:
-            present = ", ".join(each.name for each in holders(self._rulings)) or "nobody but this machine"
-            raise UsageError(f"{name!r} has no share in the authority (who has one: {present})")
+            present = ", ".join(each.name for each in holders(self._rulings)) or "only this machine"
+            raise UsageError(f"{name!r} is not a delegated CA (delegated CAs: {present})")
         members = self._read(certificates)
         names = _key_names(found.subject)
         confirmed = self._confirm(names)
@@ -440,8 +443,8 @@ class Administration:
         problems = [
             PolicyProblem(
                 party.line,
-                f"[{party.name}] names the machine {node!r}, which never joined{nearest(node, known)} (let it join "
-                "first: until then, any machine that joins could take that name)",
+                f"[{party.name}] refers to the machine {node!r}, which has never joined{nearest(node, known)} (admit "
+                "it first: until then, any new machine could take that name)",
             )
             for party, node in unknown[:MAX_PROBLEMS]
         ]
@@ -492,11 +495,11 @@ class Administration:
 
     def _store(self, signed: bytes) -> None:
         if not self._rulings.merge([signed], _refused):
-            raise UsageError("this machine's share in the authority was taken back, so other nodes would refuse this")
+            raise UsageError("this machine is no longer a delegated CA, so other nodes would reject this change")
         try:
             self._rulings.store()
         except KeystoreError as error:
-            raise KeystoreError(f"this was not done, because it cannot be stored: {error}") from None
+            raise KeystoreError(f"the change was not made, because it cannot be stored: {error}") from None
 
     # -- finding a machine ---------------------------------------------------------------------------------------------
 
@@ -520,14 +523,14 @@ class Administration:
         if "/" in who:
             machine = who.partition("/")[0]
             raise UsageError(
-                f"{who} is a further node of the machine {machine}, which can start more: revoke {machine}"
+                f"{who} is only one node of the machine {machine}, which can start others: revoke {machine} instead"
             )
         present = members.get(who)
         issued = certified.get(who)
         if present is not None and issued is not None and issued.holder != present.machine.holder:
             raise UsageError(
-                f"two machines have been called {who}: say which by its fingerprint. The one heard "
-                f"of last has {present.verified.fingerprint}"
+                f"two machines have had the name {who}: specify one by its fingerprint. The one seen most recently "
+                f"has {present.verified.fingerprint}"
             )
         if present is not None:
             return who, present.machine.holder
@@ -537,7 +540,7 @@ class Administration:
         if named := [each for each in listed if each.name == who]:
             return who, max(named, key=lambda each: each.issued_ms).holder
         names = {*certified, *members, *(each.name for each in listed)}
-        raise UnknownNode(f"no node is called {who!r} ({_list_names(names)})")
+        raise UnknownNode(f"there is no node named {who!r} ({_list_names(names)})")
 
     def _find_key(self, digest: bytes, members: Mapping[str, _Member], now_ms: int) -> tuple[str, bytes]:
         for name, member in members.items():
@@ -585,4 +588,4 @@ def _is_same(one: KeyNames, other: KeyNames) -> bool:
 def _list_names(names: Iterable[str]) -> str:
     present = sorted(name for name in names if "/" not in name)
     more = f" and {len(present) - MAX_NAMED} more" if len(present) > MAX_NAMED else ""
-    return f"there are: {', '.join(present[:MAX_NAMED]) or 'none'}{more}"
+    return f"known: {', '.join(present[:MAX_NAMED]) or 'none'}{more}"

@@ -103,7 +103,7 @@ SECRET_BYTES = 32
 CHECKSUM_BYTES = 4  # finds strings that were mistyped or cut; it does not protect against attackers
 MAX_ANSWER_BYTES = 8192
 _PROOF_CONTEXT = "zmesh enrol 1"
-_ANOTHER = "ask for a new one with `zmesh invite` on the machine that founded the mesh"
+_ANOTHER = "get a new one with `zmesh invite` on the machine that created the mesh"
 
 
 @exported_from("zmesh.security")
@@ -200,16 +200,16 @@ def parse_join_string(text: str) -> Invitation:
     """
     _, prefix, rest = text.partition(PREFIX)
     if not prefix:
-        raise InvitationError(f"a join string starts with {PREFIX!r}; this one does not: copy the whole line again")
+        raise InvitationError(f"invalid join string: it must start with {PREFIX!r}. Copy the whole line again")
     text = prefix + re.sub("[^A-Za-z0-9_-]", "", re.sub("[\u2013\u2014]", "--", rest))  # word processors join hyphens
     if len(text) > MAX_JOIN_STRING:
-        raise InvitationError(f"the join string has more than {MAX_JOIN_STRING} characters: copy only the one line")
+        raise InvitationError(f"the join string is longer than {MAX_JOIN_STRING} characters: copy only that one line")
     try:
         body = _decode_join_body(text.removeprefix(PREFIX))
         return _invitation(body)
     except (ValueError, msgspec.DecodeError):
         # ``from None``: the cause's text or locals could quote the secret.
-        raise InvitationError("the join string is damaged or incomplete: copy the whole line again") from None
+        raise InvitationError("the join string is corrupt or incomplete: copy the whole line again") from None
 
 
 @exported_from("zmesh.security")
@@ -234,7 +234,7 @@ def seal_answer(certificate: bytes, gate_secret: bytes, curve_public: bytes) -> 
     try:
         return EnrolAnswer(SealedBox(PublicKey(z85_decode(curve_public))).encrypt(body))
     except CryptoError:
-        raise InvitationError("the enrolment request has no proper CURVE key") from None
+        raise InvitationError("the join request has no valid CURVE key") from None
 
 
 @exported_from("zmesh.security")
@@ -248,18 +248,18 @@ def open_answer(invitation: Invitation, keys: NodeKeys, answer: EnrolAnswer, now
         gate_secret = z85_encode(body.gate_secret)
         gate_public = curve_public_of(gate_secret)
     except ValueError:
-        raise InvitationError(f"the answer to the invitation cannot be read: {_ANOTHER}") from None
+        raise InvitationError(f"cannot read the CA's reply to the join request: {_ANOTHER}") from None
     if gate_public != invitation.gate_public:
-        raise InvitationError(f"the answer came from another mesh than the join string names: {_ANOTHER}")
+        raise InvitationError(f"the reply came from a different mesh than the one in the join string: {_ANOTHER}")
     try:
         leaf, verified, _ = prove(body.certificate, invitation.mesh_id, invitation.authority_public)
         if now_ms is not None:
             check_period(leaf, now_ms)
         check_key(verified, keys.curve_public)
     except CertificateRefused as refusal:
-        raise InvitationError(f"the certificate in the answer to the invitation is not valid: {refusal}") from None
+        raise InvitationError(f"the CA replied with an invalid certificate: {refusal}") from None
     if verified.signing_public != keys.signing_public:
-        raise InvitationError(f"the certificate in the answer is for another signing key: {_ANOTHER}")
+        raise InvitationError(f"the CA replied with a certificate for a different signing key: {_ANOTHER}")
     return Enrolment(
         name=verified.name,
         mesh=invitation.mesh,
@@ -272,12 +272,12 @@ def open_answer(invitation: Invitation, keys: NodeKeys, answer: EnrolAnswer, now
 
 def _unseal(answer: EnrolAnswer, keys: NodeKeys) -> _AnswerBody:
     if len(answer.sealed) > MAX_ANSWER_BYTES:
-        raise InvitationError(f"the answer to the invitation has more than {MAX_ANSWER_BYTES} bytes: {_ANOTHER}")
+        raise InvitationError(f"the CA's reply is larger than {MAX_ANSWER_BYTES} bytes: {_ANOTHER}")
     try:
         opened = SealedBox(PrivateKey(z85_decode(keys.curve_secret))).decrypt(answer.sealed)
         return msgspec.msgpack.decode(opened, type=_AnswerBody)
     except (CryptoError, msgspec.DecodeError, UnicodeDecodeError):
-        raise InvitationError(f"the answer to the invitation cannot be read: {_ANOTHER}") from None
+        raise InvitationError(f"cannot read the CA's reply to the join request: {_ANOTHER}") from None
 
 
 def _decode_join_body(encoded: str) -> _JoinBody:
@@ -448,7 +448,7 @@ class AuthorityStore:
         try:
             self.inventory.add(changes, now_ms)
         except KeystoreError as error:  # ``revoke`` then withdraws every invitation with unknown users
-            logger.error("a certificate or an invitation is missing in the inventory: %s", error)
+            logger.error("could not record a certificate or an invitation in the machine inventory: %s", error)
 
     def forget(self, machines: Collection[MachineEntry], now_ms: int) -> None:
         """Free the names of forgotten machines. Raises ``KeystoreError``."""
@@ -491,7 +491,7 @@ class _Issued(Struct, frozen=True):
                 ephemeral = ", ephemeral" if EPHEMERAL_MARK in invitation.roles else ""
                 detail = f"for {machines}{roles}{ephemeral}, until {until}"
                 freed = ", ".join(sorted(self.names - records.certified().keys()))
-                detail += f"; other keys may have the name {freed}" if freed else ""
+                detail += f"; a new machine may take the name {freed}" if freed else ""
                 yield _act(AuditEvent.INVITATION_MADE, now_ms, acting_user(), label, detail=detail)
             elif invitation.used_by != self.used_by[invitation_id]:
                 admitted_by[invitation.used_by] = label
@@ -523,7 +523,7 @@ MAX_EPHEMERAL_MACHINES = 1_000_000
 MAX_NAMES_TRIED = 1000
 GROUP_ID_BYTES = 16
 MAX_NAME_LENGTH = 63
-_AGAIN = "make a new one with `zmesh invite`"
+_AGAIN = "create a new one with `zmesh invite`"
 
 
 class NameTaken(KeystoreError):
@@ -586,7 +586,7 @@ class Authority(HoldsSecrets):
         """The authority that certifies gateways for browsers. Raises ``KeystoreError`` without the founding key."""
         if self.share is not None:
             raise KeystoreError(
-                f"certificates for browsers come from the machine that founded the mesh {self._mesh.name!r}: run "
+                f"only the machine that created the mesh {self._mesh.name!r} can issue browser certificates: run "
                 "'zmesh certificate' there"
             )
         return WebAuthority(self._signing_seed, self._mesh.name, self.mesh_id)
@@ -659,7 +659,9 @@ class Authority(HoldsSecrets):
         """
         kept = [role for role in roles if role != AUTHORITY_ROLE]
         if len(kept) == MAX_ROLES:
-            raise UsageError(f"{name} has {MAX_ROLES} roles, and {AUTHORITY_ROLE!r} would be one too many")
+            raise UsageError(
+                f"{name} already has the maximum of {MAX_ROLES} roles, so {AUTHORITY_ROLE!r} cannot be added"
+            )
         with self._store.transaction(now_ms) as records:
             if not records.may_have(name, holder_of(curve_public, signing_public)):
                 raise NameTaken(f"the name {name!r} belongs to another machine of the mesh")
@@ -703,14 +705,16 @@ class Authority(HoldsSecrets):
         )
         join_string = make_join_string(invitation)
         if len(join_string) > MAX_JOIN_STRING:
-            raise UsageError("the addresses are too long for one invitation: give fewer")
+            raise UsageError("the addresses do not fit in one invitation: give fewer")
         with self._store.transaction(now_ms) as records:
             if len(records.invitations) >= MAX_INVITATIONS:
-                raise UsageError(f"there are {MAX_INVITATIONS} invitations already: wait until some have expired")
+                raise UsageError(
+                    f"there are already {MAX_INVITATIONS} invitations, which is the limit: wait until some expire"
+                )
             if free_name is not None:
                 if free_name not in records.certificates and self.share is None:  # a share does not know all names
                     known = ", ".join(sorted(records.certified())) or "none"
-                    raise UsageError(f"no machine of the mesh is called {free_name!r}: the names are {known}")
+                    raise UsageError(f"no machine in the mesh is named {free_name!r} (known names: {known})")
                 records.certificates[free_name] = FREED
             issued = records.invitations[invitation.invitation_id] = IssuedInvitation(
                 invitation.secret, invitation.expires_ms, roles=tuple(roles), further=machines - 1
@@ -744,7 +748,7 @@ class Authority(HoldsSecrets):
         with self._store.transaction(now_ms) as records:
             invitation = records.invitations.get(request.invitation_id)
             if invitation is None:
-                raise InvitationError(f"the invitation is unknown here, or expired long ago: {_AGAIN}")
+                raise InvitationError(f"the invitation is unknown to this CA, or expired long ago: {_AGAIN}")
             check_proof(request, invitation)
             label = label_of(request.invitation_id)
             if is_withdrawn(label):
@@ -834,7 +838,7 @@ def numbered(name: str, first: int = 2) -> Iterator[str]:
 
 def _check_name(name: str) -> None:
     if not NAME_PATTERN.fullmatch(name) or "/" in name:
-        raise KeystoreError(f"the mesh authority cannot certify the name {name!r}: use letters, digits, '.', '_', '-'")
+        raise KeystoreError(f"invalid machine name {name!r}: use only letters, digits, '.', '_' and '-'")
 
 
 def _check_validity_and_addresses(valid_ms: int, max_valid_ms: int, addresses: Sequence[str]) -> None:
@@ -849,14 +853,17 @@ def _check_validity_and_addresses(valid_ms: int, max_valid_ms: int, addresses: S
 
 def check_roles(roles: Sequence[str]) -> None:
     if isinstance(roles, str):
-        raise UsageError(f"the roles are a list of names, as in ['guest'], not {roles!r:.80}")
+        raise UsageError(f"roles must be a list of names, such as ['guest'], not {roles!r:.80}")
     if len(roles) > MAX_ROLES or len(set(roles)) < len(roles):
-        raise UsageError(f"a machine has at most {MAX_ROLES} roles, each once")
+        raise UsageError(f"a machine can have at most {MAX_ROLES} roles, without duplicates")
     for role in roles:
         if role == AUTHORITY_ROLE:
-            raise UsageError(f"the role {role!r} is given with 'zmesh authority', to a machine that has joined")
+            raise UsageError(
+                f"the role {role!r} cannot be set by an invitation: grant it with 'zmesh authority' after the machine "
+                "has joined"
+            )
         if not NAME_PATTERN.fullmatch(role) or len(role) > MAX_ROLE_LENGTH:
-            raise UsageError(f"{role!r} cannot be a role: use letters, digits, '.', '_', '-', such as guest")
+            raise UsageError(f"invalid role name {role!r}: use only letters, digits, '.', '_' and '-', as in 'guest'")
 
 
 def with_mark(roles: Sequence[str]) -> tuple[str, ...]:
@@ -868,13 +875,13 @@ def with_mark(roles: Sequence[str]) -> tuple[str, ...]:
 
 def _check_request(request: EnrolRequest) -> bytes:
     if not NAME_PATTERN.fullmatch(request.name) or "/" in request.name:
-        raise InvitationError("the name that the machine asks for is not a node name: choose another with --name")
+        raise InvitationError("the requested machine name is invalid: choose another with --name")
     if len(request.signing_public) != KEY_BYTES:
-        raise InvitationError("the enrolment request has a signing key of the wrong size")
+        raise InvitationError("the join request has a signing key of the wrong size")
     try:
         return holder_of(request.curve_public, request.signing_public)
     except ValueError:
-        raise InvitationError("the enrolment request has no proper CURVE key") from None
+        raise InvitationError("the join request has no valid CURVE key") from None
 
 
 def check_proof(request: EnrolRequest, invitation: IssuedInvitation) -> None:
@@ -887,7 +894,7 @@ def check_proof(request: EnrolRequest, invitation: IssuedInvitation) -> None:
 
 def check_unused(invitation: IssuedInvitation, holder: bytes) -> None:
     if invitation.used_by not in (b"", holder) and not invitation.further:
-        raise InvitationError(f"the invitation was used already by another machine: {_AGAIN}")
+        raise InvitationError(f"the invitation was already used by another machine: {_AGAIN}")
 
 
 def check_unexpired(invitation: IssuedInvitation, now_ms: int) -> None:
@@ -904,4 +911,4 @@ def _free_name(
         is_free = records.may_have(name, holder) or names.is_vacant(name, records.certificates[name].holder)
         if is_free and not is_taken(name, holder):
             return name
-    raise InvitationError(f"the name {wanted!r} and every numbered form of it are taken: choose another with --name")
+    raise InvitationError(f"the name {wanted!r} and all its numbered variants are taken: choose another with --name")

@@ -323,7 +323,7 @@ class Inventory:
             signing_public, signer = signer_of(page.certificate, *self.rulings.mesh)
             is_authority = self.rulings.is_authority(signer)
             if not is_authority or not is_genuine(signing_public, CONTEXT + page.body, page.signature):
-                raise ProtocolViolation("malformed_note", "no holder of the authority has signed its inventory")
+                raise ProtocolViolation("malformed_note", "its inventory was not signed by a CA of the mesh")
             return msgspec.msgpack.decode(page.body, type=InventoryRecords)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise ProtocolViolation("malformed_note", str(error)) from None
@@ -372,9 +372,9 @@ def named_roles(rulings: Rulings) -> frozenset[str] | None:
 def role_warnings(roles: Iterable[str], named: frozenset[str] | None) -> tuple[str, ...]:
     """A sentence for each role that the policy does not name. That is no error, because a later policy may."""
     if named is None:
-        return tuple(f"there is no policy, so the role {role!r} limits nothing" for role in roles)
+        return tuple(f"the mesh has no policy, so the role {role!r} has no effect" for role in roles)
     return tuple(
-        f"the policy gives no rights to the role {role!r}{nearest(role, named) if named else ', or to any other'}"
+        f"the policy grants nothing to the role {role!r}{nearest(role, named) if named else ', or to any other'}"
         for role in roles
         if role not in named
     )

@@ -97,20 +97,20 @@ def encode_chain(links: Sequence[SignedCertificate]) -> bytes:
 def decode_chain(data: bytes) -> list[SignedCertificate]:
     """The certificates of a chain. None of them has been verified. Raises ``CertificateRefused`` (malformed)."""
     if len(data) > MAX_CHAIN_BYTES:
-        raise _malformed(f"it has {len(data)} bytes, {MAX_CHAIN_BYTES} at most are allowed")
+        raise _malformed(f"it has {len(data)} bytes, but the limit is {MAX_CHAIN_BYTES}")
     try:
         links = [_decode_link(link) for link in _decode_links(data)]
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise _malformed(str(error)) from None
     if encode_chain(links) != data:
-        raise _malformed("it is not in the one encoding allowed")
+        raise _malformed("it is not canonically encoded")
     return links
 
 
 def _decode_link(link: _SignedBody) -> SignedCertificate:
     certificate = Certificate(*msgspec.structs.astuple(_decode_body(link.body)))
     if _encode_body(certificate) != link.body:
-        raise _malformed("it is not in the one encoding allowed")
+        raise _malformed("it is not canonically encoded")
     return SignedCertificate(certificate, SIGNED_CONTEXT + link.body, link.signature)
 
 
@@ -131,7 +131,7 @@ def _encode_body(certificate: Certificate) -> bytes:
 
 
 def _malformed(detail: str) -> CertificateRefused:
-    return CertificateRefused(RefusalReason.MALFORMED, f"the certificate cannot be read: {detail}")
+    return CertificateRefused(RefusalReason.MALFORMED, f"cannot read the certificate: {detail}")
 
 
 @exported_from("zmesh.security")
@@ -218,12 +218,10 @@ def why_revoked(name: str, revoked: str, ruling: Ruling) -> str:
         )
     if ruling.standing is not Standing.REVOKED:
         return (
-            f"{name} was let in by {revoked}, whose share in the mesh authority was taken back ({when}{by}): "
-            "it must join again, with a new join string"
+            f"{name} was admitted by {revoked}, which is no longer a delegated CA ({when}{by}): it must join again "
+            "with a new join string"
         )
-    what = (
-        f"{name} was taken out of the mesh" if name == revoked else f"{name} belongs to {revoked}, which was taken out"
-    )
+    what = f"{name} was revoked" if name == revoked else f"{name} belongs to {revoked}, which was revoked"
     return f"{what} by `zmesh revoke` ({when}{by})"
 
 
@@ -327,7 +325,7 @@ def check_key(verified: VerifiedCertificate, curve_public: bytes) -> None:
     if verified.curve_public != curve_public:
         raise CertificateRefused(
             RefusalReason.WRONG_KEY,
-            f"the certificate of {verified.name!r} is for another key than the one its bearer connected with",
+            f"the certificate of {verified.name!r} does not match the key that the peer connected with",
         )
 
 

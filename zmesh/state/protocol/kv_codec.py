@@ -110,14 +110,14 @@ def encode_command(command: Command) -> bytes:
         decode_command(data)
     except (ProtocolViolation, UnicodeEncodeError) as error:
         _explain(command)
-        raise UsageError(f"the strong store takes no such command: {error}") from None
+        raise UsageError(f"invalid Raft store command: {error}") from None
     return data
 
 
 def decode_command(data: bytes) -> Command:
     """Decode an entry of the log. Raises only ``ProtocolViolation``."""
     if len(data) > COMMAND_BYTES:
-        raise ProtocolViolation("malformed_strong", f"{len(data)} bytes, {COMMAND_BYTES} at most are allowed")
+        raise ProtocolViolation("malformed_strong", f"{len(data)} bytes exceeds the limit of {COMMAND_BYTES}")
     try:
         command = _command_decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
@@ -132,14 +132,14 @@ def decode_request(data: bytes) -> Command:
     """Decode a client's command. Clients may not expire leases. Raises like ``decode_command``."""
     command = decode_command(data)
     if isinstance(command, ExpireLeases):
-        raise ProtocolViolation("malformed_strong", "only the leader says that a lease has expired")
+        raise ProtocolViolation("malformed_strong", "only the leader can expire a lease")
     return command
 
 
 def _check_operands(compares: tuple[Compare, ...]) -> None:
     for compare in compares:
         if (compare.target is CompareTarget.VALUE) is not isinstance(compare.operand, bytes):
-            wrong = f"a {compare.target.name} is not compared with {type(compare.operand).__name__}"
+            wrong = f"cannot compare a {compare.target.name} with {type(compare.operand).__name__}"
             raise ProtocolViolation("malformed_strong", wrong)
 
 
@@ -147,27 +147,27 @@ def _explain(command: Command) -> None:
     """Raise ``MessageTooLarge`` or ``UsageError`` if the command exceeds a limit, and name that limit."""
     inner = command.command if isinstance(command, SessionCommand) else command
     if isinstance(inner, GrantLease) and not 1 <= inner.ttl_ms <= MAX_TTL_MS:
-        raise UsageError(f"a lease lasts from 1 to {MAX_TTL_MS} ms, not {inner.ttl_ms}")
+        raise UsageError(f"a lease TTL must be 1 to {MAX_TTL_MS} ms, not {inner.ttl_ms}")
     if isinstance(inner, Txn):
         for operations in (inner.compares, inner.then, inner.else_):
             if len(operations) > MAX_OPERATIONS:
-                raise UsageError(f"{len(operations)} operations in a transaction, {MAX_OPERATIONS} at most are allowed")
+                raise UsageError(f"the transaction has {len(operations)} operations, but the limit is {MAX_OPERATIONS}")
         for operation in (*inner.compares, *inner.then, *inner.else_):
             _explain_operation(operation)
     if (size := len(_encode(command))) > COMMAND_BYTES:
-        raise MessageTooLarge(f"a transaction of {size} bytes exceeds the limit of {COMMAND_BYTES} bytes: cut it")
+        raise MessageTooLarge(f"a transaction of {size} bytes exceeds the limit of {COMMAND_BYTES} bytes: split it")
 
 
 def _explain_operation(operation: Compare | Operation) -> None:
     key = operation.prefix if isinstance(operation, Range) else operation.key
     if not key and not isinstance(operation, Range):
-        raise UsageError("a key needs at least one character")
+        raise UsageError("a key must not be empty")
     if len(key) > KEY_CHARACTERS:
         raise UsageError(f"a key of {len(key)} characters exceeds the limit of {KEY_CHARACTERS}: {key[:40]!r}...")
     try:
         key.encode()
     except UnicodeEncodeError as error:
-        raise UsageError(f"a key must be text that UTF-8 can encode: {error}") from None
+        raise UsageError(f"a key must be a string that can be encoded as UTF-8: {error}") from None
     if isinstance(operation, Put) and len(operation.value) > VALUE_BYTES:
         raise MessageTooLarge(f"a value of {len(operation.value)} bytes exceeds the limit of {VALUE_BYTES} bytes")
 

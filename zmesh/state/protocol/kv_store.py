@@ -742,8 +742,11 @@ class SnapshotLoader:
     def add(self, piece: Piece) -> None:
         if self._store is None:
             self._store = KeyValueStore(piece.applied, piece.revision, piece.last_lease)
-        check(piece.number == self._next and not self._is_whole, f"piece {piece.number} comes in place of {self._next}")
-        check(piece.applied == self._store.applied, "pieces of two snapshots are mixed")
+        check(
+            piece.number == self._next and not self._is_whole,
+            f"received snapshot chunk {piece.number} instead of {self._next}",
+        )
+        check(piece.applied == self._store.applied, "chunks of two different snapshots were mixed")
         self._next += 1
         self._is_whole = piece.is_last
         self._store.restore(piece.leases, piece.answers, piece.items)
@@ -751,7 +754,7 @@ class SnapshotLoader:
     @property
     def store(self) -> KeyValueStore:
         """The finished store. Requires that the last piece was added."""
-        check(self._is_whole, "the snapshot has more pieces")
+        check(self._is_whole, "the snapshot is incomplete")
         store = self._store
         if store is None:
             raise LookupError  # never: a whole snapshot has a piece

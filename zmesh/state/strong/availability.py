@@ -31,14 +31,14 @@ def explain_missing(missing: Sequence[str]) -> str:
     how = ""
     if further:
         how = (
-            f" ({further} was a further program on {further.partition('/')[0]}: start as many programs there as "
-            f"before, or run 'zmesh-node --name {further}' there until the store works)"
+            f" ({further} was an additional process on {further.partition('/')[0]}: start as many processes there as "
+            f"before, or run 'zmesh-node --name {further}' there until the store is available)"
         )
     return (
-        f"the strong store cannot be used: most of its voters cannot be reached. If they have stopped, start "
-        f"{', '.join(missing)} again{how}. If they are only cut off from here, wait for the network. Only if they are "
-        "lost for good, restore a copy with 'zmesh state restore FILE --strong': while they run elsewhere, that would "
-        "begin a second store"
+        "the Raft store is unavailable: a majority of its voters is unreachable. If they have stopped, restart "
+        f"{', '.join(missing)}{how}. If the network is partitioned, wait for it to heal. Only if they are permanently "
+        "lost, restore a backup with 'zmesh state restore FILE --strong': while they are still running elsewhere, "
+        "that would create a second store"
     )
 
 
@@ -157,8 +157,8 @@ class QuorumMonitor:
             return self.explain()
         if self._clock() - self._memberless_since > OPENING_S and not self.members_up():
             return (
-                f"the strong store cannot be used: its voters ({', '.join(self.known)}) are up, but none has a copy "
-                "that it can open. Type 'zmesh doctor' there; if the files are lost, restore a copy with "
+                f"the Raft store is unavailable: its voters ({', '.join(self.known)}) are running, but none can open "
+                "its replica. Run 'zmesh doctor' on their machines; if the files are lost, restore a backup with "
                 "'zmesh state restore FILE --strong'"
             )
         return ""
@@ -168,10 +168,10 @@ class QuorumMonitor:
         if missing := self.missing(()):
             return explain_missing(missing)
         gone = [name for name in self.known if not self.is_up(name)]
-        advice = f"Start {', '.join(gone)} again, and type" if gone else "Type"
+        advice = f"Restart {', '.join(gone)}, and run" if gone else "Run"
         return (
-            f"the strong store cannot be used: its voters ({', '.join(self.known)}) have no leader. {advice} "
-            "'zmesh doctor' on their machines: they may not reach each other, or fail to write their files"
+            f"the Raft store is unavailable: its voters ({', '.join(self.known)}) have no leader. {advice} 'zmesh "
+            "doctor' on their machines: they may be unable to reach each other, or to write their files"
         )
 
     @property
@@ -274,7 +274,7 @@ class QuorumMonitor:
         known = tuple(sorted(self.known))
         if self._seen_at and known != self._saved and (self._saving is None or self._saving.done()):
             self._saved = known
-            self._saving = self._tasks.spawn(self._save(known), "remembering the voters")
+            self._saving = self._tasks.spawn(self._save(known), "saving the list of voters")
 
     async def _save(self, voters: Sequence[str]) -> None:
         with suppress(KeystoreError):  # a full disk is reported by those who lose more by it

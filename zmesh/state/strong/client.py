@@ -183,7 +183,7 @@ class StrongClient(StrongStore):
                 session.end()
                 if sent > 1:
                     raise MinorityPartition(
-                        "this node was cut off for too long: the write may have taken effect or not"
+                        "this node was disconnected for too long: the write may or may not have taken effect"
                     )
 
     async def _execute_in(
@@ -237,7 +237,7 @@ class StrongClient(StrongStore):
         answer = await self._requests.ask(lambda ticket: RenewLeases(ticket, leases), timeout_s)
         if isinstance(answer, LeasesRenewed):
             return answer.leases
-        raise MinorityPartition("the strong store has no leader")
+        raise MinorityPartition("the Raft store has no leader")
 
     async def revoke(self, lease: int, timeout_s: float) -> None:
         self.held_leases.stop_renewing(lease)
@@ -260,7 +260,7 @@ class StrongClient(StrongStore):
         await _until(poll, min(timeout_s, max(ELECTION_S, self._least_wait_s)))
         if not found:
             silent = ", ".join(self._quorum_monitor.members_up())
-            raise MinorityPartition(self.absence or f"no member of the strong store answered in time: look at {silent}")
+            raise MinorityPartition(self.absence or f"no member of the Raft store responded in time: check {silent}")
         return max(found, key=lambda one: (one.role == "leader", one.term, one.commit_index))
 
     async def _find_store(self, timeout_s: float) -> bool:
@@ -305,9 +305,12 @@ class StrongClient(StrongStore):
         names = [node.name for node in nodes] + [member.node_id for member in (*status.voters, *status.learners)]
         names += [*voter_plan.past_voters, *voter_plan.choices]
         if not vote and name not in names and name not in [each.partition("/")[0] for each in names]:
-            raise UsageError(f"no node {name!r} can hold the strong store{nearest(name, dict.fromkeys(names))}")
+            raise UsageError(
+                f"there is no node {name!r} that can hold a replica of the Raft "
+                f"store{nearest(name, dict.fromkeys(names))}"
+            )
         if refusal := refusal_of(name, vote, nodes, voter_plan):
-            raise UsageError(f"the voters stay as they are: {refusal}")
+            raise UsageError(f"the voters were not changed: {refusal}")
         await self.transact(Txn((), (choice,)), timeout_s)
         after = voter_plan._replace(choices={**voter_plan.choices, name: bool(vote)})
 
@@ -318,8 +321,8 @@ class StrongClient(StrongStore):
 
         if vote is not None and not await _until(is_done, timeout_s):
             raise NetworkError(
-                f"the choice for {name} is stored, but the votes have not moved within {timeout_s:g} s: a node is "
-                "still getting its copy, or the leader has an earlier version of zmesh; see 'zmesh raft status'"
+                f"the setting for {name} is stored, but the voters did not change within {timeout_s:g} s: a node is "
+                "still catching up, or the leader runs an older version of zmesh; see 'zmesh raft status'"
             )
         return await self.report(timeout_s)
 
@@ -339,7 +342,7 @@ class StrongClient(StrongStore):
 
         if not await _until(poll, timeout_s):
             raise NetworkError(
-                f"no snapshot on {', '.join(pending)} within {timeout_s:g} s; the other members have theirs"
+                f"{', '.join(pending)} did not take a snapshot within {timeout_s:g} s; the other members did"
             )
         return await self.report(timeout_s)
 
@@ -349,9 +352,7 @@ class StrongClient(StrongStore):
         successor = to or _best_successor(before)
         if successor not in [member.node_id for member in before.voters]:
             names = ", ".join(member.node_id for member in before.voters)
-            raise UsageError(
-                f"{successor!r} has no vote in the strong store, and cannot lead it (those with one: {names})"
-            )
+            raise UsageError(f"{successor!r} is not a Raft voter, so it cannot become the leader (voters: {names})")
         if not before.leader:
             raise MinorityPartition(self._quorum_monitor.explain())
         now = before
@@ -365,14 +366,17 @@ class StrongClient(StrongStore):
             await self._ask(before.leader, lambda ticket: ManageGroup(ticket, GroupAction.TRANSFER, successor))
         if not await _until(has_taken_over, min(timeout_s, max(ELECTION_S, self._least_wait_s))):
             raise NetworkError(
-                f"{successor} has not taken over (leader: {now.leader or 'none'}): check {successor}, and try again"
+                f"{successor} did not become the leader (leader: {now.leader or 'none'}): check {successor}, and try "
+                "again"
             )
         return await self.report(timeout_s)
 
     async def _existing(self, timeout_s: float) -> StrongStatus:
         status = await self.status(timeout_s)
         if not status.voters:
-            raise UsageError("this mesh has no strong store yet: a strong key, a lock or an election makes it")
+            raise UsageError(
+                "this mesh has no Raft store yet: it is created by the first use of a strong key, a lock or an election"
+            )
         return status
 
     async def _status_of(self, node_id: str) -> StrongStatus | None:
@@ -460,7 +464,7 @@ def _status(node_id: str, description: GroupDescription) -> StrongStatus:
 def _best_successor(status: StrongStatus) -> str:
     others = [member for member in status.voters if member.node_id != status.leader]
     if not others:
-        raise UsageError("the strong store has one voter: start more nodes, and others become voters by themselves")
+        raise UsageError("the Raft store has only one voter: start more nodes, which become voters automatically")
     return max(others, key=lambda member: (member.match_index, -member.silent_s)).node_id
 
 
@@ -487,7 +491,7 @@ BATCH_BYTES: Final = 48 * 1024  # keeps most messages within one small record
 FULL_S: Final = 2.0  # for voters to make room by a snapshot, before a write that does not fit fails
 LARGE_BYTES: Final = 4096  # a smaller command may only be waiting behind one that does not fit
 BATCH_CALLS: Final = 1024
-UNKNOWN: Final = "if this was a write, it may have taken effect or not"
+UNKNOWN: Final = "if this was a write, it may or may not have taken effect"
 
 MemberRequest = SubmitCommands | SubmitReads | RenewLeases | DescribeGroup | ManageGroup
 
@@ -923,20 +927,20 @@ def _first_batch(requests: list[GroupRequest]) -> list[GroupRequest]:
 def _no_answer(is_sent: bool) -> MinorityPartition:
     if not is_sent:
         return MinorityPartition(
-            "this node has found no other that has the strong store. If it has just joined, or a slow disk is still "
-            "creating the store, ask again. Else start a node that had the store or, in a new mesh, one on the machine "
-            "where the mesh was founded; nothing was changed"
+            "no node with a replica of the Raft store was found. If this node has just joined, or a slow disk is "
+            "still creating the store, try again. Otherwise, start a node that had a replica or, in a new mesh, a "
+            "node on the machine that created the mesh; nothing was changed"
         )
     return MinorityPartition(
-        "the strong store did not answer in time: most of its voters cannot be reached from here, or they have no "
-        f"leader; {UNKNOWN}"
+        "the Raft store did not respond in time: a majority of its voters is unreachable, or they have no leader; "
+        f"{UNKNOWN}"
     )
 
 
 def _no_room(request: GroupRequest) -> MinorityPartition:
     names = sorted(request.failures)
     error = MinorityPartition(
-        f"the strong store cannot write on {', '.join(names)}. On {names[0]}: {request.failures[names[0]]}; {UNKNOWN}"
+        f"the Raft store cannot write on {', '.join(names)}. On {names[0]}: {request.failures[names[0]]}; {UNKNOWN}"
     )
     error.lacks_room = len(request.data) > LARGE_BYTES
     return error
@@ -949,8 +953,8 @@ def _fail_for_want_of_a_leader(request: GroupRequest) -> None:
 
 def _nobody_leads() -> MinorityPartition:
     return MinorityPartition(
-        "the strong store does not answer: most of its voters cannot be reached from here, or they have no leader; "
-        "nothing was changed; 'zmesh raft status' lists the voters"
+        "the Raft store is not responding: a majority of its voters is unreachable, or they have no leader; nothing "
+        "was changed; 'zmesh raft status' lists the voters"
     )
 
 
@@ -1107,7 +1111,7 @@ class WatchClient:
             watch.waiting += len(changes)
             watch.changes.put_nowait(changes)
         if watch.waiting > BACKLOG:
-            reason = f"more than {BACKLOG} changes wait to be read from this watch: watch again"
+            reason = f"this watch fell more than {BACKLOG} changes behind: start a new watch"
             self._fail(message.watch, NetworkError(reason))
 
     def _broken(self, message: WatchBroken, watch: _Watch) -> None:

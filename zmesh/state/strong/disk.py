@@ -140,7 +140,7 @@ class ReplicaFile:
             self._log = RaftLog(self._journal)
             # without the file, this node could vote twice in a term, and lacks entries that it acknowledged
             if is_lost:
-                self._log.mark_invalid("this node was a member, and its file is gone")
+                self._log.mark_invalid("this node was a Raft member, but its file is missing")
             found = self._log.load_now()
             state = found.hard_state or StoredHardState(0, "", 0, b"", node_id)
             self.group_id = state.group_id

@@ -67,7 +67,7 @@ from zmesh.state.protocol.kv_store import (
 from zmesh.state.strong.store import TIMEOUT_S, ChangesGone, StrongStore
 
 SESSION_S: Final = 60.0  # how long a node's guards stay in etcd after its last renewal
-IF_SILENT: Final = "; whether a change was made is unknown"
+IF_SILENT: Final = "; the change may or may not have been made"
 TRANSACTION: Final = "/v3/kv/txn"
 WATCH_RETRY_S: Final = 0.2
 POLL_S: Final = 0.25  # between two checks whether requests to the etcd fail
@@ -108,8 +108,8 @@ class EtcdService:
 
     def _refuse(self, node_id: str, _payload: bytes) -> None:
         reason = (
-            f"node {node_id} keeps strong keys in the mesh, and this node keeps them in an etcd: they do not see each "
-            "other's strong keys and locks; give all nodes the same --strong"
+            f"node {node_id} uses the built-in Raft store, but this node uses etcd, so they do not see each other's "
+            "strong keys and locks: give all nodes the same --strong"
         )
         self._incidents.begin(IncidentKind.STRONG_STORE_DIFFERS, source=node_id, reason=reason)
 
@@ -189,7 +189,7 @@ class EtcdStore(StrongStore):
                 await self._read_nothing(max(TIMEOUT_S, self._least_wait_s))
             except MinorityPartition as error:
                 cause = str(error).removesuffix(IF_SILENT)
-                self._absence = f"the strong store cannot be used: start etcd on {self._machines} ({cause})"
+                self._absence = f"the etcd store is unavailable: start etcd on {self._machines} ({cause})"
             except NetworkError:  # a refusal, which each call gets at once, with its reason
                 self._absence = ""
                 await asyncio.sleep(TIMEOUT_S)
@@ -260,7 +260,9 @@ class EtcdStore(StrongStore):
         try:
             history = await self._ask(question, deadline - self.clock())
         except RevisionGone:
-            raise MinorityPartition("it was done, but etcd was compacted since: what it read is unknown") from None
+            raise MinorityPartition(
+                "the request succeeded, but its result is lost because etcd has since been compacted"
+            ) from None
         return recovered_result(operations, self._keys.answers(history.responses), succeeded, written.mod_revision)
 
     async def _ask(self, txn: TxnRequest, timeout_s: float) -> TxnResponse:
@@ -268,7 +270,8 @@ class EtcdStore(StrongStore):
         is_empty = not response.responses and not response.header.revision
         if is_empty or len(response.responses) < len(txn.success if response.succeeded else txn.failure):
             raise MinorityPartition(
-                "etcd's answer is incomplete: check proxies before it; whether a change was made is unknown"
+                "etcd's response is incomplete: check any proxies in front of it; the change may or may not have been "
+                "made"
             )
         return response
 
@@ -349,7 +352,9 @@ def _change(keys: KeySpace, event: EtcdEvent) -> KeyValue:
 
 
 def _unknown() -> MinorityPartition:
-    return MinorityPartition("this node was cut off from etcd for too long: whether its request was done is unknown")
+    return MinorityPartition(
+        "this node was disconnected from etcd for too long: the request may or may not have taken effect"
+    )
 
 
 # -- guards ------------------------------------------------------------------------------------------------------------
@@ -444,7 +449,9 @@ def history_of(operations: Sequence[Operation], keys: KeySpace, revision: int) -
         read = operation if isinstance(operation, Read) else Get(operation.key)
         is_before = isinstance(operation, Delete) or _changes(operations[index + 1 :], read)
         if is_before and _changes(operations[:index], read):
-            raise MinorityPartition("it was done, but the connection to etcd broke: what it read is unknown")
+            raise MinorityPartition(
+                "the request succeeded, but its result is lost because the connection to etcd broke"
+            )
         reads.append(keys.read(read, revision - 1 if is_before else revision))
     return TxnRequest(success=reads)
 

@@ -193,7 +193,7 @@ class RaftReplica:
         if self._is_closed:
             return
         if error is not None and not self._is_failing:  # it is tried ten times per second
-            logger.warning("the strong store's log cannot be written, and this node does not vote: %s", error)
+            logger.warning("cannot write the Raft log, so this node is not voting: %s", error)
             self._failure = str(error)
         self._is_failing = error is not None
         if error is None:
@@ -328,7 +328,7 @@ class RaftReplica:
         """Write a snapshot of the store as it is now, in the background."""
         if not self._is_storing and not self._backlog:
             self._is_storing = True
-            self._tasks.spawn(self._store_snapshot(), "a snapshot of the strong store")
+            self._tasks.spawn(self._store_snapshot(), "Raft snapshot")
 
     async def _store_snapshot(self) -> None:
         if self._backlog:  # the store is not at the machine's point; the last entries ask again
@@ -344,13 +344,13 @@ class RaftReplica:
             if not self._is_closed:
                 self.perform(self.machine.snapshot_stored(self._clock(), point, needs_room=needs_room))
         except JournalError as error:
-            logger.warning("no snapshot of the strong store could be written: %s", error)
+            logger.warning("could not write a Raft snapshot: %s", error)
         finally:
             self._is_storing = False
             self._room_at = self._clock() + ROOM_S
 
     def _read_piece(self, effect: ReadPiece) -> None:
-        self._tasks.spawn(self._send_piece(effect), "sending the strong store")
+        self._tasks.spawn(self._send_piece(effect), "sending a Raft snapshot")
 
     async def _send_piece(self, effect: ReadPiece) -> None:
         read = await self._file.read_piece(effect)
@@ -577,7 +577,7 @@ class StrongServer:
         """Answer a request, at once or later. Raises ``ProtocolViolation``."""
         serve = self._servers.get(type(message))
         if serve is None or self._replica is None:
-            raise ProtocolViolation("malformed_strong", "an answer to nothing that was asked")
+            raise ProtocolViolation("malformed_strong", "a reply to an unknown request")
         serve(self, node_id, message, reply)
 
     def _submit(self, _node_id: str, message: SubmitCommands, reply: Reply) -> None:
@@ -622,7 +622,7 @@ class StrongServer:
         watches = self._watches
         numbers = self._numbers.setdefault(node_id, {})
         if watches is None or len(numbers) >= MAX_WATCHES:
-            raise ProtocolViolation("too_many_watches", f"a node watches {MAX_WATCHES} keys and prefixes at most")
+            raise ProtocolViolation("too_many_watches", f"a node can watch at most {MAX_WATCHES} keys and prefixes")
 
         def notify(revision: int, events: list[KeyValue]) -> None:
             if revision < 0:
@@ -692,7 +692,7 @@ class StrongServer:
     @property
     def _open_replica(self) -> RaftReplica:
         if self._replica is None:
-            raise ProtocolViolation("no_strong_store", "this node is not in the group")
+            raise ProtocolViolation("no_strong_store", "this node is not a member of the Raft group")
         return self._replica
 
     def _not_leader(self, ticket: int) -> NotLeader:
@@ -774,9 +774,9 @@ class StrongServer:
 def _reads_of(data: bytes) -> tuple[Read, ...]:
     command = decode_request(data)
     if not isinstance(command, Txn) or command.compares or command.else_:
-        raise ProtocolViolation("malformed_strong", "a read that is none")
+        raise ProtocolViolation("malformed_strong", "a malformed read request")
     if not _are_reads(command.then):
-        raise ProtocolViolation("malformed_strong", "a read that would write")
+        raise ProtocolViolation("malformed_strong", "a read request contains a write")
     return command.then
 
 

@@ -149,7 +149,7 @@ class ReplicaLifecycle:
     @property
     def _storage(self) -> ReplicaStorage:
         if self._settings.storage is None:
-            raise JournalError("this node keeps no files")
+            raise JournalError("this node has no data directory")
         return self._settings.storage
 
     # -- opening the file ----------------------------------------------------------------------------------------------
@@ -163,7 +163,7 @@ class ReplicaLifecycle:
         """Work on the file in the background, unless other work is running, or this node is a member."""
         is_free = self.replica is None and (self._opening is None or self._opening.done())
         if is_free and self._settings.storage is not None and not self._is_leaving:
-            self._opening = self._tasks.spawn(self._attempt(work), "opening the strong store")
+            self._opening = self._tasks.spawn(self._attempt(work), "opening the Raft store")
         else:
             work.close()
 
@@ -171,7 +171,7 @@ class ReplicaLifecycle:
         try:
             await work
         except (JournalError, KeystoreError) as error:
-            reason = f"this node cannot hold the strong store: {error}"
+            reason = f"this node cannot run a replica of the Raft store: {error}"
             self._incidents.begin(IncidentKind.STRONG_FAILED, source=str(self._storage), reason=reason)
 
     async def _open(self) -> ReplicaDisk:
@@ -199,7 +199,7 @@ class ReplicaLifecycle:
             stored = await in_thread(self._read_histories, file.group_id)
             self._start_replica(file, stored.table, stored.floor)
             if self._detector.is_log_older:
-                self._mark_invalid("its file is older than it was when this node last ran")
+                self._mark_invalid("its Raft file is older than it was when this node last ran")
             elif self.replica is not None and (self._others(self.replica) or not self._has_met()):
                 self._check = _StartCheck()
                 self._set_floor(NO_VOTE)
@@ -209,7 +209,7 @@ class ReplicaLifecycle:
             data = self._storage.read_histories()
             stored = msgspec.msgpack.decode(data, type=StoredHistories) if data else StoredHistories()
         except (KeystoreError, msgspec.MsgspecError) as error:
-            logger.warning("what this node remembers of the strong store's members cannot be read: %s", error)
+            logger.warning("cannot read this node's saved list of Raft members: %s", error)
             return StoredHistories()
         return stored if stored.group_id == group_id else StoredHistories()
 
@@ -263,7 +263,7 @@ class ReplicaLifecycle:
         if file.group_id or self._damage:
             await self._resume()
         elif self._own in table:
-            self._mark_invalid("this node was a member, and its file is gone")
+            self._mark_invalid("this node was a Raft member, but its file is missing")
         else:
             floor = _floor_of(message)
             await self._write_histories(StoredHistories(group_id=message.group_id, floor=floor))
@@ -299,7 +299,7 @@ class ReplicaLifecycle:
             self._changed()
         self._report()
         self._opening = self._tasks.spawn(
-            self._attempt(self._store_invalid_mark(replica, self._opening)), "marking the strong store"
+            self._attempt(self._store_invalid_mark(replica, self._opening)), "marking the Raft replica as invalid"
         )
 
     async def _store_invalid_mark(self, replica: RaftReplica | None, before: asyncio.Task[None] | None) -> None:
@@ -325,7 +325,7 @@ class ReplicaLifecycle:
             replica.stop()
             self._server.stop()
             self._changed()
-        self._opening = self._tasks.spawn(self._attempt(self._delete(replica)), "deleting the strong store")
+        self._opening = self._tasks.spawn(self._attempt(self._delete(replica)), "deleting the Raft replica")
         await _ended(self._opening)
 
     async def _delete(self, replica: RaftReplica | None) -> None:
@@ -356,7 +356,7 @@ class ReplicaLifecycle:
         if message.group_id != self.group_id:
             return False
         if table is not None and self._detector.has_forgotten(table):
-            self._mark_invalid(f"its disk was set back: {node_id} remembers a later state of it")
+            self._mark_invalid(f"its disk was rolled back: {node_id} has seen a later state of it")
             return True
         if table is not None:
             self._detector.merge(node_id, table)
@@ -475,15 +475,15 @@ class ReplicaLifecycle:
     def _report(self) -> None:
         is_missed = self._clock() < self._missed_until
         if self._damage:
-            reason = f"this node does not vote until the leader has added it again: {self._damage}. {REMEDY}"
+            reason = f"this node will not vote until the Raft leader adds it again: {self._damage}. {REMEDY}"
         elif is_missed and self.replica is None:
             reason = (
-                "the mesh has a strong store, and this node has lost its copy. It does not vote, and begins no second "
-                f"store. {REMEDY}. If no node has a copy, restore a backup, or remove "
+                "this node has lost its replica of the mesh's Raft store. It will not vote, and will not create a "
+                f"second store. {REMEDY}. If no node has a replica, restore a backup, or remove "
                 f"{self._storage.founder_marker_path}"
             )
         elif is_missed and self._is_readmitted:
-            reason = "this node has lost its copy of the strong store, and does not vote until it has a new one"
+            reason = "this node has lost its replica of the Raft store, and will not vote until it has a new one"
         else:
             self._incidents.end(IncidentKind.STRONG_DAMAGED, source="")
             return
@@ -503,7 +503,7 @@ class ReplicaLifecycle:
         try:
             await self._write_histories(StoredHistories(1, self.group_id, self._floor, detector.table(with_own=True)))
         except KeystoreError as error:
-            logger.warning("what this node remembers of the strong store's members cannot be written: %s", error)
+            logger.warning("cannot save this node's list of Raft members: %s", error)
             return
         self._saved = _TableVersion(version, self._clock())
         if not self._is_start_saved:
@@ -540,8 +540,8 @@ class ReplicaLifecycle:
 
 
 REMEDY: Final = (
-    "It catches up by itself once most of the other voters run. If they cannot, back up the strong store of the node "
-    "that has the latest, and restore that"
+    "It catches up automatically once a majority of the other voters is running. If that is impossible, back up the "
+    "Raft store on the most up-to-date node, and restore that backup"
 )
 
 

@@ -348,7 +348,7 @@ class StrongService:
     def _reconcile_own_copy(self) -> None:
         if self._lifecycle.has_file and not self._is_leaving and not self._access.may_replicate_state(self._own):
             if self._erasing is None or self._erasing.done():
-                self._erasing = self._tasks.spawn(self._erase_when_removed(), "leaving the strong store")
+                self._erasing = self._tasks.spawn(self._erase_when_removed(), "leaving the Raft group")
         else:
             self._incidents.end(IncidentKind.FORBIDDEN_STATE_KEPT, source=STRONG_STORE)
 
@@ -370,8 +370,9 @@ class StrongService:
                         late_at = self._clock() + ERASE_S  # if that has failed
             if self._clock() >= late_at:
                 reason = (
-                    "the policy does not let this node hold the strong store, and it keeps its copy until other nodes "
-                    "hold the store without it: start a node that may read and write everything"
+                    "the policy does not allow this node to hold a replica of the Raft store, but it keeps its "
+                    "replica until other nodes can run the store without it: start a node that may read and write "
+                    "everything"
                 )
                 self._incidents.begin(IncidentKind.FORBIDDEN_STATE_KEPT, source=STRONG_STORE, reason=reason)
             await asyncio.sleep(ERASE_S)
@@ -398,9 +399,9 @@ class StrongService:
 
     def _report_other_store(self, node_id: str) -> None:
         reason = (
-            f"{node_id} and this node hold two strong stores, and each node uses one of them: keys differ, and a lock "
-            "can have two holders. Decide which one stays. Stop the nodes that hold the other, remove strong.sqlite "
-            "from their directories, and start them again"
+            f"split brain: {node_id} and this node belong to two different Raft stores, so keys differ, and a lock "
+            "can have two holders. Choose the store to keep. Stop the nodes of the other one, remove strong.sqlite "
+            "from their directories, and restart them"
         )
         self._incidents.begin(IncidentKind.STRONG_STORE_DIFFERS, source=node_id, reason=reason)
 
@@ -462,8 +463,8 @@ class StrongService:
                 self._send(asked_by, NotLeader(BOOTSTRAP_TICKET, "", list(known)))
         elif not self._quorum_monitor.is_up(name) and self._clock() - self._began_at > MEETING_S:
             if not self._quorum_monitor.known:  # else the store's absence is reported, with the present voters
-                reason = f"no node that has the strong store can be reached from here: start {name}, which began it"
-                reason = f"{reason}, or another that has it"
+                reason = f"no node with a replica of the Raft store is reachable: start {name}, which created the store"
+                reason = f"{reason}, or another node that has a replica"
                 self._incidents.begin(IncidentKind.STRONG_FOUNDER_ABSENT, source=name, reason=reason)
                 self._absent_founder = name
             self._send(asked_by, NotLeader(BOOTSTRAP_TICKET, "", list(self._quorum_monitor.known or [name])))
@@ -531,7 +532,10 @@ class StrongService:
         if own in (0, count) or not self._quorum_monitor.is_up(name):
             self._incidents.end(IncidentKind.STRONG_VOTERS_DIFFER, source="")
         else:
-            reason = f"this node asks for {own} voters, and {name} for {count}, which applies: give all the same count"
+            reason = (
+                f"this node is configured for {own} voters, but {name} for {count}, which takes precedence: give all "
+                "nodes the same voter count"
+            )
             self._incidents.begin(IncidentKind.STRONG_VOTERS_DIFFER, source="", reason=reason)
 
     def _reconcile_members(self, now: float, replica: RaftReplica, successors: Sequence[str] | None = None) -> None:
@@ -553,7 +557,7 @@ class StrongService:
             return
         result, effects = replica.machine.change(now, plan.voters, plan.learners)
         if result is ChangeResult.STARTED:
-            logger.info("the strong store's voters become %s, its learners %s", plan.voters, plan.learners)
+            logger.info("the Raft voters are changing to %s, and the learners to %s", plan.voters, plan.learners)
         replica.perform(effects)
 
     def _readmit(self, status: RaftStatus) -> None:

@@ -47,7 +47,7 @@ from zmesh.state.protocol.kv_store import (
 logger = logging.getLogger("zmesh.strong")
 
 REFUSED_RETRY: Final = Backoff(5.0, 60.0)  # each refusal by the mesh's policy is an entry of the audit log
-ELSEWHERE: Final = "this mesh keeps its strong keys in a store of yours: look after that with its own tools"
+ELSEWHERE: Final = "this mesh keeps its strong keys in an external store: manage it with that store's own tools"
 
 
 class StrongStore(ABC):
@@ -192,14 +192,14 @@ class StrongStore(ABC):
 
 def unexpected(result: Result) -> NetworkError:
     """The error for an answer that does not fit the request."""
-    return InternalError(f"the strong store has answered {result!r}, which is no answer to this; please report it")
+    return InternalError(f"unexpected reply from the Raft store: {result!r}; please report this bug")
 
 
 class ChangesGone(NetworkError):
     """The store no longer keeps changes from so long ago, so a watch would miss some."""
 
     def __init__(self) -> None:
-        super().__init__("changes from so long ago are no longer stored: read the keys, and watch again")
+        super().__init__("changes that old are no longer stored: read the keys, and start a new watch")
 
 
 @exported_from("zmesh")
@@ -308,7 +308,7 @@ class HeldLeases:
         self.stop_renewing(lease)
         self._to_revoke[lease] = None
         if not self._is_closed and (self._ending is None or self._ending.done()):
-            self._ending = self._tasks.supervise("leases to end", self._revoke_pending)
+            self._ending = self._tasks.supervise("lease revocation", self._revoke_pending)
 
     async def _revoke_pending(self) -> None:
         while self._to_revoke:
@@ -319,16 +319,18 @@ class HeldLeases:
                 await asyncio.sleep(END_AGAIN_S)
                 continue
             except NetworkError as error:
-                logger.debug("a lease ends when its time is over: %s", error)
+                logger.debug("could not revoke a lease, so it will expire on its own: %s", error)
             del self._to_revoke[lease]
 
     async def _renew(self) -> None:
         while self._held:
             now = self._clock()
             if over := [number for number, (lease, _) in self._held.items() if not lease.is_held(now)]:
-                why = self._failure or "this process stood still"
-                logger.warning("locks, elections or a session of this node could not be renewed and are over: %s", why)
-                self._drop(over, f"it could not be renewed in time: {why}")
+                why = self._failure or "this process was stalled"
+                logger.warning(
+                    "this node's locks, elections or session could not be renewed, and have expired: %s", why
+                )
+                self._drop(over, f"its lease could not be renewed in time: {why}")
             due = [number for number, (lease, _) in self._held.items() if now >= lease.renew_at]
             if due:
                 await self._ask(now, due)
@@ -358,7 +360,7 @@ class HeldLeases:
         for lease in renewed:
             if lease in self._held:
                 self._held[lease][0].renewed(asked_at)
-        why = "the store has ended it: this node was taken for dead, or the policy no longer allows it"
+        why = "the store revoked its lease: this node was presumed dead, or the policy no longer allows it"
         self._drop([lease for lease in leases if lease not in renewed], why)
 
     def _drop(self, leases: list[int], why: str) -> None:
@@ -375,7 +377,7 @@ class HeldLeases:
         """Stop renewing, and call ``lost`` for all leases."""
         self._is_closed = True
         self._names.clear()
-        self._drop(list(self._held), "it leaves")
+        self._drop(list(self._held), "it is shutting down")
         await self._tasks.close()
 
 
@@ -410,7 +412,7 @@ async def change(
     if fence is None:
         return await client.transact(Txn(compares, operations), timeout_s)
     if not isinstance(fence, Fence):
-        raise UsageError(f"fence is a lock's, as in fence=lock.fence, not {fence!r:.80}")
+        raise UsageError(f"fence must be the fencing token of a lock, as in fence=lock.fence, not {fence!r:.80}")
     is_held = Compare(fence.key, CompareTarget.MOD_REVISION, Relation.EQUAL, fence.revision)
     done = await client.transact(Txn((is_held, *compares), operations, (Get(fence.key),)), timeout_s)
     if not done.succeeded:
@@ -502,7 +504,7 @@ class StrongValue:
         Raises ``NetworkError`` if changes from so long ago are no longer kept, or the reader is too far behind.
         """
         if since is not None and type(since) is not int:
-            raise UsageError(f"since is a revision, as put() returns it, not {since!r:.80}")
+            raise UsageError(f"since must be a revision, as returned by put(), not {since!r:.80}")
         if since is None:
             done = await self._client.read((Get(self.key),), self._timeout_s)
             found = done.answers[0]
@@ -581,7 +583,7 @@ async def _run(function: Callable[[Transaction], Awaitable[T]], transaction: Tra
     try:
         work = function(transaction)
         if not inspect.isawaitable(work):
-            raise UsageError(f"a transaction is a coroutine function, written with 'async def', not {function!r:.80}")
+            raise UsageError(f"a transaction must be an 'async def' function, not {function!r:.80}")
         return await work
     finally:
         RUNNING.reset(token)
@@ -614,20 +616,20 @@ async def transact(
         spoilt = spoilt + 1 if transaction._spoilt else 0
         if spoilt == MAX_SPOILT:
             raise UsageError(
-                f"this transaction can never commit: its function reads {transaction._spoilt!r}, and then writes it "
-                "without the transaction. Write it with transaction.put(...)"
+                f"this transaction can never commit: its function reads {transaction._spoilt!r}, and then writes that "
+                "key outside the transaction. Write it with transaction.put(...)"
             )
 
 
 def _checked_value(value: bytes) -> bytes:
     if not isinstance(value, bytes):
-        raise UsageError(f"a strong value is bytes, not {type(value).__name__}")
+        raise UsageError(f"a strong value must be bytes, not {type(value).__name__}")
     return value
 
 
 def _checked_ttl(ttl_s: object) -> float:
     if not isinstance(ttl_s, int | float) or not 0.001 <= ttl_s <= MAX_TTL_S:
-        raise UsageError(f"ttl_s is between 0.001 and {MAX_TTL_S} seconds, or None for ever, not {ttl_s!r}")
+        raise UsageError(f"ttl_s must be between 0.001 and {MAX_TTL_S} seconds, or None for no expiry, not {ttl_s!r}")
     return ttl_s
 
 
@@ -645,19 +647,25 @@ def _checked_ttl(ttl_s: object) -> float:
 TTL_S: Final = 10.0
 ANSWER_S: Final = 5.0  # timeout of a single request
 RELEASE_S: Final = 1.0  # to release a lock; after that it is tried again in the background
-HELD: Final = {"~lock": "the lock", "~leader": "the lead of", "~work": "the work"}  # by the first part of the key
+HELD: Final = {
+    "~lock": "the lock",
+    "~leader": "the leadership of",
+    "~work": "the singleton",
+}  # by the first part of the key
 NAME_CHARS: Final = 100  # so that the whole key has 512 at most
 
 
 def checked_lock_name(name: object) -> str:
     if not isinstance(name, str) or not 0 < len(name) <= NAME_CHARS or "/" in name:
-        raise UsageError(f"a lock or group has a name of 1 to {NAME_CHARS} characters without '/', not {name!r:.80}")
+        raise UsageError(
+            f"the name of a lock or an election must have 1 to {NAME_CHARS} characters without '/', not {name!r:.80}"
+        )
     return name
 
 
 def checked_lock_ttl(ttl_s: object) -> float:
     if not isinstance(ttl_s, int | float) or not 0.5 <= ttl_s <= 3600:
-        raise UsageError(f"ttl_s is between 0.5 and 3600 seconds, not {ttl_s!r}")
+        raise UsageError(f"ttl_s must be between 0.5 and 3600 seconds, not {ttl_s!r}")
     return ttl_s
 
 
@@ -716,7 +724,9 @@ class Lock:
     def fence(self) -> Fence:
         """Makes strong writes conditional on this lock: ``put(value, fence=lock.fence)``. Raises ``UsageError``."""
         if self._fence is None:
-            raise UsageError("this lock was never held: take it first, with 'async with' or 'await lock.acquire()'")
+            raise UsageError(
+                "this lock was never acquired: acquire it first, with 'async with' or 'await lock.acquire()'"
+            )
         return self._fence
 
     async def lost(self) -> None:
@@ -726,14 +736,16 @@ class Lock:
     async def acquire(self) -> Self:
         """Wait for the lock. Raises ``RequestTimeout`` after ``timeout_s``, and ``MinorityPartition``."""
         if self._lease is not None:
-            raise UsageError("this lock is taken, or waited for: make another object for another holder")
+            raise UsageError(
+                "this lock object is already held or being acquired: create a separate object for each holder"
+            )
         try:
             async with asyncio.timeout(self._timeout_s or None):  # with 0, still wait for the store's answer
                 while not await self._queue():
                     # the lease expired while waiting, and the position in the queue with it: queue again
                     await self.release()
         except TimeoutError:
-            reason = "the strong store did not answer" if self.is_lost else "the lock was not free"
+            reason = "the Raft store did not respond" if self.is_lost else "the lock did not become free"
             await self.release()
             raise RequestTimeout(f"{reason} within {self._timeout_s:g} s") from None
         except BaseException:
@@ -830,7 +842,7 @@ class Election:
         ``ttl_s`` and ``timeout_s`` are those of ``network.coordinator.lock``. Raises ``UsageError``.
         """
         if not isinstance(value, bytes):
-            raise UsageError(f"a leader's value is bytes, not {type(value).__name__}: encode it")
+            raise UsageError(f"a leader's value must be bytes, not {type(value).__name__}: encode it")
         return Lock(self._client, self._prefix, checked_lock_ttl(ttl_s), timeout_s, value)
 
     async def leader(self) -> ElectedLeader | None:

@@ -142,8 +142,8 @@ class RaftLog:
     def _unless_damaged(self, work: Callable[[sqlite3.Connection], None], connection: sqlite3.Connection) -> None:
         if self.is_damaged:
             raise JournalError(
-                f"the log {self._journal.path} may not be used ({self.damage}): wait until the leader has "
-                "added this node again"
+                f"the Raft log {self._journal.path} is not usable ({self.damage}): wait until the leader has added "
+                "this node again"
             )
         self._explained(work, connection)
 
@@ -172,7 +172,7 @@ class RaftLog:
             return read(connection)
         except Unreadable as error:
             raise JournalError(
-                f"the log {self._journal.path} cannot be used ({error}): restart, so that it is checked"
+                f"the Raft log {self._journal.path} is not usable ({error}): restart the node, which checks the file"
             ) from error
 
 
@@ -210,9 +210,11 @@ def _check_log(connection: sqlite3.Connection) -> list[JournalLoss]:
         is_repaired = _verify(connection)[1]
     except Unreadable as error:
         mark_damaged(connection, [_WHOLE], str(error))
-        return [JournalLoss("corrupt_log", f"{error}: this node does not vote until the leader has added it again")]
+        return [JournalLoss("corrupt_log", f"{error}: this node will not vote until the Raft leader adds it again")]
     return (
-        [JournalLoss("repaired_hard_state", "one of two copies of a term and vote was damaged")] if is_repaired else []
+        [JournalLoss("repaired_hard_state", "one of the two copies of the Raft term and vote was corrupt")]
+        if is_repaired
+        else []
     )
 
 
@@ -304,7 +306,7 @@ def _row_before(connection: sqlite3.Connection, index: int) -> StoredEntries | N
     for row in connection.execute(_BEFORE, (index,)).fetchall():
         batch = _unpack_entries(*row)
         if batch is None:
-            raise Unreadable(f"the entries of its log from {row[0]} on fail their checksum")
+            raise Unreadable(f"its log entries from {row[0]} onwards have checksum mismatches")
         return batch
     return None
 
@@ -323,11 +325,11 @@ def read_entries(connection: sqlite3.Connection, after: int) -> list[StoredEntri
         elif batch.end > after + 1:
             _add(found, batch, after)
     if damaged:
-        raise Unreadable(f"{len(damaged)} rows of its log fail their checksums, the first at entry {damaged[0]}")
+        raise Unreadable(f"its log has checksum mismatches (rows: {len(damaged)}), the first at entry {damaged[0]}")
     if found and (found[0].first != after + 1 or any(one.end != later.first for one, later in pairwise(found))):
         raise Unreadable("entries of its log are missing")
     if any(one.term > later.term for one, later in pairwise(found)):
-        raise Unreadable("entries of its log are older than those before them")
+        raise Unreadable("entries of its log have lower terms than the entries before them")
     return found
 
 
@@ -398,7 +400,7 @@ def read_hard_state(connection: sqlite3.Connection) -> tuple[StoredHardState | N
     copies = [_unpack_hard_state(*row[0]) if row else None for row in rows]
     sound = [copy for copy in copies if copy is not None]
     if not sound:
-        raise Unreadable("both copies of its term and vote are damaged")
+        raise Unreadable("both copies of its term and vote are corrupt")
     best = max(sound, key=lambda state: (state.term, state.vote != "", state.commit))
     if copies == [best, best]:
         return best, False
@@ -532,7 +534,7 @@ class SnapshotTable:
         number, current = read_snapshot(connection)
         if current != snapshot:
             raise JournalError(
-                f"the snapshot of entry {snapshot.last_index} has gone: begin again with the present one"
+                f"the snapshot at entry {snapshot.last_index} no longer exists: start again with the current one"
             )
         return _read_piece(connection, number << _PIECE_BITS | piece)
 
@@ -541,7 +543,7 @@ def read_snapshot(connection: sqlite3.Connection) -> tuple[int, StoredSnapshot |
     """The present snapshot with its number, or (0, None). Raises ``Unreadable``."""
     for number, head, checksum in connection.execute("SELECT number, head, checksum FROM snapshot").fetchall():
         if not isinstance(head, bytes) or crc32(head) != checksum or _SNAPSHOT_HEAD.unpack_from(head)[0] != number:
-            raise Unreadable("the head of its snapshot fails its checksum")
+            raise Unreadable("its snapshot header has a checksum mismatch")
         _, index, term, pieces = _SNAPSHOT_HEAD.unpack_from(head)
         return number, StoredSnapshot(index, term, head[_SNAPSHOT_HEAD.size :], pieces)
     return 0, None
@@ -558,7 +560,7 @@ def _read_piece(connection: sqlite3.Connection, row: int) -> bytes:
     for data, checksum in connection.execute("SELECT data, checksum FROM pieces WHERE row = ?", (row,)).fetchall():
         if isinstance(data, bytes) and _checksum(row, data) == checksum:
             return data
-    raise Unreadable(f"piece {row & (1 << _PIECE_BITS) - 1} of its snapshot is damaged or missing")
+    raise Unreadable(f"chunk {row & (1 << _PIECE_BITS) - 1} of its snapshot is corrupt or missing")
 
 
 def _delete_pieces(connection: sqlite3.Connection, number: int) -> None:

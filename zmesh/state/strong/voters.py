@@ -523,17 +523,19 @@ def refusal_of(name: str, vote: bool | None, nodes: Sequence[AvailableNode], vot
     after = voter_plan._replace(choices={**voter_plan.choices, name: vote})
     voters = choose_voters(nodes, after, 0)
     if not vote:
-        return "" if voters else f"no other node that may vote is up: start one, or keep the vote of {name}"
+        return "" if voters else f"no other eligible voter is running: start one, or keep {name} as a voter"
     node = next((node for node in nodes if node.name == name), None)
     if node is None:
-        return f"{name} is not up, is a client, is ephemeral, or may not hold all keys under the mesh's policy"
+        return (
+            f"{name} is not running, is a client, is ephemeral, or is not allowed to store all keys by the mesh policy"
+        )
     if node.voter_preference == VoterPreference.NO_VOTE:
-        return f"{name} was started with --no-voter, or voter=False: start it without that"
+        return f"{name} was started with --no-voter or voter=False: restart it without that setting"
     added = [node.name for node in nodes if after.is_added(node.name) and after.may_vote(node)]
     if not set(added).issubset(voters):
         others = ", ".join(other for other in added if other != name)
         return (
-            f"with {others}, that makes {len(added)} voters, and an even number outlasts no more failures than one "
-            "fewer: start another node, or release one with 'zmesh raft auto NODE'"
+            f"with {others}, there would be {len(added)} voters, and an even number tolerates no more failures than "
+            "the odd number below it: start another node, or unpin a voter with 'zmesh raft auto NODE'"
         )
     return ""

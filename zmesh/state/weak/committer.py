@@ -133,7 +133,7 @@ class Committer:
 
     def _handle_failure(self, machine: AntiEntropy, running: _RunningCommit, error: Exception) -> None:
         """Put the changes of a failed commit into the next one."""
-        reason = f"shared state cannot be stored, and is not sent to other nodes: {error}"
+        reason = f"shared state cannot be stored, so it is not being replicated to other nodes: {error}"
         self._incidents.begin(IncidentKind.STATE_NOT_STORED, source="", reason=reason)
         self._dropped = running.dropped | self._dropped
         self._redactor.commit_failed()

@@ -123,7 +123,7 @@ class EpochFollower:
         if self._epoch is None:
             candidates = tuple(sorted(self._shard_map.find_candidates()))
             if not candidates:
-                raise MinorityPartition("no node that holds shared state is in the mesh now")
+                raise MinorityPartition("no node that stores shared state is currently in the mesh")
             if self._access_check.may_replicate(self._own):
                 await self.write(None, Epoch(1, candidates), timeout_s)
             # this read creates the strong store, and a node that may hold shards then writes the epoch: see ``_plan``
@@ -133,7 +133,7 @@ class EpochFollower:
                 async with asyncio.timeout(timeout_s):
                     await self.wait_for(1)
             except TimeoutError:
-                raise MinorityPartition("no node said in time which nodes hold shared state") from None
+                raise MinorityPartition("timed out finding out which nodes store shared state") from None
         return self.number
 
     async def _follow(self) -> None:
@@ -260,7 +260,9 @@ class EpochFollower:
         if following is None and epoch is not None:
             await self._forget_others(epoch, ready, announced)
         elif following is not None and epoch is not None and await self.write(epoch, following, ANSWER_S):
-            logger.info("shared state is on %s now", ", ".join(candidate.node for candidate in following.nodes))
+            logger.info(
+                "shared state is now replicated on %s", ", ".join(candidate.node for candidate in following.nodes)
+            )
 
     async def _forget_others(self, epoch: Epoch, ready: Iterable[str], announced: Iterable[str]) -> None:
         """Delete the keys of nodes that no longer hold shards."""

@@ -200,7 +200,7 @@ class DiskRedactor:
             self._incidents.end(IncidentKind.FORBIDDEN_STATE_KEPT, source=self._file_name)
             return
         self._unreadable.failed()
-        reason = f"the file still has remains of shared values that this node may not read: {error}"
+        reason = f"the file still contains remnants of shared values that this node is not allowed to read: {error}"
         self._incidents.begin(IncidentKind.FORBIDDEN_STATE_KEPT, source=self._file_name, reason=reason)
 
     def report_leftovers(self, now: float) -> None:
@@ -210,9 +210,9 @@ class DiskRedactor:
             keys = [key for key in self._unreadable.staying() if not self._access_check.may_write(key)]
         if keys:
             reason = (
-                f"this node may not read {len(keys)} shared keys, and still stores them, since no node that may store "
-                "everything has them: start one. If one runs, apply a policy that lets this node read and write "
-                "everything, and then the present one again"
+                f"this node still stores shared keys that it is not allowed to read ({len(keys)}), because no node "
+                "that may store everything has a copy: start one. If one is running, temporarily apply a policy that "
+                "lets this node read and write everything, then reapply the current one"
             )
             self._incidents.begin(IncidentKind.FORBIDDEN_STATE_KEPT, source=WEAK_STORE, reason=reason)
         else:

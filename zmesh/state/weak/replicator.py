@@ -256,7 +256,7 @@ class Replicator:
     def _keys_changed(self, effect: KeysChanged) -> None:
         if not self.stamps.observe(effect.stamp, self._wall_ms()):
             skew_s = MAX_SKEW_MS // 1000
-            reason = f"another node's clock is over {skew_s} s ahead of this one's: check both clocks"
+            reason = f"another node's clock is more than {skew_s} s ahead of this node's clock: check both clocks"
             self._incidents.report(IncidentKind.CLOCK_SKEW, source="", reason=reason)
         self._watchers.notify(effect.keys)
         self.committer.schedule()

@@ -144,7 +144,7 @@ class WeakStore:
         while replicator.machine is None and not self._is_closed:
             await outcome(self._open_soon())
         if replicator.machine is None or self._is_closed:
-            raise NotJoined("the network has been left")
+            raise NotJoined("this node has left the mesh")
         return replicator.machine
 
     def _open_soon(self) -> asyncio.Task[None]:
@@ -181,7 +181,7 @@ class WeakStore:
             call = self.tasks.caller(self._loop, "journal of shared state")
             return await in_thread(lambda: storage.open(self._own, call, self._report_damage))
         except JournalError as error:
-            reason = f"shared state is kept in memory alone: {error}"
+            reason = f"shared state is only kept in memory: {error}"
             self._incidents.begin(IncidentKind.STATE_NOT_STORED, source=str(storage), reason=reason)
             return self._disk
 
@@ -206,7 +206,7 @@ class WeakStore:
         """This node's copy, created if there is none. Raises ``NotJoined`` if the store is not open."""
         machine = self.replicator.machine
         if machine is None or self._is_closed:
-            raise NotJoined("the network has been left")
+            raise NotJoined("this node has left the mesh")
         use.is_touched = True
         if use.shard is None:
             self.replicator.perform(machine.observe(use.number))
@@ -251,7 +251,7 @@ class WeakStore:
         shard = self.shard(use)
         if self._is_client and not use.is_synchronised and not await use.wait_until_synchronised(CLIENT_S):
             raise MinorityPartition(
-                f"no node that holds this key answered within {CLIENT_S:g} s: start one, or ask again"
+                f"no replica of this key responded within {CLIENT_S:g} s: start a node that stores it, or try again"
             )
         if not use.is_synchronised and not self.shard_map.is_alone(use.number):
             await self._wait_for_first_copy(use)
@@ -294,7 +294,9 @@ class WeakStore:
         if ttl_s is None:
             return 0
         if not isinstance(ttl_s, int | float) or isinstance(ttl_s, bool) or not 0 < ttl_s <= MAX_TTL_S:
-            raise UsageError(f"ttl_s is a time in seconds above 0, of {MAX_TTL_S:.0f} at most, or None, not {ttl_s!r}")
+            raise UsageError(
+                f"ttl_s must be a positive number of seconds up to {MAX_TTL_S:.0f}, or None, not {ttl_s!r}"
+            )
         return self.wall_ms() + max(1, int(ttl_s * 1000))
 
     def wrote(self, use: ShardUse, key: str) -> None:
@@ -316,14 +318,14 @@ class WeakStore:
                     break
             except TimeoutError:
                 if self.committer.disk_error is not None:
-                    raise JournalError(f"{self.committer.disk_error}; it is tried again until this node ends") from None
+                    raise JournalError(f"{self.committer.disk_error}; retrying until this node stops") from None
         if not self._is_client:
             return
         is_replicated = await self.replicator.wait_until_replicated(await self.open(), CLIENT_S, is_needed=True)
         if not is_replicated or not self.shard_map.find_candidates():
             raise MinorityPartition(
-                "no node has stored what this client wrote, and it is lost when the client ends: start a node, and "
-                "wait again"
+                "no node has stored this client's writes yet, so they will be lost when the client exits: start a "
+                "node, and wait again"
             )
 
     # -- quorums -------------------------------------------------------------------------------------------------------
@@ -347,11 +349,11 @@ class WeakStore:
     def why_no_quorum(self, number: int) -> str:
         """The explanation for a caller if too few replicas of a shard have answered."""
         if not self.epochs.number:
-            return self._strong.absence or "the strong store, which says where they are, does not answer"
+            return self._strong.absence or "the Raft store, which records where the replicas are, is not responding"
         replicas = dict.fromkeys(node for group in self.shard_map.quorum_groups(number) for node in group)
         if down := [node for node in replicas if not self.shard_map.is_up(node)]:
-            return f"start {', '.join(down)} again, or wait for the network"
-        return "they are busy, cut off from here, or catching up after a loss of their disks"
+            return f"restart {', '.join(down)}, or wait for the network to recover"
+        return "they are busy, unreachable, or catching up after losing their disks"
 
     @property
     def open_quorums(self) -> int:

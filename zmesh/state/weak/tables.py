@@ -132,7 +132,9 @@ class Shards:
         items = {}
         for row_key, blob, checksum in connection.execute(_LOAD, _bounds(shard)):
             if not _is_whole(row_key, blob, checksum):
-                raise JournalError(f"shard {shard} of {self._journal.path} was damaged while it was open: restart")
+                raise JournalError(
+                    f"shard {shard} of {self._journal.path} was corrupted while it was open: restart the node"
+                )
             if len(row_key) == 1:
                 context = blob
             else:
@@ -219,10 +221,10 @@ def _check(connection: sqlite3.Connection) -> list[JournalLoss]:
     kept = [row for row in rows if _is_whole(*row) and row[0][0] not in shards]
     connection.execute("DELETE FROM items")
     _PUT.run(connection, kept)
-    mark_damaged(connection, shards, "it was damaged, and dropped")
+    mark_damaged(connection, shards, "it was corrupt, and was dropped")
     renew_id(connection)
     names = ", ".join(map(str, shards))
-    return [JournalLoss("corrupt_shard", f"{count} rows fail their checksums: shards dropped: {names}", len(shards))]
+    return [JournalLoss("corrupt_shard", f"checksum mismatches (rows: {count}); dropped shards: {names}", len(shards))]
 
 
 SHARDS_FILE: Final = Schema("a weak store", (META_TABLE, _ITEMS_TABLE, MARKS_TABLE), _check, parts=SHARDS)

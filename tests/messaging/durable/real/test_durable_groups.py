@@ -173,7 +173,7 @@ async def test_a_policy_lets_members_hear_what_nobody_may_send_them(home: Path) 
         await b.register_agent(10, handler=heard)
         await a.apply_policy(POLICY)
         await (await publisher.publish(GROUP, b"0", durable=True)).handled(PATIENCE_S)
-        with pytest.raises(zmesh.MessageFailed, match="does not let a send"):
+        with pytest.raises(zmesh.MessageFailed, match="does not allow a to send"):
             await (await publisher.send(9, b"1", durable=True)).handled(PATIENCE_S)
         with pytest.raises(zmesh.Refused, match="publish"):
             await publisher.publish("news", b"2", durable=True)

@@ -204,10 +204,10 @@ async def test_a_group_needs_a_name(home: Path, wrong: str) -> None:
     async with Mesh(home) as mesh:
         one = await (await mesh.node("a")).register_agent(1)
         for call in (one.join_group, one.leave_group):
-            with pytest.raises(zmesh.UsageError, match="a group's name"):
+            with pytest.raises(zmesh.UsageError, match="a group name"):
                 await call(wrong)
         if wrong is not None:
-            with pytest.raises(zmesh.UsageError, match="a group's name"):
+            with pytest.raises(zmesh.UsageError, match="a group name"):
                 await one.publish(wrong, b"")
 
 
@@ -216,9 +216,9 @@ async def test_what_is_published_is_bytes(home: Path) -> None:
     async with Mesh(home) as mesh:
         one = await (await mesh.node("a")).register_agent(1)
         for wrong in ("text", None, 7):
-            with pytest.raises(zmesh.UsageError, match="a payload is bytes"):
+            with pytest.raises(zmesh.UsageError, match="the payload must be bytes"):
                 await one.publish("lab", wrong)
-            with pytest.raises(zmesh.UsageError, match="a payload is bytes"):
+            with pytest.raises(zmesh.UsageError, match="the payload must be bytes"):
                 await one.broadcast(wrong)
         await (await one.publish("lab", bytearray(b"x"))).delivered(PATIENCE_S)
 
@@ -231,7 +231,7 @@ async def test_an_agent_that_is_gone_joins_nothing(home: Path) -> None:
         two = await b.register_agent(2)
         await two.close()
         for call in (two.join_group("lab"), two.leave_group("lab"), two.publish("lab", b""), two.broadcast(b"")):
-            with pytest.raises(zmesh.UnknownAgent, match=r"Agent\(2, capabilities=\[\]\) was closed"):
+            with pytest.raises(zmesh.UnknownAgent, match=r"Agent\(2, capabilities=\[\]\) is closed"):
                 await call
         successor = await b.register_agent(2, handler=ear)
         assert successor.agent_id == 2
@@ -290,7 +290,7 @@ async def test_a_message_to_everybody_ends_with_its_ttl(home: Path) -> None:
         assert message.payload == b"in time"
         (loss,) = b.losses()
         assert (loss.cause, loss.message_id) == ("expired", "late")
-        with pytest.raises(zmesh.UsageError, match="a ttl of -1"):
+        with pytest.raises(zmesh.UsageError, match=r"the TTL must be .* not -1"):
             await a.send_message(zmesh.AgentMessage(7, ttl=-1))
 
 

@@ -224,13 +224,13 @@ async def test_wrong_wishes_are_told(home: Path) -> None:
         for wrong in (-1, 1.5, True, "5"):
             with pytest.raises(zmesh.UsageError, match="must be the number of retained messages"):
                 await agent.join_group("log", last=wrong)
-        with pytest.raises(zmesh.UsageError, match="give only one of them"):
+        with pytest.raises(zmesh.UsageError, match="cannot be combined"):
             await agent.join_group("log", last=5, last_values=True)
-        with pytest.raises(zmesh.UsageError, match="a key is text of 1 to 200 bytes"):
+        with pytest.raises(zmesh.UsageError, match="a key must be a string of 1 to 200 bytes"):
             await agent.publish("log", b"", key="k" * 201)
         with pytest.raises(zmesh.ConfigurationError, match="Retention: last=0 must be an integer from 1"):
             zmesh.Retention(last=0)
-        with pytest.raises(zmesh.UsageError, match="is no name for a group"):
+        with pytest.raises(zmesh.UsageError, match="invalid group name"):
             a.retain("log..x")
         with pytest.raises(zmesh.UsageError, match="retention must be a"):
             a.retain("log", 5)

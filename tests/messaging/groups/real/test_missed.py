@@ -76,7 +76,7 @@ async def test_what_is_called_may_raise_and_must_be_a_function(home: Path, caplo
             """Nobody would await it."""
 
         for wrong in (coroutine, 5):
-            with pytest.raises(zmesh.UsageError, match="a plain function of one MissedMessages"):
+            with pytest.raises(zmesh.UsageError, match="function that takes one MissedMessages"):
                 agent.on_missed(wrong)
         agent.on_missed(lambda missed: None)
         agent.on_missed(None)

@@ -194,11 +194,11 @@ async def test_one_publishes_to_names_alone(home: Path) -> None:
     async with Mesh(home) as mesh:
         agent = await (await mesh.node("a")).register_agent(1)
         for pattern in ("*", "rooms.*", ">", "rooms.>"):
-            with pytest.raises(zmesh.UsageError, match="stands for many groups: join it, and publish to one of them"):
+            with pytest.raises(zmesh.UsageError, match="cannot publish to the wildcard"):
                 await agent.publish(pattern, b"")
         for name in ("rooms..one", ".", "rooms.>.one", "room*", ">one", "rooms.a>b"):
             for attempt in (agent.publish(name, b""), agent.join_group(name)):
-                with pytest.raises(zmesh.UsageError, match="is no name for a group"):
+                with pytest.raises(zmesh.UsageError, match="invalid group name"):
                     await attempt
 
 
@@ -210,7 +210,7 @@ async def test_what_has_no_name_reaches_nobody(home: Path, missing: object) -> N
         node = await mesh.node("a")
         agent, ear = await node.register_agent(1), Ear()
         await node.register_agent(2, handler=ear)
-        with pytest.raises(zmesh.UsageError, match="a group's name has 1 to 200 bytes"):
+        with pytest.raises(zmesh.UsageError, match="a group name must have 1 to 200 bytes"):
             await agent.publish(missing, b"secret")
         await agent.broadcast(b"for all")
         await until(lambda: ear.heard == [b"for all"], "only the broadcast is heard")

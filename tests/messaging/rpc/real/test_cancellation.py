@@ -166,7 +166,7 @@ async def test_an_agent_that_iterates_sees_the_deadline_and_is_spared_what_nobod
         await nine.reply(three, b"yes")
         assert (await asked[3]).payload == b"yes"
         assert (b.statistics().unwanted_replies, a.statistics().late_replies) == (1, 0)
-        with pytest.raises(zmesh.UsageError, match="not answered"):
+        with pytest.raises(zmesh.UsageError, match="not a pending request"):
             await nine.reply(zero, b"again")
 
 

@@ -369,7 +369,7 @@ async def test_a_handler_that_knows_of_no_agent_is_not_taken_for_one_that_nobody
 
         seven, nine = await agents(*await mesh.pair(), b_handler=handler)
         with pytest.raises(
-            zmesh.HandlerFailed, match=r"agent 9 raised zmesh\.UnknownAgent: agent 404 is not on any node"
+            zmesh.HandlerFailed, match=r"agent 9 raised zmesh\.UnknownAgent: agent 404 was not found on any known node"
         ):
             await seven.request(9, b"")
 
@@ -501,7 +501,7 @@ async def test_a_deadline_must_lie_ahead(home: Path, wrong: float) -> None:
         a = await mesh.node("a")
         one = await a.register_agent(1, handler=is_plain)
         for _ in range(2):
-            with pytest.raises(zmesh.UsageError, match="positive and finite"):
+            with pytest.raises(zmesh.UsageError, match="positive, finite"):
                 await one.request(1, b"", timeout_s=wrong)
             await one.request(1, b"", timeout_s=1.0)  # its route is known from now on
 
@@ -524,7 +524,7 @@ async def test_a_deadline_within_another_is_looked_at_too(home: Path) -> None:
             return (await one.request(1, b"", timeout_s="1")).payload
 
         one, _ = await a.register_agent(1, handler=is_plain), await a.register_agent(2, handler=asks)
-        with pytest.raises(zmesh.HandlerFailed, match="positive and finite"):
+        with pytest.raises(zmesh.HandlerFailed, match="positive, finite"):
             await one.request(2)
 
 
@@ -572,7 +572,7 @@ async def test_only_a_request_can_be_replied_to(home: Path) -> None:
         await seven.broadcast(b"")
         made = zmesh.AgentMessage(from_agent=7, to_agent=9, message_type=zmesh.MessageType.QUERY)
         for message in [*await read(nine, 3), made]:
-            with pytest.raises(zmesh.UsageError, match="is not a request that agent 9 has read and not answered"):
+            with pytest.raises(zmesh.UsageError, match="is not a pending request of agent 9"):
                 await nine.reply(message, b"")
         assert a.statistics().late_replies == 0
 
@@ -589,7 +589,7 @@ async def test_a_second_reply_is_refused(home: Path) -> None:
                 await nine.reply(question, wrong)
         await nine.reply(question, b"first")
         assert (await asked).payload == b"first"
-        with pytest.raises(zmesh.UsageError, match="not answered"):
+        with pytest.raises(zmesh.UsageError, match="not a pending request"):
             await nine.reply(question, b"second")
 
 

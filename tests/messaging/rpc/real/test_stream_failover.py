@@ -79,7 +79,7 @@ async def test_any_other_is_given_to_nobody_else(home: Path, stops_at: int, opti
     items, offsets, error = await listen(home, stops_at, **options)
     assert (items, offsets) == (list(range(stops_at)), [])
     assert type(error) is zmesh.PeerLost
-    assert f"{stops_at} items had arrived" in str(error)
+    assert f"items received: {stops_at}" in str(error)
 
 
 @pytest.mark.parametrize("idempotent", [True, False])

@@ -384,7 +384,7 @@ async def test_a_stream_continues_where_its_node_was_killed(home: Path, kind: st
         else:
             assert came == list(range(len(came)))
             assert error is not None
-            assert f"cannot resume a stream from an offset; {len(came)} items had arrived" in error
+            assert f"cannot resume a stream from an offset; items received: {len(came)}" in error
 
 
 @pytest.mark.slow
@@ -405,7 +405,7 @@ async def test_without_resuming_it_is_told_how_many_items_came(home: Path) -> No
 
             with pytest.raises(zmesh.PeerLost) as lost:
                 await takes()
-            assert str(lost.value).endswith(f"; {came} items had arrived")
+            assert str(lost.value).endswith(f"; items received: {came}")
 
 
 @pytest.mark.slow

@@ -57,7 +57,10 @@ async def test_what_is_no_number_of_seconds_is_refused(home: Path) -> None:
         agent = await network.register_agent(7)
         for call in CALLS.values():
             for seconds in ("5", math.nan):
-                with pytest.raises(zmesh.UsageError, match=r"\w+_s=('5'|nan) must be a number"):
+                with pytest.raises(
+                    zmesh.UsageError,
+                    match=r"\w+_s=('5'|nan) must be a (number|non-negative number|positive, finite number)",
+                ):
                     await ended(call(network, agent, seconds))
 
 

@@ -333,7 +333,7 @@ def test_a_greater_incarnation_is_taken_and_a_lower_one_never() -> None:
     assert effects == []
     assert machine.own.incarnation == 12
     assert machine.refuses(contact) == "self"
-    with pytest.raises(InternalError, match="never goes back"):
+    with pytest.raises(InternalError, match="must not decrease"):
         machine.restate(1.0, contact=replace(contact, incarnation=11))
 
 

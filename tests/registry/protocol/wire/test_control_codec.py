@@ -207,7 +207,7 @@ def test_the_largest_record_passes() -> None:
 def test_agents_are_checked_before_they_are_announced() -> None:
     check_agent(AgentRecord((1 << 64) - 1, ("echo",), {"key": "value"}))
     for agent in (AgentRecord(1, ("x" * 257,)), AgentRecord(-1), AgentRecord(1 << 64), AgentRecord(1, ("\ud800",))):
-        with pytest.raises(ConfigurationError, match=r"agent -?\d+ cannot be described to peers"):
+        with pytest.raises(ConfigurationError, match=r"cannot announce agent -?\d+ to peers"):
             check_agent(agent)
-    with pytest.raises(ConfigurationError, match="cannot be described"):
+    with pytest.raises(ConfigurationError, match="cannot announce agent"):
         check_agent(AgentRecord(1, (), {"k": "x" * 70_000}))

@@ -256,15 +256,15 @@ def test_a_snapshot_that_is_not_whole_is_none(log: Log) -> None:
     log.put("5")
     other = list(log.store.freeze().pieces())[1]
     restoring = SnapshotLoader()
-    with pytest.raises(InternalError, match="has more pieces"):
+    with pytest.raises(InternalError, match="is incomplete"):
         _ = restoring.store
     restoring.add(first)
-    with pytest.raises(InternalError, match="two snapshots are mixed"):
+    with pytest.raises(InternalError, match="different snapshots were mixed"):
         restoring.add(other)
-    with pytest.raises(InternalError, match="piece 0 comes in place of 1"):
+    with pytest.raises(InternalError, match="received snapshot chunk 0 instead of 1"):
         restoring.add(first)
     restoring.add(second)
-    with pytest.raises(InternalError, match="has more pieces"):
+    with pytest.raises(InternalError, match="is incomplete"):
         _ = restoring.store
 
 

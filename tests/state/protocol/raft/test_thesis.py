@@ -248,7 +248,7 @@ def test_members_that_can_never_be_are_refused() -> None:
     group = Group("abc")
     raft = group.elect("a")
     for voters, learners in (((), ("a",)), (("a", "a"), ()), (("a",), ("a",)), (("a b",), ()), (("",), ())):
-        with pytest.raises(UsageError, match="no members of a group"):
+        with pytest.raises(UsageError, match="invalid Raft membership"):
             raft.change(group.now, voters, learners)
 
 

@@ -117,9 +117,9 @@ def test_no_bytes_raise_anything_else(data: bytes) -> None:
         (Txn((), (Get("é" * (KEY_CHARACTERS + 1)),)), UsageError, "513 characters"),
         (Txn((), (Get("\udc80"),)), UsageError, "UTF-8"),
         (Txn((), (Put("k", bytes(VALUE_BYTES + 1)),)), MessageTooLarge, "524289 bytes"),
-        (Txn((), (Put("k", bytes(VALUE_BYTES)), Put("l", bytes(VALUE_BYTES)))), MessageTooLarge, "cut it"),
+        (Txn((), (Put("k", bytes(VALUE_BYTES)), Put("l", bytes(VALUE_BYTES)))), MessageTooLarge, "split it"),
         (Txn((), (Get("k"),) * (MAX_OPERATIONS + 1)), UsageError, "129 operations"),
-        (SessionCommand(1, 1, 1, GrantLease(0)), UsageError, "a lease lasts"),
+        (SessionCommand(1, 1, 1, GrantLease(0)), UsageError, "a lease TTL must be"),
     ],
 )
 def test_a_command_over_a_limit_raises_an_error(wrong: Command, error: type[UsageError], text: str) -> None:
@@ -128,7 +128,7 @@ def test_a_command_over_a_limit_raises_an_error(wrong: Command, error: type[Usag
 
 
 def test_a_command_beyond_its_limit_is_not_even_read() -> None:
-    with pytest.raises(ProtocolViolation, match="at most are allowed"):
+    with pytest.raises(ProtocolViolation, match="limit"):
         decode_command(bytes(COMMAND_BYTES + 1))
 
 

@@ -30,7 +30,7 @@ class ChangeResult(enum.Enum):
 
     STARTED = "started"  # the change is complete when ``configuration`` is the requested one and committed
     DONE = "done"  # these are already the members
-    NOT_LEADING = "not leading"
+    NOT_LEADING = "not the leader"
     BUSY = "busy"  # another change is not complete, or this leader has committed nothing yet
     BEHIND = "behind"  # a new voter is no learner yet, or lacks much of the log
 
@@ -320,7 +320,8 @@ class Leader:
         names = voters + learners
         if not voters or len(dict.fromkeys(names)) != len(names) or any(name.split() != [name] for name in names):
             raise UsageError(
-                f"no members of a group: voters {voters}, learners {learners}; give each name once, one voter"
+                f"invalid Raft membership: voters {voters}, learners {learners}; names must be unique, with at least "
+                "one voter"
             )
         if self.is_changing_members or not self.has_committed:
             return ChangeResult.BUSY

@@ -65,7 +65,7 @@ class RaftState:
             end = first + len(batch.payloads)
             known = max(self.log.last_index + 1 - first, 0)  # entries that the snapshot contains
             if known < len(batch.payloads):
-                check(first <= self.log.last_index + 1, f"the file lacks what is before entry {first}")
+                check(first <= self.log.last_index + 1, f"the file is missing the entries before {first}")
                 self.append(batch.term, batch.kind, batch.payloads[known:])
             first = end
 
@@ -110,7 +110,7 @@ class RaftState:
 
     def truncate(self, first: int) -> None:
         """Drop entries that the leader does not have, including their configurations."""
-        check(first > self.commit, f"entry {first} is committed, and another leader has another one")
+        check(first > self.commit, f"entry {first} is committed, but another leader has a conflicting entry")
         self.log.truncate(first)
         self.disk.truncated(first)
         while self.configurations[-1][0] >= first:
@@ -228,7 +228,10 @@ class Log:
 
     def truncate(self, first: int) -> None:
         """Drop the entries from ``first`` on."""
-        check(self.base_index < first <= self.last_index, f"no entry {first} to cut the log at")
+        check(
+            self.base_index < first <= self.last_index,
+            f"cannot truncate the log at entry {first}, which does not exist",
+        )
         at = first - self.base_index - 1
         self.size_bytes -= sum(map(len, self._payloads[at:]))
         del self._payloads[at:]
