@@ -25,7 +25,7 @@ help:
 	@echo 'make docs      generate the reference pages for commands and settings'
 	@echo 'make site      build the manual as a site with search, in build/site'
 	@echo 'make bench     measure; writes perf/results/*.json'
-	@echo 'make compare   measure beside other libraries, which it installs; writes docs/figures.md'
+	@echo 'make compare   install other libraries, compare with them, and update the benchmarks page'
 	@echo 'make soak      simulate SEEDS (1000) seeds of each protocol on all cores; report in build/soak'
 	@echo 'make replay    prove that seeds decide everything (SUBJECTS, FIRST, SEEDS, REPLAYS)'
 	@echo 'make clean     remove $(VENV), caches and builds'
@@ -179,7 +179,7 @@ site: $(VENV)/.installed-docs
 .PHONY: compare
 compare: $(VENV)/.installed-dev
 	mkdir -p perf/results
-	$(BIN)/python perf/compare.py --json perf/results/comparison.json --write docs/figures.md --draw docs/comparison
+	$(BIN)/python perf/compare.py --json perf/results/comparison.json --write docs/reference/benchmarks.md --draw docs/images/comparison
 	$(BIN)/python perf/functions.py --json perf/results/functions.json
 	$(BIN)/python perf/jobs.py --json perf/results/jobs.json
 

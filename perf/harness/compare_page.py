@@ -38,28 +38,28 @@ SYSTEMS = {
     "zmesh": System(
         "zmesh",
         "",
-        "`agent.send` to a handler; beside a Unix socket, large payloads go in shared memory",
-        "`agent.request`, a task and a deadline for each",
+        "`agent.send` to a handler; on one machine, large payloads use shared memory",
+        "`agent.request`, with a task and a deadline per request",
         "`agent.broadcast`",
-        "the receiver; else it is sent again",
+        "the receiver; lost messages are resent",
         WAYS,
     ),
     "pyzmq": System(
         "pyzmq",
         "",
         "PUSH/PULL",
-        "DEALER/ROUTER; of 1,000 in flight, a task and a deadline for each",
+        "DEALER/ROUTER; when concurrent, with a task and a deadline per request",
         "PUB/SUB",
         NOBODY,
         (UNIX, TCP, CURVE),
     ),
     "pyzmq-counted": System(
-        "pyzmq counting answers", "", "", "the same, and nobody waits for any one answer", "", NOBODY, (UNIX, CURVE)
+        "pyzmq counting replies", "", "", "DEALER/ROUTER, only counting the replies", "", NOBODY, (UNIX, CURVE)
     ),
     "zenoh": System(
         "eclipse-zenoh",
         "eclipse-zenoh",
-        "`Publisher.put` to a callback; beside a Unix socket, payloads from 3 KiB on go in shared memory",
+        "`Publisher.put` to a callback; with a Unix socket, payloads of 3 KiB or more use shared memory",
         "`Querier.get`, `Queryable`",
         "`Publisher.put`",
         NOBODY,
@@ -78,28 +78,28 @@ SYSTEMS = {
         "redis-py",
         "redis-py",
         "`publish` in pipelines to `listen`, through a server",
-        "a channel there and one back; of 1,000 in flight, in pipelines of what has come",
+        "one channel in each direction; pipelined when concurrent",
         "`publish` in pipelines",
-        "the server alone",
+        "the server only",
         (UNIX, TLS),
     ),
     "pynng": System(
         "pynng",
         "pynng",
         "Pair0",
-        "Req0/Rep0; of 1,000 in flight, Pair0, answers counted",
-        "Pub0/Sub0, which drop the surplus",
+        "Req0/Rep0; when concurrent, Pair0, only counting the replies",
+        "Pub0/Sub0, which drop excess messages",
         NOBODY,
         (UNIX, TLS),
     ),
     "grpcio": System(
-        "grpcio", "grpcio", "`grpc.aio`, a stream", "unary calls", "a stream to each", NOBODY, (UNIX, TLS)
+        "grpcio", "grpcio", "`grpc.aio`, a stream", "unary calls", "one stream per subscriber", NOBODY, (UNIX, TLS)
     ),
     "grpcio-stream": System(
         "grpcio on one stream",
         "grpcio",
         "",
-        "a stream, on which each is answered before the next",
+        "one stream, answered in order",
         "",
         NOBODY,
         (UNIX, TLS),
@@ -139,70 +139,70 @@ CASES = (
     Case(
         "one-way/64",
         "one-way",
-        "One way, 64 B: messages a second",
+        "One way, 64 B: messages per second",
         "messages_per_second",
         64,
         1000,
-        "What limits zmesh is the sender's thread: an `await` and a receipt for each message.",
+        "zmesh is limited by the sender's thread, which handles an `await` and a receipt for each message.",
     ),
     Case(
         "one-way/1024",
         "one-way",
-        "One way, 1 KiB: messages a second",
+        "One way, 1 KiB: messages per second",
         "messages_per_second",
         1024,
         500,
-        "What limits zmesh is the CPU of both cores. Where it encrypts, that takes a third of it.",
+        "zmesh is limited by the CPU time of both cores. Encryption, where it is used, takes a third of that.",
     ),
     Case(
         "one-way/65536",
         "one-way",
-        "One way, 64 KiB: megabytes a second",
+        "One way, 64 KiB: megabytes per second",
         "megabytes_per_second",
         65_536,
         50,
-        "What limits zmesh is Python's part in each message, and the receiver's copy of each payload for its handler. "
-        "Over TLS each side encrypts and copies on one core. CURVE's cipher has no instructions in the processor.",
+        "zmesh is limited by Python's overhead per message, and by copying each payload for the receiver's handler. "
+        "With TLS, each side encrypts and copies on a single core. CURVE's cipher has no hardware acceleration.",
     ),
     Case(
         "one-way/1048576",
         "one-way",
-        "One way, 1 MiB: megabytes a second",
+        "One way, 1 MiB: megabytes per second",
         "megabytes_per_second",
         1 << 20,
         5,
-        "What limits zmesh is the memory: each payload is copied into shared memory, and out of it for its handler. "
-        "Over TLS and CURVE each side encrypts and copies on one core.",
+        "zmesh is limited by memory bandwidth: each payload is copied into shared memory, and out again for the "
+        "handler. With TLS and CURVE, each side encrypts and copies on a single core.",
     ),
     Case(
         "request-reply/1",
         "request-reply",
-        "Request and reply, 64 B, one at a time: microseconds, median",
+        "Request and reply, 64 B, one at a time: median latency in microseconds",
         "p50_us",
         64,
         500,
-        "What limits zmesh is some 80 calls of Python between a request and its answer, and an event loop at either "
-        "end: raw pyzmq, pynng, redis-py and eclipse-zenoh wait in blocking calls here, and do nothing else meanwhile.",
+        "zmesh makes about 80 Python calls per round trip, and runs an event loop at each end. In this case pyzmq, "
+        "pynng, redis-py and eclipse-zenoh use blocking calls, and can do nothing else while they wait.",
     ),
     Case(
         f"request-reply/{IN_FLIGHT}",
         "requests",
-        "Request and reply, 64 B, 1,000 in flight: requests a second",
+        "Request and reply, 64 B, 1,000 in flight: requests per second",
         "requests_per_second",
         64,
         2000,
-        "What limits zmesh is the client's thread: for each request a coroutine, a future, a task that is woken, and "
-        "a deadline.",
+        "zmesh is limited by the client's thread, which handles a coroutine, a future, a task wake-up and a deadline "
+        "for each request.",
     ),
     Case(
         f"fan-out-{SUBSCRIBERS}/64",
         "fan-out",
-        f"Fan-out to {SUBSCRIBERS}, 64 B: messages delivered a second, to all together",
+        f"Fan-out to {SUBSCRIBERS}, 64 B: total messages delivered per second",
         "messages_per_second",
         64,
         1,
-        "What limits zmesh is the CPU that nine processes share. With CURVE each message is encrypted eight times, "
-        "once for each subscriber, and decrypted as often.",
+        "zmesh is limited by the CPU time that nine processes share. With CURVE, each message is encrypted and "
+        "decrypted once per subscriber.",
     ),
 )
 # Messages that take about a second on two cores at 2.5 GHz, in the order of CASES; 0 takes no part.
@@ -221,7 +221,7 @@ COUNTS = {
 
 # -- ranks -------------------------------------------------------------------------------------------------------------
 
-KINDS = {"plain": (UNIX, TCP), "encrypted": ENCRYPTED}  # a contender is ranked only among those of its kind
+KINDS = {"unencrypted": (UNIX, TCP), "encrypted": ENCRYPTED}  # a contender is ranked only among those of its kind
 
 
 @dataclass(frozen=True, slots=True)
@@ -324,39 +324,39 @@ def _draw_case(panel: Any, case: Case, kind: str, found: list[Standing]) -> None
     panel.set_yticks(range(len(found)), [each.label for each in found])
     panel.invert_yaxis()
     panel.locator_params(axis="x", nbins=4)
-    title = case.title.replace(": ", f", {kind}\n") + (" (less is better)" if case.less_is_better else "")
+    title = case.title.replace(": ", f", {kind}\n") + (" (lower is better)" if case.less_is_better else "")
     panel.set_title(title, fontsize=10, loc="right")
     panel.xaxis.set_major_formatter(lambda value, _place: f"{value:,.0f}")
     panel.spines[["top", "right"]].set_visible(False)
 
 
-# What follows stands in docs/figures.md between these two lines, and is written anew with each comparison.
+# Each comparison rewrites the part of docs/reference/benchmarks.md that is between these two lines.
 BEGIN, END = "<!-- comparison: written by perf/compare.py -->\n", "<!-- end -->\n"
 
-INTRODUCTION = """Each library does the same work for a Python program. With zmesh, what is lost on the way is sent again. Each case has two tables, and no ratio crosses from one to the other:
+INTRODUCTION = """Every library does the same work for a Python program. Each case has two tables, and no ratio compares an entry of one with an entry of the other:
 
-- **Plain** is for programs of one user on one machine, where the kernel keeps others out. zmesh uses a Unix socket there. So does every other library but NATS, whose server has only TCP; pyzmq and Zenoh run over TCP too.
-- **Encrypted** is for programs on different machines, here over TCP on loopback. zmesh runs over TLS, its default, and over ZeroMQ with CURVE, as with `--no-tls`. In a mesh of this size its broadcasts use PUB/SUB with CURVE either way, so the fan-out has no zmesh over TLS.
+- **Unencrypted** is for programs of one user on one machine. All libraries use a Unix socket, except NATS, whose server supports only TCP. pyzmq and Zenoh are also measured over TCP.
+- **Encrypted** is for programs on different machines, and is measured over TCP on loopback. zmesh is measured over TLS, its default, and over ZeroMQ with CURVE, as with `--no-tls`. In a mesh of this size, broadcasts always use PUB/SUB with CURVE, so the fan-out case has no result for zmesh over TLS.
 """  # noqa: E501 - a paragraph of Markdown is one line
-METHOD = """- **Two processes on loopback** (nine for the fan-out), and a server between them where the library has one, all started afresh for each run. The clock runs from the first send to the last message received.
-- **Rounds are interleaved**: each measures every contender once. Figures are medians [least - greatest] of the rounds, and *zmesh / it* is that of the ratios within each round: of times, less than 1 means that zmesh is quicker. A table has a column for what was lost only if something was.
-- **Each library has the options that are fastest** of those in its documentation, as far as we found them. Servers write nothing to a disk. Event loops are uvloop's. zmesh has its defaults.
+METHOD = """- Each run starts two new processes (nine for the fan-out), plus a server if the library needs one. It is timed from the first send to the last received message.
+- Rounds are interleaved: each round measures every library once. A result is the median [minimum - maximum] of the rounds. A ratio is computed within each round. For latencies, a ratio below 1 means that zmesh is faster. A table has a column for lost messages only if there were any.
+- Each library uses the fastest options that we found in its documentation, and zmesh uses its defaults. Servers write nothing to disk. All event loops are uvloop.
 """  # noqa: E501 - as above
 QUIET_PERCENT = 10  # of the CPU in use by others, and the figures count
 
 
 def page(report: Mapping[str, Any], figure: Path | None) -> str:
-    """The comparison as a part of a page; ``figure`` is its drawing, without the ending."""
+    """The comparison as a part of a page; ``figure`` is its chart, relative to the page and without a suffix."""
     parts = [INTRODUCTION, *_warning(report)]
     if figure:
-        parts.append(f"![Every case as bars]({figure.name}.svg)\n")
+        parts.append(f"![Bar charts of all cases]({figure.as_posix()}.svg)\n")
     parts += [_who(report), METHOD, _where(report)]
     parts += [_section(case, report["cases"][case.name]) for case in measured_cases(report)]
     return "\n".join(parts)
 
 
 def put_into(text: str, written: str) -> str:
-    """The text of docs/figures.md with the comparison in its place; a text without that place is replaced."""
+    """Replace the comparison in the text of the benchmarks page. A text without the markers is replaced entirely."""
     if BEGIN not in text:
         return written
     before, rest = text.split(BEGIN, 1)
@@ -366,7 +366,7 @@ def put_into(text: str, written: str) -> str:
 def _warning(report: Mapping[str, Any]) -> Iterator[str]:
     busiest = max((measured["busy_percent"] for measured in report["cases"].values()), default=0)
     if busiest > QUIET_PERCENT:
-        yield f"**These figures say little: others were using up to {busiest} % of the machine's CPU.**\n"
+        yield f"**These results are unreliable: other processes used up to {busiest} % of the CPU.**\n"
 
 
 def _table(head: Iterable[str], lines: Iterable[Iterable[str]]) -> str:
@@ -378,7 +378,7 @@ def _table(head: Iterable[str], lines: Iterable[Iterable[str]]) -> str:
 def _who(report: Mapping[str, Any]) -> str:
     """What each of those that took part uses, and what it promises."""
     keys = {row["variant"].rpartition(",")[2] for measured in report["cases"].values() for row in measured["rows"]}
-    head = ("", "one way", "requests", "fan-out", "what is sent one way is acknowledged by")
+    head = ("", "one way", "requests", "fan-out", "one-way messages are acknowledged by")
     systems = (system for key, system in SYSTEMS.items() if key in keys)
     lines = ((each.name, each.one_way, each.requests, each.fan_out, each.acknowledged) for each in systems)
     return _table(head, lines).replace("---:", "---")
@@ -386,7 +386,7 @@ def _who(report: Mapping[str, Any]) -> str:
 
 def _where(report: Mapping[str, Any]) -> str:
     versions = "; ".join(text if name in text else f"{name} {text}" for name, text in report["versions"].items())
-    return f"The machine: {report['machine']}. The versions: {versions}.\n"
+    return f"Hardware: {report['machine']}. Versions: {versions}.\n"
 
 
 def _section(case: Case, measured: Mapping[str, Any]) -> str:
@@ -400,7 +400,7 @@ def _section(case: Case, measured: Mapping[str, Any]) -> str:
 def _kind_table(kind: str, found: list[Standing]) -> str:
     our_ways = [way for way in WAYS if any((each.key, each.way) == (OURS, way) for each in found)]
     has_lost = any(each.lost_percent for each in found)
-    head = (kind, "measured", *(f"zmesh ({WAY_NAMES[way]}) / it" for way in our_ways), *["lost"] * has_lost)
+    head = (kind, "result", *(f"zmesh ({WAY_NAMES[way]}) / library" for way in our_ways), *["lost"] * has_lost)
     return _table(head, (list(_cells(each, our_ways))[: len(head)] for each in found))
 
 

@@ -324,5 +324,6 @@ def run(argv: list[str]) -> int:
         sys.exit(f"{sys.argv[0]}: {error}")
     if options.write:
         there = options.write.read_text(encoding="utf-8") if options.write.exists() else ""
-        options.write.write_text(put_into(there, page(records.report, options.draw)), encoding="utf-8")
+        chart = Path(os.path.relpath(options.draw, options.write.parent)) if options.draw else None
+        options.write.write_text(put_into(there, page(records.report, chart)), encoding="utf-8")
     return 0

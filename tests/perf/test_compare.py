@@ -51,11 +51,11 @@ def test_the_page_ranks_and_divides_the_encrypted_among_themselves() -> None:
     ours = [*rows("tls,zmesh", 360), *rows("curve,zmesh", 300)]
     found = [*plain, *ours, *rows("tls,zenoh", 400, unix=1.75, tls=0.9, curve=0.75)]
     written = page(report(larger=found), None)
-    assert "| encrypted | measured | zmesh (TLS) / it | zmesh (CURVE) / it |" in written
+    assert "| encrypted | result | zmesh (TLS) / library | zmesh (CURVE) / library |" in written
     assert "| eclipse-zenoh (TLS) | 400 [400 - 400] | 0.90 [0.90 - 0.90] | 0.75 [0.75 - 0.75] |" in written
     assert "1.75" not in written
     assert "Faster than zmesh: eclipse-zenoh (TLS)." in written
-    panels = [[each.way for each in standings(CASES[1], found, kind)] for kind in ("plain", "encrypted")]
+    panels = [[each.way for each in standings(CASES[1], found, kind)] for kind in ("unencrypted", "encrypted")]
     assert panels == [["unix", "unix"], ["tls", "tls", "curve"]]
 
 
@@ -68,9 +68,9 @@ def test_the_page_says_what_was_lost() -> None:
 
 def test_the_page_warns_where_others_used_the_machine() -> None:
     measured = report(small=rows("unix,zmesh", 1200))
-    assert "say little" not in page(measured, None)
+    assert "unreliable" not in page(measured, None)
     measured["cases"]["one-way/64"]["busy_percent"] = 60
-    assert "**These figures say little: others were using up to 60 %" in page(measured, None)
+    assert "**These results are unreliable: other processes used up to 60 %" in page(measured, None)
 
 
 def test_every_case_has_a_reason_ready() -> None:

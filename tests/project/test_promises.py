@@ -1,4 +1,4 @@
-"""docs/guarantees.md promises nothing that no test shows."""
+"""Every guarantee and every mitigation in docs/concepts has a test."""
 
 from __future__ import annotations
 
@@ -12,12 +12,18 @@ import pytest
 from tests.mistakes.plant import mistakes
 
 TESTS = Path(__file__).parents[1]
-PAGE = (TESTS.parent / "docs" / "guarantees.md").read_text(encoding="utf-8")
+CONCEPTS = TESTS.parent / "docs" / "concepts"
+PAGES = [page.read_text(encoding="utf-8") for page in sorted(CONCEPTS.glob("*-guarantees.md"))]
 SHOWN_BY: dict[str, dict[str, list[str]]] = tomllib.loads((TESTS / "promises.toml").read_text(encoding="utf-8"))
 
 
+def sections_of(page: str) -> list[tuple[str, str]]:
+    """The title and the text of each second-level section."""
+    return re.findall(r"^## (.*?)\n(.*?)(?=^## |\Z)", page, re.MULTILINE | re.DOTALL)
+
+
 def test_every_promise_is_shown_by_tests_and_these_show_nothing_else() -> None:
-    sections = re.findall(r"^## (.*?)\n(.*?)(?=^## |\Z)", PAGE, re.MULTILINE | re.DOTALL)
+    sections = [section for page in PAGES for section in sections_of(page)]
     promised = {title: re.findall(r"^- \*\*(.+?)\.\*\*", text, re.MULTILINE) for title, text in sections}
     assert sum(map(len, promised.values())) > 50
     assert {section: list(named) for section, named in SHOWN_BY.items()} == promised
@@ -53,9 +59,8 @@ def test_every_listed_mistake_can_still_be_planted() -> None:
 
 def test_each_protection_has_its_test() -> None:
     shown_by: dict[str, dict[str, str]] = tomllib.loads((TESTS / "threats.toml").read_text(encoding="utf-8"))
-    page = (TESTS.parent / "docs" / "threats.md").read_text(encoding="utf-8")
-    sections = re.findall(r"^## (.*?)\n(.*?)(?=^## |\Z)", page, re.MULTILINE | re.DOTALL)
-    threats = {title: re.findall(r"^\| (?!threat \|)(.+?) \| ", text, re.MULTILINE) for title, text in sections}
+    sections = sections_of((CONCEPTS / "threat-model.md").read_text(encoding="utf-8"))
+    threats = {title: re.findall(r"^\| (?!Threat \|)(.+?) \| ", text, re.MULTILINE) for title, text in sections}
     assert sum(map(len, threats.values())) > 30
     assert {section: list(named) for section, named in shown_by.items()} == {k: v for k, v in threats.items() if v}
     assert missing_tests(test for named in shown_by.values() for test in named.values()) == []
