@@ -3,7 +3,7 @@
 Run: ``python perf/broadcast.py --case steady --nodes 1000 --json FILE``. Cases: ``steady``, in which three nodes
 publish in turn once their trees have grown, and ``crash``, in which 80 of 100 processes are killed at once while the
 others publish. A run is decided by its seed; the seeds are 1, 2, 3 ... up to ``--runs``. Processes take no time to
-compute; links take 0.2 to 2 ms, each its own. docs/figures.md has the figures.
+compute; links take 0.2 to 2 ms, each its own. Results: docs/reference/benchmarks.md.
 """
 
 from __future__ import annotations

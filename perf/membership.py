@@ -3,7 +3,7 @@
 Run: ``python perf/membership.py --case silent-death --nodes 1000 --json FILE``. A run is decided by its seed; the seeds
 are 1, 2, 3 ... up to ``--runs``, and only the ``speed`` case depends on the machine. Messages take 0.2 to 2 ms.
 Processes take no time to compute, except in ``join``, where a signature takes 80 us to check and links carry 1 Gbit/s.
-Frames are counted as encoded, with what ZMTP and CURVE add. docs/figures.md has the figures.
+Frames are counted as encoded, with what ZMTP and CURVE add. Results: docs/reference/benchmarks.md.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Each node is a process with the defaults, in a network namespace of its own wher
 spread over them, write and read strong keys and quorums, run transactions, and take a lock; they write down what they
 ask and what is answered. Who was killed is started again at once. SIGTERM ends the faults early. At
 the end all nodes must serve; then what was written down must be linearizable, nothing that was acknowledged may be
-lost, and the lock may never have been held twice. Results: docs/figures.md.
+lost, and the lock may never have been held twice. Results: docs/reference/benchmarks.md.
 """
 
 from __future__ import annotations

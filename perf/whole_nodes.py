@@ -4,7 +4,7 @@ Run: ``python perf/whole_nodes.py --case join/60 --runs 1``. Each node is an ``A
 agent. They have the default timings, except in the case ``thousand``; ``CASES`` says how many share a process.
 They use no Unix sockets, as if each had a machine of its own; with ``--ordinary`` they do, and listen on all
 interfaces. The clock of a join starts when the machines are enrolled and Python has imported zmesh.
-docs/figures.md has the figures.
+Results: docs/reference/benchmarks.md.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ GOALS: Final = (
 GONE: Final = zmesh.NodeStatus.DISCONNECTED
 SETTLE_S: Final = 5.0
 REST_S: Final = 10.0
-# The settings of docs/operate.md for a thousand nodes on two cores.
+# The settings of docs/reference/networking.md for a thousand nodes on two cores.
 SLOW: Final = zmesh.Timings(heartbeat_interval_s=10.0, suspect_after_s=60.0, dead_after_s=120.0, resume_window_s=300.0)
 
 Settings = Mapping[str, Any]

@@ -3,7 +3,7 @@
 ``main.py`` has tried the command socket before. A command first tries this machine's files (``Command.on_disk``). If
 those are not enough, the program joins the mesh as a client, runs the command, and leaves.
 
-The commands are in ``commands/`` and ``admin/``. docs/commands.md describes their arguments, output and exit codes.
+The commands are in ``commands/`` and ``admin/``. docs/reference/command-line.md describes their usage.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ It joins or creates a mesh, registers the agents of ``--agent`` (``node_agents.p
 gateway, and then prints events until it is stopped. The last two sections pair new machines by a code, and execute the
 lines typed at the prompt.
 
-docs/commands.md describes its settings, prompt, JSON events, user-defined agents and exit codes.
+docs/reference/command-line.md describes its settings, prompt and exit codes.
 """
 
 from __future__ import annotations

@@ -128,7 +128,7 @@ def load_definitions(spec: str) -> list[AgentDefinition]:
     """Load ``MODULE`` or ``MODULE:OBJECT``. Raises ``ConfigurationError``, which says what to correct.
 
     A module provides its functions with ``@zmesh.function``. OBJECT is one of those, a function that takes a message,
-    or an object or class with decorated methods or a method ``handle(message)``. docs/commands.md lists its optional
+    or an object or class with decorated methods or a method ``handle(message)``. The manual lists its optional
     attributes.
     """
     module_name, colon, object_name = spec.partition(":")

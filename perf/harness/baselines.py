@@ -1,7 +1,7 @@
 """Raw pyzmq, as well written as one of its users could: what zmesh is compared with.
 
 One message is one ``send`` call, as it is one ``await agent.send`` in zmesh. Queue lengths and copying are those that
-measured fastest; docs/figures.md has the comparison. The ways are ``ipc://``, and ``tcp://`` with or without CURVE.
+measured fastest (docs/reference/benchmarks.md). The ways are ``ipc://``, and ``tcp://`` with or without CURVE.
 """
 
 from __future__ import annotations

@@ -98,7 +98,7 @@ class WholeMesh:
         try:
             for pipe in (ours, *self.pipes.values()):
                 pipe.close()
-            if len(numbers) > 1:  # as docs/operate.md advises for many nodes in one process
+            if len(numbers) > 1:  # as docs/reference/networking.md advises for many nodes in one process
                 sys.setswitchinterval(0.2)
                 gc.set_threshold(100_000)
             zmesh.run(_serve(theirs, numbers, home, settings))

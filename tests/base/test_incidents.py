@@ -138,8 +138,9 @@ def test_every_kind_is_reported_somewhere():
 
 
 def test_the_manual_says_what_to_do_about_every_kind_and_names_no_other():
-    table = (ROOT / "docs/operate.md").read_text(encoding="utf-8").partition("| you see | do this |")[2]
-    rows = table.partition("\n\n")[0].splitlines()
+    page = (ROOT / "docs/reference/incidents.md").read_text(encoding="utf-8")
+    tables = page.split("| Kind | Meaning | What to do |")[1:]
+    rows = [row for table in tables for row in table.partition("\n\n")[0].splitlines()]
     named = {each for row in rows for each in re.findall(r"`([\w*]+)`", row.partition(" | ")[0])}
     assert {each for each in named if not any(fnmatch(kind, each) for kind in KINDS)} == set()
     assert {kind for kind in KINDS if not any(fnmatch(kind, each) for each in named)} == set()

@@ -11,7 +11,6 @@ import argparse
 import importlib
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 import tomllib
@@ -21,9 +20,8 @@ from typing import Any
 import pytest
 
 import zmesh
-from perf.harness.servers import node_port
 from tests.project.transcripts import follow_page
-from tests.tools.programs import PATIENCE_S, Program, environment, run_via_node
+from tests.tools.programs import PATIENCE_S, environment
 from zmesh.base.config import ALL_SETTINGS, NODE_SETTINGS, read_settings_file
 from zmesh.base.sqlite.encryption import KEY_VARIABLE
 from zmesh.security import read_policy
@@ -102,6 +100,7 @@ def test_every_path_in_pages_and_sources_exists() -> None:
 
 
 OPTIONS_OF_OTHERS = {
+    *("--filename", "--from-file"),  # of kubectl
     *("--no-cache-dir", "--name", "--restart", "--network", "--now", "--system", "--help", "--write-out", "--physical"),
     *(
         "--install",
@@ -193,7 +192,7 @@ def test_every_name_of_zmesh_exists(name: str) -> None:
 def commands(name: str) -> list[list[str]]:
     """The commands of zmesh in the page's ``sh`` blocks, without pipes and redirections."""
     found = []
-    for line in "".join(blocks(name, "sh")).splitlines():
+    for line in "".join(blocks(name, "sh")).replace("\\\n", " ").splitlines():
         words = shlex.split(line, comments=True)
         for stop in ("|", "<", ">", "&&"):
             words = words[: words.index(stop)] if stop in words else words
@@ -212,7 +211,7 @@ def test_the_commands_of_the_pages_are_understood() -> None:
 
 
 def test_the_settings_file_is_read(tmp_path: Path) -> None:
-    (example,) = blocks("docs/commands.md", "toml")
+    (example,) = blocks("docs/reference/command-line.md", "toml")
     (tmp_path / "node.toml").write_text(example, encoding="utf-8")
     assert read_settings_file(str(tmp_path / "node.toml")).keys() == tomllib.loads(example).keys()
 
@@ -224,13 +223,13 @@ OF_THE_PROMPT = {"admit", "drained", "help", "joined", "left_group", "maintenanc
 def test_every_json_event_is_listed() -> None:
     sources = "".join(file.read_text(encoding="utf-8") for file in (ROOT / "tools").rglob("*.py"))
     events = set(re.findall(r'(?:Report|_in_rows)\(\s*"([a-z_]+)"', sources))
-    listed = set(re.findall(r"`([a-z_]+)`", text_of("docs/commands.md").partition("## Output for programs")[2]))
+    listed = set(re.findall(r"`([a-z_]+)`", text_of("docs/reference/json-output.md")))
     assert len(events) > 40
     assert sorted(events - listed - OF_THE_PROMPT) == []
 
 
 def test_the_policies_of_the_manual_are_sound() -> None:
-    (shown,) = blocks("docs/security.md", "toml")
+    (shown,) = blocks("docs/guides/access-policy.md", "toml")
     files = sorted((ROOT / "examples/policies").glob("*.toml"))
     assert len(files) == 3
     for text in (shown.encode(), *(file.read_bytes() for file in files)):
@@ -256,29 +255,6 @@ def test_the_programs_of_the_readme_do_what_it_says(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_program_that_traces_prints_its_spans(tmp_path: Path) -> None:
-    (program,) = (block for block in blocks("docs/monitoring.md", "python") if "opentelemetry" in block)
-    printed = run_program(tmp_path, program)
-    assert re.findall(r'"name": "(.*)"', printed) == ["process 9", "request 9"]
-
-
-@pytest.mark.system
-@pytest.mark.skipif(shutil.which("curl") is None, reason="curl is missing (Debian: apt-get install curl)")
-def test_the_mesh_can_be_called_as_the_page_on_http_says(tmp_path: Path) -> None:
-    (site,) = blocks("docs/gateway.md", "python")
-    (tmp_path / "site_of_mine.py").write_text(site, encoding="utf-8")
-    port = node_port()
-    served = [sys.executable, "-m", "uvicorn", "--port", str(port), "site_of_mine:application"]
-    with Program(served, home=tmp_path) as server:
-        server.error("Uvicorn running on")
-        token = run_via_node("token", home=tmp_path).stdout.decode().strip()
-        (calling,) = [line for line in blocks("docs/gateway.md", "sh")[1].splitlines() if line.startswith("curl")]
-        for written, here in (
-            ("8080/v1", f"{port}/mesh/v1"),
-            ("echo", "shout"),
-            ("$TOKEN", token),
-            ("curl", "curl -s"),
-        ):
-            assert written in calling
-            calling = calling.replace(written, here, 1)
-        assert subprocess.check_output(shlex.split(calling), timeout=PATIENCE_S) == b"HELLO"
+def test_the_collector_of_the_monitoring_guide_exports_the_node(tmp_path: Path) -> None:
+    (program,) = blocks("docs/guides/monitoring.md", "python")
+    assert run_program(tmp_path, program) == "1\n"

@@ -12,6 +12,7 @@ Blocks:
   ``# exit code 2``.
 - ``zmesh-node``, ``uvicorn``, ``gunicorn`` and commands that end with ``# keep running`` are servers. They run until
   the end of the page. The lines shown below them must appear in that order, among any others.
+- ``NAME=$(COMMAND)`` sets an environment variable for all later commands.
 - In output, ``...`` matches any text, or any lines. Times, addresses, long numbers and ids may differ. A join string or
   a job id from an earlier output is replaced in later commands. The ports 8000, 8080, 5555 and 5556 become free ones.
 
@@ -49,6 +50,7 @@ PART = re.compile(
 FILE_NAME = re.compile(r"(?:#|//) ([\w./-]+\.\w+)\n")
 PROMPT = re.compile(r"([\w-]*)\$ (.*)")
 SERVER = re.compile(r"^(zmesh-node|uvicorn|gunicorn)\b|# keep running$")
+ASSIGNMENT = re.compile(r"([A-Z_]+)=\$\((.*)\)")
 EXIT_CODE = re.compile(r"# exit code (\d+)$")
 EXAMPLE_PORTS = re.compile(r"\b(?:8000|8080|5555|5556)\b")
 
@@ -143,6 +145,7 @@ class Reader:
         self._ports: dict[str, str] = {}
         self._node_ports: dict[str, int] = {}
         self._actual_values: dict[str, str] = {}
+        self._assigned: dict[str, str] = {}
         self._project.mkdir()
         self._bin.mkdir()
         (self._bin / "sitecustomize.py").write_text(SITE_CUSTOMIZE, encoding="utf-8")
@@ -204,7 +207,12 @@ class Reader:
         raise AssertionError(f"no running command contains {part!r}")
 
     def _execute(self, command: Command, *, is_retried: bool) -> None:
-        if command.text.startswith("zmesh-node"):
+        assignment = ASSIGNMENT.fullmatch(command.text)
+        if assignment:
+            process = self._start(Command(command.machine, assignment[2]), {})
+            assert process.popen.wait(PATIENCE_S) == 0, process.output()
+            self._assigned[assignment[1]] = process.output().strip()
+        elif command.text.startswith("zmesh-node"):
             self._await_lines(self._start_node(command), command.shown)
         elif SERVER.search(command.text):
             self._await_lines(self._start(command, {}), command.shown)
@@ -274,7 +282,7 @@ class Reader:
             popen = subprocess.Popen(
                 ["bash", "-c", text],
                 cwd=self._project,
-                env=environment(self._directory / command.machine, own | UNBUFFERED | variables),
+                env=environment(self._directory / command.machine, own | UNBUFFERED | self._assigned | variables),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,

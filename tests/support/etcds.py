@@ -116,7 +116,7 @@ async def administer(etcd: Etcd, path: str, question: Mapping[str, object]) -> d
 
 
 async def add_users(etcd: Etcd, prefix: bytes) -> None:
-    """The administrator, and one who may do what docs/operate.md says that a mesh needs."""
+    """The administrator, and one who may do what docs/guides/etcd.md says that a mesh needs."""
     keys = {"permType": "READWRITE", "key": prefix, "range_end": end_of(prefix)}
     for name, role in (("root", "root"), ("mesh", "zmesh")):
         await administer(etcd, "auth/user/add", {"name": name, "password": "p@ss"})

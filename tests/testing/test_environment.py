@@ -337,7 +337,7 @@ def test_through_any_storm_each_message_is_delivered_once_and_in_order() -> None
 
 @pytest.mark.slow
 def test_so_it_is_for_each_process_where_they_are_killed() -> None:
-    """One that died before its acknowledgement arrived may have had what its successor gets: docs/guarantees.md."""
+    """A process that died before its acknowledgement arrived may have received what its successor gets."""
     assert list(storms(3, Draw("kill", 1, (0.1, 3.0)))) == []
 
 

@@ -6,7 +6,7 @@ import zmesh
 
 
 class Pusher:
-    """Its attributes and methods are those that docs/commands.md lists."""
+    """Its attributes and methods are those that the reference of ``--agent`` lists."""
 
     capabilities = ("push",)
 

@@ -215,7 +215,7 @@ def read_input(name: str) -> bytes:
 
 
 class ExitCode(IntEnum):
-    """The exit codes of ``zmesh-node`` and ``zmesh`` (docs/commands.md)."""
+    """The exit codes of ``zmesh-node`` and ``zmesh`` (docs/reference/command-line.md)."""
 
     OK = 0
     FAILED = 1

@@ -44,11 +44,11 @@ def queries() -> dict[str, str]:
 
 @contextmanager
 def prometheus(home: Path, url: str, tls_url: str, token: str) -> Iterator[str]:
-    """The address of a Prometheus set up as docs/monitoring.md says, which scrapes a node four times per second.
+    """The address of a Prometheus set up as the monitoring guide says, which scrapes a node four times per second.
 
     It does so over both of the node's addresses. ``home`` has the certificate of the mesh, ``mesh.pem``.
     """
-    page = (ROOT / "docs/monitoring.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/guides/monitoring.md").read_text(encoding="utf-8")
     config = "".join(block.split("```")[0] for block in page.split("```yaml\n")[1:])
     for name in ("zmesh-token", "desk-token"):
         (home / name).write_text(token, encoding="utf-8")

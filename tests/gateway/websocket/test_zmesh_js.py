@@ -42,7 +42,8 @@ CHROMIUM_FLAGS = [
     "--disable-sync",
 ]
 LIBRARY = websocket.STATIC / "zmesh.js"
-MANUAL = Path(__file__).parents[3] / "docs" / "websocket.md"
+GUIDE = Path(__file__).parents[3] / "docs/guides/javascript.md"
+REFERENCE = Path(__file__).parents[3] / "docs/reference/websocket.md"
 CAPABILITIES = ("count", "cut", "items", "ask me", "publish no more", "restart", "publish")  # that the scenario uses
 ASKED = 24 * 5  # in the scenario
 TOKEN_S = 2.5  # so that several expire while a scenario runs
@@ -286,10 +287,10 @@ async def test_a_program_resumes_where_it_was(
 
 @in_loop
 async def test_the_first_page_of_the_manual_works(tmp_path: Path) -> None:
-    (shown,) = re.findall(r"^```html\n(.*?)^```$", MANUAL.read_text("utf-8"), re.MULTILINE | re.DOTALL)
+    (shown,) = re.findall(r"^```html\n(.*?)^```$", GUIDE.read_text("utf-8"), re.MULTILINE | re.DOTALL)
     async with Mesh(tmp_path) as mesh:
         network = await mesh.node("desk")
-        summary = await network.register_agent(capabilities=["summarize"], handler=lambda _: b"in short")
+        summary = await network.register_agent(capabilities=["summarize"], handler=lambda _: b'"in short"')
         token, port = new_token(network, may=["ask summarize", "subscribe to news"]), free_port()
         content = shown.replace("zmt_...", token).replace("127.0.0.1:8080", f"127.0.0.1:{port}")
         async with (
@@ -334,7 +335,7 @@ async def test_an_unknown_option_is_refused_with_those_that_the_manual_lists(tmp
             told = await node(program.replace("PATH", json.dumps(str(LIBRARY))).replace("WHERE", where))
         assert await network.state.keys() == []
     assert told.pop("number").startswith("UsageError: the options of request are an object, not a number")
-    table = MANUAL.read_text("utf-8").replace("`", "").partition("| call | options |")[2].partition("\n\n")[0]
+    table = REFERENCE.read_text("utf-8").replace("`", "").partition("| Method | Options |")[2].partition("\n\n")[0]
     listed = {
         call: known
         for calls, known in re.findall(r"^\| (.*) \| (.*) \|$", table, re.MULTILINE)

@@ -129,7 +129,7 @@ async def test_a_request_that_etcd_refuses_raises_the_right_error(etcd: Etcd) ->
 
 @in_loop
 async def test_a_full_etcd_says_so_at_once_and_takes_writes_again_after_what_the_page_says(tmp_path: Path) -> None:
-    """docs/operate.md, "Strong keys in an etcd"."""
+    """The procedure of docs/guides/etcd.md."""
     need_etcd()
     with Etcd(tmp_path / "full", 1, "--quota-backend-bytes=1000000") as etcd:
         async with store(etcd.address, "full") as one, asyncio.timeout(PATIENCE_S):

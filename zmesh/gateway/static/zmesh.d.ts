@@ -1,4 +1,4 @@
-/** Types of zmesh.js. docs/websocket.md explains them. */
+/** Types of zmesh.js. docs/reference/websocket.md explains them. */
 
 /** What can be sent: text and bytes as they are, and anything else as JSON. */
 export type Payload = string | ArrayBuffer | ArrayBufferView | object | number | boolean | null | undefined;

@@ -6,7 +6,7 @@
  *     const answer = await mesh.request("summarize", { text: "..." });
  *
  * `Mesh` is what a program uses. `Session` below it keeps the connection: it reconnects, resumes where it was, and
- * sends and counts the ops of the protocol, which docs/websocket.md describes. Types are in zmesh.d.ts.
+ * sends and counts the ops of the protocol (docs/reference/websocket.md). Types are in zmesh.d.ts.
  */
 
 const PROTOCOL = "zmesh-v1";

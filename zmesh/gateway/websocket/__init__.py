@@ -3,7 +3,7 @@
 Client and gateway exchange *ops*: small JSON or MessagePack objects such as ``request``, ``answer`` or ``join``. The
 ops belong to a *session*, which outlives its connection. Each side counts the ops that it has received, and keeps those
 that it has sent until they are acknowledged. So after a reconnection both resume where they were, without losing or
-repeating an op. docs/websocket.md describes the protocol, and ``static/zmesh.js`` is its client.
+repeating an op. docs/reference/websocket.md describes the protocol, and ``static/zmesh.js`` is its client.
 
 - ``messages.py``: the ops, and their two encodings.
 - ``endpoint.py``: the route ``/v1/socket``, its connections, and the table of sessions.

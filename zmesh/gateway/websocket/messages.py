@@ -1,4 +1,4 @@
-"""The messages between a client and the gateway over a WebSocket (docs/websocket.md).
+"""The messages between a client and the gateway over a WebSocket (docs/reference/websocket.md).
 
 Both sides start requests, streams and messages with an ``id`` of their choice, and answers refer to that ``id``.
 Therefore both sides use the same structures. A ``Codec`` encodes them as JSON, with one or more lines in a WebSocket
