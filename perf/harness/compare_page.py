@@ -333,15 +333,25 @@ def _draw_case(panel: Any, case: Case, kind: str, found: list[Standing]) -> None
 # Each comparison rewrites the part of docs/reference/benchmarks.md that is between these two lines.
 BEGIN, END = "<!-- comparison: written by perf/compare.py -->\n", "<!-- end -->\n"
 
-INTRODUCTION = """Every library does the same work for a Python program. Each case has two tables, and no ratio compares an entry of one with an entry of the other:
-
-- **Unencrypted** is for programs of one user on one machine. All libraries use a Unix socket, except NATS, whose server supports only TCP. pyzmq and Zenoh are also measured over TCP.
-- **Encrypted** is for programs on different machines, and is measured over TCP on loopback. zmesh is measured over TLS, its default, and over ZeroMQ with CURVE, as with `--no-tls`. In a mesh of this size, broadcasts always use PUB/SUB with CURVE, so the fan-out case has no result for zmesh over TLS.
-"""  # noqa: E501 - a paragraph of Markdown is one line
-METHOD = """- Each run starts two new processes (nine for the fan-out), plus a server if the library needs one. It is timed from the first send to the last received message.
-- Rounds are interleaved: each round measures every library once. A result is the median [minimum - maximum] of the rounds. A ratio is computed within each round. For latencies, a ratio below 1 means that zmesh is faster. A table has a column for lost messages only if there were any.
-- Each library uses the fastest options that we found in its documentation, and zmesh uses its defaults. Servers write nothing to disk. All event loops are uvloop.
-"""  # noqa: E501 - as above
+INTRODUCTION = (
+    "Every library does the same work for a Python program. Each case has two tables, and no ratio compares an "
+    "entry of one with an entry of the other:\n"
+    "\n"
+    "- **Unencrypted** is for programs of one user on one machine. All libraries use a Unix socket, except NATS, "
+    "whose server supports only TCP. pyzmq and Zenoh are also measured over TCP.\n"
+    "- **Encrypted** is for programs on different machines, and is measured over TCP on loopback. zmesh is measured "
+    "over TLS, its default, and over ZeroMQ with CURVE, as with `--no-tls`. In a mesh of this size, broadcasts "
+    "always use PUB/SUB with CURVE, so the fan-out case has no result for zmesh over TLS.\n"
+)
+METHOD = (
+    "- Each run starts two new processes (nine for the fan-out), plus a server if the library needs one. It is "
+    "timed from the first send to the last received message.\n"
+    "- Rounds are interleaved: each round measures every library once. A result is the median [minimum - maximum] "
+    "of the rounds. A ratio is computed within each round. For latencies, a ratio below 1 means that zmesh is "
+    "faster. A table has a column for lost messages only if there were any.\n"
+    "- Each library uses the fastest options that we found in its documentation, and zmesh uses its defaults. "
+    "Servers write nothing to disk. All event loops are uvloop.\n"
+)
 QUIET_PERCENT = 10  # of the CPU in use by others, and the figures count
 
 
