@@ -67,7 +67,7 @@ class Timings(Struct, frozen=True):
     even with preset="wan", or your first three where these are longer.
 
     A ``heartbeat_interval_s`` above 1 s scales all timeouts of the control plane by that factor: those for handshakes,
-    answers and further changes. That is for many nodes on few CPUs (docs/operate.md).
+    answers and further changes. That is for many nodes on few CPUs (docs/reference/networking.md).
     """
 
     heartbeat_interval_s: float = 0.25  # a 100-byte frame per peer: 4 per second are negligible on a LAN
@@ -88,7 +88,7 @@ class NetworkConfig:
     """The settings of one node. An invalid value raises ``ConfigurationError`` at once.
 
     A setting that the program does not give is read from the ``ZMESH_*`` variables, which ``zmesh-node`` uses too, and
-    then from the file named by ``ZMESH_CONFIG`` (docs/commands.md). If neither has it, the default below applies. Paths
+    then from the file named by ``ZMESH_CONFIG``. If neither has it, the default below applies. Paths
     and numbers may be given as strings, and a list as one comma-separated string.
     """
 
