@@ -72,13 +72,13 @@ if TYPE_CHECKING:
 
 _PURPOSE = "Create a mesh of agents, inspect it, and talk to its agents.\n'zmesh COMMAND --help' describes a command."
 _HELP_COLUMN = 16
-_EPILOG = """\
-Each setting can be given by its flag, by an environment variable, or by a key in the TOML file of --config. Both names
-stand in brackets. A flag overrides the variable, and the variable overrides the file.
-
-exit codes: 0 done; 1 failed, for example because no answer came in time; 2 wrong usage, configuration or key
-directory; 3 refused by the mesh; 4 no node answered, or no such agent, key or job; 5 done, but not everywhere or
-not completely; 130 interrupted."""
+_EPILOG = (
+    "Each setting can be given by its flag, by an environment variable, or by a key in the TOML file of --config. The "
+    "last\ntwo are shown in brackets. A flag overrides the variable, and the variable overrides the file.\n\nexit "
+    "codes: 0 success; 1 failure, such as a timeout; 2 invalid usage, configuration or key directory; 3 refused "
+    "by\nthe mesh; 4 no node responded, or no such agent, key or job; 5 partial success (not on all nodes, "
+    "or\nincomplete); 130 interrupted."
+)
 
 
 def main(argv: Sequence[str] | None = None, *, node_error: str = "") -> int:
@@ -108,8 +108,8 @@ def _main(argv: Sequence[str] | None, node_error: str) -> int:
 
 def _outdated(node_error: str) -> UsageError:
     return UsageError(
-        "this command needs the running node of this machine, which has another version of zmesh: restart that node. "
-        f"It has said: {node_error}"
+        "this command needs this machine's running node, which runs a different version of zmesh: restart that node. "
+        f"It reported: {node_error}"
     )
 
 
@@ -119,7 +119,9 @@ def _run(command: Command, settings: ClientSettings, console: Console, arguments
         return _show_all(command, console, reports or ())
     if command.needs_node:
         silence = describe_unresponsive_node(settings.network_config())
-        raise NoNodeAnswered(silence or "no node of this mesh runs here, or it has not joined yet: start 'zmesh-node'")
+        raise NoNodeAnswered(
+            silence or "no node of this mesh is running on this machine, or it has not joined yet: start 'zmesh-node'"
+        )
     if "text" in arguments:  # read it before joining, so that the mesh does not wait for a user who is still typing
         text = arguments.pop("text")
         # surrogateescape restores the original bytes of an argument that was not UTF-8
@@ -176,7 +178,7 @@ def shell_parser() -> Parser:
         command.add_arguments(added)
         # For commands on the shared state, --strong is a switch.
         settings = [each for each in CLIENT_SETTINGS if (group, each.key) != ("state", "strong")]
-        add_flags(added.add_argument_group("settings of all commands"), settings)
+        add_flags(added.add_argument_group("options for all commands"), settings)
         added.set_defaults(chosen=command)
     return parser
 
@@ -237,8 +239,10 @@ async def joined(config: NetworkConfig, timeout_s: float) -> AsyncIterator[Agent
                     raise Refused(refusal.reason)
             raise NoNodeAnswered(
                 describe_unresponsive_node(config)
-                or f"no node of the mesh {config.mesh_name!r} answered within {timeout_s:g} s: start 'zmesh-node' on "
-                "this machine, or name one with --bootstrap tcp://HOST:PORT"
+                or (
+                    f"no node of the mesh {config.mesh_name!r} responded within {timeout_s:g} s: start 'zmesh-node' "
+                    "on this machine, or pass a node's address with --bootstrap tcp://HOST:PORT"
+                )
                 + "".join(f" ({refusal.reason})" for refusal in refusals[-1:])
             )
         yield network

@@ -104,10 +104,10 @@ def test_init_on_a_machine_that_joined_says_that_it_did(node: NodeHere, tmp_path
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [
-        ("listen --count 0", b"'0' is not a whole number above 0"),
-        ("listen --count -3", b"'-3' is not a whole number above 0"),
-        ("listen --count 1.5", b"'1.5' is not a whole number above 0"),
-        ("listen --count 99999999999999999999999", b"is not a whole number above 0"),
+        ("listen --count 0", b"'0' is not a positive integer"),
+        ("listen --count -3", b"'-3' is not a positive integer"),
+        ("listen --count 1.5", b"'1.5' is not a positive integer"),
+        ("listen --count 99999999999999999999999", b"is not a positive integer"),
         ("listen --id 18446744073709551616", b"ids go from 0 to 2**64 - 1"),
         ("listen --id echo", b"'echo' is not a whole number from 0 to 2**64 - 1"),
         ("send 18446744073709551616 hi", b"ids go from 0 to 2**64 - 1"),

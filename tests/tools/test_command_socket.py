@@ -213,7 +213,7 @@ def test_a_command_that_one_node_does_not_know_goes_to_the_next(home: Path) -> N
     ("line", "code", "said"),
     [
         ("request echo hi", 0, "hi"),
-        ("send 4711 hi --durable", 2, "restart that node. It has said: unknown argument '--new'"),
+        ("send 4711 hi --durable", 2, "restart that node. It reported: unknown argument '--new'"),
         ("ready", 2, "restart that node"),
         ("jbos", 2, "did you mean 'jobs'"),
     ],

@@ -91,7 +91,7 @@ AGENT = AgentNode(node_id="lab2", agent_id=9, capabilities=["echo", "sum"], last
     ("kind", "line"),
     [
         (RegistryEventKind.NODE_JOINED, "+ node lab2 joined, at tcp://10.0.0.6:7650"),
-        (RegistryEventKind.NODE_SUSPECTED, "? node lab2 is silent"),
+        (RegistryEventKind.NODE_SUSPECTED, "? node lab2 is not responding"),
         (RegistryEventKind.NODE_RECOVERED, "+ node lab2 is back"),
         (RegistryEventKind.NODE_DIED, "- node lab2 is dead"),
         (RegistryEventKind.NODE_LEFT, "- node lab2 left"),
@@ -140,17 +140,17 @@ def test_an_agents_change_names_what_it_can_do() -> None:
     removed = registry_report(event(RegistryEventKind.AGENT_REMOVED, agent=AGENT, reason="silent for 3 s"))
     assert added is not None
     assert removed is not None
-    assert list(added.lines) == ["+ agent 9 (echo, sum) on lab2 is there"]
-    assert list(removed.lines) == ["- agent 9 (echo, sum) on lab2 is gone: silent for 3 s"]
+    assert list(added.lines) == ["+ agent 9 (echo, sum) on lab2 was added"]
+    assert list(removed.lines) == ["- agent 9 (echo, sum) on lab2 was removed: silent for 3 s"]
     assert removed.fields["reason"] == "silent for 3 s"
 
 
 @pytest.mark.parametrize(
     ("kind", "healthy", "line"),
     [
-        (RegistryEventKind.AGENT_CHANGED, False, "? agent 9 (echo) on lab2 is not well"),
-        (RegistryEventKind.AGENT_CHANGED, True, "+ agent 9 (echo) on lab2 is well"),
-        (RegistryEventKind.AGENT_ADDED, False, "? agent 9 (echo) on lab2 is there, and not well"),
+        (RegistryEventKind.AGENT_CHANGED, False, "? agent 9 (echo) on lab2 is unhealthy"),
+        (RegistryEventKind.AGENT_CHANGED, True, "+ agent 9 (echo) on lab2 is healthy"),
+        (RegistryEventKind.AGENT_ADDED, False, "? agent 9 (echo) on lab2 was added, and is unhealthy"),
     ],
 )
 def test_an_agents_health_is_said(kind: RegistryEventKind, healthy: bool, line: str) -> None:
@@ -166,8 +166,8 @@ def test_a_description_that_changes_is_no_change_of_an_agents_health() -> None:
     later = [event(RegistryEventKind.AGENT_CHANGED, agent=agent) for agent in (before, unwell, before)]
     assert lines_of(added, *later)[1:] == [
         "+ agent 9 on lab2 has changed",
-        "? agent 9 on lab2 is not well",
-        "+ agent 9 on lab2 is well",
+        "? agent 9 on lab2 is unhealthy",
+        "+ agent 9 on lab2 is healthy",
     ]
 
 
@@ -228,8 +228,8 @@ def test_a_partition_is_reported_when_it_begins_and_ends_and_whether_strong_keys
     whole, cut, back = MeshStatus(), MeshStatus(missing=missing, has_majority=False), MeshStatus(has_majority=True)
     first, second = mesh_report(whole, cut), mesh_report(cut, back)
     assert first.lines[0].startswith("! cut off from n0, n1, n2, n3, n4 and 2 more since ")
-    assert first.lines[1].startswith("! strong keys and locks cannot be used here")
-    assert second.lines == ["+ no node is cut off any more", "+ strong keys and locks can be used again"]
+    assert first.lines[1].startswith("! strong keys and locks are unavailable")
+    assert second.lines == ["+ all nodes are reachable again", "+ strong keys and locks are available again"]
     assert (first.fields["is_whole"], second.fields["is_whole"]) == (False, True)
 
 
@@ -271,7 +271,7 @@ def test_a_payload_in_json_is_text_or_base64() -> None:
 
 def test_an_incident_is_one_line() -> None:
     incident = Incident(kind="refused_certificate", reason="of another mesh", source="10.0.0.9", count=1)
-    assert list(incident_report(incident).lines) == ["! refused certificate from 10.0.0.9: of another mesh"]
+    assert list(incident_report(incident).lines) == ["! 10.0.0.9: of another mesh [refused_certificate]"]
 
 
 INFO = NetworkInfo(
@@ -290,16 +290,16 @@ INFO = NetworkInfo(
 def test_the_banner_gives_the_command_for_the_next_machine() -> None:
     lines = [line.strip() for line in banner(INFO, [], "zmesh1.abc").lines]
     assert "node          desk  (key 3F2A-91BC)" in lines
-    assert "mesh          lab  (id 0a1b, founded on this machine)" in lines
+    assert "mesh          lab  (id 0a1b, created on this machine)" in lines
     assert "tcp://[fd00::5]:7650" in lines
     assert "discovery     mdns: announcing" in lines
     assert "next machine  zmesh-node --join zmesh1.abc" in lines
-    assert "policy        none in force: every node may do everything ('zmesh policy' changes that)" in lines
+    assert "policy        none: every node may do everything (set one with 'zmesh policy')" in lines
 
 
 def test_without_authority_the_banner_says_where_to_get_an_invitation() -> None:
     report = banner(INFO, [], None)
-    assert "'zmesh invite' on the machine that founded this mesh" in report.lines[-1]
+    assert "'zmesh invite' on a machine with the CA key" in report.lines[-1]
     assert report.fields["join"] is None
 
 

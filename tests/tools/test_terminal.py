@@ -314,7 +314,7 @@ PROMPT = "zmesh> "
 
 def test_the_banner_and_a_conversation(tmp_path: Path) -> None:
     with node_on_a_terminal(tmp_path, "--name", "desk") as terminal:
-        assert terminal.expect(r"next machine\s+run 'zmesh-node' there, and type here the code that it shows")
+        assert terminal.expect(r"next machine\s+run 'zmesh-node' there, and type the pairing code that it shows")
         terminal.expect(re.escape(PROMPT))
         terminal.type("request echo grüße\n")
         terminal.expect(r"\d+ on (desk|this node) answers: grüße")

@@ -102,12 +102,12 @@ def record_command(
     try:
         _append(name, settings, arguments, error)
     except KeystoreError as unwritten:
-        missing = f"missing in the audit log: {unwritten}"
+        missing = f"not recorded in the audit log: {unwritten}"
         if error is None:
-            raise Incomplete(f"'{name}' was done, but is {missing}") from None
+            raise Incomplete(f"'{name}' succeeded, but was {missing}") from None
         if isinstance(error, Incomplete):
-            raise Incomplete(f"{error}. It is also {missing}") from None
-        logger.warning("'%s' has failed, which is %s", name, missing)  # the command's own error matters more
+            raise Incomplete(f"{error}. The attempt was also {missing}") from None
+        logger.warning("'%s' failed, and the attempt was %s", name, missing)  # the command's own error matters more
 
 
 def _append(name: str, settings: ClientSettings, arguments: Mapping[str, object], error: NetworkError | None) -> None:
@@ -150,7 +150,7 @@ def _existing_keystore(settings: ClientSettings) -> Keystore:
 # -- checking ----------------------------------------------------------------------------------------------------------
 
 
-AFTERWARDS: Final = "Find out why; then 'zmesh audit accept' begins a new log"
+AFTERWARDS: Final = "Investigate the cause; then start a new log with 'zmesh audit accept'"
 
 
 class AuditLogDamaged(NetworkError):
@@ -168,8 +168,8 @@ def verify_on_disk(settings: ClientSettings, offline: bool) -> Iterator[Report] 
 
 @network_command(
     "audit verify",
-    "check the audit log of this machine; names the first entry that was changed, removed or cut off",
-    Argument("--offline", "do not ask other nodes what they have countersigned", options=SWITCH),
+    "verify this machine's audit log, and report the first entry that was modified, removed or truncated",
+    Argument("--offline", "do not compare with the countersignatures that other nodes hold", options=SWITCH),
     on_disk=verify_on_disk,
 )
 async def verify(context: CommandContext, offline: bool) -> Reports:
@@ -189,16 +189,18 @@ def _verdict_reports(verdict: AuditVerdict, unheard: Sequence[str] = ()) -> Iter
     if problem is not None:
         yield Report("audit", [], fields)
         where = f" ({problem.file})" if problem.file else ""
-        raise AuditLogDamaged(f"{problem.text}{where}. Everything before entry {problem.number} is sound. {AFTERWARDS}")
-    lines = [f"entries {verdict.first} to {verdict.last} are sound" if verdict.last else "nothing was written yet"]
+        raise AuditLogDamaged(
+            f"{problem.text}{where}. Everything before entry {problem.number} is intact. {AFTERWARDS}"
+        )
+    lines = [f"entries {verdict.first} to {verdict.last} are intact" if verdict.last else "the log is empty"]
     if signed:
         lines.append(signed)
     if verdict.beginning:
-        lines.append(f"the log before this one was damaged, and is kept in ended-audit; {verdict.beginning}")
+        lines.append(f"the previous log was corrupt, and is archived in ended-audit; {verdict.beginning}")
     if not verdict.asked:
-        lines.append(f"no other node was asked: entries after {verdict.signed} could have been cut off at the end")
+        lines.append(f"no other node was asked, so truncation after entry {verdict.signed} would not be detected")
     elif unheard:
-        lines.append(f"no answer from {zmesh.security.some_of(list(unheard))}, where a later signature may be kept")
+        lines.append(f"no answer from {zmesh.security.some_of(list(unheard))}, which may hold a later countersignature")
     yield Report("audit", lines, fields)
 
 
@@ -213,9 +215,9 @@ def accept_on_disk(settings: ClientSettings, reason: str, machine: str | None) -
 
 @network_command(
     "audit accept",
-    "end a damaged audit log that you have looked at, keep its files, and begin a new one",
-    Argument("reason", "what you have found, for the new log and its witnesses", "TEXT"),
-    Argument("--machine", "whose log (default: this machine's)", "NAME"),
+    "archive a corrupt audit log after you have investigated it, and start a new one",
+    Argument("reason", "your findings, which are recorded in the new log and by its witnesses", "TEXT"),
+    Argument("--machine", "the machine whose log to reset (default: this one)", "NAME"),
     on_disk=accept_on_disk,
 )
 async def accept(context: CommandContext, reason: str, machine: str | None) -> Reports:
@@ -225,7 +227,7 @@ async def accept(context: CommandContext, reason: str, machine: str | None) -> R
 
 
 def _accepted(machine: str | None, reach: Reach) -> Iterator[Report]:
-    line = f"the audit log of {machine or 'this machine'} begins anew; its old files stay in HOME/MESH/ended-audit"
+    line = f"started a new audit log on {machine or 'this machine'}; the old files are in HOME/MESH/ended-audit"
     return decision_reports(Report("audit_accepted", [line], {"machine": machine}), reach)
 
 
@@ -255,14 +257,14 @@ def parse_moment(text: str) -> int:
 
 WORDS: Final = Argument(
     "words",
-    "nodes, keys, events or reasons, as whole words; an entry must have all of them",
+    "whole words to search for (nodes, keys, events or reasons); an entry must contain all of them",
     "WORD",
     str,
     {"nargs": "*"},
 )
-SINCE: Final = Argument("--since", "not before: 2h, 3d, yesterday, 2026-05-31", "TIME", parse_moment)
-UNTIL: Final = Argument("--until", "not after", "TIME", parse_moment)
-REFUSED: Final = Argument("--refused", "only what was refused or has failed", options=SWITCH)
+SINCE: Final = Argument("--since", "start time: 2h, 3d, yesterday, 2026-05-31", "TIME", parse_moment)
+UNTIL: Final = Argument("--until", "end time", "TIME", parse_moment)
+REFUSED: Final = Argument("--refused", "only refused or failed actions", options=SWITCH)
 POLL_S: Final = 0.25
 RECENT_LINES: Final = 100  # nodes of one machine record the same event at about the same time
 
@@ -287,12 +289,12 @@ def search_on_disk(
 
 @network_command(
     "audit search",
-    "say who did what, and why something was refused: search --refused laptop",
+    "search the audit log for who did what, and why it was refused: search --refused laptop",
     WORDS,
     SINCE,
     UNTIL,
     REFUSED,
-    Argument("--all", "also in the logs of all other machines that let this one", options=SWITCH | {"dest": "every"}),
+    Argument("--all", "also search the logs of all other machines that allow it", options=SWITCH | {"dest": "every"}),
     on_disk=search_on_disk,
 )
 async def search(
@@ -337,10 +339,10 @@ def follow(settings: ClientSettings, words: Sequence[str], refused: bool) -> Ite
 
 @disk_command(
     "audit export",
-    "print entries for other programs, as JSON lines or for syslog",
+    "export entries as JSON lines or in syslog format",
     SINCE,
     UNTIL,
-    Argument("--syslog", "in the format of syslog (RFC 5424)", options=SWITCH),
+    Argument("--syslog", "use the syslog format (RFC 5424)", options=SWITCH),
 )
 def export(settings: ClientSettings, since: int | None, until: int | None, syslog: bool) -> Iterator[Report]:
     query = replace(parse_query(since=since, until=until), is_complete=True)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from zmesh.base.config import ASIDE, user_path
+from zmesh.base.model import show_count
 from zmesh.errors import UsageError
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.options import Argument, ClientSettings, disk_command
@@ -25,16 +26,16 @@ NAMED_TOKENS: Final = 20
 
 def _backup_path(word: str) -> Path:
     if word == "-":
-        raise UsageError("a backup is read twice, to check it, so it cannot go through a pipe: name a file")
+        raise UsageError("a backup is read twice to verify it, so it cannot be a pipe: give a file name")
     return user_path(word)
 
 
-FILE: Final = Argument("file", "the backup", "FILE", _backup_path)
+FILE: Final = Argument("file", "the backup file", "FILE", _backup_path)
 
 
 @disk_command(
     "backup",
-    "copy all that this machine stores to a new file, also while its nodes run",
+    "back up all of this machine's data to a new file; its nodes can keep running",
     FILE,
 )
 def back_up(settings: ClientSettings, file: Path) -> list[Report]:
@@ -44,22 +45,25 @@ def back_up(settings: ClientSettings, file: Path) -> list[Report]:
     with _interrupted_by_signals():
         made = back_up_machine(config.home, config.mesh_name, file, settings.timeout)
     nodes = ", ".join(f"{name} (running)" if name in made.running else name for name in made.nodes) or "no node yet"
-    lines = [f"wrote and checked {file}: {made.files} files, {made.size:,} bytes, of {nodes}"]
+    lines = [f"wrote and verified {file}: {show_count(made.files, 'file')}, {made.size:,} bytes, of {nodes}"]
     if made.key_file:
-        lines.append(f"it is encrypted, and cannot be restored without {made.key_file}: keep a copy of that apart")
+        lines.append(
+            f"the backup is encrypted, and cannot be restored without {made.key_file}: store a copy of that key "
+            "separately"
+        )
     else:
-        lines.append("it is not encrypted, and has this machine's keys: keep it as safe as the machine")
+        lines.append("the backup is not encrypted, and contains this machine's keys: protect it as you do the machine")
     if not made.is_private:
-        lines.append("! its file system has no permissions, so other users can read it")
+        lines.append("! its file system does not support permissions, so other users can read it")
     meshes = sorted(path.parent.name for path in config.home.glob("[!.]*/mesh.msgpack"))
     if others := [name for name in meshes if name != config.mesh_name and ASIDE not in name]:
-        lines.append(f"! not in it: the mesh {', '.join(others)}; back that up with --mesh")
+        lines.append(f"! not included: the mesh {', '.join(others)}; back it up with --mesh")
     return [Report("backed_up", lines, {"file": str(file), **msgspec.to_builtins(made), "other_meshes": others})]
 
 
 @disk_command(
     "restore",
-    "make this new machine the one of a backup",
+    "restore a machine's backup on this machine, which takes over its identity",
     FILE,
     Argument("--key", "a copy of the key, if the machine's files were encrypted", "FILE", user_path),
 )
@@ -71,7 +75,7 @@ def restore(settings: ClientSettings, file: Path, key: Path | None) -> list[Repo
     nodes = ", ".join(restored.nodes) or "the mesh"
     lines = [
         f"restored {nodes} in {restored.directory}, as it was at {clock_time(restored.made_ms)}",
-        "start it as before, and never again on the old machine",
+        "start it as before, and never start the old machine again",
     ]
     if restored.key_file:
         lines.append(f"its files are encrypted; the key is in {restored.key_file}")
@@ -83,30 +87,36 @@ def restore(settings: ClientSettings, file: Path, key: Path | None) -> list[Repo
 def _cautions(restored: RestoredMachine) -> Iterator[str]:
     """What the operator must know about the time since the backup."""
     if restored.withdrawn:
-        yield f"open invitations may have been used since, and are withdrawn ({restored.withdrawn}): invite again"
+        yield (
+            f"open invitations were withdrawn ({restored.withdrawn}), because they may have been used since the "
+            "backup: create new ones"
+        )
     if restored.tokens:
         more = len(restored.tokens) - NAMED_TOKENS
         names = ", ".join(restored.tokens[:NAMED_TOKENS])
         if more > 0:
             names += f" and {more:,} more, which 'zmesh tokens' lists"
         yield (
-            f"these tokens are valid, even if they were revoked since: {names}. End those with "
+            f"these tokens are valid, even if they were revoked after the backup: {names}. Revoke those again with "
             "'zmesh revoke-token NAME' before you start a gateway"
         )
     if restored.has_authority or not restored.is_alone:
         yield (
-            "later revocations and policies come back only from a member that knows them: check 'zmesh revoked' and "
-            "'zmesh policy show' once the node runs, and repeat what is missing"
+            "later revocations and policies can only be recovered from other nodes: check 'zmesh revoked' and 'zmesh "
+            "policy show' once the node is running, and reapply any that are missing"
         )
-    yield "durable messages that were handled since may be handled again, and those that were stored since are lost"
+    yield "durable messages handled after the backup may be delivered again, and those stored after it are lost"
     if restored.shares_strong_store:
         yield (
-            "a strong store that is behind gets a new copy from the other voters; 'zmesh doctor' says if it cannot. If "
-            "no later copy is left, it goes on from the backup and repeats fencing tokens: 'zmesh state restore "
+            "a stale Raft replica catches up from the other voters; 'zmesh doctor' reports if it cannot. If no newer "
+            "replica exists, the store continues from the backup and reuses fencing tokens: 'zmesh state restore "
             "--strong' avoids that"
         )
     if not restored.is_alone:
-        yield "nodes that have signed later entries of the audit log report it as cut off: see 'zmesh audit accept'"
+        yield (
+            "nodes that countersigned later audit log entries will report the log as truncated: see 'zmesh audit "
+            "accept'"
+        )
 
 
 @contextlib.contextmanager

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 import zmesh.security
 from zmesh.base.config import user_path
+from zmesh.base.model import show_count
 from zmesh.errors import ConfigurationError, NetworkError, UsageError
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
@@ -33,9 +34,9 @@ if TYPE_CHECKING:
     from zmesh.security import PolicyAnswer, PolicyOrder, PolicySentence, PolicyStatus, Reach, Refusal
 
 POLICY = Path("policy.toml")
-FILE = Argument("file", f"the policy (default: {POLICY})", "FILE", user_path, {"nargs": "?", "default": POLICY})
+FILE = Argument("file", f"the policy file (default: {POLICY})", "FILE", user_path, {"nargs": "?", "default": POLICY})
 ALL_ALLOWED = "there is no policy: every node may do everything"
-NONE_OBSERVED = "no policy is observed: 'zmesh policy observe FILE' begins that"
+NONE_OBSERVED = "no policy is being observed: start a dry run with 'zmesh policy observe FILE'"
 OFFLINE_CHECK_S = 0.1  # machines that are off are known without waiting
 VERSION_CHARS = 7
 SHOWN_CHANGES = 10  # after a command that puts a policy in force
@@ -58,13 +59,13 @@ def validate_file(settings: ClientSettings, file: Path | None, observed: bool = 
         read_file(file)
 
 
-@disk_command("policy check", "say whether a policy is sound, and what is wrong with it", FILE)
+@disk_command("policy check", "validate a policy file, and test its examples", FILE)
 def check(settings: ClientSettings, file: Path) -> list[Report]:
     """Validate a policy file. This works without a mesh."""
     policy = zmesh.security.read_policy(read_file(file), str(file))
     grants = len(policy.grants)
     parties = len({grant.party for grant in policy.grants})
-    line = f"{file} is sound, and its examples hold (parties: {parties}, grants: {grants}, examples: {policy.examples})"
+    line = f"{file} is valid, and its examples pass (parties: {parties}, grants: {grants}, examples: {policy.examples})"
     fields = {"file": str(file), "grants": grants, "parties": parties, "examples": policy.examples}
     return [Report("policy", [line], fields)]
 
@@ -74,9 +75,9 @@ def check(settings: ClientSettings, file: Path) -> list[Report]:
 
 @network_command(
     "policy apply",
-    "put a policy in force on all nodes, in place of the present one",
+    "enforce a policy on all nodes, replacing the current one",
     FILE,
-    Argument("--observed", "the one that is being observed, instead of a file", options=SWITCH),
+    Argument("--observed", "apply the policy that is being observed, instead of a file", options=SWITCH),
     on_disk=validate_file,
 )
 async def apply(context: CommandContext, file: Path, observed: bool = False) -> Reports:
@@ -95,9 +96,15 @@ async def apply(context: CommandContext, file: Path, observed: bool = False) -> 
 
 @network_command(
     "policy observe",
-    "try a policy beside the one in force, and list what it would refuse: observe policy.toml, and later observe",
-    Argument("file", "the policy; without it, what would be refused so far", "FILE", user_path, {"nargs": "?"}),
-    Argument("--stop", "observe it no longer; the policy in force stays", options=SWITCH),
+    "dry-run a policy without enforcing it, and list what it would refuse: observe policy.toml, and later observe",
+    Argument(
+        "file",
+        "the policy file; omit it to list what would have been refused so far",
+        "FILE",
+        user_path,
+        {"nargs": "?"},
+    ),
+    Argument("--stop", "stop the dry run; the enforced policy is unchanged", options=SWITCH),
     on_disk=validate_file,
 )
 async def observe(context: CommandContext, file: Path | None, stop: bool = False) -> Reports:
@@ -113,7 +120,7 @@ async def observe(context: CommandContext, file: Path | None, stop: bool = False
     if stop and not status.observed_text:
         yield Report("policy_status", [NONE_OBSERVED], _fields(status))
     elif stop:
-        for report in await put_in_force(context, b"", "", "observed no longer", observe=True):
+        for report in await put_in_force(context, b"", "", "no longer observed", observe=True):
             yield report
     else:
         for report in chain(_refusals(status), unreached_reports(await _not_counted(context, status))):
@@ -160,7 +167,7 @@ def _who_did_what(refusal: Refusal) -> str:
     return f"{refusal.node} {refusal.what}" if refusal.what else "(further kinds, too many to list)"
 
 
-@network_command("policy remove", "allow everything again")
+@network_command("policy remove", "remove the policy, which allows everything")
 async def remove(context: CommandContext) -> Reports:
     for report in await put_in_force(context, b"", "", "gone"):
         yield report
@@ -179,18 +186,20 @@ async def put_in_force(
     now = status.observed_text if observe else _in_force(status)
     if status.number != before.number and (bool(now) != bool(text) or not text.decode("utf-8-sig").startswith(now)):
         raise NetworkError(
-            "another machine has changed the policy meanwhile: look at 'zmesh policy history', and try again"
+            "another machine changed the policy in the meantime: check 'zmesh policy history', and try again"
         )
     enforcing = [node.node_id for node in status.nodes if node.enforces and node.node_id not in status.missing]
     lines = [f"{what} on {', '.join(enforcing) or 'no node yet'}", *_unenforced(status)]
     changes = await _changes(_in_force(before).encode(), text) if text and _in_force(before) else []
     lines += [f"  {change}" for change in changes[:SHOWN_CHANGES]]
     if len(changes) > SHOWN_CHANGES:
-        lines.append(f"  and {len(changes) - SHOWN_CHANGES:,} more changes")
+        lines.append(f"  and {show_count(len(changes) - SHOWN_CHANGES, 'more change')}")
     if observe and _in_force(status):
-        lines.append("the policy in force stays" + ("; 'zmesh policy apply --observed' replaces it" if text else ""))
+        lines.append(
+            "the enforced policy is unchanged" + ("; 'zmesh policy apply --observed' replaces it" if text else "")
+        )
     elif before.observed_text and not observe and before.observed_text != status.text:
-        lines.append("the policy that was observed is observed no longer")
+        lines.append("the dry run of the observed policy has ended")
     report = Report("policy_applied", lines, {**_fields(status), "changes": changes})
     return decision_reports(report, status.reach, status.warnings, says_where=True)
 
@@ -201,7 +210,7 @@ def _in_force(status: PolicyStatus) -> str:
 
 def _unenforced(status: PolicyStatus) -> list[str]:
     old = [node.node_id for node in status.nodes if not node.enforces]
-    return [f"not enforced by {', '.join(old)}: install this version of zmesh there"] if old and status.text else []
+    return [f"not enforced by {', '.join(old)}: upgrade zmesh there"] if old and status.text else []
 
 
 def _fields(status: PolicyStatus) -> dict[str, object]:
@@ -211,8 +220,8 @@ def _fields(status: PolicyStatus) -> dict[str, object]:
 
 @network_command(
     "policy show",
-    "print the policy in force, and the nodes that do not have it yet",
-    Argument("version", "an earlier one from 'zmesh policy history', or 'observed'", "VERSION", str, {"nargs": "?"}),
+    "print the enforced policy, and the nodes that do not have it yet",
+    Argument("version", "a version from 'zmesh policy history', or 'observed'", "VERSION", str, {"nargs": "?"}),
 )
 async def show(context: CommandContext, version: str | None = None) -> Reports:
     """Print the policy. A pipe or file gets only the policy itself, without the comments about its status."""
@@ -230,7 +239,7 @@ async def show(context: CommandContext, version: str | None = None) -> Reports:
     what = "observed, and not enforced," if status.is_observed else "in force"
     about = [f"# {what}, as signed on {status.by} at {clock_time(status.at_ms)}"]
     if status.observed_text and not status.is_observed:
-        about.append("# another is observed beside it: 'zmesh policy diff observed' compares them")
+        about.append("# another policy is being observed: 'zmesh policy diff observed' compares them")
     if status.missing:
         about.append(f"# not in force yet on {', '.join(status.missing)}")
     about += [f"# {line}" for line in _unenforced(status)]
@@ -272,7 +281,7 @@ async def _text_of(context: CommandContext, version: str) -> bytes:
     raise UsageError(f"no policy has the version {version!r:.40}: 'zmesh policy history' lists them")
 
 
-@network_command("policy history", "list the policies that were in force, with what each has changed")
+@network_command("policy history", "list earlier policies, with the changes that each made")
 async def history(context: CommandContext) -> Reports:
     orders = await _history(context)
     for at, order in enumerate(orders):
@@ -286,21 +295,21 @@ async def history(context: CommandContext) -> Reports:
         fields = {"version": version, "number": order.number, "by": order.by, "at_ms": order.at_ms, "changes": changes}
         yield Report("policy_version", [line], fields)
     if not orders:
-        yield Report("", ["no policy has been in force, as far as this machine may know"])
+        yield Report("", ["this machine has no record of any policy"])
 
 
 def _summary(order: PolicyOrder, changes: list[str] | None) -> str:
     if not order.text:
         return "no policy, everything is allowed"
     if changes is None:
-        return "the earliest that is known"
+        return "the earliest known version"
     more = f"; and {len(changes) - SUMMED_CHANGES:,} more" if len(changes) > SUMMED_CHANGES else ""
     return "; ".join(changes[:SUMMED_CHANGES]) + more or "the same rights"
 
 
 @network_command(
     "policy diff",
-    "say who gains and loses which rights: diff new.toml, or diff VERSION VERSION",
+    "show who gains and loses which rights: diff new.toml, or diff VERSION VERSION",
     Argument(
         "one",
         f"a file, a version, or 'observed' (default: {POLICY})",
@@ -308,7 +317,13 @@ def _summary(order: PolicyOrder, changes: list[str] | None) -> str:
         user_path,
         {"nargs": "?", "default": POLICY},
     ),
-    Argument("other", "with two, the first takes the place of the policy in force", "NEWER", user_path, {"nargs": "?"}),
+    Argument(
+        "other",
+        "with two arguments, compare the first with the second, instead of with the enforced policy",
+        "NEWER",
+        user_path,
+        {"nargs": "?"},
+    ),
 )
 async def diff(context: CommandContext, one: Path, other: Path | None) -> Reports:
     async def text_of(named: Path) -> bytes:
@@ -329,13 +344,15 @@ async def diff(context: CommandContext, one: Path, other: Path | None) -> Report
         about = f"from {'the policy in force' if old else 'no policy'} to {one.name}"
     changes = await _changes(old, new)
     yield Report("", [f"# {about}"], beside_output=True)
-    yield Report("policy_changes", changes or ["both give the same rights"], {"changes": changes})
+    yield Report("policy_changes", changes or ["both grant the same rights"], {"changes": changes})
 
 
 @network_command(
     "policy undo",
-    "put the previous policy in force again, or an earlier one",
-    Argument("version", "from 'zmesh policy history' (default: the previous one)", "VERSION", str, {"nargs": "?"}),
+    "roll back to the previous policy, or to an earlier version",
+    Argument(
+        "version", "a version from 'zmesh policy history' (default: the previous one)", "VERSION", str, {"nargs": "?"}
+    ),
 )
 async def undo(context: CommandContext, version: str | None) -> Reports:
     if version is not None:
@@ -343,7 +360,7 @@ async def undo(context: CommandContext, version: str | None) -> Reports:
     else:
         text = next((order.text for order in (await _history(context))[1:]), b"")
     if not text:
-        raise UsageError("there is no such earlier policy to go back to: 'zmesh policy remove' allows everything")
+        raise UsageError("there is no such earlier policy to roll back to: 'zmesh policy remove' allows everything")
     name = version_of(text)
     for report in await put_in_force(context, text, f"version {name}", f"version {name} is in force"):
         yield report
@@ -370,9 +387,9 @@ def explain_on_disk(settings: ClientSettings, words: Sequence[str], file: Path |
 
 @network_command(
     "policy explain",
-    "say which line allows something, or would: explain planners ask summarize",
-    Argument("words", "WHO ask WHAT, for example; a pattern with > stands in quotes", "WORD", str, {"nargs": "+"}),
-    Argument("--file", "ask this policy instead of the one in force", "FILE", user_path),
+    "show which rule allows an action, or which would: explain planners ask summarize",
+    Argument("words", "a statement such as WHO ask WHAT; quote patterns that contain >", "WORD", str, {"nargs": "+"}),
+    Argument("--file", "use this policy file instead of the enforced policy", "FILE", user_path),
     on_disk=explain_on_disk,
 )
 async def explain(context: CommandContext, words: Sequence[str], file: Path | None = None) -> Reports:

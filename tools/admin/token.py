@@ -48,9 +48,9 @@ def _make(
     keystore = keystore_of(config)
     warnings = warning_reports(keystore.inventory().warnings_of(list(dict.fromkeys(role))) if keystore.policy() else ())
     text, token = tokens.make(name, now_ms(), valid, role, may)
-    lines = [f"the token {token.name!r} is good until {clock_time(token.expires_ms)}, and is not shown again"]
+    lines = [f"the token {token.name!r} is valid until {clock_time(token.expires_ms)}, and will not be shown again"]
     if role and not keystore_of(config).policy():
-        lines.append("there is no policy yet, and until then it may do everything: limit it with --may")
+        lines.append("the mesh has no policy, so this token may do everything: restrict it with --may")
     url = next(iter(keystore_of(config).gateways()), None)
     if url is not None:
         lines += [
@@ -66,17 +66,15 @@ def _make(
 
 @network_command(
     "token",
-    "print a token for the HTTP gateways of this machine",
-    Argument("name", "who gets it, for you to tell tokens apart", "NAME", str, {"nargs": "?"}),
+    "create an API token for this machine's HTTP gateways",
+    Argument("name", "a name that identifies the token, such as that of its user", "NAME", str, {"nargs": "?"}),
     Argument(
-        "--valid", "how long it is good for: 600, 2h, 7d (default: 30d)", "SECONDS", seconds, {"default": VALID_S}
+        "--valid", "how long the token is valid: 600, 2h, 7d (default: 30d)", "SECONDS", seconds, {"default": VALID_S}
     ),
-    Argument(
-        "--role", "it may do what the policy allows this role, such as guest; may be repeated", "ROLE", str, REPEATED
-    ),
+    Argument("--role", "grant what the policy allows this role, such as guest; may be repeated", "ROLE", str, REPEATED),
     Argument(
         "--may",
-        "it may do only this, such as 'ask summarize' or 'read >'; may be repeated",
+        "restrict the token to this action, such as 'ask summarize' or 'read >'; may be repeated",
         "'ACT WHAT'",
         str,
         REPEATED,
@@ -96,12 +94,12 @@ def list_on_disk(settings: ClientSettings) -> list[Report]:
 def _list(config: NetworkConfig) -> list[Report]:
     found = _tokens(config).all(now_ms())
     rows = table([[token.name, f"until {clock_time(token.expires_ms)}", _rights(token)] for token in found])
-    none = [Report("", ["no tokens: 'zmesh token' makes one"])]
+    none = [Report("", ["no tokens: create one with 'zmesh token'"])]
     return [Report("token", [row], _fields(token)) for row, token in zip(rows, found, strict=True)] or none
 
 
 @network_command(
-    "tokens", "list the tokens for the HTTP gateways of this machine", on_disk=list_on_disk, listed_as="tokens"
+    "tokens", "list the API tokens for this machine's HTTP gateways", on_disk=list_on_disk, listed_as="tokens"
 )
 async def list_tokens(context: CommandContext) -> Reports:
     for report in await asyncio.to_thread(_list, context.config):
@@ -118,14 +116,14 @@ def _revoke(config: NetworkConfig, name: str) -> list[Report]:
         tokens.revoke(name, now_ms())
     except KeystoreError as error:
         raise KeystoreError(f"the token {name!r} was not revoked: {error}") from None
-    line = f"the token {name!r} is refused from now on; only the gateways of this machine have ever accepted it"
+    line = f"the token {name!r} is revoked (it was only ever valid for this machine's gateways)"
     return [Report("token_revoked", [line], {"name": name})]
 
 
 @network_command(
     "revoke-token",
-    "refuse a token from now on",
-    Argument("name", "as 'zmesh tokens' lists it", "NAME"),
+    "revoke an API token",
+    Argument("name", "the token's name, as listed by 'zmesh tokens'", "NAME"),
     on_disk=revoke_on_disk,
 )
 async def revoke_token(context: CommandContext, name: str) -> Reports:
@@ -138,7 +136,7 @@ def _rights(token: Token) -> str:
     rights = [f"as {' or '.join(token.roles)}"] if token.roles else []
     if token.may:
         rights.append(f"only {', '.join(token.may)}")
-    return "; ".join(rights) or "what this machine may"
+    return "; ".join(rights) or "same rights as this machine"
 
 
 def _fields(token: Token) -> dict[str, object]:
@@ -162,8 +160,8 @@ def _tokens(config: NetworkConfig) -> Tokens:
 
 @disk_command(
     "certificate",
-    "print a certificate for the gateway of another machine, with its key, or the mesh's own for browsers to trust",
-    Argument("hosts", "names and addresses of that machine, such as desk.local", "HOST", str, {"nargs": "*"}),
+    "print a TLS certificate and key for another machine's gateway, or the mesh's CA certificate for browsers to trust",
+    Argument("hosts", "host names and addresses of that machine, such as desk.local", "HOST", str, {"nargs": "*"}),
 )
 def certificate(settings: ClientSettings, hosts: Sequence[str]) -> list[Report]:
     """Print a certificate in PEM. Only works on the machine that created the mesh."""

@@ -20,7 +20,7 @@ def _known(shell: str) -> str:
 SHELL = Argument("shell", "which shell", "|".join(SHELLS), parse_as(_known, "bash, zsh or fish"))
 
 
-@disk_command("completion", "print a script by which the Tab key completes these commands", SHELL)
+@disk_command("completion", "print a tab completion script for your shell", SHELL)
 def completion(choice: ClientSettings, shell: str) -> list[Report]:
     """For the shell's start-up file: eval "$(zmesh completion bash)", or in fish: zmesh completion fish | source."""
     return [Report("completion", fields={"shell": shell}, data=_script(shell).encode())]

@@ -58,7 +58,9 @@ async def dead_letters(context: CommandContext) -> Reports:
 def _parse_letter_and_receiver(words: str) -> tuple[int | None, int | Capability | None]:
     """The id of a dead letter or None for all, and the new receiver if one is given."""
     if not 1 <= len(words.split()) <= 2:
-        raise UsageError(f"{words!r} is not the number of a dead letter, or a number and the agent that gets it")
+        raise UsageError(
+            f"expected the number of a dead letter, optionally followed by the agent to send it to, not {words!r}"
+        )
     letter, *receivers = words.split()
     number = None if letter == "all" else whole_number(letter)
     receiver = parse_destination(receivers[0]) if receivers else None
@@ -67,10 +69,10 @@ def _parse_letter_and_receiver(words: str) -> tuple[int | None, int | Capability
 
 @network_command(
     "replay",
-    "give a dead letter to its handler again, or to another agent: replay 3, replay 3 12, replay all",
+    "redeliver a dead letter to its handler, or to another agent: replay 3, replay 3 12, replay all",
     Argument(
         "which",
-        "a number that 'dead-letters' shows, and the id or capability of the agent that gets it",
+        "a number from 'dead-letters', and optionally the id or capability of the agent to send it to",
         "N|all [TO]",
         _parse_letter_and_receiver,
     ),
@@ -121,17 +123,17 @@ def _replay_reports(
     selected: list[int], to: int | Capability | None, replayed: int, receiver_exists: bool
 ) -> Iterator[Report]:
     if not receiver_exists:
-        waiting = f"no agent has the id {to} now: messages to it wait on this node's disk until one has"
+        waiting = f"no agent has the id {to} right now: messages to it wait on this node's disk until one does"
         yield Report("", [waiting], beside_output=True, is_for_logs=True)
     if to is None and replayed < len(selected):
-        kept = f"{len(selected) - replayed} stay: the policy still forbids their receivers to hear the group"
+        kept = f"{len(selected) - replayed} not replayed: the policy still denies their receivers access to the group"
         yield Report("", [kept], beside_output=True, is_for_logs=True)
-    line = f"{replayed} handed out again" if to is None else f"{replayed} sent to {_describe_receiver(to)}"
+    line = f"{replayed} redelivered" if to is None else f"{replayed} sent to {_describe_receiver(to)}"
     yield Report("replayed", [line], {"letters": selected, "replayed": replayed})
 
 
 def _describe_receiver(to: int | Capability) -> str:
-    return f"an agent that can {to.name}" if isinstance(to, Capability) else f"agent {to}"
+    return f"an agent with the capability {to.name}" if isinstance(to, Capability) else f"agent {to}"
 
 
 async def purge_in_node(
@@ -150,18 +152,20 @@ async def purge_in_node(
 def _chosen(verb: str, letters: Sequence[int], every: bool) -> list[int] | None:
     """The dead letters to replay or purge, or None for all. Raises ``UsageError`` unless the choice is clear."""
     if bool(letters) == every:  # exactly one of the two must be given
-        raise UsageError(f"say which to {verb}: their numbers, which 'zmesh dead-letters list' shows, or --all")
+        raise UsageError(
+            f"specify which dead letters to {verb}: their numbers from 'zmesh dead-letters list', or --all"
+        )
     return None if every else list(dict.fromkeys(letters))
 
 
-NODE = Argument("--node", "the node (default: the only one here with stored messages)", "NAME")
+NODE = Argument("--node", "the node (default: the only one on this machine with stored messages)", "NAME")
 
 
 @disk_command(
     "dead-letters list",
-    "list the messages that handlers could not process, after all attempts",
+    "list the messages that failed on all delivery attempts",
     NODE,
-    Argument("--waiting", "instead count the messages that a stopped node has yet to deliver", options=SWITCH),
+    Argument("--waiting", "count the undelivered messages of a stopped node instead", options=SWITCH),
     in_node=list_in_node,
 )
 def list_on_disk(settings: ClientSettings, node: str | None, waiting: bool = False) -> list[Report]:
@@ -177,11 +181,11 @@ def list_on_disk(settings: ClientSettings, node: str | None, waiting: bool = Fal
 
 @disk_command(
     "dead-letters replay",
-    "give messages to their handlers again, at once or when the node starts, or to another agent",
+    "redeliver messages to their handlers or to another agent, now or when the node starts",
     NODE,
-    Argument("letters", "a number that 'list' shows", "LETTER", whole_number, {"nargs": "*"}),
+    Argument("letters", "a number from 'list'", "LETTER", whole_number, {"nargs": "*"}),
     Argument("--all", "all of them, oldest first", options=SWITCH | {"dest": "every"}),
-    Argument("--to", "the id or capability of another agent that gets them", "TO", parse_destination),
+    Argument("--to", "the id or capability of another agent to send them to", "TO", parse_destination),
     in_node=replay_in_node,
 )
 def replay_on_disk(
@@ -193,13 +197,13 @@ def replay_on_disk(
         selected = _found(chosen, stored.all() if stored else [])
         if isinstance(to, Capability):
             raise UsageError(
-                f"the node is stopped, and cannot choose an agent that can {to.name}: start it first, or name an agent "
-                "by its id"
+                f"the node is stopped, so it cannot choose an agent with the capability {to.name}: start it first, or "
+                "give an agent id"
             )
         replayed = stored.replay(selected, to) if stored else 0
-        line = f"{replayed} of {len(selected)} put back: handed out again when the node starts"
+        line = f"{replayed} of {len(selected)} requeued: they will be redelivered when the node starts"
         if to is not None:
-            line = f"{replayed} of {len(selected)} go to agent {to} when the node starts"
+            line = f"{replayed} of {len(selected)} will be sent to agent {to} when the node starts"
         return [Report("replayed", [line], {"letters": selected, "replayed": replayed})]
 
     def replay_running(running: FileClient) -> list[Report]:
@@ -213,9 +217,9 @@ def replay_on_disk(
     "dead-letters purge",
     "delete messages",
     NODE,
-    Argument("letters", "a number that 'list' shows", "LETTER", whole_number, {"nargs": "*"}),
+    Argument("letters", "a number from 'list'", "LETTER", whole_number, {"nargs": "*"}),
     Argument("--all", "all of them", options=SWITCH | {"dest": "every"}),
-    Argument("--waiting", "instead delete the messages that a stopped node has yet to deliver", options=SWITCH),
+    Argument("--waiting", "delete the undelivered messages of a stopped node instead", options=SWITCH),
     Argument("--to", "with --waiting: only those for the agent with this id", "AGENT", parse_agent_id),
     in_node=purge_in_node,
 )
@@ -230,11 +234,12 @@ def purge_on_disk(
     if waiting:
         if letters or (every and to is not None):
             raise UsageError(
-                "--waiting deletes all waiting messages, or with --to AGENT those for one agent: give only that"
+                "--waiting deletes all undelivered messages, or with --to AGENT those for one agent: omit the other "
+                "arguments"
             )
         return _with_stopped(settings, node, lambda stored: _purge_waiting(stored, to))
     if to is not None:
-        raise UsageError("--to chooses among the messages that wait to be delivered: add --waiting")
+        raise UsageError("--to only applies to undelivered messages: add --waiting")
     selected = _chosen("purge", letters, every)
 
     def purge(stored: StoredDeadLetters | None) -> list[Report]:
@@ -256,7 +261,7 @@ def _waiting_reports(counts: Mapping[int, int]) -> list[Report]:
     return [
         Report("waiting", [f"{count:,} for agent {to}"], {"to_agent": to, "messages": count})
         for to, count in counts.items()
-    ] or [Report("", ["no messages wait"])]
+    ] or [Report("", ["no undelivered messages"])]
 
 
 def _purge_waiting(stored: StoredDeadLetters | None, to: int | None) -> list[Report]:
@@ -285,7 +290,7 @@ def _with_letters(
             command_socket_path(config, name).parent, pid, settings.timeout, greeting_s=settings.timeout
         )
     except NoFileService as error:
-        text = f"the node {name!r} is running (process {pid}), and cannot be asked: {error}. Stop it first"
+        text = f"the node {name!r} is running (process {pid}), but cannot be reached: {error}. Stop it first"
         raise NodeIsRunning(name, text) from None
     with closing(client):
         return on_running(client)
@@ -324,10 +329,14 @@ def _journal_of(keystore: Keystore, name: str | None) -> Path | None:
     journals = keystore.journals()
     if name is None:
         if len(journals) > 1:
-            raise UsageError(f"several nodes here have stored messages: say which with --node, {' or '.join(journals)}")
+            raise UsageError(
+                f"several nodes on this machine have stored messages: choose one with --node, {' or '.join(journals)}"
+            )
         name = next(iter(journals), None)
     elif name not in journals and name not in keystore.names():
-        raise UsageError(f"no node {name!r} here (--node; there are: {', '.join(keystore.names()) or 'none'})")
+        raise UsageError(
+            f"there is no node {name!r} on this machine (--node; known: {', '.join(keystore.names()) or 'none'})"
+        )
     if name in running:
         raise NodeIsRunning(name, f"the node {name!r} is running (process {running[name]}): stop it first")
     return None if name is None else journals.get(name)
@@ -375,7 +384,9 @@ def _check_exist(selected: Sequence[int], letters: Sequence[DeadLetter]) -> None
     existing = dict.fromkeys(letter.letter for letter in letters)
     missing = [number for number in selected if number not in existing]
     if missing:
-        raise UsageError(f"no dead letter {_some(missing)} here (there are {_some(list(existing)) or 'none'})")
+        raise UsageError(
+            f"there is no dead letter {_some(missing)} on this node (existing: {_some(list(existing)) or 'none'})"
+        )
 
 
 def _some(numbers: list[int]) -> str:

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 import zmesh
 from zmesh.base.config import PORTS_PER_NODE, parse_peer_address
-from zmesh.base.model import NodeStatus
+from zmesh.base.model import NodeStatus, show_count
 from zmesh.base.process.portability import open_descriptors
 from zmesh.errors import JournalError, NetworkError, RequestTimeout, UsageError
 from zmesh.tools.framework.command_socket import describe_unresponsive_node
@@ -37,11 +37,11 @@ ANSWER_TIMEOUT_S: Final = 5.0
 ASKED_AT_ONCE: Final = 100  # nodes
 NAMED_NODES: Final = 8
 UNUSED_PREFIX: Final = "~doctor/"  # of strong keys; every node may read it
-WITHOUT_STORE: Final = "until then, strong keys, locks, singletons and keyed agents stand still"
+WITHOUT_STORE: Final = "until then, strong keys, locks, singletons and keyed agents are unavailable"
 MIN_DISK_BYTES: Final = 256 * 1024 * 1024
 SPARE_FILES: Final = 200
 ZMTP_START: Final = b"\xff"  # the first byte of any ZeroMQ connection, from either side
-PURPOSES: Final = ("introductions", "heartbeats", "messages", "groups")
+PURPOSES: Final = ("handshakes", "heartbeats", "messages", "groups")
 
 
 def _checked_address(text: str) -> str:
@@ -50,7 +50,7 @@ def _checked_address(text: str) -> str:
 
 
 ADDRESS: Final = Argument(
-    "addresses", "where a node of another machine should answer", "tcp://HOST:PORT", _checked_address, {"nargs": "*"}
+    "addresses", "the address of a node on another machine to test", "tcp://HOST:PORT", _checked_address, {"nargs": "*"}
 )
 
 
@@ -87,8 +87,8 @@ def without_node(settings: ClientSettings, addresses: Sequence[str]) -> Iterator
     keystore = keystore_of(config)
     if keystore.exists() and keystore.running():
         return None
-    advice = "start 'zmesh-node', and ask again: a running node knows why it is alone"
-    findings = [Finding(False, "no node of the mesh runs on this machine", advice)]
+    advice = "start 'zmesh-node', and run this again: a running node can diagnose why it has no peers"
+    findings = [Finding(False, "no node of the mesh is running on this machine", advice)]
     findings += [*local_findings(str(config.home.parent)), *asyncio.run(ports_of(addresses))]
     if keystore.exists() and (config.bootstrap or keystore.remembered()):
         findings += zmesh.run(_check_as_client(settings))
@@ -121,7 +121,7 @@ def _reports_then_raise(findings: Sequence[Finding]) -> Iterator[Report]:
 
 @network_command(
     "doctor",
-    "find what is wrong on any node, and why machines do not meet",
+    "diagnose problems on all nodes, and connectivity between machines",
     ADDRESS,
     on_disk=without_node,
     listed_as="findings",
@@ -132,7 +132,7 @@ async def doctor(context: CommandContext, addresses: Sequence[str] = ()) -> Repo
     silence = await asyncio.to_thread(describe_unresponsive_node, context.config) if context.is_client else ""
     if silence:
         faults += 1
-        advice = "it is stopped, or an agent's handler blocks it: look at its log, and restart it if it stays silent"
+        advice = "it is suspended, or blocked by a handler: check its log, and restart it if it stays unresponsive"
         yield Finding(False, silence, advice).report()
     async for finding in _findings(context.network, addresses):
         if finding.is_well is False:
@@ -196,7 +196,7 @@ async def problems(network: AgentNetwork, *, is_store_absent: bool = False) -> l
     ]
     up = {node.node_id for node in nodes}
     findings += [
-        Finding(False, f"{agent.node_id}: agent {agent.agent_id} fails its health check", "see the log of its node")
+        Finding(False, f"{agent.node_id}: agent {agent.agent_id} is failing its health check", "see its node's log")
         for agent in network.registry.agents()
         if agent.status is NodeStatus.INACTIVE and agent.node_id in up
     ]
@@ -204,7 +204,7 @@ async def problems(network: AgentNetwork, *, is_store_absent: bool = False) -> l
     well = [activity.node_id for activity in activities if not activity.problems and activity.node_id not in clients]
     if well:
         names = ", ".join(well) if len(well) <= NAMED_NODES else f"{len(well):,} nodes"
-        findings.insert(0, Finding(True, f"no lasting problem on {names}"))
+        findings.insert(0, Finding(True, f"no ongoing problems on {names}"))
     return findings
 
 
@@ -219,12 +219,12 @@ async def _ask(network: AgentNetwork, node: NodeInfo) -> NodeActivity | Finding 
         pass
     except NetworkError as error:
         advice = (
-            "its event loop is blocked, or messages to or from it do not get through: see its log, open all its "
-            "ports, and check the MTU of the line with 'ping -M do -s 1472'"
+            "its event loop is blocked, or messages to or from it are not getting through: check its log, open all "
+            "its ports, and test the path MTU with 'ping -M do -s 1472'"
         )
-        text = f"{node.node_id} sends heartbeats, but does not say how it is: {error}"
+        text = f"{node.node_id} sends heartbeats, but does not respond to status requests: {error}"
         return None if node.is_client else Finding(False, text, advice)
-    text = f"{node.node_id} was not checked: it runs an earlier version of zmesh, which does not tell its problems"
+    text = f"{node.node_id} was not checked: it runs an older version of zmesh that does not report its problems"
     return None if node.is_client else Finding(None, text)
 
 
@@ -273,10 +273,10 @@ async def other_mesh(network: AgentNetwork, address: str) -> list[Finding]:
         return []
     name = f", {mesh.name!r} of {mesh.node_id}" if mesh.node_id else ""
     advice = (
-        "to join it, type 'zmesh invite' on the machine that founded it; here stop 'zmesh-node', and type "
-        "'zmesh-node --join STRING'"
+        "to join it, run 'zmesh invite' on the machine that created it; then stop 'zmesh-node' on this machine, and "
+        "run 'zmesh-node --join STRING'"
     )
-    return [Finding(False, f"the node at {address} is of another mesh{name}", advice)]
+    return [Finding(False, f"the node at {address} belongs to another mesh{name}", advice)]
 
 
 def _local_nodes(network: AgentNetwork) -> set[str]:
@@ -288,13 +288,15 @@ def members(network: AgentNetwork) -> list[Finding]:
     """Check which nodes are up, and which are missing. A node that has shut down gracefully is not a fault."""
     others = [node for node in network.registry.nodes() if not (node.is_self or node.is_client or node.has_left)]
     advice = (
-        "check that its machine is on and its node runs; if so, run 'zmesh doctor' there too, and look for a firewall. "
-        "If the machine is gone for good, run 'zmesh forget MACHINE'"
+        "check that its machine is on and its node is running; if so, run 'zmesh doctor' there too, and check for a "
+        "firewall. If the machine is gone for good, run 'zmesh forget MACHINE'"
     )
     reasons = {problem.source: problem.reason for problem in _one_way_problems(network)}
     findings = [
         Finding(
-            False, f"{node.node_id} is {node.status.value}, last {node_route(node)}", reasons.get(node.node_id, advice)
+            False,
+            f"{node.node_id} is {node.status.value}, last seen {node_route(node)}",
+            reasons.get(node.node_id, advice),
         )
         for node in others
         if node.status not in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE) and not node.is_ephemeral
@@ -306,18 +308,22 @@ def members(network: AgentNetwork) -> list[Finding]:
         present -= 1  # a command's own node stands for one that runs here
     if present:
         where = ", but none on another machine" if len(local) == len(up) else ""
-        findings.insert(0, Finding(True, f"this node sees {present} other{'s' if present > 1 else ''}{where}"))
+        findings.insert(0, Finding(True, f"this node sees {show_count(present, 'other node')}{where}"))
     elif not (findings or reasons or network.info().relays):
         addresses = " or ".join(
             [node_address(node) for node in others if node.node_id in local and "127.0.0." not in node.address]
             or network.info().addresses
         )
         advice = f"on the other machine: zmesh doctor {addresses}"
-        findings.append(Finding(False, "this node has met no other node of its mesh", advice))
+        findings.append(Finding(False, "this node has not found any other node of its mesh", advice))
     shared = Counter(agent.agent_id for agent in network.registry.agents())
     twice = [str(agent_id) for agent_id, times in shared.items() if times > 1]
     if twice:
-        findings.append(Finding(False, f"on two nodes: agent {', '.join(twice)}", "give each agent an id of its own"))
+        findings.append(
+            Finding(
+                False, f"duplicate agent id, registered on two nodes: {', '.join(twice)}", "give each agent a unique id"
+            )
+        )
     return findings
 
 
@@ -327,19 +333,19 @@ async def strong_store(network: AgentNetwork) -> Finding:
     try:
         if network.config.strong is not None:
             await network.state.strong_items(UNUSED_PREFIX, timeout_s=timeout_s)
-            return Finding(True, "the strong store, an etcd, answers")
+            return Finding(True, "the etcd store is responding")
         status = await network.state.strong_status(timeout_s=timeout_s)
     except NetworkError as error:
         return Finding(False, str(error).removesuffix("; nothing was changed"), WITHOUT_STORE)
     if status.absence:
         return Finding(False, status.absence, WITHOUT_STORE)
     if not status.voters:
-        return Finding(True, "no node that this one sees knows of a strong store; its first use creates it")
+        return Finding(True, "no Raft store exists on the reachable nodes; it is created on first use")
     up = {node.node_id for node in network.registry.nodes() if node.status is not NodeStatus.DISCONNECTED}
     voters = [voter.node_id for voter in status.voters]
-    text = f"the strong store answers; its voters: {', '.join(voters)}"
+    text = f"the Raft store is responding; its voters: {', '.join(voters)}"
     if gone := [name for name in voters if name not in up]:
-        advice = f"start {', '.join(gone)} again; if that is not intended, type 'zmesh raft remove {gone[0]}'"
+        advice = f"restart {', '.join(gone)}; if it is gone for good, run 'zmesh raft remove {gone[0]}'"
         return Finding(False, f"{text}, of which {', '.join(gone)} cannot be reached", advice)
     return Finding(True, text)
 
@@ -359,9 +365,9 @@ async def jobs(network: AgentNetwork) -> list[Finding]:
         total += count
         if count and each.obstacle:
             noun = "jobs" if count > 1 else "job"
-            text = f"no worker can take the {count:,} open {noun} of {each.function}"
+            text = f"no worker is available for the {count:,} unfinished {noun} of {each.function}"
             stuck.append(Finding(False, text, each.obstacle))
-    return stuck or [Finding(True, f"open jobs: {total:,}, and none lacks a worker")]
+    return stuck or [Finding(True, f"unfinished jobs: {total:,}, and all have a worker available")]
 
 
 def discovery_findings(network: AgentNetwork) -> list[Finding]:
@@ -383,34 +389,38 @@ async def dialling(network: AgentNetwork) -> list[Finding]:
     nodes = network.registry.nodes()
     if not (check.reached_by or check.failures or info.relays) and not _outer(info.addresses):
         advice = "connect the machine to a network, or start the node without --listen tcp://127.0.0.1"
-        return [Finding(False, "only programs of this machine can dial this node", advice)]
+        return [Finding(False, "only programs on this machine can connect to this node", advice)]
     failed = [node for node in nodes if node.node_id in check.failures]
     answers = await asyncio.gather(*(_ask(network, node) for node in failed))
     served = [answer.node_id for answer in answers if isinstance(answer, zmesh.NodeActivity)]
     findings = dial_findings(check, network.info(), served)
     if not findings and not _one_way_problems(network):
-        why = f"the version of zmesh on {_some(check.outdated)} is too old to be asked" if check.outdated else ""
-        why = why or "no node of another machine is there to ask"
-        findings = [Finding(None, f"whether others can dial {', '.join(info.addresses)} was not checked: {why}")]
+        why = f"the version of zmesh on {_some(check.outdated)} is too old for this check" if check.outdated else ""
+        why = why or "no node is running on another machine"
+        findings = [
+            Finding(None, f"could not check whether other machines can connect to {', '.join(info.addresses)}: {why}")
+        ]
     return [*findings, *relay_findings(nodes, check.outdated)]
 
 
 def dial_findings(check: DialCheck, info: NetworkInfo, served: Container[str]) -> list[Finding]:
     """Explain a dial check. ``served`` has the members that cannot dial this node, but have answered a request."""
     own = "this command" if info.is_client else "this node"  # whose ports are not those of a running node
-    findings = [Finding(True, f"{_some(check.reached_by)} can dial {own} directly")] if check.reached_by else []
+    findings = [Finding(True, f"{_some(check.reached_by)} can connect to {own} directly")] if check.reached_by else []
     for name, failure in check.failures.items():
-        text = f"{name} cannot dial {own} ({failure})"
+        text = f"{name} cannot connect to {own} directly ({failure})"
         if name in served and info.relays:
-            findings.append(Finding(True, f"{text}, and reaches it through the relay of {' or '.join(info.relays)}"))
+            findings.append(Finding(True, f"{text}, but reaches it through the relay of {' or '.join(info.relays)}"))
         else:
             advice = (
-                "open this node's ports, and give it --advertise HOST if others reach it at another address, as in a "
-                "cloud; or let a member that both can reach relay, with all its ten ports open"
+                "open this node's ports, and pass --advertise HOST if it has a different public address, as in a "
+                "cloud; or use a node that both can reach as a relay, with all its ten ports open"
             )
             findings.append(Finding(False, text, advice))
     if check.unanswered:
-        findings.append(Finding(None, f"{_some(check.unanswered)} did not say in time whether it can dial {own}"))
+        findings.append(
+            Finding(None, f"{_some(check.unanswered)} did not report in time whether it can connect to {own}")
+        )
     return findings
 
 
@@ -418,14 +428,18 @@ def relay_findings(nodes: Sequence[NodeInfo], outdated: Sequence[str]) -> list[F
     """Name this node's relays if all are gone, and all members that need an update because any node has relays."""
     present = {node.node_id: node for node in nodes if node.status is not NodeStatus.DISCONNECTED}
     findings = [
-        Finding(False, f"this node's relay, {' or '.join(node.relays)}, is gone", "start it, or check the way to it")
+        Finding(
+            False,
+            f"this node's relay, {' or '.join(node.relays)}, is gone",
+            "start it, or check the network route to it",
+        )
         for node in nodes
         if node.is_self and node.relays and present.keys().isdisjoint(node.relays)
     ]
     relayed = [name for name, node in present.items() if node.relays]
     if outdated and relayed:
-        text = f"members with an earlier version of zmesh cannot use the relays of {_some(relayed)}"
-        findings.append(Finding(False, text, f"update {', '.join(outdated)}"))
+        text = f"nodes with an older version of zmesh cannot use the relays of {_some(relayed)}"
+        findings.append(Finding(False, text, f"upgrade zmesh on {', '.join(outdated)}"))
     return findings
 
 
@@ -442,13 +456,13 @@ def local_findings(directory: str) -> list[Finding]:
     """Check the free disk space and the free file descriptors."""
     free = shutil.disk_usage(directory).free
     has_room = free >= MIN_DISK_BYTES
-    disk = f"{free // 1024**2:,} MB are free in {directory}"
+    disk = f"{free // 1024**2:,} MB free in {directory}"
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     spare = limit - len(open_descriptors())
     has_files = spare >= SPARE_FILES
     files = f"{spare:,} more files and connections can be opened"
     return [
-        Finding(has_room, disk, "" if has_room else "make room: nodes keep messages there"),
+        Finding(has_room, disk, "" if has_room else "free some disk space: nodes store messages there"),
         Finding(has_files, files, "" if has_files else "raise the limit: ulimit -n 20000"),
     ]
 
@@ -466,8 +480,8 @@ def latest_incidents(incidents: Iterable[Incident], wanted: Container[str] | Non
     for incident in incidents:
         if incident.kind == kinds.REINSTATED:  # other incidents may have resulted from the revocation
             revoked = (
-                f"{incident.source} was taken out of the mesh",
-                f"belongs to {incident.source}, which was taken out",
+                f"{incident.source} was revoked",
+                f"belongs to {incident.source}, which was revoked",
             )
             latest = {key: each for key, each in latest.items() if not any(map(each.reason.__contains__, revoked))}
         elif incident.is_lasting or incident.kind == kinds.AUDIT_RESTORED:
@@ -489,7 +503,7 @@ async def ports_of(addresses: Sequence[str]) -> list[Finding]:
 async def _ports(address: str, host: str, port: int) -> list[Finding]:
     states = await asyncio.gather(*(_state(host, each) for each in range(port, port + PORTS_PER_NODE)))
     if all(state == ANSWERS for state in states):
-        return [Finding(True, f"all ports of a node answer at {address}")]
+        return [Finding(True, f"all ports of a node respond at {address}")]
     if states[0] in ADVICE and len(set(states)) == 1:
         return [Finding(False, f"{address}: {states[0]}", ADVICE[states[0]])]
     found = zip(range(port, port + PORTS_PER_NODE), PURPOSES, states, strict=True)
@@ -499,18 +513,21 @@ async def _ports(address: str, host: str, port: int) -> list[Finding]:
     ]
 
 
-ANSWERS: Final = "a node answers"
-REFUSED: Final = "nothing listens there"
-SILENT: Final = "no answer, not even a refusal"
-FOREIGN: Final = "another program listens there"
-MUTE: Final = "a program listens there, and does not answer"
+ANSWERS: Final = "a node responds"
+REFUSED: Final = "nothing is listening"
+SILENT: Final = "timed out, without even a refusal"
+FOREIGN: Final = "another program is listening"
+MUTE: Final = "a program is listening, but does not respond"
 UNREACHABLE: Final = "there is no route to this machine"
 ADVICE: Final = {
     REFUSED: "start 'zmesh-node' there, and compare the port with the one that it prints",
-    SILENT: "most likely a firewall blocks it: open the port that the node prints, and the next three (TCP)",
+    SILENT: "a firewall is probably blocking it: open the port that the node prints, and the next three (TCP)",
     FOREIGN: "compare the port with the one that 'zmesh-node' prints there",
-    MUTE: "if it is the node, it is frozen or stopped, as by Ctrl-Z; else compare the port with the one that it prints",
-    UNREACHABLE: "compare the address with those that the node prints, and try 'ping' to it",
+    MUTE: (
+        "if it is the node, it is frozen or suspended, as by Ctrl-Z; otherwise compare the port with the one that it "
+        "prints"
+    ),
+    UNREACHABLE: "compare the address with those that the node prints, and try to ping it",
 }
 
 

@@ -74,19 +74,19 @@ async def functions(context: CommandContext, name: str | None = None) -> Reports
     Argument("name", "the function", "NAME"),
     Argument(
         "assignments",
-        "NAME=VALUE, or values alone in the order of the parameters; @FILE is a file's contents, @- standard input",
+        "NAME=VALUE, or positional values; @FILE reads a value from a file, @- from standard input",
         "ARGUMENT",
         parse_assignment,
         {"nargs": "*"},
     ),
     Argument(
         "--idle-timeout",
-        "wait as long as the function reports progress, and give up when it has been silent for this time",
+        "idle timeout: keep waiting while the function reports progress, and give up after this long without any",
         "SECONDS",
         seconds,
     ),
-    Argument("--spawn", "start a job of a durable function instead, and print its id", options=SWITCH),
-    Argument("--id", "start a job with this id, unless there is one already", "ID", options={"dest": "job_id"}),
+    Argument("--spawn", "submit a job to a durable function instead, and print its id", options=SWITCH),
+    Argument("--id", "submit the job with this id, unless it already exists", "ID", options={"dest": "job_id"}),
     files=lambda arguments: [each.text for each in arguments["assignments"] if each.is_file],
     listed_as="results",
 )
@@ -144,20 +144,26 @@ async def _spawn(
         if name not in [each.function for each in await jobs.counts()]:
             raise
         schema = _without_worker(name, assignments)
-        line = f"no worker of {name!r} runs: the job waits for one, which checks the arguments then"
+        line = (
+            f"no worker of {name!r} is running: the job is queued, and its arguments will be validated when a worker "
+            "starts"
+        )
         yield Report("", [line], beside_output=True, is_for_logs=True)
     arguments = msgspec.json.encode(arguments_of(name, schema, assignments, files))
     job = await jobs.spawn(name, arguments, job_id=job_id)
     state = job.found.state.value
     yield Report("job_spawned", [job.id], {"function": name, "id": job.id, "is_new": job.is_new, "state": state})
     if not job.is_new:
-        yield Report("", [f"a job with this id was started before, and is {state}"], beside_output=True)
+        yield Report("", [f"a job with this id already exists, and is {state}"], beside_output=True)
 
 
 def _without_worker(name: str, assignments: Sequence[Assignment]) -> Schema:
     """A schema for a function without a worker: each word must name its parameter, which counts as untyped."""
     if not all(each.name for each in assignments):
-        raise UsageError(f"no worker of {name!r} runs to name its parameters: start one, or write each as NAME=VALUE")
+        raise UsageError(
+            f"no worker of {name!r} is running, so its parameter names are unknown: start one, or write each argument "
+            "as NAME=VALUE"
+        )
     names = (each.name.partition(".")[0].replace("-", "_") for each in assignments)
     return {"type": "object", "properties": {each: {} for each in names}}
 
@@ -170,10 +176,10 @@ async def _described(context: CommandContext, name: str) -> FunctionInfo:
     for info in await context.network.functions(name):
         return info
     if any("function" in each.metadata for each in context.network.registry.agents(capability=name)):
-        raise PeerError(f"the nodes that serve {name!r} do not answer: 'zmesh doctor' says what is wrong with them")
+        raise PeerError(f"the nodes that serve {name!r} are not responding: run 'zmesh doctor' to find out why")
     if context.has_agent(Capability(name)):
         raise UnknownAgent(
-            f"{name!r} is a capability of agents that take bytes: ask it with 'zmesh request {name} TEXT'"
+            f"{name!r} is not a function, but a capability of agents that take bytes: use 'zmesh request {name} TEXT'"
         )
     from zmesh.functions.catalog import unknown_function  # 'zmesh --help' does not import the library
 

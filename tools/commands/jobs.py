@@ -37,12 +37,12 @@ RETRY_INTERVAL_S: Final = 0.5  # between two searches for a job, while the stron
 def _state(word: str) -> str:
     state = {"canceled": "cancelled"}.get(word.strip().lower(), word.strip().lower())
     if state not in STATES:
-        raise UsageError(f"{word!r:.60} is no state of a job{nearest(state, STATES)}")
+        raise UsageError(f"{word!r:.60} is not a job state{nearest(state, STATES)}")
     return state
 
 
-JOB: Final = Argument("job_id", "as 'zmesh jobs' lists it", "ID", lambda word: check_utf_8(word).strip())
-FUNCTION: Final = Argument("--function", "whose job it is, if several have this id", "NAME")
+JOB: Final = Argument("job_id", "the job id, as listed by 'zmesh jobs'", "ID", lambda word: check_utf_8(word).strip())
+FUNCTION: Final = Argument("--function", "the job's function, if several have a job with this id", "NAME")
 
 
 async def _jobs(context: CommandContext) -> ClientJobs:
@@ -87,7 +87,7 @@ async def list_jobs(context: CommandContext, function: str | None, state: str | 
         before = page[-1].cursor
     total = sum(getattr(each, name) for each in counts for name in ([state] if state else STATES))
     if listed == count < total:
-        yield Report("", [f"{total - listed:,} older ones: --count lists more"], beside_output=True)
+        yield Report("", [f"{total - listed:,} more: list them with --count"], beside_output=True)
     elif function is not None and every and not counts:
         yield Report("", [f"{function!r} has no jobs{nearest(function, [each.function for each in every])}"])
     elif not listed:
@@ -132,9 +132,7 @@ def _progress(status: JobStatus) -> str:
     return ("" if status.fraction is None else f"{status.fraction:.0%} ") + status.text
 
 
-@network_command(
-    "jobs show", "say how a job stands, with its steps, its question, its error or its result", JOB, FUNCTION
-)
+@network_command("jobs show", "show a job's status, with its steps, and its question, error or result", JOB, FUNCTION)
 async def show(context: CommandContext, job_id: str, function: str | None) -> Reports:
     job = await _job(context, job_id, function)
     status = job.found
@@ -168,7 +166,7 @@ def _facts(status: JobStatus) -> dict[str, str]:
         "progress": "" if status.state == "done" else _progress(status),
         "question": status.question,
         "last answer": status.complaint,
-        "goes on": clock_time(status.wakes_ms) if status.wakes_ms else "",
+        "resumes": clock_time(status.wakes_ms) if status.wakes_ms else "",
         "error": _error(status),
         "started": f"{clock_time(status.created_ms)} by {f'token {status.owner} at ' if status.owner else ''}"
         + status.caller,
@@ -196,7 +194,7 @@ def _advice(status: JobStatus, function: str | None) -> Iterator[str]:
         yield from members_of(schema, 1)
         yield f"answer it with: zmesh jobs answer {shlex.join(job)} {' '.join(words)}"
     elif status.state in ("failed", "cancelled"):
-        yield f"continue it from its steps with: zmesh jobs retry {shlex.join(job)}"
+        yield f"retry it from its recorded steps with: zmesh jobs retry {shlex.join(job)}"
 
 
 def _is_bool(schema: Schema) -> bool:
@@ -218,7 +216,7 @@ async def _job_in_time(context: CommandContext, job_id: str, function: str | Non
         await asyncio.sleep(RETRY_INTERVAL_S)
 
 
-@network_command("jobs result", "wait for the end of a job, and print its result as 'zmesh call' does", JOB, FUNCTION)
+@network_command("jobs result", "wait for a job to finish, and print its result as 'zmesh call' does", JOB, FUNCTION)
 async def result(context: CommandContext, job_id: str, function: str | None) -> Reports:
     job, left_s = await _job_in_time(context, job_id, function)
     try:
@@ -233,16 +231,20 @@ async def result(context: CommandContext, job_id: str, function: str | None) -> 
 
 @network_command(
     "jobs answer",
-    "answer the question of a job",
+    "answer a job that is waiting for input",
     JOB,
     Argument(
         "words",
-        "the answer, or NAME=VALUE for each of its fields; @FILE is a file's contents, @- standard input",
+        "the answer, or NAME=VALUE for each of its fields; @FILE reads a value from a file, @- from standard input",
         "VALUE",
         options={"nargs": "+"},
     ),
     FUNCTION,
-    Argument("--question", "the question_id of 'jobs show --json': refuse if the job asks something else now", "ID"),
+    Argument(
+        "--question",
+        "the question_id from 'jobs show --json': fail if the job is now asking a different question",
+        "ID",
+    ),
     files=lambda arguments: [each.text for each in map(parse_assignment, arguments["words"]) if each.is_file],
 )
 async def answer(
@@ -256,7 +258,7 @@ async def answer(
     job = await _job(context, job_id, function)
     status = job.found
     if status.state != "asking":
-        raise WrongJobState(f"the job {job.id!r} asks nothing: it is {status.state.value}")
+        raise WrongJobState(f"job {job.id!r} is not waiting for input: it is {status.state.value}")
     data = msgspec.json.encode(answer_of(job.function, status.schema or {}, words, files))
     await job.answer_json(data, question or status.question_id)
     line = f"answered {status.question!r:.200} with {payload_text(data)}"
@@ -282,18 +284,18 @@ async def cancel(context: CommandContext, job_id: str, function: str | None) -> 
     job = await _job(context, job_id, function)
     was_open = await job.cancel()
     state = (await job.status()).state.value
-    line = f"the job {job.id!r} is cancelled" if was_open else f"the job {job.id!r} had ended already: it is {state}"
+    line = f"cancelled job {job.id!r}" if was_open else f"job {job.id!r} had already finished: it is {state}"
     yield Report(
         "job_cancelled", [line], {"function": job.function, "id": job.id, "was_open": was_open, "state": state}
     )
 
 
-@network_command("jobs retry", "continue a failed or cancelled job from its recorded steps", JOB, FUNCTION)
+@network_command("jobs retry", "retry a failed or cancelled job; its recorded steps are not repeated", JOB, FUNCTION)
 async def retry(context: CommandContext, job_id: str, function: str | None) -> Reports:
     job = await _job(context, job_id, function)
     await job.retry()
     obstacle = (await job.status()).obstacle
-    lines = [f"the job {job.id!r} goes on from its recorded steps"]
+    lines = [f"retrying job {job.id!r} from its recorded steps"]
     if obstacle:
         lines.append(f"! {obstacle}")
     yield Report("job_retried", lines, {"function": job.function, "id": job.id, "obstacle": obstacle})

@@ -41,26 +41,30 @@ from zmesh.tools.framework.terminal import StopRequest, reading, stop_on_signals
 
 def _name(text: str) -> str:
     if text.isascii() and text.isdigit():
-        raise UsageError(f"{text!r:.80} is no name for an assistant: others would take it for an id, so add a letter")
+        raise UsageError(f"invalid assistant name {text!r:.80}: it would be mistaken for an agent id, so add a letter")
     if re.fullmatch(r"[A-Za-z0-9][\w.-]{0,62}", text, re.ASCII):
         return text
-    raise UsageError(f"{text!r:.80} is no name for an assistant: it must be {NAME_FORM}")
+    raise UsageError(f"invalid assistant name {text!r:.80}: it must be {NAME_FORM}")
 
 
 ARGUMENTS: Final = (
     Argument(
-        "--as", "how others find the assistant", "NAME", _name, options={"dest": "own_name", "default": "assistant"}
+        "--as",
+        "the name under which other agents find the assistant",
+        "NAME",
+        _name,
+        options={"dest": "own_name", "default": "assistant"},
     ),
     Argument(
         "--group",
-        "also get the messages of this group; may be repeated",
+        "also subscribe to this group; may be repeated",
         "GROUP",
         parse_group,
         options={"dest": "groups", "action": "append", "default": []},
     ),
     Argument(
         "--functions",
-        "list these functions as tools; * matches any text",
+        "expose these functions as tools; * matches any text",
         "NAME,...",
         parse_patterns,
         options={"action": "append", "default": []},
@@ -68,7 +72,7 @@ ARGUMENTS: Final = (
 )
 
 
-HELP: Final = "let an AI assistant take part: it starts this command as a server of the Model Context Protocol (MCP)"
+HELP: Final = "run a Model Context Protocol (MCP) server on stdio, through which an AI assistant joins the mesh"
 NAME_RELEASE_TIMEOUT_S: Final = 15.0  # for the process that served the assistant before to end
 SHUTDOWN_GRACE_S: Final = 5.0  # after joining, for requests that are still open when standard input ends
 
@@ -135,7 +139,7 @@ async def _join(assistant: Assistant, config: NetworkConfig, groups: Sequence[st
             await asyncio.Event().wait()
     except Exception as error:  # noqa: BLE001  # any error is reported to the assistant
         assistant.fail(error)
-        logging.getLogger("zmesh.mcp").error("the mesh could not be joined: %s", error)  # for users
+        logging.getLogger("zmesh.mcp").error("could not join the mesh: %s", error)  # for users
 
 
 async def _until_name_is_free(assistant: Assistant, config: NetworkConfig) -> None:
@@ -150,8 +154,8 @@ async def _until_name_is_free(assistant: Assistant, config: NetworkConfig) -> No
             ends_at = inf
             assistant.fail(
                 UsageError(
-                    f"another process is {config.node_id} on this machine: end it, or give this assistant another name "
-                    "with --as NAME"
+                    f"another process on this machine is already named {config.node_id}: stop it, or give this "
+                    "assistant another name with --as NAME"
                 )
             )
         await asyncio.sleep(0.2)

@@ -74,7 +74,7 @@ def _route(node: NodeInfo) -> str:
 @network_command(
     "agents",
     "list the agents of the mesh",
-    Argument("--capability", "only those with this capability", "NAME"),
+    Argument("--capability", "only agents with this capability", "NAME"),
     listed_as="agents",
 )
 async def agents(context: CommandContext, capability: str | None = None) -> Reports:
@@ -120,27 +120,27 @@ DRAIN_TIMEOUT_S = 10.0  # short, because the prompt is blocked meanwhile; the co
 
 @network_command(
     "maintenance",
-    "take this node out of service, or back: it gets no new work by capability",
+    "turn maintenance mode on or off: in maintenance, this node receives no new load-balanced work",
     Argument("is_on", "which", "on|off", parse_as(lambda word: bool(["off", "on"].index(word)), "on or off")),
     in_shell=False,
 )
 async def maintenance(context: CommandContext, is_on: bool) -> Reports:
     context.network.set_maintenance(is_on)
-    line = "in maintenance: no new work by capability" if is_on else "out of maintenance"
+    line = "in maintenance: receives no new load-balanced work" if is_on else "out of maintenance"
     yield Report("maintenance", [line], {"on": is_on})
 
 
 @network_command(
     "drain",
-    "take a node out of service: give its work to others, and wait until the rest is done",
-    Argument("node", "the node's name (default: the node that runs here)", "NODE", options={"nargs": "?"}),
+    "drain a node: move its work to other nodes, and wait for the rest to finish",
+    Argument("node", "the node's name (default: this machine's node)", "NODE", options={"nargs": "?"}),
     Argument("--end", "put it back into service", options=SWITCH),
 )
 async def drain(context: CommandContext, node: str | None = None, end: bool = False) -> Reports:
     if node is None and context.is_client:
         raise UsageError(
             describe_unresponsive_node(context.config)
-            or "no node of the mesh runs on this machine: say which one to drain"
+            or "no node of the mesh is running on this machine: name the node to drain"
         )
     node = node or context.network.node_id
     if end:
@@ -151,7 +151,7 @@ async def drain(context: CommandContext, node: str | None = None, end: bool = Fa
     left = await context.network.drain(timeout_s, node_id=node)
     counts: dict[str, int] = msgspec.to_builtins(left)
     rest = ", ".join(f"{number} {what}" for what, number in counts.items() if number)
-    line = f"in maintenance; still here after {timeout_s:g} s: {rest}" if left else "drained: nothing is left to do"
+    line = f"in maintenance; still unfinished after {timeout_s:g} s: {rest}" if left else "drained: no work is left"
     yield Report("drained", [line], {"node": node, "drained": not left, **counts})
     if left:
         raise Incomplete(f"{node} is not drained yet: run this again, or give a longer --timeout")

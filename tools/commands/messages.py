@@ -47,25 +47,27 @@ def parse_agent_id(text: str) -> int:
     return to
 
 
-TO = Argument("to", "an agent's id, or a capability", "TO", parse_destination)
+TO = Argument("to", "an agent id or a capability", "TO", parse_destination)
 # Passed to the function as ``payload``, in bytes. In a shell these may have any encoding.
 TEXT = Argument("text", "the payload; - reads it from standard input", "TEXT", str)
 
 
 DURABLE = Argument(
-    "--durable", "store it on this machine's disk, and do not wait: it arrives even if nodes restart", options=SWITCH
+    "--durable",
+    "store the message on this machine's disk and return at once: it is delivered even if nodes restart",
+    options=SWITCH,
 )
 
 
 def _check_disk(context: CommandContext, durable: bool) -> None:
     if durable and context.is_client:
         raise JournalError(
-            "--durable needs a running node of this machine to keep the message: start 'zmesh-node', and give this "
-            "command none of --bootstrap, --discover, --mdns, --strong and --log-level"
+            "--durable needs a running node on this machine to store the message: start 'zmesh-node', and do not pass "
+            "--bootstrap, --discover, --mdns, --strong or --log-level to this command"
         )
 
 
-@network_command("send", "send a message to an agent, and wait until its node has it", TO, TEXT, DURABLE)
+@network_command("send", "send a message to an agent, and wait until its node acknowledges it", TO, TEXT, DURABLE)
 async def send(context: CommandContext, to: int | Capability, payload: bytes, durable: bool = False) -> Reports:
     _check_disk(context, durable)
     async with context.agent() as agent:
@@ -83,13 +85,13 @@ async def send(context: CommandContext, to: int | Capability, payload: bytes, du
 
 @network_command(
     "request",
-    "ask an agent, and print its answer",
+    "send a request to an agent, and print its reply",
     TO,
     TEXT,
-    Argument("--stream", "print each item of the answer as it comes", options=SWITCH),
+    Argument("--stream", "print each item of a streamed reply as it arrives", options=SWITCH),
     Argument(
         "--idle-timeout",
-        "wait as long as the agent is working, and give up when it has been silent for this time",
+        "idle timeout: keep waiting while the agent reports progress, and give up after this long without any",
         "SECONDS",
         seconds,
     ),
@@ -124,12 +126,12 @@ async def request(
 
 @network_command(
     "publish",
-    "publish a message to a group, and wait until its members' nodes have it",
-    Argument("group", "its name: sensors.hall.temp", "GROUP"),
+    "publish a message to a group (topic), and wait until its subscribers' nodes acknowledge it",
+    Argument("group", "the group's name, such as sensors.hall.temp", "GROUP"),
     TEXT,
     Argument(
         "--key",
-        "what the message is about: publishers keep the last message of each key",
+        "the message key: publishers retain the last message of each key",
         "KEY",
         options={"default": ""},
     ),
@@ -161,19 +163,19 @@ async def publish(
     "print broadcasts and messages until interrupted",
     Argument(
         "--group",
-        "also print what is published to this group; may be repeated; 'sensors.>' stands for all below sensors",
+        "also subscribe to this group; may be repeated; 'sensors.>' matches all groups under sensors",
         "NAME",
         options={"action": "append", "default": []},
     ),
     (
-        Argument("--last-values", "begin with the last message of each key, which publishers keep", options=SWITCH),
-        Argument("--last", "begin with the last N messages of each group, which publishers keep", "N", whole_number),
+        Argument("--last-values", "start with the last retained message of each key", options=SWITCH),
+        Argument("--last", "start with the last N retained messages of each group", "N", whole_number),
     ),
     Argument(
         "--id", "the agent id to listen as (default: a random one)", "AGENT", parse_agent_id, {"dest": "agent_id"}
     ),
     Argument("--count", "stop after N messages", "N", whole_number),
-    Argument("--newest", "skip the messages of groups that newer ones have replaced", options=SWITCH),
+    Argument("--newest", "skip published messages that have been superseded by newer ones", options=SWITCH),
     is_endless=True,
 )
 async def listen(
@@ -206,17 +208,17 @@ def _parse_group(word: str) -> str:
     return word.removeprefix("#")
 
 
-GROUP = Argument("group", "its name, with or without a #", "GROUP", _parse_group)
+GROUP = Argument("group", "the group's name, with or without a #", "GROUP", _parse_group)
 
 
-@network_command("join", "listen to a group, or to many: join lab, join sensors.>", GROUP, in_shell=False)
+@network_command("join", "subscribe to a group, or to a wildcard: join lab, join sensors.>", GROUP, in_shell=False)
 async def join(context: CommandContext, group: str) -> Reports:
     async with context.agent() as agent:
         await agent.join_group(group)
     yield Report("joined", [f"listening to #{group}"], {"group": group})
 
 
-@network_command("leave", "stop listening to a group", GROUP, in_shell=False)
+@network_command("leave", "unsubscribe from a group", GROUP, in_shell=False)
 async def leave(context: CommandContext, group: str) -> Reports:
     async with context.agent() as agent:
         await agent.leave_group(group)
@@ -229,13 +231,13 @@ def _parse_say(text: str) -> tuple[str | None, str]:
         return None, text
     group, _, rest = text.removeprefix("#").partition(" ")
     if not (group and rest.strip()):
-        raise UsageError("write '#GROUP TEXT' to speak to a group")
+        raise UsageError("write '#GROUP TEXT' to publish to a group")
     return group, rest.strip()
 
 
 @network_command(
     "say",
-    "speak to every agent: say hello; to a group: say #lab hello",
+    "broadcast to every agent: say hello; or publish to a group: say #lab hello",
     Argument("words", "what to say", "TEXT", _parse_say),
     in_shell=False,
 )
@@ -261,9 +263,11 @@ def why_on_disk(settings: ClientSettings, message_id: str, node: str | None) -> 
     running = [each.node_id for each in keystore.running()]
     if node is not None:
         if node in running:
-            raise UsageError(f"the node {node!r} is running: leave --node out to ask it over the mesh")
+            raise UsageError(f"the node {node!r} is running: omit --node to query it over the mesh")
         if node not in journals:
-            raise UsageError(f"no node {node!r} here has stored messages (there are: {', '.join(journals) or '-'})")
+            raise UsageError(
+                f"there is no node {node!r} with stored messages on this machine (known: {', '.join(journals) or '-'})"
+            )
         journals = {node: journals[node]}
     accounts = []
     for name, path in journals.items():
@@ -288,9 +292,9 @@ def why_on_disk(settings: ClientSettings, message_id: str, node: str | None) -> 
 
 @network_command(
     "why",
-    "say what happened to a message, by its id",
-    Argument("message_id", "the id that 'zmesh send' printed, or that a receipt has", "ID"),
-    Argument("--node", "look only into the journal of this stopped node", "NAME"),
+    "explain what happened to a message, given its id",
+    Argument("message_id", "the message id, from 'zmesh send' or from a receipt", "ID"),
+    Argument("--node", "search only the journal of this stopped node", "NAME"),
     on_disk=why_on_disk,
 )
 async def why(context: CommandContext, message_id: str, node: None = None) -> Reports:

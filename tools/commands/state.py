@@ -29,16 +29,18 @@ def _value_text(value: Any) -> str:
     return payload_text(value)
 
 
-KEY = Argument("key", "the name of the value", "KEY")
-PREFIX = Argument("prefix", "only keys that begin with this", "PREFIX", options={"nargs": "?", "default": ""})
-STRONG = Argument("--strong", "use the strong store, which all nodes agree on", options=SWITCH | {"dest": "is_strong"})
+KEY = Argument("key", "the key", "KEY")
+PREFIX = Argument("prefix", "only keys with this prefix", "PREFIX", options={"nargs": "?", "default": ""})
+STRONG = Argument("--strong", "use the strongly consistent Raft store", options=SWITCH | {"dest": "is_strong"})
 
 
 def _state_of(context: CommandContext) -> ClientState:
     return ClientState(context.rights, context.timeout_s)
 
 
-@network_command("state get", "print what a key holds; bytes go to a pipe or file as they are", KEY, STRONG)
+@network_command(
+    "state get", "print the value of a key; raw bytes are written to a pipe or file unchanged", KEY, STRONG
+)
 async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
     state = _state_of(context)
     if is_strong:
@@ -47,8 +49,8 @@ async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
     else:
         found = await state.contents(key)
     if not found:
-        where = "the strong store" if is_strong else "the weak store; --strong looks in the strong one"
-        raise NoSuchKey(f"there is nothing under {key!r} ({where})")
+        where = "the Raft store" if is_strong else "the weak store; --strong reads from the Raft store"
+        raise NoSuchKey(f"the key {key!r} does not exist ({where})")
     if not is_strong and "versioned" in found:
         await state.siblings(key)  # raises ``Refused`` if it is sealed for other nodes
     for kind, value in found.items():
@@ -60,8 +62,8 @@ async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
     "state put",
     "write bytes under a key",
     KEY,
-    Argument("text", "what to write; - reads it from standard input", "VALUE", str),
-    Argument("--ttl", "remove the key after this time", "SECONDS", seconds),
+    Argument("text", "the value; - reads it from standard input", "VALUE", str),
+    Argument("--ttl", "expire the key after this time", "SECONDS", seconds),
     STRONG,
 )
 async def put(context: CommandContext, key: str, payload: bytes, ttl: float | None, is_strong: bool) -> Reports:
@@ -74,7 +76,7 @@ async def put(context: CommandContext, key: str, payload: bytes, ttl: float | No
     replaced = [payload_text(each) for each in written.replaced]
     lines = [f"written, as version {written.version}" if written.version else "written"]
     if len(replaced) > 1:  # the user may not know that there were several
-        lines.append(f"in place of {len(replaced)} values that were written at the same time: {', '.join(replaced)}")
+        lines.append(f"replaced {len(replaced)} concurrent values: {', '.join(replaced)}")
     fields = {"key": key, "version": written.version, "replicas": written.replicas, "replaced": replaced}
     yield Report("written", lines, fields)
 
@@ -83,7 +85,7 @@ async def put(context: CommandContext, key: str, payload: bytes, ttl: float | No
 async def delete(context: CommandContext, key: str, is_strong: bool) -> Reports:
     state = _state_of(context)
     existed = await (state.delete_strong(key) if is_strong else state.delete(key))
-    yield Report("deleted", ["deleted" if existed else "nothing was there"], {"key": key, "was_there": existed})
+    yield Report("deleted", ["deleted" if existed else "the key did not exist"], {"key": key, "was_there": existed})
 
 
 @network_command("state list", "list keys with their kinds and values", PREFIX, STRONG)
@@ -106,7 +108,7 @@ async def list_keys(context: CommandContext, prefix: str, is_strong: bool) -> Re
 async def watch(context: CommandContext, prefix: str, count: int | None, is_strong: bool) -> Reports:
     """Print the present values, then each change, until ``count`` lines are printed."""
     if is_strong and not prefix:
-        raise UsageError("say which key to watch: 'zmesh state watch KEY --strong'")
+        raise UsageError("specify the key to watch: 'zmesh state watch KEY --strong'")
     shown = 0
     changes = _strong_changes(context, prefix) if is_strong else _changes(context, prefix)
     async with contextlib.aclosing(changes):
@@ -132,7 +134,7 @@ async def _strong_changes(context: CommandContext, key: str) -> AsyncGenerator[t
             yield key, "" if value is None else "strong", value
 
 
-@network_command("state siblings", "print all values of a key that were written at the same time, the latest last", KEY)
+@network_command("state siblings", "print all concurrent values of a key, oldest first", KEY)
 async def siblings(context: CommandContext, key: str) -> Reports:
     found = await _state_of(context).siblings(key)
     if not found:
@@ -154,9 +156,9 @@ def _sibling_fields(state: DistributedState) -> dict[str, object]:
     "state counter",
     "print a counter",
     KEY,
-    Argument("--add", "add a whole number first", "N", parse_as(int, "a whole number"), {"default": 0}),
+    Argument("--add", "add this integer first", "N", parse_as(int, "a whole number"), {"default": 0}),
 )
 async def counter(context: CommandContext, key: str, add: int) -> Reports:
     value = await (_state_of(context).add(key, add) if add else _state_of(context).count(key))
-    line = "added; this node may not read the sum" if value is None else str(value)
+    line = "added; this node is not allowed to read the total" if value is None else str(value)
     yield Report("counter", [line], {"key": key, "value": value})

@@ -9,6 +9,7 @@ import msgspec
 
 import zmesh
 from zmesh.base.config import user_path
+from zmesh.base.model import show_count
 from zmesh.errors import UsageError
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.options import SWITCH, Argument, ClientSettings, disk_command, keystore_of
@@ -19,22 +20,22 @@ if TYPE_CHECKING:
 
 
 OF_COPY = (
-    Argument("file", "the copy", "FILE", user_path),
-    Argument("--node", "the stopped node (default: the only one here)", "NAME"),
+    Argument("file", "the backup file", "FILE", user_path),
+    Argument("--node", "the stopped node (default: the only one on this machine)", "NAME"),
     Argument(
         "--strong",
-        "the strong store; restore it only when most voters are lost for good",
+        "use the Raft store; restore it only if a majority of its voters is permanently lost",
         options=SWITCH | {"dest": "is_strong"},
     ),
 )
 
 
-@disk_command("state backup", "copy a stopped node's shared state to a new file", *OF_COPY)
+@disk_command("state backup", "back up a stopped node's shared state to a new file", *OF_COPY)
 def back_up(settings: ClientSettings, file: Path, node: str | None, is_strong: bool) -> list[Report]:
     name, files = _files_of(settings, node)
     if is_strong:
         path = files.strong
-        what = "strong store"
+        what = "Raft store"
         losses = zmesh.back_up_strong_state(files.strong, file)
     else:
         path = files.weak
@@ -44,17 +45,17 @@ def back_up(settings: ClientSettings, file: Path, node: str | None, is_strong: b
     return [*damage_reports(losses, path), copied]
 
 
-@disk_command("state restore", "replace a stopped node's shared state by such a copy", *OF_COPY)
+@disk_command("state restore", "restore a stopped node's shared state from a backup", *OF_COPY)
 def restore(settings: ClientSettings, file: Path, node: str | None, is_strong: bool) -> list[Report]:
     name, files = _files_of(settings, node)
     if is_strong:
         replaced = zmesh.restore_strong_state(file, files.strong, name)
-        lines = [f"{name} will start the strong store from {file}: first remove strong.sqlite of all other nodes"]
+        lines = [f"{name} will start the Raft store from {file}: first remove strong.sqlite on all other nodes"]
     else:
         replaced = zmesh.restore_state(file, files.weak)
-        lines = [f"{name} has the shared state of {file}, and gets later changes from other nodes"]
+        lines = [f"{name} now has the shared state of {file}, and will get later changes from other nodes"]
     if replaced is not None:
-        lines.append(f"its earlier state is in {replaced}")
+        lines.append(f"its previous state was moved to {replaced}")
     fields = {"node_id": name, "file": str(file), "replaced": None if replaced is None else str(replaced)}
     return [Report("restored", lines, fields)]
 
@@ -65,23 +66,23 @@ def _files_of(settings: ClientSettings, name: str | None) -> tuple[str, StateFil
     keystore = keystore_of(config)
     files = keystore.state_files()
     if name is None and len(files) > 1:
-        raise UsageError(f"there are several nodes here: say which with --node, {' or '.join(files)}")
+        raise UsageError(f"there are several nodes on this machine: choose one with --node, {' or '.join(files)}")
     name = next(iter(files), "") if name is None else name
     if name not in files:
-        raise UsageError(f"no node {name!r} here (--node; there are: {', '.join(files) or 'none'})")
+        raise UsageError(f"there is no node {name!r} on this machine (--node; known: {', '.join(files) or 'none'})")
     for node in keystore.running():
         if node.node_id == name:
             raise UsageError(f"the node {name!r} is running (process {node.pid}) and uses its files: stop it first")
     return name, files[name]
 
 
-@disk_command("encrypt", "encrypt what the stopped nodes of this machine have stored, and will store")
+@disk_command("encrypt", "turn on encryption at rest for this machine; its nodes must be stopped")
 def encrypt(settings: ClientSettings) -> list[Report]:
     config = settings.network_config()
     done = keystore_of(config).encrypt()
     lines = [
-        f"encrypted {len(done.files)} files and the audit log; what the nodes store from now on is encrypted too",
-        f"the key is in {done.key_file}: without it none of this can be read, so keep a copy elsewhere",
+        f"encrypted {show_count(len(done.files), 'file')} and the audit log; new data will be encrypted too",
+        f"the key is in {done.key_file}: the data cannot be read without it, so keep a copy elsewhere",
         *(f"not encrypted, remove it by hand: {each}" for each in done.remaining),
     ]
     return [Report("encrypted", lines, msgspec.to_builtins(done))]

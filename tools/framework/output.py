@@ -123,8 +123,8 @@ class RegistryReports:
 
 
 def _relays_report(own: NodeInfo) -> Report:
-    relayed = f"+ this node is reached through {relays_text(own)}, since not all members can dial it"
-    line = relayed if own.relays else "+ this node needs no relay any more"
+    relayed = f"+ this node is reached through {relays_text(own)}, because not all nodes can connect to it directly"
+    line = relayed if own.relays else "+ this node no longer needs a relay"
     return Report(RELAYS, [line], {"relays": list(own.relays)}, timed=True)
 
 
@@ -143,17 +143,17 @@ def mesh_report(before: MeshStatus, now: MeshStatus) -> Report:
     if now.missing and now.missing != before.missing:
         lines.append(f"! {partition_line(now)}")
     elif before.missing and not now.missing:
-        lines.append("+ no node is cut off any more")
+        lines.append("+ all nodes are reachable again")
     if now.has_majority is False:
         if before.has_majority is not False:
             lines.append(f"! {MINORITY}")
     elif before.has_majority is False:
-        lines.append("+ strong keys and locks can be used again")
+        lines.append("+ strong keys and locks are available again")
     return Report("mesh_status", lines, {**msgspec.to_builtins(now), "is_whole": now.is_whole}, timed=True)
 
 
 SHOWN_MISSING = 5
-MINORITY = "strong keys and locks cannot be used here: most of the nodes that hold them are missing"
+MINORITY = "strong keys and locks are unavailable: a majority of the Raft voters is unreachable"
 
 
 def partition_line(status: MeshStatus) -> str:
@@ -183,7 +183,7 @@ def message_report(message: AgentMessage) -> Report:
 def missed_report(missed: MissedMessages) -> Report:
     """Messages that this node will never get, and why."""
     of = "broadcasts" if missed.group is None else f"messages of #{missed.group}"
-    why = "the policy forbade them" if missed.was_forbidden else "too slow, or cut off"
+    why = "denied by the policy" if missed.was_forbidden else "too slow, or disconnected"
     text = f"! missed {missed.count:,} {of} from {missed.node_id}: {why}"
     return Report("missed", [text], msgspec.to_builtins(missed), timed=True)
 
@@ -192,7 +192,8 @@ def incident_report(incident: Incident) -> Report:
     """Something that was refused or failed. The node continues."""
     times = f" ({incident.count} times)" if incident.count > 1 else ""
     fields = {"kind": incident.kind, "reason": incident.reason, "source": incident.source, "count": incident.count}
-    text = f"! {incident.kind.replace('_', ' ')} from {incident.source or 'this node'}: {incident.reason}{times}"
+    source = incident.source or "this node"
+    text = f"! {source}: {incident.reason.removeprefix(f'{source}: ')}{times} [{incident.kind}]"
     return Report("incident", [text], fields, timed=True)
 
 
@@ -215,17 +216,17 @@ def _changes(before: NodeInfo, now: NodeInfo) -> Iterator[tuple[str, str]]:
 
 def _agent_phrase(kind: RegistryEventKind, agent: AgentNode, before: AgentNode | None) -> tuple[str, str]:
     if kind is zmesh.RegistryEventKind.AGENT_REMOVED:
-        return "-", "is gone"
+        return "-", "was removed"
     if kind is zmesh.RegistryEventKind.AGENT_ADDED:
-        return ("+", "is there") if agent.healthy else ("?", "is there, and not well")
+        return ("+", "was added") if agent.healthy else ("?", "was added, and is unhealthy")
     if before is not None and before.healthy is agent.healthy:
         return "+", "has changed"
-    return ("+", "is well") if agent.healthy else ("?", "is not well")
+    return ("+", "is healthy") if agent.healthy else ("?", "is unhealthy")
 
 
 _NODE_PHRASES = {
     "NODE_JOINED": ("+", "joined, {way}"),
-    "NODE_SUSPECTED": ("?", "is silent"),
+    "NODE_SUSPECTED": ("?", "is not responding"),
     "NODE_RECOVERED": ("+", "is back"),
     "NODE_DIED": ("-", "is dead"),
     "NODE_LEFT": ("-", "left"),
@@ -253,7 +254,7 @@ def banner(info: NetworkInfo, agents: Sequence[Agent], join: str | None, *, take
 
     ``takes_codes`` means that a user can type the code of another machine here, which is shorter.
     """
-    origin = ", founded on this machine" if info.has_authority else ""
+    origin = ", created on this machine" if info.has_authority else ""
     lines = [
         *_item("node", [f"{info.node_id}  (key {info.fingerprint})"]),
         *_item("mesh", [f"{info.mesh}  (id {info.mesh_id}{origin})"]),
@@ -261,7 +262,7 @@ def banner(info: NetworkInfo, agents: Sequence[Agent], join: str | None, *, take
         *_item("discovery", [f"{way}: {state}" for way, state in info.discovery.items()]),
         *_item(
             "policy",
-            [] if info.has_policy else ["none in force: every node may do everything ('zmesh policy' changes that)"],
+            [] if info.has_policy else ["none: every node may do everything (set one with 'zmesh policy')"],
         ),
         *_item("agents", [f"{agent.agent_id}  {', '.join(agent.capabilities)}" for agent in agents]),
         *_item("next machine", CODE_ADVICE if takes_codes else next_machine(join)),
@@ -281,8 +282,8 @@ def banner(info: NetworkInfo, agents: Sequence[Agent], join: str | None, *, take
 
 
 CODE_ADVICE = (
-    "run 'zmesh-node' there, and type here the code that it shows",
-    "(if it shows none, or for a script: 'zmesh invite' prints a command for it)",
+    "run 'zmesh-node' there, and type the pairing code that it shows at this prompt",
+    "(if it shows no code, or in a script: 'zmesh invite' prints a join command)",
 )
 
 
@@ -292,8 +293,8 @@ def relayed_authority_warning(relays: Sequence[str]) -> list[str]:
         return []
     machine = relays[0].partition("/")[0]
     warning = (
-        "a new machine must dial this one to join, which only works from this network. For others, type 'zmesh "
-        f"authority give {machine}' here, and then 'zmesh invite' on {machine}"
+        "a new machine must connect to this one to join, which only works from this network. For other networks, run "
+        f"'zmesh authority give {machine}' here, and then 'zmesh invite' on {machine}"
     )
     return [warning]
 
@@ -301,11 +302,9 @@ def relayed_authority_warning(relays: Sequence[str]) -> list[str]:
 def next_machine(join: str | None) -> list[str]:
     """The command for the next machine."""
     if join is None:
-        return [
-            "run 'zmesh invite' on the machine that founded this mesh, and 'zmesh-node --join STRING' on the new one"
-        ]
+        return ["run 'zmesh invite' on a machine with the CA key, and 'zmesh-node --join STRING' on the new one"]
     minutes = f"{INVITATION_S / 60:.0f} minutes"
-    return [f"zmesh-node --join {join}", f"(good once, within {minutes}; 'zmesh invite' prints another)"]
+    return [f"zmesh-node --join {join}", f"(single use, valid for {minutes}; 'zmesh invite' prints another)"]
 
 
 def _item(label: str, values: Sequence[str]) -> list[str]:
@@ -329,7 +328,7 @@ def decision_reports(
     yield replace(report, lines=[*report.lines[:1], *where, *report.lines[1:]], fields=fields)
     yield from warning_reports(warnings)
     if not reach.is_complete:
-        raise Incomplete(f"done, but not everywhere. Not reached: {reach.shortfall()}")
+        raise Incomplete(f"done, but not on all nodes. Not reached: {reach.shortfall()}")
 
 
 def unreached_reports(reach: Reach) -> Iterator[Report]:
@@ -337,7 +336,7 @@ def unreached_reports(reach: Reach) -> Iterator[Report]:
     for each in reach.unreached:
         yield Report(UNREACHED, [], msgspec.to_builtins(each))
     if not reach.is_complete:
-        raise Incomplete(f"this may not be all. Not reached: {reach.shortfall()}")
+        raise Incomplete(f"this list may be incomplete. Not reached: {reach.shortfall()}")
 
 
 def warning_reports(warnings: Sequence[str]) -> list[Report]:

@@ -62,15 +62,15 @@ def arguments_of(
             first = first.replace("-", "_")
             if first not in known:
                 advice = nearest(first, known) if known else "; it takes no arguments"
-                raise _refusal(function, first, f"unknown{advice} (a text with = in it is written NAME=TEXT)")
+                raise _refusal(function, first, f"unknown{advice} (write a value that contains = as NAME=TEXT)")
             by_name.setdefault(first + dot + rest, []).append(each)
     positional = [each for each in assignments if not each.name]
     free = [name for name in known if name not in {path.partition(".")[0] for path in by_name}]
     if len(positional) > len(free):
         surplus = positional[len(free)].text
         raise InvalidArguments(
-            f"{function}: no parameter is left for {surplus!r:.60}: it takes {', '.join(known) or 'none'}"
-            "; put a text with blanks in quotes"
+            f"{function}: too many arguments at {surplus!r:.60}: it takes {', '.join(known) or 'none'}; quote values "
+            "that contain spaces"
         )
     by_name |= {name: [each] for name, each in zip(free, positional, strict=False)}
 
@@ -262,7 +262,9 @@ def _structure(word: str) -> Any:
         with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
             if len(word) <= LITERAL_CHARS:
                 return msgspec.json.decode(msgspec.json.encode(ast.literal_eval(word)))
-        raise ValueError(f"{error}; in a shell, put JSON between single quotes") from None
+        raise ValueError(
+            f"{error}; JSON allows no comments or trailing commas, and in a shell it needs single quotes around it"
+        ) from None
 
 
 LITERAL_CHARS: Final = 100_000  # Python's parser is slow, and this runs on a node's event loop

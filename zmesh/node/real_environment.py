@@ -217,15 +217,18 @@ class OpenZmqEnvironment:
         base = self._bound.base_port
         why = ""
         if rival := next((node for node in others if not set(mapped).isdisjoint(node.addresses)), None):
-            why = f"node {rival.node_id} of this machine announces that already: give each node a mapping of its own"
+            why = (
+                f"node {rival.node_id} on this machine already advertises that address: give each node its own port "
+                "mapping"
+            )
         elif mapped and base != (DEFAULT_PORT if asked_port is None else asked_port):
             why = (
-                f"it has taken any free port, {base}: name the port to which that is mapped, with "
-                "--listen 'tcp://*:PORT'"
+                f"it is listening on an automatically chosen port, {base}: set the port that the mapping forwards to, "
+                "with --listen 'tcp://*:PORT'"
             )
         if why:
             advertise = tuple((host, port) for host, port in advertise if port is None)
-            why = f"this node does not announce {', '.join(mapped)}, because {why}"
+            why = f"this node does not advertise {', '.join(mapped)}, because {why}"
         return OwnAddresses(self._listen_host, base, advertise), why
 
     def policy(self) -> PolicyOrder | None:
@@ -365,10 +368,10 @@ POLL_IDLE_INTERVALS: Final = 5  # between two checks of the clock, and of what o
 RENEW_TIMEOUT_S: Final = 5.0
 MAX_ASKED: Final = 4  # issuers, in each attempt to renew
 WARNINGS_MS: Final = (RENEW_AHEAD_MS, 7 * DAY_MS, DAY_MS, 0)  # there is a warning when this much time is left
-RENEWED_HERE: Final = "renewing it has failed, as reported before, and is tried again each hour"
+RENEWED_HERE: Final = "renewal has failed, as reported earlier, and is retried every hour"
 RENEWED_BY_JOINING: Final = (
-    "a machine that holds the mesh authority renews it when this one can reach it: start one ('zmesh authority list' "
-    "names them), or run `zmesh invite` there, and with its answer `zmesh-node --join STRING` on this one"
+    "it is renewed automatically when this machine can reach a CA machine: start one (see 'zmesh authority list'), or "
+    "run `zmesh invite` there and `zmesh-node --join STRING` here"
 )
 
 
@@ -466,7 +469,9 @@ class CertificateRenewal:
             self._failure = ""
             self._incidents.end(IncidentKind.CERTIFICATE_EXPIRES, source=identity.node_id)
             logger.info(
-                "the certificate of %s is renewed, for %s", better.node_id, show_span(better.period_ms[1] - now)
+                "renewed the certificate of %s; it is valid for %s",
+                better.node_id,
+                show_span(better.period_ms[1] - now),
             )
         part = self._keystore.authority_part()
         if better is not identity or part is not self._part:
@@ -506,7 +511,7 @@ class CertificateRenewal:
         try:
             renewed = renew(self._keystore.whom_to_ask(addresses), machine, RENEW_TIMEOUT_S, is_abandoned)
         except InvitationError as error:
-            logger.info("%s did not renew the certificate of this machine: %s", addresses[0], error)
+            logger.info("%s did not renew this machine's certificate: %s", addresses[0], error)
             return False
         self._keystore.save_renewed(machine, renewed.certificate, now)
         return True
@@ -514,7 +519,7 @@ class CertificateRenewal:
     def _report_failure(self, reason: str, *, has_expired: bool) -> None:
         if reason != self._failure and not has_expired:  # the last warning says that it has expired
             self._failure = reason
-            reason = f"the certificate of this node could not be renewed: {reason}"
+            reason = f"could not renew this node's certificate: {reason}"
             own = self._claim.identity.node_id
             self._incidents.report(IncidentKind.RENEWAL_FAILED, source=own, reason=reason, always=True)
 
@@ -523,7 +528,9 @@ class CertificateRenewal:
         if due <= self._warned:
             return
         self._warned = due
-        what = f"ends in {show_span(left_ms)}" if left_ms > 0 else "has expired, and other nodes refuse this one"
+        what = (
+            f"expires in {show_span(left_ms)}" if left_ms > 0 else "has expired, so other nodes refuse its connections"
+        )
         remedy = RENEWED_HERE if self._keystore.has_authority() else RENEWED_BY_JOINING
         reason = f"the certificate of this machine {what}; {remedy}"
         own = self._claim.identity.node_id
@@ -665,11 +672,12 @@ def take_identity(config: NetworkConfig, is_abandoned: Callable[[], bool] = lamb
     else:
         keystore = Keystore(config.home, config.mesh_name)
         if not config.client and keystore.ensure(now_ms()):
-            logger.info("founded the mesh %r in %s", config.mesh_name, config.home)
+            logger.info("created the mesh %r in %s", config.mesh_name, config.home)
             if config.bootstrap:
                 logger.warning(
-                    "this machine has founded a mesh of its own, although it has the bootstrap addresses %s: to join "
-                    "theirs, run 'zmesh invite' where it was founded, and then --join STRING --mesh ANOTHER-NAME here",
+                    "this machine has created its own mesh, although it was given the bootstrap addresses %s: to join "
+                    "their mesh, run 'zmesh invite' on the machine that created it, then use --join STRING --mesh "
+                    "ANOTHER-NAME here",
                     ", ".join(config.bootstrap),
                 )
     node_id = config.node_id
@@ -708,7 +716,9 @@ def _enrol(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is
         if keystore.may_enrol_again(now_ms()):
             _renew(keystore, invitation, config, is_abandoned)
         else:
-            logger.info("this machine is a member of the mesh %r already: it needs no join string", invitation.mesh)
+            logger.info(
+                "this machine is already a member of the mesh %r, so the join string is not needed", invitation.mesh
+            )
         return
     _ask(keystore, invitation, config, is_abandoned)
 
@@ -740,7 +750,7 @@ def _was_forgotten(keystore: Keystore, invitation: Invitation, is_abandoned: Cal
         logger.info("this machine joins again: %s", error)
         return True
     except InvitationError as error:
-        logger.info("the certificate of this machine was not renewed: %s", error)
+        logger.info("this machine's certificate was not renewed: %s", error)
         return keystore.rulings().is_forgotten(machine.certificate)
     keystore.save_renewed(machine, renewed.certificate, now_ms())
     return False
@@ -751,12 +761,12 @@ def _renew(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is
     try:
         _ask(keystore, invitation, config, is_abandoned)
     except InvitationError as error:
-        logger.warning("the certificate of this machine was not renewed: %s", error)
+        logger.warning("this machine's certificate was not renewed: %s", error)
 
 
 def _ask(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is_abandoned: Callable[[], bool]) -> None:
     name, keys = keystore.to_enrol(config.node_id)
-    logger.info("asking %s to enrol this machine in the mesh %r", ", ".join(invitation.addresses), invitation.mesh)
+    logger.info("asking %s to admit this machine to the mesh %r", ", ".join(invitation.addresses), invitation.mesh)
     ask = partial(
         enrol,
         invitation,
@@ -769,7 +779,7 @@ def _ask(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is_a
     try:
         enrolled = ask(keys)
     except RevokedKeys:
-        logger.info("the keys of %s were revoked: it joins with new ones", name)
+        logger.info("the keys of %s were revoked: joining with new keys", name)
         enrolled = ask(NodeKeys.generate())
     keystore.save_enrolled(enrolled)
     _check_clock(invitation, enrolled)
@@ -779,10 +789,10 @@ def _ask(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is_a
         logger.warning("the name %r is in use, so this ephemeral machine is called %r", config.node_id, enrolled.name)
     else:  # the authority runs an earlier version, which does not refuse a name that is taken
         raise KeystoreError(
-            f"another machine of the mesh is called {config.node_id!r}, so this one has been let in as "
-            f"{enrolled.name!r}: start it again with --name {enrolled.name}, or without --name. If that was this "
-            f"machine, which has lost its keys, run `zmesh invite --name {config.node_id}` where the mesh was founded, "
-            f"and join again with --name {config.node_id}"
+            f"another machine in the mesh is named {config.node_id!r}, so this one was admitted as {enrolled.name!r}: "
+            f"restart it with --name {enrolled.name}, or without --name. If that other machine is really this one, "
+            f"which has lost its keys, run `zmesh invite --name {config.node_id}` on the machine that created the "
+            f"mesh, and join again with --name {config.node_id}"
         )
 
 
@@ -795,9 +805,9 @@ def _check_clock(invitation: Invitation, enrolled: Enrolment) -> None:
     except CertificateRefused:
         issued_ms = decode_chain(enrolled.certificate)[0].certificate.not_before_ms
         raise InvitationError(
-            f"this machine is a member of the mesh {invitation.mesh!r} now, as {enrolled.name!r}, but its clock and "
-            f"that of the machine that founded the mesh are {show_span(abs(now - issued_ms))} apart: set the one that "
-            "is wrong, and start again, without a join string"
+            f"this machine has joined the mesh {invitation.mesh!r} as {enrolled.name!r}, but its clock and the CA "
+            f"machine's clock are {show_span(abs(now - issued_ms))} apart: correct the wrong one, and restart without "
+            "a join string"
         ) from None
 
 
@@ -808,7 +818,7 @@ def check_libzmq() -> None:
     """Refuse versions before 4.3.5, because peers can make them abort the process."""
     if zmq.zmq_version_info() < MIN_LIBZMQ:
         raise ConfigurationError(
-            f"libzmq {zmq.zmq_version()} is too old: install pyzmq 27 or newer, which brings 4.3.5"
+            f"libzmq {zmq.zmq_version()} is too old: install pyzmq 27 or newer, which includes 4.3.5"
         )
     if not zmq.has("curve"):
         raise ConfigurationError("this libzmq was built without CURVE: install pyzmq from PyPI, whose wheels have it")

@@ -174,7 +174,7 @@ async def test_metrics_and_the_doctor_name_jobs_that_no_worker_can_take(desk):
         assert (found["zmesh_jobs_without_worker report"], found["zmesh_job_workers report"]) == (without, 1 - without)
         assert found["zmesh_jobs report asking"] + found["zmesh_jobs report queued"] == 1
         lines = (await run_line(context, "doctor")).lines
-        assert lines.count("!!  no worker can take the 1 open job of report") == without
+        assert lines.count("!!  no worker is available for the 1 unfinished job of report") == without
         await served.close()
         await asyncio.sleep(5.0)
     assert "NAME=VALUE" in (await run_line(context, "call --spawn report tides")).lines[0]

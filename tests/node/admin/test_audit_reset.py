@@ -73,7 +73,7 @@ async def test_witnesses_accept_a_reset_only_from_an_administrator_and_notice_la
         ended = [Keystore(tmp_path / "lamp", "default").audit().log_id()]
         own = sign_log_reset(node_of(lamp).home.identity, "lamp", ended, "by itself", now_ms())
         assert "administer" in (await node_of(lamp).auditor.witness.send_reset("desk", own)).detail
-        with pytest.raises(UsageError, match="is sound"):
+        with pytest.raises(UsageError, match="is intact"):
             await desk.accept_audit_log("no need")
 
         assert (await desk.accept_audit_log("was restored", "lamp")).reached == ("lamp",)

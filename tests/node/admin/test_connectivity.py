@@ -56,7 +56,7 @@ def test_doctor_calls_only_a_proven_path_ok() -> None:
         ("b", False),
         ("c", None),
     ]
-    assert findings[1].text == "a cannot dial this node (closed), and reaches it through the relay of a"
+    assert findings[1].text == "a cannot connect to this node directly (closed), but reaches it through the relay of a"
 
 
 def listed(name: str, status: NodeStatus = NodeStatus.ACTIVE, **fields: object) -> NodeInfo:

@@ -62,7 +62,11 @@ async def test_a_link_without_acknowledgements_is_a_problem_until_they_come(mesh
     await seven.send(9, b"hello")
     await until(lambda: ("link_stalled", "b") in kinds(a), "a has noticed", 15.0)
     assert "MTU" in a.problems()[0].reason
-    assert [text for text in await faults(a) if text.startswith("b sends heartbeats, but does not say how it is")]
+    assert [
+        text
+        for text in await faults(a)
+        if text.startswith("b sends heartbeats, but does not respond to status requests")
+    ]
     swallowed.clear()
     await until(lambda: not a.problems(), "it is over", 25.0)
     assert latest_incidents(a.past_incidents()) == []
@@ -277,4 +281,4 @@ async def test_a_node_of_an_earlier_version_is_not_called_well(mesh: SimulatedMe
 
     node_of(b).plane.dispatcher.register_control(AskActivity, as_before)
     found = [(each.is_well, each.text.partition(":")[0]) for each in await problems(a)]
-    assert found == [(True, "no lasting problem on a"), (None, "b was not checked")]
+    assert found == [(True, "no ongoing problems on a"), (None, "b was not checked")]

@@ -99,7 +99,9 @@ def test_a_machine_whose_clock_is_wrong_is_a_member_once_that_is_set(
         join = keystore.authority().create_invitation(now_ms(), HOUR_MS, (address,))
         with monkeypatch.context() as wrong:
             wrong.setattr(planes, "now_ms", lambda: now_ms() - 3 * YEAR_MS)
-            with pytest.raises(InvitationError, match=r"a member .* as 'laptop'.* 109. days apart: set the one"):
+            with pytest.raises(
+                InvitationError, match=r"has joined .* as 'laptop'.* 109. days apart: correct the wrong one"
+            ):
                 take_identity(NetworkConfig(home=home, join=join, node_id="laptop"))
     membership = take_identity(NetworkConfig(home=home))
     membership.release()
@@ -202,9 +204,9 @@ def test_a_node_that_founds_a_mesh_although_it_was_given_addresses_is_warned(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     take_identity(NetworkConfig(home=tmp_path / "alone")).claim.release()
-    assert "has founded a mesh of its own" not in caplog.text
+    assert "has created its own mesh" not in caplog.text
     take_identity(NetworkConfig(home=tmp_path / "told", bootstrap=("tcp://10.0.0.5:7650",))).claim.release()
-    assert "has founded a mesh of its own, although it has the bootstrap addresses tcp://10.0.0.5:7650" in caplog.text
+    assert "has created its own mesh, although it was given the bootstrap addresses tcp://10.0.0.5:7650" in caplog.text
 
 
 class Running:
@@ -315,10 +317,10 @@ def test_an_expiry_that_only_the_authority_can_prevent_is_announced_in_stages(
     assert told == [0, 1, 1, 2, 2, 3, 3, 4, 4]
     assert len(WARNINGS_MS) == 4
     assert {(incident.kind, incident.source) for incident in node.incidents} == {("certificate_expires", "laptop")}
-    assert "ends in 30 days" in node.incidents[0].reason
+    assert "expires in 30 days" in node.incidents[0].reason
     assert "has expired" in node.incidents[-1].reason
     for incident in node.incidents:
-        assert "start one ('zmesh authority list' names them), or run `zmesh invite` there" in incident.reason
+        assert "start one (see 'zmesh authority list'), or run `zmesh invite` there" in incident.reason
         assert "\n" not in incident.reason
 
 
@@ -350,7 +352,7 @@ def test_a_failed_renewal_is_reported_once_and_retried(
     assert incident.kind == "renewal_failed"
     assert str(key) in incident.reason
     node.review(340 * DAY_MS)
-    assert "renewing it has failed, as reported before" in node.incidents[-1].reason
+    assert "renewal has failed, as reported earlier" in node.incidents[-1].reason
     key.chmod(0o600)
     node.review(341 * DAY_MS)
     assert node.good_until == 341 * DAY_MS + YEAR_MS

@@ -219,7 +219,7 @@ async def test_without_its_guard_it_happens_twice(etcd: Etcd, monkeypatch: pytes
 async def test_a_range_between_two_changes_to_it_is_not_made_up(etcd: Etcd, monkeypatch: pytest.MonkeyPatch) -> None:
     async with store(etcd.address, "between") as one:
         LosesAnswers(monkeypatch)
-        with pytest.raises(MinorityPartition, match="it was done"):
+        with pytest.raises(MinorityPartition, match="the request succeeded"):
             await one.transact(Txn((), (Put("a", b""), Range(""), Put("b", b""))), PATIENCE_S)
         assert [item.version for item in (await one.items("", PATIENCE_S))[0]] == [1, 1]
 
@@ -235,7 +235,7 @@ async def test_what_was_read_before_a_compaction_is_not_made_up(etcd: Etcd, monk
             await administer(etcd, "kv/compaction", {"revision": now.mod_revision})
 
         LosesAnswers(monkeypatch, compact)
-        with pytest.raises(MinorityPartition, match="it was done, but etcd was compacted since"):
+        with pytest.raises(MinorityPartition, match="its result is lost because etcd has since been compacted"):
             await one.transact(Txn((), (Get("k"), Put("k", b"2"))), PATIENCE_S)
         after = await one.value("k", PATIENCE_S)
         assert after is not None
@@ -253,7 +253,7 @@ async def test_a_guard_that_went_with_its_lease_lets_nothing_happen_twice(
             await one.revoke(one.session.lease.lease_id, PATIENCE_S)
 
         LosesAnswers(monkeypatch, end_session)
-        with pytest.raises(MinorityPartition, match="whether its request was done is unknown"):
+        with pytest.raises(MinorityPartition, match="the request may or may not have taken effect"):
             await one.transact(put("k"), PATIENCE_S)
         item = await one.value("k", PATIENCE_S)
         assert item is not None
@@ -343,7 +343,7 @@ async def test_without_a_majority_nothing_is_answered(three: Etcd) -> None:
         started = one.clock()
         with pytest.raises(MinorityPartition, match=r"did not answer in time: .*127\.0\.0\.1"):
             await one.value("k", 1.0)
-        with pytest.raises(MinorityPartition, match="unknown"):
+        with pytest.raises(MinorityPartition, match="may or may not have been made"):
             await one.transact(put("k"), 1.0)
         assert one.clock() - started < PATIENCE_S
         async with asyncio.timeout(PATIENCE_S):
@@ -428,7 +428,9 @@ async def test_with_tls_the_machine_has_to_know_who_signed(tmp_path: Path, monke
                 await anext(stranger.watch(Get("k"), 1))
         async with store(etcd.address.replace("etcds:", "etcd:"), "tls") as stranger, asyncio.timeout(PATIENCE_S):
             said = ""
-            while not said or re.search("(does|do) not answer", said):  # a slow etcd has not reacted in that time
+            while not said or re.search(
+                "(does not answer|no etcd member is responding)", said
+            ):  # a slow etcd has not reacted in that time
                 with pytest.raises(MinorityPartition) as told:
                     await stranger.value("k", 0.5)
                 said = str(told.value)

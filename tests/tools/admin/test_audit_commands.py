@@ -121,14 +121,14 @@ def test_search_says_who_made_the_invitation_with_which_a_machine_came(home: Pat
 
 
 def test_verify_names_the_first_bad_entry(home: Path) -> None:
-    assert lines(home, "verify", "--offline")[0] == "entries 1 to 3 are sound"
+    assert lines(home, "verify", "--offline")[0] == "entries 1 to 3 are intact"
     (path,) = Keystore(home, "lab").audit().segments()
     path.write_bytes(path.read_bytes().replace(b"doors", b"floor"))
     done = run_here("zmesh", "audit", "verify", home=home)
     assert done.returncode == 1
     assert done.stderr.decode() == (
-        f"zmesh: entry 3, or the one before it, was modified ({path.name}). Everything before entry 3 is sound. Find "
-        "out why; then 'zmesh audit accept' begins a new log\n"
+        f"zmesh: entry 3, or the one before it, was modified ({path.name}). Everything before entry 3 is intact. "
+        "Investigate the cause; then start a new log with 'zmesh audit accept'\n"
     )
     found = json.loads(run_here("zmesh", "audit", "verify", "--json", home=home).stdout)
     assert found["problem"]["number"] == 3

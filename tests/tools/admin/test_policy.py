@@ -170,7 +170,7 @@ def test_a_change_is_compared_observed_promoted_and_undone(house: tuple[Path, Pa
     assert lines_of(guest, "policy", "show", first.split()[0]) == HOUSE.splitlines()
     assert lines_of(hub, "policy", "undo")[0] == f"version {first.split()[0]} is in force on hub, phone"
     apply(hub, changed, "observe")
-    assert lines_of(hub, "policy", "observe", "--stop")[-1] == "the policy in force stays"
+    assert lines_of(hub, "policy", "observe", "--stop")[-1] == "the enforced policy is unchanged"
     assert lines_of(guest, "policy", "show") == HOUSE.splitlines()
     assert run_via_node("policy", "apply", "--observed", home=hub).returncode == ExitCode.USAGE
 

@@ -95,7 +95,9 @@ def test_the_letters_of_a_stopped_node_are_listed_replayed_and_purged(tmp_path: 
     assert [line.split()[0] for line in text.splitlines()] == numbers
     assert "to agent 9  from agent 7 on sender" in text
 
-    assert "no dead letter 4711 here (there are 1, 2, 3)" in refusal(tmp_path, "replay", "4711", "--node", "desk")
+    assert "no dead letter 4711 on this node (existing: 1, 2, 3)" in refusal(
+        tmp_path, "replay", "4711", "--node", "desk"
+    )
     (purged,) = letters(tmp_path, "purge", numbers[1])
     assert (purged["event"], purged["purged"]) == ("purged", 1)
     (replayed,) = letters(tmp_path, "replay", numbers[0], numbers[0])
@@ -130,7 +132,10 @@ def test_those_of_a_running_node_are_at_its_prompt_and_its_command_socket(tmp_pa
         asked = run_via_node("dead-letters", "replay", str(first["letter"]), "--node", "desk", home=tmp_path)
         assert asked.stdout == b"1 handed out again\n"
         node.wait_until((tmp_path / "did one").exists, "the letter is not handed out")
-        assert node.type(f"purge {first['letter']}")["text"] == f"no dead letter 1 here (there are {second['letter']})"
+        assert (
+            node.type(f"purge {first['letter']}")["text"]
+            == f"no dead letter 1 on this node (existing: {second['letter']})"
+        )
         assert node.type(f"replay {second['letter']} 12")["replayed"] == 1
         assert node.type("replay 1 2 3")["error"] == "UsageError"
         assert node.type("purge all")["purged"] == 0
@@ -200,7 +205,7 @@ def test_another_agent_can_have_them(filled: Path) -> None:
 
 def test_a_running_node_finds_who_has_a_capability(filled: Path) -> None:
     replay = ("dead-letters", "replay", "1", "--node", "desk", "--to")
-    assert "cannot choose an agent that can echo: start it first" in refusal(filled, *replay[1:], "echo")
+    assert "cannot choose an agent with the capability echo: start it first" in refusal(filled, *replay[1:], "echo")
     with node_here(filled, "--name", "desk"):
         assert b"no active agent has the capability 'ehco'" in run_via_node(*replay, "ehco", home=filled).stderr
         assert run_via_node(*replay, "echo", home=filled).stdout == b"1 sent to an agent that can echo\n"
@@ -249,8 +254,8 @@ def test_a_program_lets_no_other_user_at_its_files(filled: Path, monkeypatch: py
 
 
 def test_it_must_be_said_whose_letters_where_several_nodes_have_journals(filled: Path) -> None:
-    assert "say which with --node, desk or sender" in refusal(filled, "list")
-    assert "no node 'attic' here (--node; there are: desk, sender)" in refusal(filled, "list", "--node", "attic")
+    assert "choose one with --node, desk or sender" in refusal(filled, "list")
+    assert "no node 'attic' on this machine (--node; known: desk, sender)" in refusal(filled, "list", "--node", "attic")
 
 
 def test_a_journal_that_somebody_else_has_open_is_reported(filled: Path) -> None:
@@ -276,7 +281,7 @@ def test_a_node_that_kept_nothing_has_none(tmp_path: Path) -> None:
     run_here("zmesh", "init", home=tmp_path)
     assert run_here("zmesh", "dead-letters", "list", home=tmp_path).stdout == b"no dead letters\n"
     assert run_here("zmesh", "dead-letters", "list", "--json", home=tmp_path).stdout == b""
-    assert "no dead letter 1 here (there are none)" in refusal(tmp_path, "replay", "1")
+    assert "no dead letter 1 on this node (existing: none)" in refusal(tmp_path, "replay", "1")
     journal = tmp_path / "none.sqlite"
     with pytest.raises(zmesh.JournalError, match=r"no journal at .*none\.sqlite"):
         zmesh.StoredDeadLetters(journal)
@@ -286,14 +291,14 @@ def test_a_node_that_kept_nothing_has_none(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [
-        ("purge", "say which to purge"),
-        ("purge 1 --all", "say which to purge"),
-        ("purge 1 --waiting", "give only that"),
-        ("purge --all --waiting --to 7", "give only that"),
+        ("purge", "specify which dead letters to purge"),
+        ("purge 1 --all", "specify which dead letters to purge"),
+        ("purge 1 --waiting", "omit the other arguments"),
+        ("purge --all --waiting --to 7", "omit the other arguments"),
         ("purge --all --to 7", "add --waiting"),
-        ("replay 0", "'0' is not a whole number above 0"),
-        ("replay", "say which to replay"),
-        ("replay 1 --all", "say which to replay"),
+        ("replay 0", "'0' is not a positive integer"),
+        ("replay", "specify which dead letters to replay"),
+        ("replay 1 --all", "specify which dead letters to replay"),
         ("lst", "invalid choice: 'lst'"),
     ],
 )

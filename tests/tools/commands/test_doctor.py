@@ -80,8 +80,10 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 def test_a_node_that_is_alone_says_what_to_ask_on_the_other_machine(home: Path) -> None:
     said = run_via_node("doctor", "--json", home=home).stdout
-    assert advice_on(said, "has met no other node").startswith("on the other machine: zmesh doctor tcp://127.0.0.1:")
-    assert "without --listen tcp://127.0.0.1" in advice_on(said, "only programs of this machine")
+    assert advice_on(said, "has not found any other node").startswith(
+        "on the other machine: zmesh doctor tcp://127.0.0.1:"
+    )
+    assert "without --listen tcp://127.0.0.1" in advice_on(said, "only programs on this machine")
 
 
 @pytest.mark.slow
@@ -100,19 +102,19 @@ def test_a_program_that_has_ended_is_a_fault_only_if_it_did_not_say_so(tmp_path:
         said = run_via_node("doctor", "--json", home=tmp_path).stdout
     faults = [text for text, (is_well, _) in findings(said).items() if not is_well]
     assert [text for text in faults if "ends" in text] == []
-    assert "check that its machine is on and its node runs" in advice_on(said, "dies is disconnected")
+    assert "check that its machine is on and its node is running" in advice_on(said, "dies is disconnected")
 
 
 def test_without_a_node_it_says_to_start_one(tmp_path: Path) -> None:
     said = run_here("zmesh", "doctor", "--json", home=tmp_path).stdout
-    assert "start 'zmesh-node'" in advice_on(said, "no node of the mesh runs on this machine")
+    assert "start 'zmesh-node'" in advice_on(said, "no node of the mesh is running on this machine")
 
 
 def test_a_node_that_is_there_answers_at_all_ports(home: Path, tmp_path: Path) -> None:
     member = json.loads(run_via_node("members", "--json", home=home).stdout.splitlines()[0])
     address = f"tcp://127.0.0.1:{member['port']}"
     said = run_here("zmesh", "doctor", address, "--json", home=tmp_path).stdout
-    assert findings(said)[f"all ports of a node answer at {address}"] == (True, None)
+    assert findings(said)[f"all ports of a node respond at {address}"] == (True, None)
 
 
 def test_a_node_of_another_mesh_has_to_be_joined(home: Path, tmp_path: Path) -> None:
@@ -120,7 +122,9 @@ def test_a_node_of_another_mesh_has_to_be_joined(home: Path, tmp_path: Path) -> 
         (address,) = lamp.event("banner")["addresses"]
         for _ in range(2):  # asking leaves nothing behind that is taken for a further fault
             asked = run_via_node("doctor", address, "--json", home=home)
-            assert "zmesh-node --join STRING" in advice_on(asked.stdout, f"the node at {address} is of another mesh")
+            assert "zmesh-node --join STRING" in advice_on(
+                asked.stdout, f"the node at {address} belongs to another mesh"
+            )
             assert [text for text in findings(asked.stdout) if "cannot join at" in text] == []
 
 
@@ -133,7 +137,7 @@ def test_the_exit_code_says_whether_there_are_faults(home: Path, tmp_path: Path)
 
 def test_a_port_where_nothing_listens(tmp_path: Path) -> None:
     said = run_here("zmesh", "doctor", f"tcp://127.0.0.1:{node_port()}", "--json", home=tmp_path).stdout
-    assert "start 'zmesh-node' there" in advice_on(said, "nothing listens there")
+    assert "start 'zmesh-node' there" in advice_on(said, "nothing is listening")
 
 
 def test_a_port_of_another_program(tmp_path: Path) -> None:
@@ -149,7 +153,7 @@ def test_a_port_of_another_program(tmp_path: Path) -> None:
         address = f"tcp://127.0.0.1:{server.getsockname()[1]}"
         said = run_here("zmesh", "doctor", address, "--json", home=tmp_path).stdout
         thread.join()
-    assert "compare the port" in advice_on(said, "another program listens there")
+    assert "compare the port" in advice_on(said, "another program is listening")
 
 
 def test_a_machine_that_swallows_what_is_sent_and_one_without_a_route(
@@ -164,7 +168,7 @@ def test_a_machine_that_swallows_what_is_sent_and_one_without_a_route(
         check=False,
         timeout=PATIENCE_S,
     )
-    assert "firewall" in advice_on(done.stdout, "not even a refusal")
+    assert "firewall" in advice_on(done.stdout, "without even a refusal")
     assert "compare the address" in advice_on(done.stdout, "there is no route to this machine")
 
 

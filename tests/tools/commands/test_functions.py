@@ -249,7 +249,7 @@ def test_array_is_read_from_a_table(text):
     ("kind", "words", "said"),
     [
         (str, "dryrun=a", "unknown; did you mean 'dry_run'"),
-        (str, "a|b", "no parameter is left for 'b'"),
+        (str, "a|b", "too many arguments at 'b'"),
         (str, "dry_run=a|dry_run=b", "given twice"),
         (str, "@file", "byte 3 of 'file' is not UTF-8"),
         (float, "0,5", "expected `float`, got `str`: '0,5'"),
@@ -260,7 +260,7 @@ def test_array_is_read_from_a_table(text):
         (np.ndarray, "1\n#N/A", "in line 2"),
         (bool, "maybe", "expected `bool`, got `str`: 'maybe'"),
         (Order, "dry_run.item=a|dry_run.cuont=2", "did you mean 'count'"),
-        (Order, "dry_run={item:a}", "put JSON between single quotes"),
+        (Order, "dry_run={item:a}", "it needs single quotes around it"),
         (list[int], "[" * 5000, "nested too deeply"),
     ],
     ids=lambda value: value[:20] if isinstance(value, str) else None,

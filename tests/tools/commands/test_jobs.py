@@ -28,7 +28,7 @@ def test_a_job_is_started_answered_retried_and_read_from_a_shell(tmp_path):
         assert ("\x1b" in shown, "\nstate  done" in shown) == (False, False)
         assert shown.endswith("zmesh jobs answer one is_approved=...\n")
         assert shell("jobs", "answer", "one", "is_approved=perhaps")[0] == 2
-        assert "is cancelled" in shell("jobs", "cancel", "one")
+        assert "cancelled job 'one'" in shell("jobs", "cancel", "one")
         assert shell("jobs", "result", "one")[0] == 1
         shell("jobs", "retry", "one")
         until("asking")

@@ -303,8 +303,8 @@ def test_a_signal_ends_it_well(number: signal.Signals, tmp_path: Path) -> None:
     ("arguments", "told"),
     [
         (["--nmae", "x"], "unknown argument '--nmae'"),
-        (["--as", "j\xf6rg"], "--as: 'j\xf6rg' is no name for an assistant"),
-        (["--as", "123"], "others would take it for an id"),
+        (["--as", "j\xf6rg"], "--as: invalid assistant name 'jörg'"),
+        (["--as", "123"], "it would be mistaken for an agent id"),
         (["--group", "team.>", "--group", "a..b"], "--group: invalid group name 'a..b'"),
     ],
 )

@@ -61,7 +61,7 @@ def test_what_is_put_is_there_for_the_next_command_byte_for_byte(home: Path, zme
     assert zmesh_run("state", "delete", "photo") == (0, b"nothing was there\n", "")
     code, output, told = zmesh_run("state", "get", "photo")
     assert (code, output) == (4, b"")
-    assert told == "zmesh: there is nothing under 'photo' (the weak store; --strong looks in the strong one)\n"
+    assert told == "zmesh: the key 'photo' does not exist (the weak store; --strong reads from the Raft store)\n"
 
 
 def test_counters_and_whatever_else_is_there_is_shown(zmesh_run: Run) -> None:
@@ -101,7 +101,7 @@ def test_siblings_are_listed(home: Path, zmesh_run: Run) -> None:
 def test_a_put_says_what_it_replaces_where_that_was_written_at_the_same_time(home: Path, zmesh_run: Run) -> None:
     asyncio.run(_write_at_once(home, "route", b"north", b"south"))
     said = zmesh_run("state", "put", "route", "west")[1].decode()
-    assert "in place of 2 values that were written at the same time: north, south" in said
+    assert "replaced 2 concurrent values: north, south" in said
     found = events(zmesh_run("state", "siblings", "route", "--json"))
     assert [one["payload"] for one in found] == ["west"]
 
@@ -123,7 +123,7 @@ def test_strong_keys_are_others(zmesh_run: Run) -> None:
     assert zmesh_run("state", "list", "--strong")[:2] == (0, b"boss  strong  ann\n")
     assert zmesh_run("state", "watch", "boss", "--strong", "--count", "1")[1].endswith(b"boss  ann\n")
     assert zmesh_run("state", "delete", "boss", "--strong")[:2] == (0, b"deleted\n")
-    assert zmesh_run("state", "get", "boss", "--strong")[2].endswith("nothing under 'boss' (the strong store)\n")
+    assert zmesh_run("state", "get", "boss", "--strong")[2].endswith("the key 'boss' does not exist (the Raft store)\n")
     assert zmesh_run("state", "put", "guest", "bob", "--strong", "--ttl", "0.1")[0] == 0
 
     (status,) = events(zmesh_run("raft", "status", "--json"))
@@ -184,7 +184,7 @@ def test_a_stopped_node_is_copied_and_restored(tmp_path: Path, zmesh_run: Run) -
     events(zmesh_run("state", "backup", str(strong), "--strong", "--json", home=tmp_path))
     state.with_name("strong.sqlite").unlink()
     events(zmesh_run("state", "restore", str(strong), "--strong", "--json", home=tmp_path))
-    assert "(it holds a strong store)" in zmesh_run("state", "restore", str(strong), home=tmp_path)[2]
+    assert "(it contains a strong store)" in zmesh_run("state", "restore", str(strong), home=tmp_path)[2]
     with node_here(tmp_path, *listen) as desk:
         assert desk.type("state counter jobs --add 1")["found"][0]["value"] == 4
         assert desk.type("state get boss --strong")["found"][0]["payload"] == "ann"
@@ -215,10 +215,10 @@ def test_what_a_stopped_node_has_stored_is_encrypted(tmp_path: Path) -> None:
         ("state put x", "the following arguments are required: VALUE"),
         ("state put x y --ttl 0", "'0' is not a positive number of seconds"),
         ("state counter x --add much", "'much' is not a whole number"),
-        ("state watch --count 0", "'0' is not a whole number above 0"),
-        ("state watch --strong", "say which key to watch"),
+        ("state watch --count 0", "'0' is not a positive integer"),
+        ("state watch --strong", "specify the key to watch"),
         ("state get ~x", "does not start with '~'"),
-        ("state backup x --node attic", "no node 'attic' here (--node; there are: desk)"),
+        ("state backup x --node attic", "no node 'attic' on this machine (--node; known: desk)"),
         ("raft", "the following arguments are required: COMMAND"),
         ("raft status now", "unknown argument 'now'"),
     ],

@@ -22,11 +22,11 @@ def test_only_the_node_to_which_a_mapping_leads_announces_it(home: Path) -> None
 
     async def main() -> None:
         async with node("anywhere", "tcp://127.0.0.1:0") as anywhere:
-            assert "it has taken any free port" in why_not(anywhere)
+            assert "an automatically chosen port" in why_not(anywhere)
         async with node("first", inner) as first:
             assert first.info().addresses == (mapped,)
             async with node("second", f"tcp://127.0.0.1:{node_port()}") as second:
-                assert "node first of this machine announces that already" in why_not(second)
+                assert "node first on this machine already advertises that address" in why_not(second)
                 await second.registry.wait_for_nodes(2, PATIENCE_S)
                 assert f"tcp://127.0.0.1:{second.registry.nodes()[0].port}" == inner
 

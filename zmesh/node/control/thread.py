@@ -149,7 +149,7 @@ class ControlPlane:
             return
         self.call(lambda loop: loop.stop(goodbye))
         self._thread.join(JOIN_TIMEOUT_S)
-        check(not self._thread.is_alive(), "the control thread did not end")
+        check(not self._thread.is_alive(), "the control thread did not stop")
 
     def update_record(self, **changes: Unpack[RecordChanges]) -> None:
         """Change this node's record, and announce it to the mesh.
@@ -306,17 +306,17 @@ class ControlStallDetector:
         late_s = time.monotonic() - self._began - waited_s
         if late_s < STALL_S:
             return
-        others = "other nodes may have considered this one dead"
+        others = "other nodes may have declared this node dead"
         if _time_of_others() - self._used_s < late_s * MIN_CPU_SHARE:
-            reason = f"this process was stopped, or had no processor time, for {late_s:.0f} s: {others}"
+            reason = f"this process was suspended, or got no CPU time, for {late_s:.0f} s: {others}"
             self._incidents.report(IncidentKind.STOOD_STILL, source=self._node_id, reason=reason)
             return
         line = _present_line(self._loop_thread)
         called_at = f", called at {line}" if line else ""
         reason = (
-            f"Python's interpreter stood still for {late_s:.0f} s, and {others}: a function in C has kept the "
-            f"interpreter's lock{called_at}. Run such work in a process pool "
-            "(concurrent.futures.ProcessPoolExecutor); a thread does not help"
+            f"the Python interpreter was stalled for {late_s:.0f} s, and {others}: a C function held the "
+            f"GIL{called_at}. Run such work in a process pool (concurrent.futures.ProcessPoolExecutor); a thread does "
+            "not help"
         )
         self._incidents.report(IncidentKind.STOOD_STILL, source=line or self._node_id, reason=reason)
 
@@ -373,8 +373,8 @@ class BlockedLoopDetector:
             line = _calling_line(self._loop_thread)
         if line:
             reason = (
-                f"this {what} has blocked its node's event loop for seconds, and other messages wait: "
-                "put slow calls into 'await asyncio.to_thread(...)'"
+                f"this {what} has blocked the event loop for several seconds, which delays all other messages: move "
+                "slow calls into 'await asyncio.to_thread(...)'"
             )
             self._line = line
             self._free_s[line] = 0
@@ -667,7 +667,7 @@ class ControlLoop:
         what = f"{type(error).__name__}: {error}"
         reason = f"a background task of the node failed, which is a bug in zmesh: {what}"
         if self._incidents.report(IncidentKind.INTERNAL_ERROR, source=what, reason=reason):
-            logger.error("the node continues after an error in zmesh: please report it", exc_info=error)
+            logger.error("the node continues after an internal error in zmesh: please report it", exc_info=error)
 
     def _wait(self) -> float:
         """Handle input until something may be due. Returns the time for which it has meant to wait.
