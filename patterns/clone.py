@@ -358,7 +358,7 @@ class CloneClientState(enum.Enum):
 class CloneClientEvent(enum.Enum):
     LOADED = "KTHXBAI / use the snapshot"
     SILENT = "silent / ask the next server"
-    STALE = "connected anew, a number missing, or old / ask again"
+    STALE = "reconnect, gap or refresh / request a snapshot"
 
 
 STATES: Final = StateTable(
