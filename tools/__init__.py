@@ -10,6 +10,9 @@ it execute the command itself.
 - ``cli.py``: ``zmesh`` without a running node: parses the command line, and joins the mesh if necessary.
 - ``node.py``: ``zmesh-node``, with its prompt.
 - ``node_agents.py``: the agents of ``zmesh-node``, including those that ``--agent`` loads.
+- ``node_lifecycle.py``: the startup and shutdown of that code.
+- ``node_log.py``: the log of ``zmesh-node``.
+- ``workers/``: the supervisor and the worker processes of ``--workers``.
 - ``command_server.py``: the node's side of the command socket.
 - ``framework/``: what all commands share: declaration, arguments, output, exit codes, the terminal.
 - ``commands/``: the commands for using and inspecting a mesh.

@@ -1,10 +1,8 @@
 """``zmesh-node``, which runs a node of the mesh. It is useful without any arguments.
 
-It joins or creates a mesh, registers the agents of ``--agent`` (``node_agents.py``), opens the command socket and the
-gateway, and then prints events until it is stopped. The last two sections pair new machines by a code, and execute the
-lines typed at the prompt.
-
-docs/reference/command-line.md describes its settings, prompt and exit codes.
+It joins or creates a mesh, runs the code of ``--agent`` (``node_lifecycle.py``) or supervises workers that do
+(``workers/``), opens the command socket and the gateway, and then logs events until it is stopped. The last two
+sections pair new machines by a code, and execute the lines typed at the prompt.
 """
 
 from __future__ import annotations
@@ -17,9 +15,12 @@ import shlex
 import socket
 import stat
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
 
 import zmesh
 import zmesh.gateway
@@ -29,7 +30,7 @@ from zmesh.base.config import NODE_SETTINGS, NetworkConfig, nearest, parse_http_
 from zmesh.base.model import AgentMessage, MeshStatus, now_ms
 from zmesh.base.process.portability import abstract_address, is_output_of_container
 from zmesh.base.process.startup_watchdog import starting
-from zmesh.errors import InvitationError, NetworkError, UsageError
+from zmesh.errors import ConfigurationError, InvitationError, NetworkError, UsageError
 from zmesh.gateway.services.authorization import AuthorizedRequest
 from zmesh.tools.command_server import serving_commands
 from zmesh.tools.framework.console import (
@@ -37,8 +38,8 @@ from zmesh.tools.framework.console import (
     ExitCode,
     Incomplete,
     Report,
-    logging_to,
     output_lost,
+    print_error,
     read_input,
     run_program,
 )
@@ -66,39 +67,59 @@ from zmesh.tools.framework.output import (
     UNREACHED,
     RegistryReports,
     banner,
-    incident_report,
     mesh_report,
     message_report,
     relayed_authority_warning,
 )
 from zmesh.tools.framework.terminal import Lines, StopRequest, is_interactive, piped_lines, stop_on_signals, typed_lines
-from zmesh.tools.node_agents import AgentDefinition, echo_definition, load_definitions, registered, start_agent
+from zmesh.tools.node_agents import Application, echo_definition, load_application
+from zmesh.tools.node_lifecycle import finish_running_work, register, running, served_names, user_traceback
+from zmesh.tools.node_log import NodeLog
+from zmesh.tools.workers import reloader
 
 if TYPE_CHECKING:
-    from zmesh import AgentNetwork, NearbyMesh
+    from zmesh import Agent, AgentNetwork, NearbyMesh, RegistryEvent
     from zmesh.gateway.server import ServerSettings
-
-_log = logging.getLogger("zmesh.node")
+    from zmesh.tools.workers.supervisor import Supervisor
 
 PROMPT = "zmesh> "
 MAX_SHOWN = 10  # messages per second
+MAX_LISTED = 10  # names of functions in the line that says that the node is ready
+MAX_WORKERS = 256  # each is a member of the mesh
 PROMPT_TIMEOUT_S = 5.0  # for a delivery or an answer, because the user is waiting
 
 _DESCRIPTION = """\
-Run a node of a mesh of agents. Without an argument it names itself, joins the mesh it finds, or founds one, and
-offers an agent with the capability 'echo'. On a terminal it takes commands: type 'help'."""
+Run a zmesh node. Without arguments, it joins the mesh that it finds, or creates a new one. With --agent, it serves the
+functions of a Python module. On a terminal it shows a prompt: type 'help' there."""
 
 _EPILOG = """\
-Each setting can be given by its flag, by an environment variable, or by a key in the TOML file of --config. Both names
-stand in brackets. A flag overrides the variable, and the variable overrides the file. In a variable, the parts of a
-list are separated by commas; a switch is 1 or 0.
+Each setting has a flag, an environment variable, and a key in the TOML file of --config; the last two are shown in
+brackets. A flag overrides the variable, which overrides the file. In a variable, separate list items with commas, and
+write a boolean as 1 or 0.
 
-With --json, commands are read from standard input, one a line.
-SIGINT (Ctrl-C) and SIGTERM leave the mesh and stop; a second SIGINT stops at once. A start that is still blocked
-5 s after a signal ends with 128 and the signal's number.
+With --json, commands are read from standard input, one per line.
 
-exit codes: 0 stopped when asked to; 1 failed while running; 2 wrong usage, configuration or key directory;
-3 the join string or this node's certificate was refused; 130 stopped by a second SIGINT."""
+signals: SIGTERM and SIGINT (Ctrl-C) shut down gracefully: running calls and jobs get the grace period. A second SIGTERM
+ends that wait, and a second SIGINT exits immediately. With --workers, SIGHUP replaces the workers one at a time;
+without, it shuts down. If startup is still blocked 5 s after a signal, the exit code is 128 plus the signal's number.
+
+exit codes: 0 graceful shutdown; 1 failure while running; 2 invalid usage or configuration, or failed startup code;
+3 the join string or this node's certificate was rejected; 130 interrupted by a second SIGINT."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Program:
+    """What stays the same if the node moves to another mesh."""
+
+    settings: NodeSettings
+    application: Application  # empty in a supervisor, which imports no user code
+    http: ServerSettings | None
+    log: NodeLog
+    stop: StopRequest
+
+    @property
+    def console(self) -> Console:
+        return self.log.console
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -111,106 +132,188 @@ def _main(argv: Sequence[str] | None) -> int:
     add_flags(parser, NODE_SETTINGS)
     settings = load_settings(NodeSettings, NODE_SETTINGS, parser.parse_args(argv))
     config = settings.network_config()
-    with stop_on_signals() as stop:
-        with starting():
-            definitions = [definition for spec in settings.agent for definition in load_definitions(spec)]
+    _check_workers(settings)
+    with stop_on_signals(restarts_on_hangup=settings.has_workers) as stop:
         console = Console(sys.stdout, as_json=settings.json, lost=lambda _: stop.set(), is_log=True)
-        with logging_to(console, settings.log_level):
-            zmesh.run(_run(config, definitions, _server_settings(settings), console, stop))
+        log = NodeLog(console, settings.log_level)
+        with log.capturing(), _printing_user_traceback():
+            with starting():
+                application = Application() if settings.has_workers else load_application(settings.agent)
+            zmesh.run(_run(config, _Program(settings, application, _server_settings(settings), log, stop)))
     if console.loss is not None:
         output_lost(console.loss)
     console.end()
     return ExitCode.OK
 
 
-async def _run(
-    config: NetworkConfig,
-    definitions: Sequence[AgentDefinition],
-    http: ServerSettings | None,
-    console: Console,
-    stop: StopRequest,
-) -> None:
+def _check_workers(settings: NodeSettings) -> None:
+    if settings.has_workers and not settings.agent:
+        flag = "--workers" if settings.workers else "--reload"
+        raise ConfigurationError(f"{flag} has no effect without --agent MODULE, which names the code to run")
+    if settings.workers is not None and settings.workers > MAX_WORKERS:
+        raise ConfigurationError(f"--workers is {settings.workers}, and must be at most {MAX_WORKERS}")
+    if settings.reload:
+        reloader.check_installed()
+
+
+@contextlib.contextmanager
+def _printing_user_traceback() -> Iterator[None]:
+    try:
+        yield
+    except ConfigurationError as error:
+        if traceback := user_traceback(error):
+            print_error(*traceback.split("\n"))
+        raise
+
+
+async def _run(config: NetworkConfig, program: _Program) -> None:
     """Run in one mesh after another, until the program should stop."""
-    stop.attach()
-    while join := await _run_in_mesh(config, definitions, http, console, stop):
+    program.stop.attach()
+    while join := await _run_in_mesh(config, program):
         config = config.with_changes(join=join)
 
 
-async def _run_in_mesh(
-    config: NetworkConfig,
-    definitions: Sequence[AgentDefinition],
-    http: ServerSettings | None,
-    console: Console,
-    stop: StopRequest,
-) -> str | None:
+async def _run_in_mesh(config: NetworkConfig, program: _Program) -> str | None:
     """Join, serve until the program should stop, and leave.
 
     Returns the join string of another mesh if one has admitted this machine.
     """
+    stop = program.stop
     network = zmesh.AgentNetwork(config)
     join = None
     try:
         with starting():
             if report := await stop.unless_set(asyncio.to_thread(enrolling_report, config)):
-                console.report(report)
+                program.log.event(report)
             await stop.unless_set(network.join_network(local_addresses(config), allow_other_mesh=True))
         if not stop.is_set:
-            join = await _serve(network, definitions, http, console, stop)
+            join = await _serve(network, program)
     finally:
         await network.leave_network()
-    console.report(Report("left", ["left the mesh"]))
+    program.log.event(Report("left", ["left the mesh"]))
     return join
 
 
-async def _serve(
-    network: AgentNetwork,
-    definitions: Sequence[AgentDefinition],
-    http: ServerSettings | None,
-    console: Console,
-    stop: StopRequest,
-) -> str | None:
-    """Run the agents, print events, and execute typed commands. The first ``NetworkError`` ends this, and is raised.
+async def _serve(network: AgentNetwork, program: _Program) -> str | None:
+    """Run the agents, log events, and execute typed commands. The first ``NetworkError`` ends this, and is raised.
 
     Returns a join string if another mesh has admitted this machine.
     """
-    echo = echo_definition(MessagePrinter(console).show)
+    log = program.log
+    stop = program.stop
+    echo = await register(network, echo_definition(MessagePrinter(log).show))
     async with contextlib.AsyncExitStack() as stack:
-        agents = []
-        for definition in (echo, *definitions):
-            agents.append(await stack.enter_async_context(registered(network, definition)))
-            with starting():
-                await stop.unless_set(start_agent(definition, agents[-1]))
-            if stop.is_set:
-                return None
-        await stack.enter_async_context(serving_commands(network, agents[0]))
-        takes_codes = network.info().has_authority and _accepts_input(console)
-        url = await stack.enter_async_context(_gateway(network, http)) if http is not None else None
-        join = None if (takes_codes or _is_service()) and not console.as_json else _invitation(network, console)
-        console.report(banner(network.info(), agents, join, takes_codes=takes_codes))
-        if http is not None and url is not None:
-            console.report(_http_report(http, url))
-        notify_systemd("READY=1")
-        lines = stack.enter_context(_input(console))
-        context = CommandContext(network, PROMPT_TIMEOUT_S, console.report, agent=agents[0], stop=stop.set)
+        agents = [echo, *await stack.enter_async_context(running(network, program.application, stop))]
+        if stop.is_set:
+            return None
+        supervisor = _supervisor(network, program)
+        await stack.enter_async_context(serving_commands(network, echo))
+        url = await stack.enter_async_context(_gateway(network, program.http)) if program.http is not None else None
+        # Running work finishes first, while its answers can still pass the gateway and the command socket.
+        if supervisor is not None:
+            stack.push_async_callback(supervisor.close)
+        elif program.settings.agent:
+            stack.push_async_callback(finish_running_work, network, stop)
+
+        takes_codes = network.info().has_authority and _accepts_input(program.console)
+        if supervisor is None:
+            _report_ready(network, program, agents, url, served_names(agents[1:]))
+            notify_systemd("READY=1")
+        lines = stack.enter_context(_input(program.console))
+        context = CommandContext(network, PROMPT_TIMEOUT_S, program.console.report, agent=echo, stop=stop.set)
         coroutines = [
-            _report_changes(network, console),
-            _report_partitions(network, console),
-            _report_incidents(context, console),
+            _report_changes(network, log, supervisor),
+            _report_partitions(network, log),
+            _report_incidents(context, log),
             _execute_lines(lines, context),
         ]
+        if supervisor is not None:
+            coroutines += [supervisor.run(), _report_workers_ready(network, program, echo, url, supervisor)]
         if takes_codes:
-            coroutines.append(_announce_join_requests(context))
-        try:
-            async with asyncio.TaskGroup() as group:
-                tasks = [group.create_task(coroutine) for coroutine in coroutines]
-                joining = group.create_task(_join_nearby(network, console))
-                stopping = group.create_task(stop.wait())
-                await asyncio.wait((joining, stopping), return_when=asyncio.FIRST_COMPLETED)
-                for task in (*tasks, joining, stopping):
-                    task.cancel()
-        except* NetworkError as failures:
-            raise failures.exceptions[0] from None
-        return joining.result() if not joining.cancelled() else None
+            coroutines.append(_announce_join_requests(context, log))
+        join = await _run_until_stopped(coroutines, network, program)
+        if program.settings.agent:
+            grace_s = network.config.grace_period_s
+            log.event(Report("", [f"shutting down: running calls and jobs have {grace_s:g} s to finish"]))
+        return join
+
+
+async def _run_until_stopped(
+    coroutines: Sequence[Coroutine[Any, Any, None]], network: AgentNetwork, program: _Program
+) -> str | None:
+    """Returns a join string if another mesh admits this machine first."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(coroutine) for coroutine in coroutines]
+            joining = group.create_task(_join_nearby(network, program.log))
+            stopping = group.create_task(program.stop.wait())
+            await asyncio.wait((joining, stopping), return_when=asyncio.FIRST_COMPLETED)
+            for task in (*tasks, joining, stopping):
+                task.cancel()
+    except* NetworkError as failures:
+        raise failures.exceptions[0] from None
+    return joining.result() if not joining.cancelled() else None
+
+
+def _supervisor(network: AgentNetwork, program: _Program) -> Supervisor | None:
+    if not program.settings.has_workers:
+        return None
+    from zmesh.tools.workers.supervisor import Supervisor  # 'zmesh-node --help' does not import the library
+
+    return Supervisor(network, program.settings, program.log, program.stop, has_prompt=_has_prompt(program.console))
+
+
+async def _report_workers_ready(
+    network: AgentNetwork, program: _Program, echo: Agent, url: str | None, supervisor: Supervisor
+) -> None:
+    await supervisor.wait_for_first_round()
+    workers = supervisor.serving
+    served = dict.fromkeys(name for worker in workers if worker.ready for name in worker.ready.served)
+    _report_ready(network, program, [echo], url, list(served), sorted(worker.name for worker in workers))
+    await supervisor.wait_until_ready()
+    notify_systemd("READY=1")
+
+
+def _report_ready(
+    network: AgentNetwork,
+    program: _Program,
+    agents: Sequence[Agent],
+    url: str | None,
+    served: Sequence[str],
+    workers: Sequence[str] | None = None,
+) -> None:
+    """Print the banner. A node with ``--agent`` is a server, and logs one line instead."""
+    console = program.console
+    info = network.info()
+    takes_codes = info.has_authority and _accepts_input(console)
+    # A join string is a secret, so it is for a person or for a program that asked for JSON, and never for a log.
+    shows_join = console.as_json or (
+        sys.stdout.isatty() and not (takes_codes or program.settings.agent or _is_service())
+    )
+    join = _invitation(network, program.log) if shows_join else None
+    report = banner(info, agents, join, takes_codes=takes_codes)
+    if workers is not None:
+        report = replace(report, fields={**report.fields, "workers": list(workers)})
+    if program.settings.agent:
+        program.log.event(replace(report, lines=[_ready_line(network, program.settings, served, workers)]))
+    else:
+        console.report(report)
+    if program.http is not None and url is not None:
+        program.log.event(_http_report(program.http, url), always=True)
+
+
+def _ready_line(
+    network: AgentNetwork, settings: NodeSettings, served: Sequence[str], workers: Sequence[str] | None
+) -> str:
+    info = network.info()
+    address = f" at {info.addresses[0]}" if info.addresses else ""
+    more = f" and {len(served) - MAX_LISTED} more" if len(served) > MAX_LISTED else ""
+    serving = f", serving {', '.join(served[:MAX_LISTED])}{more}" if served else ""
+    wanted = settings.workers or 1
+    if workers is not None and len(workers) < wanted:
+        return f"! {info.node_id} is in mesh {info.mesh!r}{address}, but {len(workers)} of {wanted} workers are serving"
+    processes = "" if workers is None else f" with {wanted} worker{'' if wanted == 1 else 's'}"
+    return f"{info.node_id} is ready in mesh {info.mesh!r}{address}{serving}{processes}"
 
 
 class MessagePrinter:
@@ -219,14 +322,14 @@ class MessagePrinter:
     For people, it prints a few messages per second, and then only their number, because 'zmesh bench' sends thousands.
     """
 
-    def __init__(self, console: Console) -> None:
-        self._console = console
+    def __init__(self, log: NodeLog) -> None:
+        self._log = log
         self._count = 0  # in this second
 
     def show(self, message: AgentMessage) -> None:
         """Print a message, or only count it."""
-        if self._console.as_json or self._count < MAX_SHOWN:
-            self._console.report(message_report(message))
+        if self._log.console.as_json or self._count < MAX_SHOWN:
+            self._log.event(message_report(message))
         if not self._count:
             asyncio.get_running_loop().call_later(1.0, self._reset)
         self._count += 1
@@ -235,7 +338,7 @@ class MessagePrinter:
         left_out = self._count - MAX_SHOWN
         self._count = 0
         if left_out > 0:
-            self._console.report(Report("", [f"and {left_out:,} more messages"], timed=True))
+            self._log.event(Report("", [f"and {left_out:,} more messages"]))
 
 
 def notify_systemd(state: str) -> None:
@@ -275,15 +378,13 @@ def _server_settings(settings: NodeSettings) -> ServerSettings | None:
 
 
 def _http_report(http: ServerSettings, url: str) -> Report:
-    lines = [f"a live page, and HTTP, at {url}: 'zmesh token' prints a link with a token, as does 'token' here"]
+    lines = [f"dashboard and HTTP API at {url} (run 'zmesh token' for a login link)"]
     if http.has_tls and http.certificate is None:
-        lines.append("browsers and curl trust its certificate once they have the one that 'zmesh certificate' prints")
+        lines.append("to trust its TLS certificate, give browsers and curl the CA that 'zmesh certificate' prints")
     if http.key is not None and http.certificate is None:
         lines.append("! --http-key has no effect without --http-certificate")
     if http.is_exposed:
-        lines.append(
-            f"! others can read tokens and messages on their way: write '--http https://{http.host}:{http.port}'"
-        )
+        lines.append(f"! tokens and messages are sent unencrypted: use '--http https://{http.host}:{http.port}'")
     return Report("http", lines, {"url": url})
 
 
@@ -293,15 +394,19 @@ def _gateway(network: AgentNetwork, http: ServerSettings) -> AbstractAsyncContex
     return serving(network, http)
 
 
-def _invitation(network: AgentNetwork, console: Console) -> str | None:
+def _invitation(network: AgentNetwork, log: NodeLog) -> str | None:
     """A join string for the banner; None if this machine cannot create one."""
     if not network.info().has_authority:
         return None
     try:
         return network.invite(INVITATION_S)
     except NetworkError as error:  # for example because too many are open; the node can still run
-        console.report(Report("error", [f"! no join string: {error}"], {"text": str(error)}))
+        log.event(Report("error", [f"! cannot create a join string: {error}"], {"text": str(error)}))
         return None
+
+
+def _has_prompt(console: Console) -> bool:
+    return not console.as_json and is_interactive(sys.stdin, sys.stdout)
 
 
 def _accepts_input(console: Console) -> bool:
@@ -331,54 +436,62 @@ async def _execute_lines(lines: Lines, context: CommandContext) -> None:
             context.show(report)
 
 
-async def _report_changes(network: AgentNetwork, console: Console) -> None:
+async def _report_changes(network: AgentNetwork, log: NodeLog, supervisor: Supervisor | None) -> None:
     reports = RegistryReports()
+    shows_agents = log.is_verbose or _has_prompt(log.console)
     async for event in network.registry.watch():
         report = reports.report(event)
         if report is None:
             continue
-        if event.node.is_client and not console.as_json:
-            for line in report.lines:  # every command in a shell joins as a client for a moment
-                _log.debug("%s", line)
-        else:
-            console.report(report)
+        is_own_worker = supervisor is not None and supervisor.is_own(event.node.node_id)
+        log.event(report, logging.DEBUG if is_own_worker else _level_of(event, shows_agents=shows_agents))
         if report.event == RELAYS and any(each.node_id == network.node_id for each in network.authority()):
-            console.report(
-                Report("", [f"! {line}" for line in relayed_authority_warning(event.node.relays)], timed=True)
-            )
+            log.event(Report("", relayed_authority_warning(event.node.relays)), logging.WARNING)
 
 
-async def _report_partitions(network: AgentNetwork, console: Console) -> None:
+def _level_of(event: RegistryEvent, *, shows_agents: bool) -> int:
+    if event.node.is_client:  # every command in a shell may join as a client for a moment
+        return logging.DEBUG
+    if event.agent is not None:
+        return logging.INFO if shows_agents else logging.DEBUG
+    is_failure = event.kind in (zmesh.RegistryEventKind.NODE_SUSPECTED, zmesh.RegistryEventKind.NODE_DIED)
+    return logging.WARNING if is_failure else logging.INFO
+
+
+async def _report_partitions(network: AgentNetwork, log: NodeLog) -> None:
     before = MeshStatus()
     async for status in network.coordinator.watch():
         if (status.missing, status.has_majority is False) != (before.missing, before.has_majority is False):
-            console.report(mesh_report(before, status))
+            log.event(mesh_report(before, status))
         before = status
 
 
-async def _report_incidents(context: CommandContext, console: Console) -> None:
+async def _report_incidents(context: CommandContext, log: NodeLog) -> None:
     async for incident in context.network.incidents():
         joining = (*context.network.config.bootstrap, *(request.host for request in context.join_requests))
         is_from_joining_peer = any(address in incident.source for address in joining)
         is_refusal = incident.kind in (zmesh.IncidentKind.FOREIGN_MESH, zmesh.IncidentKind.REFUSED_KEY)
-        if is_from_joining_peer and is_refusal and not console.as_json:
+        if is_from_joining_peer and is_refusal and not log.console.as_json:
             continue  # the two meshes are about to be joined by a code
-        console.report(incident_report(incident))
+        log.incident(incident)
 
 
 # -- two machines, one code --------------------------------------------------------------------------------------------
 
 
-async def _announce_join_requests(context: CommandContext) -> None:
+async def _announce_join_requests(context: CommandContext, log: NodeLog) -> None:
     """Announce the machines that ask to join; ``admit`` admits them."""
     async for request in context.network.join_requests():
         context.join_requests.append(request)
         line = f"{request.name} ({request.host}) asks to join this mesh. Type the code that it shows:"
-        context.show(Report("join_request", [line], {"name": request.name, "host": request.host}, timed=True))
+        log.event(Report("join_request", [line], {"name": request.name, "host": request.host}), always=True)
 
 
 @network_command(
-    "admit", "let in the machine that shows this code", Argument("code", "the code", "CODE"), in_shell=False
+    "admit",
+    "admit the machine that shows this pairing code",
+    Argument("code", "the pairing code", "CODE"),
+    in_shell=False,
 )
 async def admit(context: CommandContext, code: str) -> Reports:
     waiting = [request for request in context.join_requests if request.is_open]
@@ -387,17 +500,15 @@ async def admit(context: CommandContext, code: str) -> Reports:
         waiting = named
         code = code.removeprefix(named[0].name)
     if not waiting:
-        raise UsageError(
-            "no machine asks to join here: type the code at the node that the other machine names beside it"
-        )
+        raise UsageError("no machine is waiting to join here: type the code at the node that the new machine names")
     if len(waiting) != 1:
         names = ", ".join(request.name for request in waiting)
-        raise UsageError(f"{names} ask to join: type 'admit {waiting[0].name} CODE'")
+        raise UsageError(f"several machines are waiting to join ({names}): type 'admit {waiting[0].name} CODE'")
     await waiting[0].admit(code)
-    yield Report("admit", [f"{waiting[0].name} is let in"], {"name": waiting[0].name})
+    yield Report("admit", [f"{waiting[0].name} was admitted"], {"name": waiting[0].name})
 
 
-async def _join_nearby(network: AgentNetwork, console: Console) -> str | None:
+async def _join_nearby(network: AgentNetwork, log: NodeLog) -> str | None:
     """Ask the first mesh on this network that is ready to admit this machine. Returns its join string."""
     asked = set()
     async for mesh in network.nearby_meshes():
@@ -408,12 +519,12 @@ async def _join_nearby(network: AgentNetwork, console: Console) -> str | None:
         def show(code: str, mesh: NearbyMesh = mesh) -> None:
             line = f"to join the mesh of {mesh.node_id} ({mesh.hosts[0]}), type this code there: {code}"
             fields = {"code": code, "node_id": mesh.node_id, "mesh": mesh.name, "mesh_id": mesh.mesh_id}
-            console.report(Report("join_code", [line], fields, timed=True))
+            log.event(Report("join_code", [line], fields), always=True)
 
         try:
             return await network.ask_to_join(mesh, show)
         except InvitationError as error:
-            console.report(Report("error", [f"! not joined: {error}"], {"text": str(error)}, timed=True))
+            log.event(Report("error", [f"! pairing failed: {error}"], {"text": str(error)}), always=True)
     return None
 
 
@@ -432,8 +543,8 @@ def enrolling_report(config: NetworkConfig) -> Report | None:
         return None
     addresses = list(invitation.addresses)
     line = (
-        f"asking to be let into the mesh {invitation.mesh!r} (id {invitation.mesh_id}), for {ENROL_TIMEOUT_S:g} s at "
-        f"most, at {', '.join(addresses)}"
+        f"joining mesh {invitation.mesh!r} (id {invitation.mesh_id}) through {', '.join(addresses)}; the timeout is "
+        f"{ENROL_TIMEOUT_S:g} s"
     )
     fields = {"mesh": invitation.mesh, "mesh_id": invitation.mesh_id, "addresses": addresses}
     return Report("enrolling", [line], fields | {"timeout_s": ENROL_TIMEOUT_S})
@@ -442,12 +553,12 @@ def enrolling_report(config: NetworkConfig) -> Report | None:
 # -- the prompt --------------------------------------------------------------------------------------------------------
 
 
-@network_command("help", "print this list", in_shell=False)
+@network_command("help", "list the commands", in_shell=False)
 async def show_help(context: CommandContext) -> Reports:
     yield Report("help", help_lines(), {"commands": help_lines()})
 
 
-@network_command("quit", "leave the mesh and stop", in_shell=False)
+@network_command("quit", "shut down gracefully", in_shell=False)
 async def leave_mesh(context: CommandContext) -> Reports:
     context.stop()
     yield Report("quit", ["leaving the mesh"])
@@ -505,7 +616,7 @@ async def _all_of(reports: Reports) -> tuple[list[Report], str]:
 
 async def _read_at_the_prompt(name: str) -> bytes:
     if name == "-":
-        raise UsageError("standard input is this prompt: name a file, or run the command in a shell")
+        raise UsageError("the prompt cannot read '-' from standard input: name a file, or run the command in a shell")
     return await asyncio.to_thread(read_input, name)
 
 
@@ -522,7 +633,7 @@ def parse_line(line: str) -> tuple[Command, dict[str, Any]] | None:
     elif name in _PROMPT_GROUPS:
         command, arguments = _parse_as_in_a_shell(name, rest.strip())
     elif name in COMMANDS:
-        raise UsageError(f"{name!r} is not a command of this prompt: run 'zmesh {name}' in a shell")
+        raise UsageError(f"{name!r} is not available at this prompt: run 'zmesh {name}' in a shell")
     else:
         raise UsageError(f"unknown command {name!r}{nearest(name, _usages())}")
     if "text" in arguments:
@@ -540,7 +651,7 @@ def _parse_words(command: Command, rest: str) -> dict[str, Any]:
     usage = f"usage: {_usage(command)} ({command.help})"
     first = rest.partition(" ")[0]
     if first in [argument.name for argument in command.all_arguments() if argument.name.startswith("-")]:
-        raise UsageError(f"{first} is for 'zmesh {command.name}' in a shell; {usage}")
+        raise UsageError(f"{first} only works with 'zmesh {command.name}' in a shell; {usage}")
     needed = [argument for argument in positionals if not argument.is_optional]
     if not len(needed) <= len(words) <= len(positionals):
         raise UsageError(usage)
@@ -558,7 +669,7 @@ def _quoted_words(rest: str) -> list[str]:
         return shlex.split(rest)
     except ValueError:
         raise UsageError(
-            "a quotation mark is not closed: put text with blanks or quotes between quotes of the other kind"
+            "unclosed quotation mark: put a string that contains one kind of quotes in the other kind"
         ) from None
 
 
@@ -597,7 +708,7 @@ def _usages() -> dict[str, str]:
 def help_lines() -> list[str]:
     """One line for each command of the prompt, below a line for its topic."""
     texts = {name: each.help for name, each in _PROMPT_COMMANDS.items()}
-    texts |= {name: f"{text}, as 'zmesh {name}' does" for name, text in _PROMPT_GROUPS.items()}
+    texts |= {name: f"{text} (same as 'zmesh {name}')" for name, text in _PROMPT_GROUPS.items()}
     usages = _usages()
     width = max(map(len, usages.values())) + 2
     entries = {name: f"  {usage:<{width}}{texts[name]}" for name, usage in usages.items()}

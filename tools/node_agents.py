@@ -1,43 +1,41 @@
 """The agents that ``zmesh-node`` runs: its own echo agent, and those that ``--agent`` loads.
 
-``load_definitions`` imports the user's module before the mesh is joined, and turns what it finds into
-``AgentDefinition`` objects. ``registered`` and ``start_agent`` later make agents of them.
+``load_application`` imports the user's modules before the mesh is joined, and turns what it finds into
+``AgentDefinition`` objects and lifespans. ``node_lifecycle.py`` runs them.
 """
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import importlib
 import inspect
 import logging
 import sys
 import traceback
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from pathlib import Path
-from types import ModuleType
+from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from msgspec.structs import replace
 
 import zmesh
 from zmesh.base.config import nearest, user_path
 from zmesh.base.model import AgentMessage
-from zmesh.base.process.tasks import is_cancelled
-from zmesh.errors import ConfigurationError, UsageError
-from zmesh.tools.framework.context import free_agent_id
+from zmesh.errors import ConfigurationError
 
 if TYPE_CHECKING:
-    from zmesh import Agent, AgentNetwork, HealthCheck
+    from zmesh import AgentNetwork, HealthCheck
 
 _log = logging.getLogger("zmesh.node")
 
-STOP_TIMEOUT_S = 10.0  # for the stop() of each agent
 ECHO = "echo"  # the capability of each node's own agent
 
 Answer = bytes | None
 Handler = Callable[[AgentMessage], "Answer | Awaitable[Answer]"]
+Lifespan = Callable[["AgentNetwork"], AbstractAsyncContextManager[object]]
 
 
 class AgentDefinition(msgspec.Struct, frozen=True):
@@ -49,9 +47,20 @@ class AgentDefinition(msgspec.Struct, frozen=True):
     capabilities: tuple[str, ...] = ()
     metadata: Mapping[str, str] = {}
     health: HealthCheck | None = None
-    start: Callable[[Agent], Awaitable[None] | None] | None = None
+    start: Callable[..., Awaitable[None] | None] | None = None  # takes the agent, or nothing
     stop: Callable[[], Awaitable[None] | None] | None = None
     is_function: bool = False  # then ``handler`` is a typed function
+
+
+class Application(msgspec.Struct, frozen=True):
+    """The user's code that one node runs."""
+
+    definitions: tuple[AgentDefinition, ...] = ()
+    lifespans: tuple[Lifespan, ...] = ()
+
+
+class UserCodeFailed(ConfigurationError):
+    """The user's code has raised an exception during startup. That exception is the cause of this one."""
 
 
 def echo_definition(show: Callable[[AgentMessage], None]) -> AgentDefinition:
@@ -64,64 +73,23 @@ def echo_definition(show: Callable[[AgentMessage], None]) -> AgentDefinition:
     return AgentDefinition(ECHO, echo, capabilities=(ECHO,))
 
 
-@contextlib.asynccontextmanager
-async def registered(network: AgentNetwork, definition: AgentDefinition) -> AsyncIterator[Agent]:
-    """Register the agent, and call its ``stop`` at the end, also if its ``start`` has failed or was cancelled."""
-    agent_id = free_agent_id(network, definition.name) if definition.agent_id is None else definition.agent_id
-    try:
-        if definition.is_function:
-            agent = await network.serve(definition.handler, agent_id=agent_id, health=definition.health)
-            if ECHO in agent.capabilities:
-                await agent.close()
-                raise UsageError(
-                    f"each zmesh-node has its own agent {ECHO!r}, which would answer the calls of this function: "
-                    "rename it, or write @zmesh.function(name=...)"
-                )
-        else:
-            agent = await network.register_agent(
-                agent_id, definition.capabilities, definition.handler, definition.metadata, health=definition.health
-            )
-    except UsageError as error:
-        raise ConfigurationError(f"--agent {definition.name}: {error}") from error
-    try:
-        yield agent
-    finally:
-        stopping = asyncio.ensure_future(_stop(definition))
-        try:
-            await asyncio.wait((stopping,), timeout=STOP_TIMEOUT_S)
-        finally:
-            if stopping.cancel():
-                _log.error(
-                    "--agent %s: stop() has not ended within %g s, and is cancelled", definition.name, STOP_TIMEOUT_S
-                )
+def load_application(specs: Sequence[str]) -> Application:
+    """Load all that ``--agent`` names. Raises ``ConfigurationError``.
 
-
-async def start_agent(definition: AgentDefinition, agent: Agent) -> None:
-    """Call the agent's ``start``, if it has one. Raises ``ConfigurationError``."""
-    if definition.start is None:
-        return
-    try:
-        started = definition.start(agent)
-        if inspect.isawaitable(started):
-            await started
-    except (Exception, asyncio.CancelledError) as error:
-        if isinstance(error, asyncio.CancelledError) and is_cancelled():
-            raise
-        raise ConfigurationError(f"--agent {definition.name}: start() raised {_describe_error(error)}") from error
-
-
-async def _stop(definition: AgentDefinition) -> None:
-    """Call the agent's ``stop``. A failure is only logged: other agents must still stop, and the node must leave."""
-    if definition.stop is None:
-        return
-    try:
-        stopped = definition.stop()
-        if inspect.isawaitable(stopped):
-            await stopped
-    except (Exception, asyncio.CancelledError) as error:
-        if isinstance(error, asyncio.CancelledError) and is_cancelled():
-            raise
-        _log.exception("--agent %s: stop() raised", definition.name)
+    An object or a lifespan that is reached in several ways is started once.
+    """
+    definitions = []
+    lifespans: dict[Lifespan, None] = {}
+    hooks: list[object] = []
+    for spec in specs:
+        for definition in load_definitions(spec):
+            is_repeated = (definition.start, definition.stop) in hooks
+            hooks.append((definition.start, definition.stop))
+            definitions.append(replace(definition, start=None, stop=None) if is_repeated else definition)
+        module = _imported(spec.partition(":")[0], spec)
+        lifespans.update(dict.fromkeys(_lifespans(module)))
+        _warn_of_undeclared_lifespan(module)
+    return Application(tuple(definitions), tuple(lifespans))
 
 
 def load_definitions(spec: str) -> list[AgentDefinition]:
@@ -145,16 +113,17 @@ def load_definitions(spec: str) -> list[AgentDefinition]:
     if inspect.isclass(target):
         try:
             target = target()
-        except Exception as error:
-            message = f"--agent {spec}: calling it without arguments raised {_describe_error(error)}"
-            raise ConfigurationError(message) from error
+        except (Exception, SystemExit) as error:
+            message = f"--agent {spec}: {object_name}() raised {describe_error(error)}"
+            raise UserCodeFailed(message) from error
     return _definitions_of(target, spec)
 
 
 def _definitions_of(target: Any, spec: str) -> list[AgentDefinition]:
     health = _health(target, spec)
     if _is_marked(target):
-        return [AgentDefinition(spec, target, _agent_id(target, spec), health=health, is_function=True)]
+        definition = AgentDefinition(spec, target, _agent_id(target, spec), health=health, is_function=True)
+        return [_with_hooks_of(_owner(target), definition)]
     definitions = [
         AgentDefinition(f"{spec}.{name}", each, health=health, is_function=True)
         for name, each in _marked_methods(target)
@@ -164,10 +133,28 @@ def _definitions_of(target: Any, spec: str) -> list[AgentDefinition]:
         _check_handler(handler, spec)
         described = _agent_id(target, spec), _capabilities(target, spec), _metadata(target, spec)
         definitions.insert(0, AgentDefinition(spec, handler, *described, health))
-    start = getattr(target, "start", None)
-    stop = getattr(target, "stop", None)
-    start, stop = (None if _is_marked(each) else each for each in (start, stop))  # a robot may serve ``stop``
-    return [msgspec.structs.replace(definitions[0], start=start, stop=stop), *definitions[1:]]
+    return [_with_hooks_of(_owner(target) or target, definitions[0]), *definitions[1:]]
+
+
+def _owner(function: object) -> object | None:
+    """The object of a bound method; None for anything else."""
+    while isinstance(function, partial):
+        function = function.func
+    is_bound = inspect.ismethod(function) and not inspect.isclass(function.__self__)
+    return function.__self__ if is_bound else None  # type: ignore[attr-defined]  # it is a method
+
+
+def _with_hooks_of(owner: object | None, definition: AgentDefinition) -> AgentDefinition:
+    return replace(definition, start=_hook(owner, "start"), stop=_hook(owner, "stop"))
+
+
+def _hook(owner: object | None, name: str) -> Any:
+    """An object's ``start`` or ``stop``, unless it has another purpose, as a served function or a thread's has."""
+    method = getattr(owner, name, None)
+    if not callable(method) or _is_marked(method):
+        return None
+    package = str(getattr(method, "__module__", "")).partition(".")[0]
+    return None if package in ("threading", "multiprocessing") else method
 
 
 def _functions_of_module(module: ModuleType, spec: str) -> list[AgentDefinition]:
@@ -179,12 +166,48 @@ def _functions_of_module(module: ModuleType, spec: str) -> list[AgentDefinition]
         elif not inspect.isclass(value) and _is_own(type(value), module):
             for method_name, method in _marked_methods(value):
                 found.setdefault(method, f"{name}.{method_name}")
-    if not found:
-        raise ConfigurationError(
-            f"--agent {spec}: the module defines no function with @zmesh.function. Mark one, or name a class or a "
-            f"handler of messages: --agent {spec}:NAME"
-        )
-    return [AgentDefinition(f"{spec}:{name}", each, is_function=True) for each, name in found.items()]
+    if not found and not _lifespans(module):
+        raise ConfigurationError(f"--agent {spec}: {_why_nothing_is_served(module, spec)}")
+    definitions = []
+    owners = set()
+    for function, name in found.items():
+        owner = _owner(function)
+        health = inspect.getattr_static(owner, "health", None)
+        health = health if isinstance(health, zmesh.HealthCheck) else None
+        definition = AgentDefinition(f"{spec}:{name}", function, health=health, is_function=True)
+        definitions.append(definition if id(owner) in owners else _with_hooks_of(owner, definition))
+        owners.add(id(owner))
+    return definitions
+
+
+def _why_nothing_is_served(module: ModuleType, spec: str) -> str:
+    for name, value in vars(module).items():
+        is_own_class = inspect.isclass(value) and _is_own(value, module)
+        if is_own_class and any(_is_marked(inspect.getattr_static(value, each, None)) for each in dir(value)):
+            return (
+                f"the class {name} has @zmesh.function methods, but the module creates no instance of it. Add "
+                f"'{name.lower()} = {name}()' to the module, or use --agent {spec}:{name}"
+            )
+    return (
+        "the module defines no function with @zmesh.function. Add the decorator, or name a class or a message "
+        f"handler: --agent {spec}:NAME"
+    )
+
+
+def _lifespans(module: ModuleType) -> list[Lifespan]:
+    """The lifespans that a module defines or imports, in that order."""
+    from zmesh.functions.decorator import is_lifespan
+
+    return [value for value in vars(module).values() if is_lifespan(value)]
+
+
+def _warn_of_undeclared_lifespan(module: ModuleType) -> None:
+    """A function with that name may also be FastAPI's, but then its parameter is not called ``network``."""
+    function = vars(module).get("lifespan")
+    if type(function) is not FunctionType or function in _lifespans(module):
+        return
+    if list(inspect.signature(function).parameters) == ["network"]:
+        _log.warning("%s.lifespan() is not run: decorate it with @zmesh.lifespan", module.__name__)
 
 
 def _is_marked(value: object) -> bool:
@@ -223,20 +246,20 @@ def _imported(name: str, spec: str) -> ModuleType:
         module = importlib.import_module(name)
     except ModuleNotFoundError as error:
         missing = f"there is no module {error.name!r}"
-        raise ConfigurationError(f"--agent {spec}: {missing} in {directory} or among the installed packages") from error
-    except Exception as error:
+        raise UserCodeFailed(f"--agent {spec}: {missing} in {directory} or among the installed packages") from error
+    except (Exception, SystemExit) as error:
         own = [each for each in traceback.extract_tb(error.__traceback__) if each.filename.startswith(str(directory))]
         where = f" ({own[-1].filename}, line {own[-1].lineno})" if own else ""
-        raise ConfigurationError(f"--agent {spec}: importing {name} raised {_describe_error(error)}{where}") from error
+        raise UserCodeFailed(f"--agent {spec}: importing {name} raised {describe_error(error)}{where}") from error
     meant = file or directory / f"{name}.py"
     if meant.is_file() and Path(getattr(module, "__file__", None) or "").resolve() != meant.resolve():
-        raise ConfigurationError(f"--agent {spec}: Python has another module with the name {name!r}: rename {meant}")
+        raise ConfigurationError(f"--agent {spec}: another module named {name!r} hides {meant}: rename the file")
     return module
 
 
 def _check_handler(handler: Any, spec: str) -> None:
     if not callable(handler):
-        raise ConfigurationError(f"--agent {spec}: neither a function nor an object with a method handle(message)")
+        raise ConfigurationError(f"--agent {spec}: expected a function, or an object with a handle(message) method")
     try:
         signature = inspect.signature(handler)
     except ValueError:  # functions written in C may have no signature
@@ -245,8 +268,8 @@ def _check_handler(handler: Any, spec: str) -> None:
         signature.bind(object())  # a handler that does not accept one message would fail each time
     except TypeError:
         raise ConfigurationError(
-            f"--agent {spec}: it must take one argument, the message, and its signature is {signature}; "
-            "a typed function needs @zmesh.function"
+            f"--agent {spec}: a message handler takes one argument, but the signature is {signature}. "
+            "To serve a typed function, decorate it with @zmesh.function"
         ) from None
 
 
@@ -255,7 +278,7 @@ def _agent_id(target: object, spec: str) -> int | None:
     if agent_id is None:
         return None
     if not isinstance(agent_id, int) or isinstance(agent_id, bool) or not 0 <= agent_id < 1 << 64:
-        raise ConfigurationError(f"--agent {spec}: agent_id must be a whole number from 0 to 2**64 - 1")
+        raise ConfigurationError(f"--agent {spec}: agent_id must be an integer from 0 to 2**64 - 1")
     return agent_id
 
 
@@ -286,5 +309,5 @@ def _health(target: object, spec: str) -> HealthCheck | None:
     return health
 
 
-def _describe_error(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__

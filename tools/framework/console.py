@@ -154,7 +154,7 @@ def print_error(*lines: str) -> None:
 
 
 @contextlib.contextmanager
-def logging_to(console: Console, level: str) -> Iterator[None]:
+def logging_to(console: Console, level: str) -> Iterator[logging.Handler]:
     """Log to standard error, or through the console if that is the same terminal."""
     on_its_terminal = sys.stderr.isatty() and sys.stdout.isatty() and not console.as_json
     handler = ConsoleLogHandler(console) if on_its_terminal else logging.StreamHandler()
@@ -166,7 +166,7 @@ def logging_to(console: Console, level: str) -> Iterator[None]:
     root.addHandler(handler)
     root.setLevel(level.upper())
     try:
-        yield
+        yield handler
     finally:
         root.removeHandler(handler)
         root.setLevel(before)

@@ -81,6 +81,10 @@ class NodeSettings(CommonSettings):
     relay: bool = True
     join: str | None = field(default=None, repr=False)  # a secret
     agent: tuple[str, ...] = ()
+    workers: int | None = None
+    reload: bool = False
+    grace_period_s: float | None = None
+    log_level: str = ""  # by default, the node's own events have another level than the rest: see ``NodeLog``
     http: str | None = None
     http_certificate: str | None = None
     http_key: str | None = None
@@ -92,10 +96,16 @@ class NodeSettings(CommonSettings):
     durable_takeover_s: float | None = None
     durable_absence_s: float | None = None
 
+    @property
+    def has_workers(self) -> bool:
+        """Whether the node is a supervisor."""
+        return self.workers is not None or self.reload
+
     def network_config(self) -> NetworkConfig:
         """The configuration for joining. Raises ``ConfigurationError``."""
         # zero-argument super() does not work in a dataclass with slots before Python 3.14
         own = {field.name: getattr(self, field.name) for field in fields(self) if field.name.startswith("durable_")}
+        own["grace_period_s"] = self.grace_period_s
         return CommonSettings.network_config(self).with_changes(
             node_id=self.name,
             listen=self.listen,

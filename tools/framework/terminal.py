@@ -265,12 +265,18 @@ ResultT = TypeVar("ResultT")
 
 
 class StopRequest:
-    """Set when the program should stop."""
+    """Set when the program should stop. A second SIGTERM *hurries* it: running work gets no more time.
 
-    def __init__(self, signums: Sequence[signal.Signals]) -> None:
+    With ``restarts_on_hangup``, SIGHUP sets the event ``restart`` instead.
+    """
+
+    def __init__(self, signums: Sequence[signal.Signals], *, restarts_on_hangup: bool = False) -> None:
+        self.restart = asyncio.Event()
         self._signums = signums
+        self._restarts_on_hangup = restarts_on_hangup
         self._loop: asyncio.AbstractEventLoop | None = None
         self._event = asyncio.Event()
+        self._hurried = asyncio.Event()
         self._signum: int | None = None
 
     def attach(self) -> None:
@@ -294,31 +300,52 @@ class StopRequest:
         """Ask the program to stop."""
         self._event.set()
 
+    def hurry(self) -> None:
+        """Ask the program to stop without waiting for running work."""
+        self._event.set()
+        self._hurried.set()
+
     async def wait(self) -> None:
         """Wait until the program should stop."""
         await self._event.wait()
 
     async def unless_set(self, work: Coroutine[Any, Any, ResultT]) -> ResultT | None:
         """Return the result of the work. If the program should stop first, cancel the work and return None."""
-        task = asyncio.ensure_future(work)
-        waiting = asyncio.ensure_future(self.wait())
-        try:
-            await asyncio.wait((task, waiting), return_when=asyncio.FIRST_COMPLETED)
-            return task.result() if task.done() else None
-        finally:
-            for pending in (task, waiting):
-                await cancelled(pending)
+        return await unless(self._event, work)
+
+    async def unless_hurried(self, work: Coroutine[Any, Any, None]) -> None:
+        """Wait for the work, or cancel it if the program is hurried first."""
+        await unless(self._hurried, work)
 
     def receive(self, signum: int, _frame: FrameType | None) -> None:
         """Handle a signal."""
-        if self._signum is not None and signum == signal.SIGINT:
+        if signum == signal.SIGHUP and self._restarts_on_hangup:
+            self._call_on_loop(self.restart.set)
+            return
+        is_second = self._signum is not None
+        if is_second and signum == signal.SIGINT:
             restore_terminals()
             os._exit(ExitCode.INTERRUPTED)
         self._signum = signum
         limit_start(signum)
+        self._call_on_loop(self.hurry if is_second and signum == signal.SIGTERM else self.set)
+
+    def _call_on_loop(self, callback: Callable[[], None]) -> None:
         # A signal handler runs between any two bytecodes, so it must not change the loop's objects directly.
         if self._loop is not None and not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self.set)
+            self._loop.call_soon_threadsafe(callback)
+
+
+async def unless(event: asyncio.Event, work: Coroutine[Any, Any, ResultT]) -> ResultT | None:
+    """Return the result of the work. If the event is set first, cancel the work and return None."""
+    task = asyncio.ensure_future(work)
+    waiting = asyncio.ensure_future(event.wait())
+    try:
+        await asyncio.wait((task, waiting), return_when=asyncio.FIRST_COMPLETED)
+        return task.result() if task.done() else None
+    finally:
+        for pending in (task, waiting):
+            await cancelled(pending)
 
 
 def _wake_up() -> None:
@@ -333,12 +360,13 @@ async def cancelled(task: asyncio.Future[Any]) -> None:
 
 
 @contextlib.contextmanager
-def stop_on_signals() -> Iterator[StopRequest]:
+def stop_on_signals(*, restarts_on_hangup: bool = False) -> Iterator[StopRequest]:
     """Provide a ``StopRequest`` that signals set while the context is open. The loop must call its ``attach``."""
     signums = [signal.SIGINT, signal.SIGTERM]
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup ignores it, and this must stay so
+    # Under nohup, a hangup must not stop the program.
+    if restarts_on_hangup or signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
         signums.append(signal.SIGHUP)
-    request = StopRequest(signums)
+    request = StopRequest(signums, restarts_on_hangup=restarts_on_hangup)
     previous = {signum: signal.signal(signum, request.receive) for signum in signums}
     try:
         yield request

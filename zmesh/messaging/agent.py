@@ -662,8 +662,18 @@ class AgentManager:
         agent = self._agents[agent_id] = Agent(self, mailbox, names, metadata or {}, weight, is_lasting=is_lasting)
         self.health.watch(agent_id, health)
         self.announce(agent_id)
-        self._durable.serve(agent_id, is_present=True)
+        self._durable.serve(agent_id, is_present=not self.health.is_starting(agent_id))
         return agent
+
+    def begin_startup(self, agent_id: int) -> None:
+        """Until ``end_startup``, the agent that is registered next with this id can send, but is given no work."""
+        self.health.begin_startup(agent_id)
+
+    def end_startup(self, agent_id: int) -> None:
+        self.health.end_startup(agent_id)
+        if agent_id in self._agents:
+            self.announce(agent_id)
+            self._durable.serve(agent_id, is_present=True)
 
     async def unregister(self, agent_id: int) -> None:
         """Take an agent off the mesh. Raises ``UnknownAgent``."""
@@ -753,7 +763,9 @@ class AgentManager:
 
     def records(self) -> tuple[AgentRecord, ...]:
         """The records of this node's agents as announced to the mesh, sorted by id."""
-        return tuple(self._records[agent_id] for agent_id in sorted(self._records))
+        return tuple(
+            self._records[agent_id] for agent_id in sorted(self._records) if not self.health.is_starting(agent_id)
+        )
 
     def _announce_health(self) -> None:
         for agent_id in list(self._agents):

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from zmesh.base.config import PORTS_PER_NODE, NetworkConfig, nearest, parse_address, parse_peer_address
 from zmesh.base.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.base.process.logs import escape_logs
-from zmesh.base.process.loop import LoopThread, do_all
+from zmesh.base.process.loop import LoopThread, do_all, is_terminating
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.timers import idle_interval_s
 from zmesh.base.public import exported_from
@@ -434,6 +434,8 @@ class Node:
 
         ``leaving`` is the task that waits for this. It may be the task of a handler.
         """
+        if is_terminating() and not self.config.client:
+            await self.finish_running_work()
         self.is_leaving = True
         await self._tasks.close()
         drain_s = self.plane.runtime.with_min_wait(DRAIN_TIMEOUT_S)
@@ -504,6 +506,11 @@ class Node:
     def record(self) -> NodeRecord:
         """What this node announces about itself."""
         return self._own_record.current
+
+    @property
+    def local_address(self) -> tuple[str, int]:
+        """The host and port at which processes of this machine reach this node."""
+        return self._environment.local_address
 
     def info(self) -> NetworkInfo:
         """See ``AgentNetwork.info``."""

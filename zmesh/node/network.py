@@ -963,7 +963,9 @@ class AgentNetwork:
         return self._node_on_loop
 
     def _report(self, incident: Incident) -> None:
-        logger.warning("%s: %s (%s)", incident.kind, incident.reason, incident.source)
+        logger.warning(
+            "%s: %s (%s)", incident.kind, incident.reason, incident.source, extra={"zmesh_incident": incident}
+        )
         wall_ms, _ = message_sources.get()
         incident = replace(incident, at_ms=wall_ms())
         self._past_incidents.append(incident)
@@ -971,6 +973,11 @@ class AgentNetwork:
 
     def __repr__(self) -> str:
         return f"AgentNetwork({self._node.record.node_id!r})" if self._node is not None else "AgentNetwork(not joined)"
+
+
+def node_of(network: AgentNetwork) -> Node:
+    """The parts of a joined network, for ``zmesh-node``. A function, so that it is no part of the public class."""
+    return network._node_on_loop
 
 
 def _checked(config: object) -> NetworkConfig:

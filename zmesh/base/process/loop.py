@@ -10,6 +10,7 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import ExitStack
+from contextvars import ContextVar
 from typing import Any, ClassVar, TypeVar
 
 from zmesh.base.process.forks import handled_signals
@@ -37,7 +38,8 @@ def run(main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine like ``asyncio.run``, on uvloop if it is installed.
 
     SIGTERM, with which systemd and containers stop a program, cancels ``main`` as Ctrl-C does, so that nodes shut down
-    gracefully. The program then exits with code 143. If the program handles SIGTERM itself, this is left alone. If a
+    gracefully: their running calls and jobs get ``NetworkConfig.grace_period_s`` to finish, or until a second SIGTERM.
+    The program then exits with code 143. If the program handles SIGTERM itself, this is left alone. If a
     network is joining, and is still blocked 5 s after the signal, the process ends at once.
 
     If an error of zmesh ends ``main``, its traceback shows only the program's own lines.
@@ -155,6 +157,7 @@ class _Termination:
 
     async def watch(self, main: Coroutine[Any, Any, T]) -> T:
         """Run ``main``, and cancel it on SIGTERM."""
+        _termination.set(self)
         is_ours = (
             threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
         )
@@ -169,6 +172,15 @@ class _Termination:
     def _on_signal(self, task: asyncio.Task[Any]) -> None:
         self.is_signalled = True
         task.cancel()
+
+
+_termination: ContextVar[_Termination | None] = ContextVar("zmesh_termination", default=None)
+
+
+def is_terminating() -> bool:
+    """Whether this task belongs to a ``run`` that has received SIGTERM."""
+    termination = _termination.get()
+    return termination is not None and termination.is_signalled
 
 
 @exported_from("zmesh")

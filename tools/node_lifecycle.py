@@ -1,0 +1,207 @@
+"""Startup and shutdown of the user's code in ``zmesh-node``, with or without worker processes.
+
+The order is: lifespans, the ``start()`` of served objects, and only then the announcement of all agents. At shutdown it
+is: the grace period, ``stop()``, and the rest of the lifespans. The network is joined for all of that time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import logging
+import traceback
+from collections.abc import AsyncIterator, Callable, Sequence
+from typing import TYPE_CHECKING, Final
+
+from zmesh.base.process.logs import from_user_code
+from zmesh.base.process.startup_watchdog import starting
+from zmesh.base.process.tasks import is_cancelled
+from zmesh.errors import ConfigurationError, NetworkError, UsageError
+from zmesh.tools.framework.context import free_agent_id
+from zmesh.tools.framework.terminal import StopRequest
+from zmesh.tools.node_agents import ECHO, AgentDefinition, Application, Lifespan, UserCodeFailed, describe_error
+
+if TYPE_CHECKING:
+    from zmesh import Agent, AgentNetwork
+
+_log = logging.getLogger("zmesh.node")
+
+STOP_TIMEOUT_S: Final = 10.0  # for the stop() of each object, and for the shutdown code of each lifespan
+_USER_ERRORS: Final = (Exception, SystemExit, asyncio.CancelledError)
+
+
+@contextlib.asynccontextmanager
+async def running(network: AgentNetwork, application: Application, stop: StopRequest) -> AsyncIterator[list[Agent]]:
+    """Run the startup code, serve the agents, and run the shutdown code at the end.
+
+    If ``stop`` is set first, the startup is cancelled, and nothing is served. Raises ``ConfigurationError``.
+    """
+    async with contextlib.AsyncExitStack() as stack:
+        with starting():
+            agents = await stop.unless_set(_start(network, application, stack, stop))
+        yield agents or []
+
+
+async def finish_running_work(network: AgentNetwork, stop: StopRequest) -> None:
+    """Give running calls and jobs the grace period, unless a second signal ends it."""
+    from zmesh.node.network import node_of  # 'zmesh-node --help' does not import the library
+
+    await stop.unless_hurried(node_of(network).finish_running_work())
+
+
+def user_traceback(error: BaseException) -> str:
+    """The traceback of the user's code that caused a failed start; "" if the error has another cause."""
+    cause = error.__cause__
+    if not isinstance(error, UserCodeFailed) or cause is None:
+        return ""
+    trace = from_user_code(cause.__traceback__)
+    if trace is None and not isinstance(cause, SyntaxError):
+        return ""
+    return "".join(traceback.format_exception(type(cause), cause, trace)).rstrip()
+
+
+async def _start(
+    network: AgentNetwork, application: Application, stack: contextlib.AsyncExitStack, stop: StopRequest
+) -> list[Agent]:
+    from zmesh.node.network import node_of
+
+    manager = node_of(network).agent_manager
+    for lifespan in application.lifespans:
+        await stack.enter_async_context(_lifespan_running(lifespan, network, stop))
+
+    # ``start(agent)`` needs its agent, which stays hidden from other nodes until all startup code has finished.
+    started: dict[int, Agent] = {}
+    for position, definition in enumerate(application.definitions):
+        if definition.start is not None:
+            agent = await register(network, definition, before=manager.begin_startup)
+            started[position] = agent
+        if definition.stop is not None:  # it is also called if ``start`` fails
+            stack.push_async_callback(_stop, definition)
+        if definition.start is not None:
+            await _call_start(definition, definition.start, started[position])
+
+    agents = [
+        started.get(position) or await register(network, definition)
+        for position, definition in enumerate(application.definitions)
+    ]
+    for agent in started.values():
+        manager.end_startup(agent.agent_id)
+    return agents
+
+
+async def register(
+    network: AgentNetwork, definition: AgentDefinition, before: Callable[[int], None] | None = None
+) -> Agent:
+    """Register an agent. ``before`` is called with its id first. Raises ``ConfigurationError``."""
+    agent_id = free_agent_id(network, definition.name) if definition.agent_id is None else definition.agent_id
+    if before is not None:
+        before(agent_id)
+    try:
+        if not definition.is_function:
+            return await network.register_agent(
+                agent_id, definition.capabilities, definition.handler, definition.metadata, health=definition.health
+            )
+        agent = await network.serve(definition.handler, agent_id=agent_id, health=definition.health)
+        if ECHO in agent.capabilities:
+            await agent.close()
+            raise UsageError(
+                f"the name {ECHO!r} is taken by the built-in agent of zmesh-node: rename the function, or write "
+                "@zmesh.function(name=...)"
+            )
+    except UsageError as error:
+        raise ConfigurationError(f"--agent {definition.name}: {error}") from error
+    return agent
+
+
+def served_names(agents: Sequence[Agent]) -> list[str]:
+    """What callers can ask for: the capabilities of the agents, or their ids if they have none."""
+    names = (name for agent in agents for name in agent.capabilities or [f"agent {agent.agent_id}"])
+    return list(dict.fromkeys(names))
+
+
+async def _call_start(definition: AgentDefinition, start: Callable[..., object], agent: Agent) -> None:
+    try:
+        started = start(agent) if _takes_one_argument(start) else start()
+        if inspect.isawaitable(started):
+            await started
+    except _USER_ERRORS as error:
+        if isinstance(error, asyncio.CancelledError) and is_cancelled():
+            raise
+        raise UserCodeFailed(f"--agent {definition.name}: start() raised {describe_error(error)}") from error
+
+
+def _takes_one_argument(function: Callable[..., object]) -> bool:
+    try:
+        inspect.signature(function).bind(None)
+    except TypeError:
+        return False
+    except ValueError:  # functions written in C may have no signature
+        return True
+    return True
+
+
+async def _stop(definition: AgentDefinition) -> None:
+    """Call an object's ``stop``. A failure is only logged: other objects must still stop, and the node must leave."""
+
+    async def call() -> None:
+        try:
+            stopped = None if definition.stop is None else definition.stop()
+            if inspect.isawaitable(stopped):
+                await stopped
+        except _USER_ERRORS as error:
+            if isinstance(error, asyncio.CancelledError) and is_cancelled():
+                raise
+            _log.exception("--agent %s: stop() raised an exception", definition.name)
+
+    await _wait_for_shutdown(asyncio.ensure_future(call()), f"--agent {definition.name}: stop()")
+
+
+async def _wait_for_shutdown(task: asyncio.Task[None], what: str) -> None:
+    try:
+        await asyncio.wait((task,), timeout=STOP_TIMEOUT_S)
+    finally:
+        if task.cancel():
+            _log.error("%s did not finish within %g s, and was cancelled", what, STOP_TIMEOUT_S)
+
+
+@contextlib.asynccontextmanager
+async def _lifespan_running(lifespan: Lifespan, network: AgentNetwork, stop: StopRequest) -> AsyncIterator[None]:
+    """Run a lifespan in a task of its own, because a task group must be entered and left in one task.
+
+    If it fails while the node serves, as such a group does with its tasks, the node stops with ``NetworkError``.
+    """
+    name = f"{lifespan.__module__}.{lifespan.__name__}()"
+    started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    is_over = asyncio.Event()
+    failures: list[BaseException] = []
+
+    async def run() -> None:
+        try:
+            async with lifespan(network):
+                started.set_result(None)
+                await is_over.wait()
+        except _USER_ERRORS as error:
+            if isinstance(error, asyncio.CancelledError) and (is_over.is_set() or started.cancelled()):
+                raise
+            if not started.done():
+                failure = UserCodeFailed(f"startup failed: {name} raised {describe_error(error)}")
+                failure.__cause__ = error
+                started.set_exception(failure)
+                return
+            _log.exception("%s raised an exception", name)
+            if not is_over.is_set():
+                failures.append(error)
+                stop.set()
+
+    task = asyncio.ensure_future(run())
+    try:
+        await started
+        yield
+    finally:
+        if started.cancelled():
+            task.cancel()
+        is_over.set()
+        await _wait_for_shutdown(task, f"the shutdown code of {name}")
+    if failures:
+        raise NetworkError(f"stopped because {name} raised {describe_error(failures[0])}")

@@ -1,0 +1,80 @@
+"""The log of ``zmesh-node`` and its workers: one line per event, with time, level, source and message.
+
+The node's own events go to standard output, where ``--json`` turns them into objects. The records of Python's
+``logging``, from the application and from zmesh, go to standard error in the same format.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from zmesh.tools.framework.console import Console, LogFormatter, Report, logging_to
+from zmesh.tools.framework.output import incident_report
+
+if TYPE_CHECKING:
+    from zmesh import Incident
+
+NODE: Final = "zmesh.node"  # the source of the node's own events
+DEFAULT_LEVEL: Final = "warning"  # of ``logging``; the node's own events are shown from INFO on
+MARKERS: Final = ("+ ", "- ", "? ", "! ")  # the lines of reports begin with one; in a log, the level replaces it
+ERROR_KINDS: Final = ("internal_error", "worker_crash_loop", "worker_restart_failed")
+
+
+class NodeLog:
+    """Writes the events of a node. ``level`` is the one that the user has chosen, or "" for the default.
+
+    In a worker process, ``worker`` is its short name. It is appended to each source, as in ``app[worker-2]``.
+    """
+
+    def __init__(self, console: Console, level: str, worker: str = "") -> None:
+        self.console = console
+        self._level = level
+        self._threshold = logging.getLevelNamesMapping()[level.upper()] if level else logging.INFO
+        self._worker = worker
+        source = f"%(name)s[{worker}]" if worker else "%(name)s"
+        self._formatter = LogFormatter(f"%(asctime)s %(levelname)s {source}: %(message)s")
+
+    @property
+    def is_verbose(self) -> bool:
+        """Whether the user has asked for INFO or DEBUG."""
+        return bool(self._level) and self._threshold <= logging.INFO
+
+    @contextlib.contextmanager
+    def capturing(self) -> Iterator[None]:
+        """Write the records of ``logging`` while the context is open."""
+        with logging_to(self.console, self._level or DEFAULT_LEVEL) as handler:
+            handler.setFormatter(self._formatter)
+            handler.addFilter(_is_no_incident)
+            if not self._level:  # the application may choose a lower level for its own loggers
+                handler.setLevel(logging.NOTSET)
+            yield
+
+    def event(self, report: Report, level: int = logging.INFO, source: str = NODE, *, always: bool = False) -> None:
+        """Write a report. A line that begins with "! " is at least a warning. ``always`` ignores the chosen level."""
+        if self.console.as_json:
+            fields = {**report.fields, "worker": self._worker} if self._worker else report.fields
+            self.console.report(replace(report, fields=fields))
+            return
+        for line in report.lines:
+            line_level = max(level, logging.WARNING) if line.startswith("! ") else level
+            if always or line_level >= self._threshold:
+                message = line[2:] if line.startswith(MARKERS) else line
+                record = logging.LogRecord(source, line_level, "", 0, message, None, None)
+                self.console.lines([self._formatter.format(record)])
+
+    def incident(self, incident: Incident) -> None:
+        """Write an incident. The line ends with its kind, under which the manual explains it."""
+        times = f" ({incident.count} times)" if incident.count > 1 else ""
+        report = replace(incident_report(incident), lines=[f"{incident.reason}{times} [{incident.kind}]"])
+        level = logging.ERROR if incident.kind in ERROR_KINDS else logging.WARNING
+        self.event(report, level, incident.source or NODE)
+
+
+def _is_no_incident(record: logging.LogRecord) -> bool:
+    """The library logs each incident too, which would repeat the event."""
+    return not hasattr(record, "zmesh_incident")

@@ -1,0 +1,13 @@
+"""``zmesh-node --workers N``: a supervisor, and the worker processes that run the user's code.
+
+The supervisor is the node of ``zmesh-node`` itself. It imports no user code, so its port, Raft replica, gateway and
+clients survive every crash and deployment. Each worker is a node of its own, which never votes. Workers are forked from
+a fork server that has imported zmesh, but no user code: they start quickly, and still load the latest source.
+
+- ``supervisor``: starts the workers, restarts them with backoff, and replaces them on SIGHUP.
+- ``process``: the supervisor's handles of the fork server and of one worker.
+- ``channel``: the messages between the supervisor and a worker.
+- ``fork_server``: the program that forks workers, and reports their exits.
+- ``worker``: the program of a worker.
+- ``reloader``: watches the source files for ``--reload``.
+"""

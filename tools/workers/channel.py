@@ -1,0 +1,108 @@
+"""The messages between the supervisor and one worker: JSON lines on a socket pair.
+
+A worker starts in two steps. It imports the user's code and sends ``Loaded``; after ``Join`` it becomes a node, runs
+the startup code, and sends ``Ready``. So new code can be checked while the old worker still has the node's name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Final
+
+import msgspec
+
+from zmesh.tools.framework.options import NodeSettings
+
+MAX_LINE_BYTES: Final = 16 * 1024 * 1024
+MAX_TEXT_CHARS: Final = 100_000  # of an error or a traceback
+
+
+class _Message(msgspec.Struct, frozen=True, tag=True):
+    pass
+
+
+# -- to the worker -----------------------------------------------------------------------------------------------------
+
+
+class Load(_Message, frozen=True):
+    """The first message: import the user's code."""
+
+    settings: NodeSettings  # of the worker's own node
+    label: str  # its short name in the log
+    shares_prompt: bool  # the supervisor shows a prompt on the same terminal
+
+
+class Join(_Message, frozen=True):
+    """Join the mesh, and run the startup code."""
+
+    is_drained: bool
+    is_replacement: bool  # another worker stops when this one is ready, so all callers must know this one by then
+
+
+class Drain(_Message, frozen=True):
+    is_on: bool
+
+
+class Stop(_Message, frozen=True):
+    skips_grace_period: bool
+
+
+# -- to the supervisor -------------------------------------------------------------------------------------------------
+
+
+class Forked(_Message, frozen=True):
+    pid: int
+
+
+class Loaded(_Message, frozen=True):
+    has_fixed_ids: bool  # then two such workers cannot run at the same time
+    has_message_handlers: bool  # their ids derive from the worker's name, and others may send to these ids
+
+
+class Ready(_Message, frozen=True):
+    incarnation: int  # of its node
+    agent_ids: tuple[int, ...]
+    served: tuple[str, ...]
+
+
+class Drained(_Message, frozen=True):
+    pass
+
+
+class Failed(_Message, frozen=True):
+    """The worker is about to exit with an error."""
+
+    error: str
+    traceback: str
+
+
+class Exited(_Message, frozen=True):
+    """From the fork server, which is the worker's parent. A negative code is the signal that killed the worker."""
+
+    code: int
+
+
+Message = Load | Join | Drain | Stop | Forked | Loaded | Ready | Drained | Failed | Exited
+
+_decoder: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message, dec_hook=lambda kind, value: kind(value))
+
+
+def encode(message: Message) -> bytes:
+    return msgspec.json.encode(message, enc_hook=str) + b"\n"  # the hooks convert paths
+
+
+def decode(line: bytes) -> Message:
+    return _decoder.decode(line)
+
+
+async def messages(reader: asyncio.StreamReader) -> AsyncIterator[Message]:
+    """Yield the messages until the other side is gone."""
+    with contextlib.suppress(ConnectionError):
+        async for line in reader:
+            try:
+                message = decode(line)
+            except msgspec.DecodeError:  # a worker was killed in the middle of a line
+                continue
+            yield message

@@ -1,0 +1,114 @@
+"""The fork server: a process that has imported zmesh, and forks a worker for each socket that the supervisor sends.
+
+The supervisor cannot fork, because it has threads and open connections. ``multiprocessing`` has a fork server too, but
+its children would import ``__main__`` again, and would change the start method of the user's own processes.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import importlib
+import os
+import signal
+import socket
+import sys
+import time
+from typing import Final
+
+from zmesh.base.process.portability import wait_for_input
+
+ORPHAN_TIMEOUT_S: Final = 5.0  # after the supervisor has gone, for workers to stop before they are killed
+ORPHAN_POLL_S: Final = 0.02
+PRELOADED: Final = (
+    "zmesh.api",
+    "zmesh.node.real_environment",
+    "zmesh.state.state",
+    "zmesh.coordinator.coordination",
+    "zmesh.functions.jobs.service",
+    "zmesh.tools.workers.worker",
+)
+
+
+def main(descriptor: int) -> int:
+    """Serve the supervisor on this socket. Returns the exit code, both in the fork server and in each worker."""
+    # A terminal or systemd signals all processes at once, and only the supervisor reacts. SIG_IGN would be inherited by
+    # the programs that a worker starts.
+    for signum in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGCHLD):
+        signal.signal(signum, _ignore)
+    _preload()
+    with socket.socket(fileno=descriptor) as supervisor:
+        channel = _serve(supervisor)
+    if channel is None:
+        return 0
+    from zmesh.tools.workers import worker
+
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    sys.argv[:] = ["zmesh-node"]
+    return worker.main(channel)
+
+
+def _ignore(*_: object) -> None:
+    pass
+
+
+def _preload() -> None:
+    gc.disable()
+    for name in PRELOADED:
+        importlib.import_module(name)
+    importlib.import_module("zmesh").event_loop_name()  # imports uvloop
+    gc.freeze()  # a collection in a worker would copy the pages that all workers share
+    gc.enable()
+
+
+def _serve(supervisor: socket.socket) -> socket.socket | None:
+    """In a new worker, this returns its channel. In the fork server, it returns None when the supervisor has gone."""
+    channels: dict[int, socket.socket] = {}  # by the id of the worker's process
+    wakeup, wakeup_writer = socket.socketpair()
+    with wakeup, wakeup_writer:
+        wakeup_writer.setblocking(False)
+        signal.set_wakeup_fd(wakeup_writer.fileno(), warn_on_full_buffer=False)
+        try:
+            while True:
+                readable = wait_for_input((supervisor.fileno(), wakeup.fileno()))
+                if wakeup.fileno() in readable:
+                    wakeup.recv(4096)
+                    _report_exits(channels)
+                if supervisor.fileno() not in readable:
+                    continue
+                _, descriptors, _, _ = socket.recv_fds(supervisor, 1, 1)
+                if not descriptors:
+                    _end_orphans(channels)
+                    return None
+                channel = socket.socket(fileno=descriptors[0])
+                channel.set_inheritable(False)
+                pid = os.fork()
+                if pid == 0:
+                    return channel
+                channels[pid] = channel
+        finally:
+            signal.set_wakeup_fd(-1)
+            for other in channels.values():
+                other.close()
+
+
+def _report_exits(channels: dict[int, socket.socket]) -> None:
+    from zmesh.tools.workers.channel import Exited, encode
+
+    while channels:
+        pid, status = os.waitpid(-1, os.WNOHANG)
+        if pid == 0:
+            return
+        with channels.pop(pid) as channel, contextlib.suppress(OSError):
+            channel.sendall(b"\n" + encode(Exited(os.waitstatus_to_exitcode(status))))
+
+
+def _end_orphans(channels: dict[int, socket.socket]) -> None:
+    """Workers stop by themselves when their channel closes, unless their event loop is blocked."""
+    deadline = time.monotonic() + ORPHAN_TIMEOUT_S
+    while channels and time.monotonic() < deadline:
+        time.sleep(ORPHAN_POLL_S)
+        _report_exits(channels)
+    for pid in channels:
+        os.kill(pid, signal.SIGKILL)

@@ -1,0 +1,188 @@
+"""The supervisor's handles of its processes: ``ForkServer``, and a ``WorkerProcess`` for each worker."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable
+from typing import Final
+
+from zmesh.tools.workers import channel
+from zmesh.tools.workers.channel import Drain, Drained, Exited, Failed, Forked, Load, Loaded, Message, Ready, Stop
+
+# The fork server gets the supervisor's import path, so that both use the same zmesh.
+FORK_SERVER: Final = (
+    "import sys; sys.path[:] = sys.argv[2:]; from zmesh.tools.workers.fork_server import main; "
+    "sys.exit(main(int(sys.argv[1])))"
+)
+KILL_TIMEOUT_S: Final = 5.0  # for a killed process to be gone; the kernel may hold it longer, as on a hung disk
+
+
+class WorkerFailed(Exception):
+    """A worker has exited before it was ready."""
+
+
+class ForkServer:
+    """Starts the fork server when it is first needed, and again if it has died."""
+
+    def __init__(self) -> None:
+        self._process: subprocess.Popen[bytes] | None = None
+        self._socket: socket.socket | None = None
+
+    def fork(self) -> socket.socket:
+        """Request a new worker. Returns the supervisor's end of its channel. Raises ``OSError``."""
+        if self._socket is None or self._process is None or self._process.poll() is not None:
+            self._socket = self._start()
+        ours, theirs = socket.socketpair()
+        with theirs:
+            try:
+                socket.send_fds(self._socket, [b"w"], [theirs.fileno()])
+            except OSError:
+                ours.close()
+                raise
+        return ours
+
+    def _start(self) -> socket.socket:
+        if self._socket is not None:
+            self._socket.close()
+        ours, theirs = socket.socketpair()
+        environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
+        with theirs:
+            self._process = subprocess.Popen(
+                [sys.executable, "-c", FORK_SERVER, str(theirs.fileno()), *sys.path],
+                stdin=subprocess.DEVNULL,
+                pass_fds=[theirs.fileno()],
+                env=environment,
+            )
+        return ours
+
+    async def close(self) -> None:
+        """End the fork server. It first ends any worker that is left."""
+        if self._socket is not None:
+            self._socket.close()
+        if self._process is not None:
+            await asyncio.to_thread(self._process.wait)
+
+
+class WorkerProcess:
+    """One worker, from the request to fork it until its exit. ``watch`` must run for that time."""
+
+    def __init__(self, number: int, name: str, load: Load) -> None:
+        self.number = number
+        self.name = name  # of its node
+        self.pid = 0  # until it has been forked
+        self.loaded: Loaded | None = None
+        self.ready: Ready | None = None
+        self.failure: Failed | None = None
+        self.is_drained = False
+        self.is_stopping = False
+        self.has_exited = False
+        self._exit_code: int | None = None  # unknown if the fork server has died
+        self._unsent = [channel.encode(load)]
+        self._writer: asyncio.StreamWriter | None = None
+        self._changed = asyncio.Event()
+
+    @property
+    def is_serving(self) -> bool:
+        return self.ready is not None and not (self.is_stopping or self.has_exited)
+
+    @property
+    def exit_reason(self) -> str:
+        """Why it has ended, to follow its name in a sentence."""
+        if self.failure is not None:
+            return f"failed: {self.failure.error}"
+        if self._exit_code is None:
+            return "exited"
+        if self._exit_code >= 0:
+            return f"exited with code {self._exit_code}"
+        names = {each.value: each.name for each in signal.Signals}
+        return f"was killed by {names.get(-self._exit_code, f'signal {-self._exit_code}')}"
+
+    async def watch(self, fork_server: ForkServer) -> None:
+        """Fork the process, and follow its messages until it has exited."""
+        try:
+            reader, self._writer = await asyncio.open_unix_connection(
+                sock=fork_server.fork(), limit=channel.MAX_LINE_BYTES
+            )
+            self._writer.writelines(self._unsent)
+            async for message in channel.messages(reader):
+                self._receive(message)
+                if isinstance(message, Exited):
+                    break
+        except OSError as error:
+            self.failure = Failed(f"the process could not be started: {error}", "")
+        finally:
+            if self._writer is not None:
+                self._writer.close()
+            self.has_exited = True
+            self._changed.set()
+
+    def _receive(self, message: Message) -> None:
+        match message:
+            case Forked(pid):
+                self.pid = pid
+            case Loaded():
+                self.loaded = message
+            case Ready():
+                self.ready = message
+            case Drained():
+                self.is_drained = True
+            case Failed():
+                self.failure = message
+            case Exited(code):
+                self._exit_code = code
+        self._changed.set()
+
+    def send(self, message: Message) -> None:
+        if self._writer is None:
+            self._unsent.append(channel.encode(message))
+        elif not self._writer.is_closing():
+            self._writer.write(channel.encode(message))
+
+    def set_drained(self, *, is_on: bool) -> None:
+        self.is_drained = False
+        self.send(Drain(is_on))
+
+    async def wait_until_loaded(self) -> Loaded:
+        """Raises ``WorkerFailed``."""
+        await self._until(lambda: self.loaded is not None)
+        if self.loaded is None:
+            raise WorkerFailed
+        return self.loaded
+
+    async def wait_until_ready(self) -> Ready:
+        """Raises ``WorkerFailed``."""
+        await self._until(lambda: self.ready is not None)
+        if self.ready is None:
+            raise WorkerFailed
+        return self.ready
+
+    async def wait_until_exited(self) -> None:
+        await self._until(lambda: self.has_exited)
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        while not (condition() or self.has_exited):
+            self._changed.clear()
+            await self._changed.wait()
+
+    def request_stop(self, *, skips_grace_period: bool = False) -> None:
+        self.is_stopping = True
+        self.send(Stop(skips_grace_period))
+
+    async def kill_after(self, timeout_s: float) -> bool:
+        """Wait for the exit, and kill the process after ``timeout_s``. Returns whether it had to be killed."""
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self.wait_until_exited(), timeout_s)
+        if self.has_exited:
+            return False
+        if self.pid:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, signal.SIGKILL)
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self.wait_until_exited(), KILL_TIMEOUT_S)
+        return True

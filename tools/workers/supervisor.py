@@ -1,0 +1,396 @@
+"""``Supervisor``: keeps N workers running, and replaces them when the code changes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import zlib
+from collections.abc import Iterable
+from itertools import count
+from typing import Final
+
+from zmesh import AgentNetwork, IncidentKind
+from zmesh.base.config import parse_advertised, parse_listen
+from zmesh.coordinator.coordination import add_drainable
+from zmesh.errors import ConfigurationError
+from zmesh.node.network import node_of
+from zmesh.tools.framework.console import Report, print_error
+from zmesh.tools.framework.options import NodeSettings, keystore_of
+from zmesh.tools.framework.terminal import StopRequest, cancelled, unless
+from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S
+from zmesh.tools.node_log import NodeLog
+from zmesh.tools.workers.channel import Join, Load, Ready
+from zmesh.tools.workers.process import ForkServer, WorkerFailed, WorkerProcess
+from zmesh.tools.workers.reloader import changed_files, source_directories
+
+FIRST_BACKOFF_S: Final = 0.5
+MAX_BACKOFF_S: Final = 30.0
+STABLE_S: Final = 30.0  # a worker that has served for this long has left its crash loop
+CRASH_LOOP_EXITS: Final = 3  # in a row
+STOP_MARGIN_S: Final = STOP_TIMEOUT_S + 10.0  # after the grace period: for shutdown code, and to leave the mesh
+HURRIED_STOP_S: Final = STOP_TIMEOUT_S  # for a worker without a grace period
+MAX_PREFIX_CHARS: Final = 18  # a node's name has at most 31 characters after the slash
+SETTLING_HEARTBEATS: Final = 2  # until other nodes know what this one knows
+
+
+def backoff_s(exits: int) -> float:
+    """The delay before a worker is started again, after this many exits in a row."""
+    return min(MAX_BACKOFF_S, FIRST_BACKOFF_S * 2.0 ** min(exits - 1, 32))
+
+
+def worker_prefix(node_id: str) -> str:
+    """The names of a supervisor's workers, without their numbers. A machine may have several supervisors."""
+    machine, _, own = node_id.partition("/")
+    if len(own) > MAX_PREFIX_CHARS:
+        own = f"{own[: MAX_PREFIX_CHARS - 8]}{zlib.crc32(own.encode()):08x}"
+    return f"{machine}/{own}-worker-" if own else f"{machine}/worker-"
+
+
+class Supervisor:
+    """Starts, restarts, replaces and stops the workers of one node.
+
+    Each worker has a number, which is part of its node's name. A *keeper* task for each number restarts its worker with
+    exponential backoff. A rolling restart starts a worker under the lowest free number, gives that number a keeper once
+    the worker serves, and then retires an old number. The supervisor is a ``Drainable``, so that draining its node
+    drains all workers.
+    """
+
+    def __init__(
+        self, network: AgentNetwork, settings: NodeSettings, log: NodeLog, stop: StopRequest, *, has_prompt: bool
+    ) -> None:
+        self._network = network
+        self._settings = settings
+        self._log = log
+        self._stop = stop
+        self._has_prompt = has_prompt
+        self._count = settings.workers or 1
+        self._prefix = worker_prefix(network.node_id)
+        self._incidents = node_of(network).plane.runtime.incidents
+        self._fork_server = ForkServer()
+        self._processes: dict[WorkerProcess, asyncio.Task[None]] = {}  # all that have not exited, with their ``watch``
+        self._workers: dict[int, WorkerProcess] = {}  # the latest of each number that has a keeper
+        self._keepers: dict[int, asyncio.Task[None]] = {}
+        self._group = asyncio.TaskGroup()  # of the keepers
+        self._tried: set[int] = set()  # the numbers whose first worker has started, or has failed to
+        self._first_round = asyncio.Event()
+        self._all_started = asyncio.Event()
+        self._announced: set[WorkerProcess] = set()  # those whose agents this node knows
+        self._has_loaded = False  # whether the code has ever been imported
+        self._last_traceback = ""
+        self._is_drained = add_drainable(network.coordinator, self)
+
+    # -- status --------------------------------------------------------------------------------------------------------
+
+    @property
+    def serving(self) -> list[WorkerProcess]:
+        return [worker for worker in self._processes if worker.is_serving and worker in self._announced]
+
+    def is_own(self, node_id: str) -> bool:
+        """Whether a node is one of the workers."""
+        return node_id.startswith(self._prefix) and node_id.removeprefix(self._prefix).isdigit()
+
+    def why_not_ready(self) -> str:
+        """For ``zmesh ready``: "" once all workers have started, and then for as long as one of them serves."""
+        if self._all_started.is_set() and self.serving:
+            return ""
+        return f"{len(self.serving)} of {self._count} workers are serving"
+
+    async def wait_for_first_round(self) -> None:
+        """Wait until each worker has started, or has failed to."""
+        await self._first_round.wait()
+
+    async def wait_until_ready(self) -> None:
+        await self._all_started.wait()
+
+    # -- running -------------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Supervise until cancelled. Raises ``ConfigurationError`` if the first import of the code fails."""
+        try:
+            async with self._group:
+                if self._settings.reload:
+                    self._group.create_task(self._watch_source())
+                    await asyncio.sleep(0)  # the watch must begin before the first import
+                for number in range(1, self._count + 1):
+                    self._keep(self._spawn(number))
+                while True:
+                    await self._stop.restart.wait()
+                    self._stop.restart.clear()
+                    await self._restart()
+        except* ConfigurationError as failures:
+            raise failures.exceptions[0] from None
+
+    async def close(self) -> None:
+        """Stop all workers. They get the grace period, unless a second signal ends it."""
+        await self._stop.unless_hurried(self._stop_workers(self._processes))
+        await self._stop_workers(self._processes, skips_grace_period=True)
+        for watching in list(self._processes.values()):
+            await cancelled(watching)
+        await self._fork_server.close()
+
+    async def _watch_source(self) -> None:
+        async for paths in changed_files(source_directories(self._settings.agent)):
+            more = f" and {len(paths) - 1} more" if len(paths) > 1 else ""
+            self._log.event(Report("source_changed", [f"{paths[0]}{more} changed: reloading"], {"paths": paths}))
+            self._stop.restart.set()
+
+    # -- one worker ----------------------------------------------------------------------------------------------------
+
+    def _spawn(self, number: int) -> WorkerProcess:
+        name = f"{self._prefix}{number}"
+        load = Load(self._worker_settings(name), name.partition("/")[2], self._has_prompt)
+        worker = WorkerProcess(number, name, load)
+        self._processes[worker] = asyncio.ensure_future(self._watch(worker))
+        return worker
+
+    async def _watch(self, worker: WorkerProcess) -> None:
+        try:
+            await worker.watch(self._fork_server)
+        finally:
+            del self._processes[worker]
+            self._announced.discard(worker)
+
+    def _worker_settings(self, name: str) -> NodeSettings:
+        """A worker finds the mesh through this node, which alone has the well-known port, the vote and the gateway."""
+        host, port = parse_listen(self._settings.listen)
+        local_host, local_port = node_of(self._network).local_address
+        return dataclasses.replace(
+            self._settings,
+            name=name,
+            home=self._network.config.home.absolute(),
+            mesh=self._network.info().mesh,
+            join=None,
+            listen=self._settings.listen if port is None else _address(host, 0),
+            advertise=tuple(each for each in self._settings.advertise if parse_advertised(each)[1] is None),
+            bootstrap=(_address(local_host, local_port),),
+            discover=(),
+            mdns=False,
+            voter=False,
+            relay=False,
+            http=None,
+        )
+
+    async def _start(self, worker: WorkerProcess, *, is_replacement: bool = False) -> None:
+        """Let a new worker join, and wait until this node can call it. Raises ``WorkerFailed``."""
+        await worker.wait_until_loaded()
+        self._has_loaded = True
+        worker.send(Join(self._is_drained, is_replacement))
+        ready = await worker.wait_until_ready()
+        announcing = asyncio.ensure_future(self._wait_for_agents(worker, ready, must_be_healthy=is_replacement))
+        exiting = asyncio.ensure_future(worker.wait_until_exited())
+        try:
+            await asyncio.wait((announcing, exiting), return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            await cancelled(announcing)
+            await cancelled(exiting)
+        if worker.has_exited:
+            raise WorkerFailed
+        self._announced.add(worker)
+        self._last_traceback = ""
+        self._report("worker_started", worker, "is ready")
+
+    async def _wait_for_agents(self, worker: WorkerProcess, ready: Ready, *, must_be_healthy: bool) -> None:
+        registry = self._network.registry
+
+        def is_announced() -> bool:
+            if registry.incarnation_of(worker.name) < ready.incarnation:  # an earlier worker had the same name
+                return False
+            agents = [registry.agent(agent_id) for agent_id in ready.agent_ids]
+            return all(agent is not None and (agent.healthy or not must_be_healthy) for agent in agents)
+
+        async for event in registry.watch():  # yields the present nodes first
+            if event.node.node_id == worker.name and is_announced():
+                return
+
+    def _keep(self, worker: WorkerProcess, *, is_started: bool = False) -> None:
+        self._workers[worker.number] = worker
+        self._keepers[worker.number] = self._group.create_task(self._keep_running(worker, is_started=is_started))
+
+    async def _keep_running(self, worker: WorkerProcess, *, is_started: bool) -> None:
+        """Start a worker, and another one whenever it exits."""
+        exits = 0
+        while True:
+            with contextlib.suppress(WorkerFailed):
+                if not is_started:
+                    await self._start(worker)
+                self._note_attempt(worker)
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(worker.wait_until_exited(), STABLE_S)
+                if not worker.has_exited:
+                    exits = 0
+                    self._incidents.end(IncidentKind.WORKER_CRASH_LOOP, source=worker.name)
+                    await worker.wait_until_exited()
+            if self._stop.is_set:  # a signal to the whole process group stops the workers too
+                return
+            self._print_traceback(worker)
+            if not (self._has_loaded or self._settings.reload):
+                raise ConfigurationError(worker.failure.error if worker.failure else f"a worker {worker.exit_reason}")
+            exits += 1
+            self._report_exit(worker, exits)
+            self._note_attempt(worker)
+            await asyncio.sleep(backoff_s(exits))
+            worker = self._spawn(worker.number)
+            self._workers[worker.number] = worker
+            is_started = False
+
+    def _note_attempt(self, worker: WorkerProcess) -> None:
+        self._tried.add(worker.number)
+        if len(self._tried) >= self._count:
+            self._first_round.set()
+        if len(self.serving) >= self._count:
+            self._all_started.set()
+
+    async def _retire(self, numbers: Iterable[int]) -> None:
+        """Stop the workers with these numbers, and do not restart them."""
+        retired = []
+        for number in list(numbers):
+            await cancelled(self._keepers.pop(number))
+            retired.append(self._workers.pop(number))
+            self._incidents.end(IncidentKind.WORKER_CRASH_LOOP, source=retired[-1].name)
+        await self._stop_workers(retired)
+
+    async def _stop_workers(self, workers: Iterable[WorkerProcess], *, skips_grace_period: bool = False) -> None:
+        running = [worker for worker in workers if not worker.has_exited]
+        await asyncio.gather(*(self._stop_worker(each, skips_grace_period=skips_grace_period) for each in running))
+
+    async def _stop_worker(self, worker: WorkerProcess, *, skips_grace_period: bool) -> None:
+        worker.request_stop(skips_grace_period=skips_grace_period)
+        has_grace = worker.ready is not None and not skips_grace_period
+        timeout_s = self._network.config.grace_period_s + STOP_MARGIN_S if has_grace else HURRIED_STOP_S
+        if await worker.kill_after(timeout_s):
+            self._report("worker_stopped", worker, f"did not stop within {timeout_s:g} s: killed", logging.WARNING)
+        elif worker.ready is not None:
+            self._report("worker_stopped", worker, "has stopped")
+
+    # -- new code ------------------------------------------------------------------------------------------------------
+
+    async def _restart(self) -> None:
+        """Replace all workers. If the new code does not start, the remaining old workers stay."""
+        has_fixed_ids = any(each.loaded is not None and each.loaded.has_fixed_ids for each in self._workers.values())
+        is_rolling = not (self._settings.reload or has_fixed_ids)
+        if not self._settings.reload:
+            self._log.event(Report("workers_restarting", ["restarting the workers"]))
+        if await (self._replace_one_by_one() if is_rolling else self._replace_all()):
+            self._incidents.end(IncidentKind.WORKER_RESTART_FAILED, source=self._network.node_id)
+            if is_rolling:
+                self._log.event(Report("workers_restarted", ["all workers have been replaced"]))
+
+    async def _replace_one_by_one(self) -> bool:
+        """Start each new worker before an old one stops. Returns whether all were replaced."""
+        keeps_last_name = False
+        for number in sorted(self._workers):
+            loaded = self._workers[number].loaded
+            if not await self._replace(number):
+                return False
+            keeps_last_name = (loaded is not None and loaded.has_message_handlers) or await self._has_journal(number)
+        # One name is now unused. If messages may wait for it, the worker with the extra number makes room for it.
+        extra = self._count + 1
+        return await self._replace(extra) if keeps_last_name and extra in self._workers else True
+
+    async def _has_journal(self, number: int) -> bool:
+        keystore = keystore_of(self._network.config.with_changes(mesh=self._network.info().mesh))
+        return f"{self._prefix}{number}" in await asyncio.to_thread(keystore.journals)
+
+    async def _replace(self, number: int) -> bool:
+        """Returns False if the new worker has failed, or another restart has been requested while it started."""
+        worker = self._spawn(next(each for each in count(1) if each not in self._workers))
+        try:
+            await unless(self._stop.restart, self._start(worker, is_replacement=True))
+        except WorkerFailed:
+            self._report_failed_restart(worker)
+            return False
+        if worker not in self._announced:
+            await self._stop_workers([worker])
+            return False
+        await asyncio.sleep(SETTLING_HEARTBEATS * self._network.config.effective_timings.heartbeat_interval_s)
+        if worker.has_exited:
+            self._report_failed_restart(worker)
+            return False
+        self._keep(worker, is_started=True)
+        await self._retire([number])
+        return True
+
+    async def _replace_all(self) -> bool:
+        """Import the new code, stop the old workers, and only then start the new ones, under the same names."""
+        workers = [self._spawn(number) for number in range(1, self._count + 1)]
+        for worker in workers:
+            try:
+                is_loaded = await unless(self._stop.restart, worker.wait_until_loaded()) is not None
+            except WorkerFailed:
+                self._report_failed_restart(worker)
+                is_loaded = False
+            if not is_loaded:
+                await self._stop_workers(workers)
+                return False
+        await self._retire(self._workers)
+        for worker in workers:
+            self._keep(worker)
+        return True
+
+    # -- the log -------------------------------------------------------------------------------------------------------
+
+    def _report(self, event: str, worker: WorkerProcess, text: str, level: int = logging.INFO, **more: object) -> None:
+        fields = {"node_id": worker.name, "pid": worker.pid, **more}
+        self._log.event(Report(event, [f"{worker.name} (pid {worker.pid}) {text}"], fields), level)
+
+    def _report_exit(self, worker: WorkerProcess, exits: int) -> None:
+        reason = worker.exit_reason
+        delay_s = backoff_s(exits)
+        text = f"{reason}; restarting it in {delay_s:g} s"
+        self._report("worker_exited", worker, text, logging.ERROR, reason=reason, restart_in_s=delay_s)
+        if exits >= CRASH_LOOP_EXITS:
+            self._incidents.begin(
+                IncidentKind.WORKER_CRASH_LOOP,
+                source=worker.name,
+                reason=f"the worker {worker.name} is in a crash loop, with {exits} exits in a row. The last one "
+                f"{reason}. See the log of {self._network.node_id}",
+            )
+
+    def _report_failed_restart(self, worker: WorkerProcess) -> None:
+        self._last_traceback = ""
+        self._print_traceback(worker)
+        source = self._network.node_id
+        remedy = "Fix the code" if self._settings.reload else "Fix the code, and send SIGHUP again"
+        reason = f"the old workers stay, because a new one {worker.exit_reason}. {remedy}"
+        self._incidents.end(IncidentKind.WORKER_RESTART_FAILED, source=source)  # so that each failure is logged
+        self._incidents.begin(IncidentKind.WORKER_RESTART_FAILED, source=source, reason=reason)
+
+    def _print_traceback(self, worker: WorkerProcess) -> None:
+        """All workers usually fail in the same way, and again after each backoff: print that only once."""
+        traceback = "" if worker.failure is None else worker.failure.traceback
+        if traceback and traceback != self._last_traceback:
+            self._last_traceback = traceback
+            print_error(*traceback.split("\n"))
+
+    # -- Drainable -----------------------------------------------------------------------------------------------------
+
+    @property
+    def unfinished(self) -> int:
+        """The number of workers that have not finished their work."""
+        return sum(1 for worker in self._processes if worker.ready is not None and not worker.is_drained)
+
+    def drain(self) -> None:
+        self._set_drained(is_on=True)
+
+    def resume(self) -> None:
+        self._set_drained(is_on=False)
+
+    def _set_drained(self, *, is_on: bool) -> None:
+        self._is_drained = is_on
+        for worker in self._processes:
+            worker.set_drained(is_on=is_on)
+
+    def nodes_changed(self) -> None:
+        """The exits of workers are known from their processes."""
+
+    def begin_shutdown(self, grace_s: float) -> None:
+        """Each worker has its own grace period."""
+
+    async def leave(self, timeout_s: float) -> None:
+        """``close`` has stopped the workers before the node leaves."""
+
+
+def _address(host: str, port: int) -> str:
+    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"

@@ -1,0 +1,209 @@
+"""The program of a worker: it imports the user's code, and serves it as a node until its supervisor stops it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import importlib
+import os
+import signal
+import socket
+import sys
+import time
+import traceback
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+from typing import Any, Final
+
+import zmesh
+from zmesh import AgentNetwork
+from zmesh.base.model import NodeStatus, clean
+from zmesh.base.process.forks import direct_descriptors, handled_signals
+from zmesh.base.process.startup_watchdog import starting
+from zmesh.errors import ConfigurationError, NetworkError, check
+from zmesh.tools.framework.console import Console, ExitCode, exit_code_of
+from zmesh.tools.framework.terminal import StopRequest, cancelled
+from zmesh.tools.node_agents import Application, load_application
+from zmesh.tools.node_lifecycle import finish_running_work, running, served_names, user_traceback
+from zmesh.tools.node_log import NodeLog
+from zmesh.tools.workers import channel
+from zmesh.tools.workers.channel import Drain, Drained, Failed, Forked, Join, Load, Loaded, Ready, Stop
+
+GREETING_TIMEOUT_S: Final = 5.0  # for all other nodes to answer a replacement; a stalled one must not stop a deployment
+DRAIN_STEP_S: Final = 3600.0  # a drain needs a timeout, and is repeated until the work is done
+FRESH_SOURCE_S: Final = 2.0  # the coarsest resolution of modification times
+
+
+def main(supervisor: socket.socket) -> int:
+    """Run a worker on its end of the channel. Returns the exit code."""
+    with supervisor, contextlib.suppress(ConnectionError):  # the supervisor has gone
+        direct_descriptors.add(supervisor.fileno())  # a process that the user's code forks must not keep it open
+        handled_signals.update((signal.SIGINT, signal.SIGHUP))  # nor inherit that these are ignored
+        supervisor.sendall(channel.encode(Forked(os.getpid())))
+        with supervisor.makefile("rb", buffering=0) as lines:  # unbuffered: further messages are for the event loop
+            line = lines.readline()
+        if not line:
+            return ExitCode.FAILED
+        load = channel.decode(line)
+        check(isinstance(load, Load), "a worker's first message must be Load")
+        try:
+            _load_and_serve(supervisor, load)  # type: ignore[arg-type]  # checked above
+        except NetworkError as error:
+            limit = channel.MAX_TEXT_CHARS
+            trace = "\n".join(map(clean, user_traceback(error)[-limit:].split("\n")))
+            supervisor.setblocking(True)
+            supervisor.sendall(channel.encode(Failed(clean(str(error)[:limit]), trace)))
+            return exit_code_of(error)
+    return ExitCode.OK
+
+
+def _load_and_serve(supervisor: socket.socket, load: Load) -> None:
+    settings = load.settings
+    sys.stdout.reconfigure(errors="backslashreplace", line_buffering=True)  # type: ignore[union-attr]  # a real file
+    console = Console(sys.stdout, as_json=settings.json, lost=lambda _: None, is_log=True)
+    if load.shares_prompt:
+        console.keep_below(lambda _columns: "")  # each line first erases the prompt
+    log = NodeLog(console, settings.log_level, load.label)
+    with log.capturing():
+        with _fresh_imports():
+            application = load_application(settings.agent)
+        fixed = [each for each in application.definitions if each.agent_id is not None]
+        if fixed and (settings.workers or 1) > 1:
+            raise ConfigurationError(
+                f"--agent {fixed[0].name}: agent_id {fixed[0].agent_id} can exist only once in a mesh. Remove it, and "
+                "address the workers by capability, or use --workers 1"
+            )
+        has_handlers = any(not each.is_function for each in application.definitions)
+        supervisor.sendall(channel.encode(Loaded(bool(fixed), has_handlers)))
+        stop = StopRequest([signal.SIGTERM])
+        signal.signal(signal.SIGTERM, stop.receive)
+        worker = Worker(AgentNetwork(settings.network_config()), application, log, stop)
+        zmesh.run(worker.run(supervisor.dup()))
+
+
+class Worker:
+    """The node of a worker process, which follows the orders of its supervisor."""
+
+    def __init__(self, network: AgentNetwork, application: Application, log: NodeLog, stop: StopRequest) -> None:
+        self._network = network
+        self._application = application
+        self._log = log
+        self._stop = stop
+        self._joins: asyncio.Queue[Join] = asyncio.Queue()
+        self._drains: asyncio.Queue[Drain] = asyncio.Queue()
+
+    async def run(self, supervisor: socket.socket) -> None:
+        """Serve until the supervisor says so, or is gone. Raises ``NetworkError``."""
+        self._stop.attach()
+        direct_descriptors.add(supervisor.fileno())
+        reader, writer = await asyncio.open_unix_connection(sock=supervisor, limit=channel.MAX_LINE_BYTES)
+        reading = asyncio.ensure_future(self._read_orders(reader))
+        try:
+            join = await self._stop.unless_set(self._joins.get())
+            if join is not None:
+                await self._join_and_serve(join, writer)
+        finally:
+            await self._network.leave_network()
+            await cancelled(reading)
+            direct_descriptors.discard(writer.get_extra_info("socket").fileno())
+            writer.close()
+
+    async def _read_orders(self, reader: asyncio.StreamReader) -> None:
+        async for message in channel.messages(reader):
+            match message:
+                case Join():
+                    self._joins.put_nowait(message)
+                case Drain():
+                    self._drains.put_nowait(message)
+                case Stop(skips_grace_period=True):
+                    self._stop.hurry()
+                case Stop():
+                    self._stop.set()
+        self._stop.hurry()
+
+    async def _join_and_serve(self, join: Join, writer: asyncio.StreamWriter) -> None:
+        network = self._network
+        with starting():
+            await self._stop.unless_set(network.join_network(network.config.bootstrap))
+        if self._stop.is_set:
+            return
+        if join.is_drained:
+            network.set_maintenance(True)
+        async with _logging_incidents(network, self._log), running(network, self._application, self._stop) as agents:
+            if self._stop.is_set:
+                return
+            if join.is_replacement:
+                await self._stop.unless_set(self._greet_other_nodes())
+            agent_ids = tuple(agent.agent_id for agent in agents)
+            writer.write(channel.encode(Ready(network.info().incarnation, agent_ids, tuple(served_names(agents)))))
+            await self._stop.unless_set(self._follow_drains(writer, is_on=join.is_drained))
+            await finish_running_work(network, self._stop)
+
+    async def _greet_other_nodes(self) -> None:
+        """A node that answers knows this worker, and can call it when the old one stops."""
+        network = self._network
+        await network.wait_for_news()
+        others = [node for node in network.registry.nodes(NodeStatus.ACTIVE) if not (node.is_self or node.is_client)]
+        pings = (network.ping(node.node_id, GREETING_TIMEOUT_S) for node in others)
+        await asyncio.gather(*pings, return_exceptions=True)
+
+    async def _follow_drains(self, writer: asyncio.StreamWriter, *, is_on: bool) -> None:
+        while True:
+            draining = asyncio.ensure_future(self._drain(writer)) if is_on else None
+            try:
+                is_on = (await self._drains.get()).is_on
+            finally:
+                if draining is not None:
+                    await cancelled(draining)
+            self._network.set_maintenance(is_on)
+
+    async def _drain(self, writer: asyncio.StreamWriter) -> None:
+        while await self._network.drain(DRAIN_STEP_S):
+            pass
+        writer.write(channel.encode(Drained()))
+
+
+@contextlib.asynccontextmanager
+async def _logging_incidents(network: AgentNetwork, log: NodeLog) -> AsyncIterator[None]:
+    async def forward() -> None:
+        async for incident in network.incidents():
+            log.incident(incident)
+
+    forwarding = asyncio.ensure_future(forward())
+    try:
+        yield
+    finally:
+        await cancelled(forwarding)
+
+
+@contextlib.contextmanager
+def _fresh_imports() -> Iterator[None]:
+    """Import the files as they are now, and leave no bytecode that could hide the next change.
+
+    Python takes a cached file as current if the source has the same size and the same modification time in whole
+    seconds. So it would miss a quick second edit of a source that was changed just now.
+    """
+    importlib.invalidate_caches()  # the fork server's directory listings are old
+    known = set(sys.modules)
+    recent = time.time() - FRESH_SOURCE_S
+    namespaces: list[Mapping[str, Any]] = []
+    try:
+        yield
+    except NetworkError as error:  # a module whose import fails is not in ``sys.modules``
+        frames = traceback.walk_tb(error.__cause__.__traceback__ if error.__cause__ else None)
+        namespaces += [frame.f_globals for frame, _ in frames]
+        raise
+    finally:
+        namespaces += [getattr(module, "__dict__", {}) for name, module in [*sys.modules.items()] if name not in known]
+        _remove_bytecode(namespaces, recent)
+
+
+def _remove_bytecode(namespaces: Sequence[Mapping[str, Any]], changed_since: float) -> None:
+    for namespace in namespaces:
+        spec = namespace.get("__spec__")
+        if not (isinstance(spec, ModuleSpec) and spec.origin and spec.cached and spec.cached != spec.origin):
+            continue
+        with contextlib.suppress(OSError):
+            if Path(spec.origin).stat().st_mtime >= changed_since:
+                Path(spec.cached).unlink()
