@@ -143,7 +143,7 @@ class OpenZmqEnvironment:
         identity = home.identity
         self._rulings = home.open_rulings()
         self._verifier = Verifier(identity.mesh_id, identity.authority_public, self._rulings)
-        self._listen_host, port = parse_listen(config.listen)
+        self._listen_host, port = _listen_address(config)
         self.control = self._make_control(notify)
         self._bound = self._bind(port)
         self._opened.callback(self._forget_ports)
@@ -256,6 +256,7 @@ class OpenZmqEnvironment:
             has_policies=True,
             supports_activity=True,
             supports_audit=True,
+            sparse_heartbeats=True,
             voter_preference=VoterPreference.WORKER if is_worker() else VoterPreference.UNKNOWN,
             authority=self._home.authority_part(),
             tls_port=tls_port if tls_port <= LAST_PORT else 0,
@@ -350,6 +351,16 @@ class OpenZmqEnvironment:
         listening_ports.difference_update(range(self._bound.base_port, self._bound.base_port + PORTS_PER_NODE))
         if not listening_ports:
             peer_endpoints.clear()
+
+
+def _listen_address(config: NetworkConfig) -> tuple[str, int | None]:
+    """A client takes any free ports, unless its program names some.
+
+    The ports from 7650, and those in a variable or file, belong to the machine's node, which may be restarting.
+    """
+    host, port = parse_listen(config.listen)
+    is_for_node = port is None or "listen" in config.found_elsewhere
+    return host, 0 if config.client and is_for_node else port
 
 
 def _authority_of(home: NodeHome) -> Authority | None:

@@ -9,7 +9,7 @@ import pytest
 from tests.subjects.membership import MembershipMesh, MembershipSubject, frame_bytes
 from zmesh.base.records import MemberEventKind
 from zmesh.registry.protocol.codec import encode_membership
-from zmesh.registry.protocol.messages import MembershipMessage, RulingUpdate
+from zmesh.registry.protocol.messages import MembershipMessage, RulingUpdate, SuspicionNotice
 from zmesh.testing.conditions import Rule
 from zmesh.testing.scenario import Scenario, draw_scenario, run_trial
 from zmesh.testing.world import World
@@ -39,6 +39,7 @@ def test_simulated_sizes_are_those_of_the_frames() -> None:
     noted: dict[str, list[MembershipMessage]] = {
         **Noting.noted,
         "RulingUpdate": [RulingUpdate(2**60, (bytes(200), bytes(300)))],  # this mesh has no authority
+        "SuspicionNotice": [SuspicionNotice("n001")],
     }
     assert {kind.__name__ for kind in get_args(MembershipMessage)} - noted.keys() <= {"JoinRefusal", "ViewNotice"}
     for messages in noted.values():

@@ -215,7 +215,10 @@ class ControlPlane:
 
     def report_loads(self, loads: Loads) -> None:
         """Include the loads of this node's agents in its heartbeats, for the 8 busiest at most."""
+        was_idle = not self._plane_state.own_loads
         self._plane_state.own_loads = loads
+        if loads and was_idle:
+            self.call(lambda loop: loop.membership.loads_appeared())
 
     def loads_of(self, node_id: str) -> Loads:
         """The loads of a node's agents, from its last heartbeat to this one."""

@@ -263,6 +263,7 @@ class DiscoveredNode(Struct, frozen=True):
     hosts: tuple[str, ...]
     port: int
     source: str
+    is_client: bool = False
 
 
 HostName = Annotated[str, Meta(min_length=1, max_length=MAX_HOST_LENGTH)]
@@ -314,8 +315,8 @@ class AnnouncementTracker:
         """The number of other nodes of this mesh that are announced."""
         return len(self._known)
 
-    def consider(self, name: str, seen: Announcement) -> None:
-        """Handle a current announcement."""
+    def consider(self, name: str, seen: Announcement, *, is_client: bool = False) -> None:
+        """Handle a current announcement. Only mDNS has those of clients."""
         hosts = reachable_hosts(seen.hosts, seen.machine)
         if (seen.mesh_id, seen.node_id) == (self._mesh_id, self._node_id) or not hosts or not seen.port:
             return
@@ -324,7 +325,7 @@ class AnnouncementTracker:
             if _store_if_new(self._strangers, name, stranger):
                 self._nearby(stranger)
             return
-        node = DiscoveredNode(hosts, seen.port, f"{self._method}: {seen.node_id}")
+        node = DiscoveredNode(hosts, seen.port, f"{self._method}: {seen.node_id}", is_client)
         before = self._known.get(name)
         if _store_if_new(self._known, name, (node, seen.incarnation)):
             if before is not None:

@@ -7,7 +7,7 @@ certificate.
 The TXT record has ``txtvers`` (1), ``mesh`` (the mesh id), ``node`` (the node id), ``incarnation``, and ``machine``, so
 that loopback addresses are only used on the announcer's own machine. For nodes of other meshes it has ``name`` (the
 mesh's), ``alone`` (1 if no other machine has joined that mesh), and ``door`` (the port at which a machine can ask to
-join, or 0).
+join, or 0). ``client`` is 1 for a client, which is dialled only by a node that finds no other.
 
 A node announces itself when it starts and when its announcement or a network link has changed, but never without a
 reason (RFC 6762, section 8.3). Nodes that were cut off at that time are found by queries. A node queries the service
@@ -83,7 +83,9 @@ class MdnsDiscovery:
         is_alone: Callable[[], bool] = lambda: False,
         nearby: Callable[[Announcement], None] = lambda _: None,
         gone: Callable[[DiscoveredNode], None] = lambda _: None,
+        is_client: bool = False,
     ) -> None:
+        self._is_client = is_client
         self._mesh_id = mesh_id
         self._mesh = mesh
         self._is_alone = is_alone
@@ -227,6 +229,7 @@ class MdnsDiscovery:
                 b"name": self._mesh.encode(),
                 b"alone": b"1" if self._is_alone() else b"0",
                 b"door": str(self._pairing_port).encode(),
+                b"client": b"1" if self._is_client else b"0",
                 # otherwise, others miss a change back to a state that they still have in their cache
                 b"change": str(self._changes).encode(),
             },
@@ -294,7 +297,7 @@ class MdnsDiscovery:
             is_alone=text.get(b"alone") == "1",
             pairing_port=_number(text.get(b"door", "")),
         )
-        self._announcements.consider(info.name, seen)
+        self._announcements.consider(info.name, seen, is_client=text.get(b"client") == "1")
 
 
 def _number(text: str) -> int:

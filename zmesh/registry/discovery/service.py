@@ -97,8 +97,9 @@ class Candidates:
             self._forget([address for address in _addresses(node) if address not in still_dialled])
 
     def dial(self, node: DiscoveredNode) -> None:
+        """A client is dialled once: its announcement outlives it when it is killed, and it does not come back."""
         self._dialled[node] = None
-        self._dial(_addresses(node), True)
+        self._dial(_addresses(node), not node.is_client)
 
     async def dial_strangers(self) -> None:
         """Dial nodes that are not members, until this is cancelled."""
@@ -112,6 +113,8 @@ class Candidates:
             strangers = [
                 node for node in self._listed if node not in self._dialled and members.isdisjoint(_addresses(node))
             ]
+            if members or not all(node.is_client for node in self._listed):  # the clients find the same nodes
+                strangers = [node for node in strangers if not node.is_client]
             for node in random.sample(strangers, min(AT_ONCE, len(strangers))):
                 self.dial(node)
             wait_s = SETTLE_S if len(strangers) > AT_ONCE else RESCAN_S
@@ -156,6 +159,7 @@ class Discovery:
         ``members`` returns the addresses of the other members. ``delays_mdns`` starts mDNS after ``MDNS_DELAY_S``.
         """
         self._own = own
+        self._is_client = not registers
         self._listening = listening
         self._more = listening.more()
         self._candidates = Candidates(dial, forget, members)
@@ -198,6 +202,7 @@ class Discovery:
             is_alone=self._is_alone,
             nearby=self._nearby,
             gone=self._candidates.remove,
+            is_client=self._is_client,
         )
 
     def _make_method(self, address: str, registers: bool) -> DiscoveryMethod:
