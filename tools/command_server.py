@@ -9,8 +9,6 @@ import asyncio
 import contextlib
 import logging
 import os
-import socket
-import sys
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
@@ -20,12 +18,13 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from zmesh.base.config import CLIENT_SETTINGS, LISTEN, user_path
-from zmesh.base.process.portability import socket_path
+from zmesh.base.process.private_sockets import OWN_CLEANUP, bind_privately, is_of_this_user
 from zmesh.errors import NetworkError
 from zmesh.gateway.services.authorization import AuthorizedRequest
+from zmesh.node.clients.server import GRACE_S, accepting_clients
 from zmesh.tools.admin.audit import audited_async
 from zmesh.tools.cli import shell_parser
-from zmesh.tools.framework.command_socket import command_socket_path, is_of_this_user
+from zmesh.tools.framework.command_socket import command_socket_path
 from zmesh.tools.framework.console import ExitCode, NoSuchMessage, Report, error_lines, exit_code_of
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import ClientSettings, Command, NodeIsRunning, load_settings
@@ -38,20 +37,25 @@ logger = logging.getLogger("zmesh.door")
 
 MAX_CONNECTIONS: Final = 100  # at the same time; each may send a payload of 64 MiB
 REPORTS_PER_READ: Final = 100  # reports that one thread call reads
-# From Python 3.13 on, asyncio removes the socket by the short name that it was bound to, which no longer exists then.
-OWN_CLEANUP: Final[dict[str, Any]] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
 JOIN_FLAGS: Final = ("bootstrap", "discover", "mdns", "strong")  # flags about how to join, useless to a joined node
 
 
 @contextlib.asynccontextmanager
-async def serving_commands(network: AgentNetwork, agent: Agent) -> AsyncIterator[None]:
+async def serving_commands(network: AgentNetwork, agent: Agent, grace_s: float = GRACE_S) -> AsyncIterator[None]:
+    """Serve the commands and the clients of this machine. At the end, the open calls of clients get ``grace_s``."""
+    async with accepting_clients(network, grace_s), _executing_commands(network, agent):
+        yield
+
+
+@contextlib.asynccontextmanager
+async def _executing_commands(network: AgentNetwork, agent: Agent) -> AsyncIterator[None]:
     """Execute the commands of ``zmesh`` on this machine, and send their messages with ``agent``.
 
     If the socket cannot be opened, each ``zmesh`` joins the mesh itself.
     """
     path = command_socket_path(network.config, network.node_id)
     try:
-        listener = _listen(path)
+        listener = bind_privately(path)
     except OSError as error:
         logger.warning("commands in a shell join the mesh by themselves, because %s cannot be made: %s", path, error)
         yield
@@ -64,20 +68,6 @@ async def serving_commands(network: AgentNetwork, agent: Agent) -> AsyncIterator
         server.close()
         await commands.close()
         path.unlink(missing_ok=True)
-
-
-def _listen(path: Path) -> socket.socket:
-    """Open the socket. Raises ``OSError``."""
-    path.unlink(missing_ok=True)  # left by a killed process
-    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    try:
-        with socket_path(path) as name:
-            listener.bind(name)
-            os.chmod(name, 0o600)
-    except BaseException:
-        listener.close()
-        raise
-    return listener
 
 
 class _CommandServer:

@@ -38,8 +38,9 @@ import msgspec
 
 from zmesh.base.config import COMMON_SETTINGS, PLAIN_SETTINGS, NetworkConfig, chosen_elsewhere
 from zmesh.base.process.portability import socket_path
+from zmesh.base.process.private_sockets import is_of_this_user
 from zmesh.errors import ConfigurationError, NetworkError
-from zmesh.tools.framework.command_socket import SOCKET_NAME, is_of_this_user, is_stopped
+from zmesh.tools.framework.command_socket import SOCKET_NAME, is_stopped
 from zmesh.tools.framework.console import Console, ExitCode, Report, output_lost, print_error, read_input, run_program
 from zmesh.tools.framework.interrupts import loading
 

@@ -14,6 +14,7 @@ import sys as _sys
 from typing import TYPE_CHECKING
 
 from zmesh.base.lazy import load as _load
+from zmesh.base.lazy import load_small as _load_small
 from zmesh.base.moved import add_former_modules
 from zmesh.base.version import __version__ as __version__
 
@@ -27,11 +28,31 @@ elif _sys.platform == "win32":
 
     _refuse_other_modules()
 else:
+    # The names that a client needs, which must not import a node. ``zmesh.errors`` has further ones.
+    _SMALL_MODULES = {
+        "zmesh.base.config": "NetworkConfig Timings",
+        "zmesh.base.model": "Capability Choice MessagePriority",
+        "zmesh.client.async_client": "AsyncClient",
+        "zmesh.client.blocking": "BlockingClient connect",
+        "zmesh.client.blocking_remotes": "BlockingJob BlockingNamedRemote BlockingRemote BlockingRemoteStream",
+        "zmesh.functions.callee": "CallOptions",
+        "zmesh.functions.decorator": "function",
+        "zmesh.functions.encoding": "pack unpack",
+        "zmesh.functions.jobs.status": "JobCounts JobState JobStatus JobStep",
+        "zmesh.functions.signatures": "FunctionInfo",
+        "zmesh.messaging.protocol.progress": "Progress",
+    }
 
     def __getattr__(name: str) -> object:
         """Import the library when one of its names is first used, because ``zmesh.patterns`` does not need it."""
         if name.startswith("__") and name != "__all__":  # tools ask every module for such names
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
+        module = next((module for module, names in _SMALL_MODULES.items() if name in names.split()), None)
+        if module is None and name != "check" and name in _load_small("zmesh.errors").__all__:
+            module = "zmesh.errors"
+        if module is not None:
+            globals()[name] = getattr(_load_small(module), name)
+            return globals()[name]
         api = _load("zmesh.api")
         globals().update({each: vars(api)[each] for each in api.__all__ if each in vars(api)}, __all__=api.__all__)
         if name in api.__all__:

@@ -26,6 +26,9 @@ from zmesh.base.process.loop import event_loop_name, run
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.base.statistics import Durations, NodeActivity, Statistics
 from zmesh.base.version import __version__
+from zmesh.client.async_client import AsyncClient
+from zmesh.client.blocking import BlockingClient, connect
+from zmesh.client.blocking_remotes import BlockingJob, BlockingNamedRemote, BlockingRemote, BlockingRemoteStream
 from zmesh.coordinator.drain import Unfinished
 from zmesh.errors import (
     AddressInUse,
@@ -59,9 +62,10 @@ from zmesh.errors import (
     UsageError,
     WrongJobState,
 )
+from zmesh.functions.callee import CallOptions
 from zmesh.functions.decorator import function
 from zmesh.functions.encoding import pack, unpack
-from zmesh.functions.remote import CallOptions, NamedCall, NamedRemote, Remote, RemoteStream
+from zmesh.functions.remote import NamedCall, NamedRemote, Remote, RemoteStream
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.durable.service import StoredDeadLetters, once
@@ -71,8 +75,8 @@ from zmesh.messaging.groups.retention import Retention
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.handlers import resumable
 from zmesh.messaging.pending_requests import without_deadline
-from zmesh.messaging.protocol.frames import Progress
 from zmesh.messaging.protocol.loss_log import Loss, LossCause
+from zmesh.messaging.protocol.progress import Progress
 from zmesh.messaging.routes.router import RouteInfo
 from zmesh.messaging.rpc.requester import RequestOptions
 from zmesh.messaging.rpc.streams import Stream
@@ -80,8 +84,6 @@ from zmesh.node.admin.connectivity import DialCheck
 from zmesh.node.admin.pairing import JoinRequest, NearbyMesh
 from zmesh.node.administrator import AuthorityMember
 from zmesh.node.assembly import NetworkInfo
-from zmesh.node.blocking.client import BlockingClient, connect
-from zmesh.node.blocking.remotes import BlockingJob, BlockingNamedRemote, BlockingRemote, BlockingRemoteStream
 from zmesh.node.network import AgentNetwork, Context
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.member_table import RegistryEvent, RegistryEventKind
@@ -140,6 +142,7 @@ __all__ = [
     "AgentMessage",
     "AgentNetwork",
     "AgentNode",
+    "AsyncClient",
     "AuthorityMember",
     "BacklogFull",
     "BlockingClient",

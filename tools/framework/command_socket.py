@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from pathlib import Path
 from typing import Any, Final
@@ -41,11 +40,6 @@ def describe_unresponsive_node(config: NetworkConfig) -> str:
         except OSError:  # a program's node takes no commands
             continue
     return ""
-
-
-def is_of_this_user(connection: Any) -> bool:
-    """Whether the process at the other end has the same user, according to the kernel."""
-    return PeerProcess.of(connection).uid == os.geteuid()
 
 
 def is_stopped(connection: Any) -> bool:

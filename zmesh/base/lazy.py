@@ -26,6 +26,11 @@ def load(name: str) -> ModuleType:
         return _without_collector(name)
 
 
+def load_small(name: str) -> ModuleType:
+    """``load``, without its import of ``logging`` if there is no other thread that could fork meanwhile."""
+    return load(name) if threading.active_count() > 1 else _without_collector(name)
+
+
 def find(name: str, modules: Iterable[str]) -> object:
     """Load the modules in order until one has the public class or function with this name, and return it."""
     for module in modules:

@@ -7,6 +7,7 @@ goes from ``Remote`` through ``Agent.request`` to ``FunctionServer``. A durable 
 
 - ``decorator``: ``@zmesh.function`` and its options.
 - ``service``: ``FunctionService``, through which a network serves and calls functions.
+- ``callee``: what a caller knows of a function, and the options of its calls.
 - ``remote``: the caller's side: ``Remote`` and its variants, with ``map``, ``all`` and ``spawn``.
 - ``server``: the serving side: the handler of a function's agent.
 - ``thread_pool``: the threads in which a plain ``def`` runs.

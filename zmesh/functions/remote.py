@@ -2,13 +2,12 @@
 
 A remote encodes the arguments, sends them as a request or a stream to the function's capability, and decodes the reply.
 ``Remote`` and ``RemoteStream`` know the function's signature; ``NamedRemote`` knows only its name. ``BaseRemote`` has
-the implementation, which the blocking client uses too.
+the implementation, which clients use too.
 """
 
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections import Counter
 from collections.abc import (
     AsyncGenerator,
@@ -18,15 +17,12 @@ from collections.abc import (
     Coroutine,
     Generator,
     Iterable,
-    Sequence,
 )
 from contextlib import aclosing
-from types import MethodType
-from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypedDict, TypeVar
-from weakref import WeakKeyDictionary
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
 
 from zmesh.base.lazy import load
-from zmesh.base.model import Capability, Choice, MessagePriority
+from zmesh.base.model import Capability, Choice
 from zmesh.base.public import exported_from
 from zmesh.errors import (
     HandlerFailed,
@@ -38,27 +34,24 @@ from zmesh.errors import (
     UnknownFunction,
     UsageError,
 )
+from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions, checked_call_options
 from zmesh.functions.catalog import timed_out
-from zmesh.functions.decorator import FunctionOptions, check_durable_name, function_options_of, is_unbound
-from zmesh.functions.encoding import read_untyped
+from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.exceptions import own_error
 from zmesh.functions.server import SERVING
 from zmesh.functions.service import FunctionService
-from zmesh.functions.signatures import Signature, pack_named
 from zmesh.functions.steps import RemoteFunction
-from zmesh.messaging.pending_requests import DEADLINE, OnProgress
+from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.rpc.requester import MIN_TIMEOUT_S
 from zmesh.messaging.rpc.slot_requests import NO_SLOT, RESTARTS_TIMEOUT
-from zmesh.messaging.validation import check_ahead, check_destination, check_hedge, check_progress, check_seconds
 
 if TYPE_CHECKING:  # it needs shared state: see ``zmesh/state/lazy_start.py``
     from zmesh.functions.jobs.handle import Job
 
 P = ParamSpec("P")
 R = TypeVar("R")
-Positional = tuple[Any, ...] | bytes  # or all arguments, which a blocking remote has packed in its own thread
+Positional = tuple[Any, ...] | bytes  # or all arguments, which a client has encoded
 Names = tuple[str, ...]
-MAP_AHEAD: Final = 64  # calls of ``map`` that are open, or whose results are not read yet
 MIN_QUEUED_S: Final = 0.1  # a timeout error does not mention a shorter wait for a worker
 REQUEST_OPTIONS: Final[Names] = (
     "timeout_s",
@@ -77,65 +70,20 @@ STREAM_OPTIONS: Final[Names] = (
     "ahead",
     "resume",
 )
-_SIGNATURES: Final = WeakKeyDictionary[Callable[..., Any], dict[tuple[bool, str | None], Signature]]()
-
-
-@exported_from("zmesh")
-class CallOptions(TypedDict, total=False):
-    """The keyword arguments of ``AgentNetwork.remote``. They apply to each call of the remote."""
-
-    to: int | Capability | None
-    """The agent to call, or how to choose one: ``Capability("chat", Choice.STICKY, key=user)``."""
-
-    timeout_s: float | None
-    """The limit of a call, or of a whole stream. For a call the default is ``NetworkConfig.request_timeout_s``."""
-
-    idle_timeout_s: float | None
-    """Fail after this long without progress. Without ``timeout_s`` a call may then last as long as it needs."""
-
-    priority: MessagePriority
-    """Calls with a higher priority go first wherever calls wait."""
-
-    idempotent: bool
-    """The function may run twice: if its worker is lost, another one gets the call."""
-
-    hedge_after_s: float | None
-    """Call a second worker too if the first has not answered after this many seconds. Only with ``idempotent``."""
-
-    on_progress: OnProgress | None
-    """Called with a ``zmesh.Progress`` for each ``Context.progress`` of the function."""
-
-    ahead: int
-    """How far ``map`` may be ahead of its reader (64 calls), or a stream (1,024 items)."""
-
-    resume: bool
-    """Continue a stream on another worker if its own is lost. The function must be ``zmesh.resumable``."""
 
 
 class BaseRemote(RemoteFunction):
-    """The implementation of all remotes.
+    """The implementation of all remotes."""
 
-    ``signature`` is None for a function that is known by its name alone. ``marks`` are the options of the function's
-    decorator, and ``options`` those of the remote.
-    """
-
-    def __init__(
-        self,
-        functions: FunctionService,
-        name: str,
-        signature: Signature | None,
-        marks: FunctionOptions,
-        options: CallOptions,
-    ) -> None:
-        given: dict[str, Any] = {option: value for option, value in options.items() if value is not None}
-        _check_options(given)
-        self.name = name  # of the function
+    def __init__(self, functions: FunctionService, callee: Callee, options: CallOptions) -> None:
+        given = checked_call_options(options)
+        self.name = callee.name  # of the function
         self._functions = functions
-        self._raises = marks.raises
-        self._is_durable = marks.durable
-        self._read: Callable[[bytes], Any] = read_untyped if signature is None else signature.read_result
-        self._signature = signature
-        self._to: int | Capability = given.get("to", Capability(name, Choice.LEAST_OUTSTANDING))
+        self._callee = callee
+        self._raises = callee.marks.raises
+        self._read: Callable[[bytes], Any] = callee.read
+        self._signature = callee.signature
+        self._to: int | Capability = given.get("to", Capability(self.name, Choice.LEAST_OUTSTANDING))
         self._ahead: int = given.get("ahead", MAP_AHEAD)
         self._request_options = {option: given[option] for option in REQUEST_OPTIONS if option in given}
         self._stream_options = {option: given[option] for option in STREAM_OPTIONS if option in given}
@@ -144,21 +92,7 @@ class BaseRemote(RemoteFunction):
         if isinstance(args, bytes):
             return args
         names = await self._names() if args and self._signature is None else ()
-        return self._pack_known(args, kwargs, names)
-
-    def _pack_known(self, args: tuple[Any, ...], kwargs: dict[str, Any], names: Sequence[str]) -> bytes:
-        """Any thread may call this. ``names`` are the parameters of a function that is known by its name alone."""
-        try:
-            if self._signature is not None:
-                return self._signature.pack_arguments(args, kwargs)
-            named = dict(zip(names, args, strict=False), **kwargs)
-            if len(named) < len(args) + len(kwargs):
-                got = ", ".join([f"{len(args)} by position", *kwargs])
-                raise InvalidArguments(f"{self.name}: it takes each of ({', '.join(names)}) once, and got {got}")
-            return pack_named(self.name, named)
-        except InvalidArguments as error:
-            error.is_of_call = True
-            raise
+        return self._callee.pack(args, kwargs, names)
 
     async def _names(self) -> list[str]:
         """The parameters of a function that is known by its name alone."""
@@ -254,7 +188,7 @@ class BaseRemote(RemoteFunction):
 
     async def _collect(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
         """The result of a call, or the list of a stream's items."""
-        if self._signature is not None and self._signature.is_stream:
+        if self._callee.is_stream:
             return [item async for item in self._items(to, args, kwargs)]
         return await self._answer(to, args, kwargs)
 
@@ -355,7 +289,7 @@ class BaseRemote(RemoteFunction):
         payload = await self._pack(args, kwargs)
         jobs = self._functions.jobs
         try:
-            if self._signature is not None and self._is_durable:
+            if self._signature is not None and self._callee.marks.durable:
                 self._signature.read_arguments(payload)
             else:
                 await jobs._check_with_worker(self.name, payload)
@@ -481,42 +415,10 @@ class NamedCall(Coroutine[Any, Any, Any]):
 
 def remote_for(functions: FunctionService, target: Callable[..., Any] | str, options: CallOptions) -> BaseRemote:
     """See ``AgentNetwork.remote``."""
-    if isinstance(target, str) and target:
-        return NamedRemote(functions, str(target), None, FunctionOptions(), options)
-    if not callable(target) or isinstance(target, type):
-        raise UsageError(f"remote takes a function or its name, not {target!r:.100}")
-    marks = function_options_of(target) or FunctionOptions()
-    signature = _signature_of(target, marks.name)
-    remote_class = RemoteStream if signature.is_stream else Remote
-    return remote_class(functions, signature.name, signature, marks, options)
-
-
-def _signature_of(function: Any, name: str | None) -> Signature:
-    """Reading a signature takes as long as dozens of calls, and many programs make a remote for each call."""
-    is_method = inspect.ismethod(function)
-    key = function.__func__ if is_method else function
-    if not inspect.isfunction(key):
-        return Signature(function, name)
-    known = _SIGNATURES.setdefault(key, {})
-    if (is_method, name) not in known:  # a caller may name a method by its class, since it has no instance
-        bound = MethodType(function, object()) if is_unbound(function) else function
-        known[is_method, name] = Signature(bound, name)
-    return known[is_method, name]
-
-
-def _check_options(options: dict[str, Any]) -> None:
-    for name in options:
-        if name not in CallOptions.__annotations__:
-            raise UsageError(
-                f"remote has no option {name!r}: it takes {', '.join(CallOptions.__annotations__)}. "
-                f"The function's own arguments go to the call: remote(function)({name}=...)"
-            )
-    if "to" in options:
-        check_destination(options["to"])
-    check_seconds(timeout_s=options.get("timeout_s"), idle_timeout_s=options.get("idle_timeout_s"))
-    check_hedge(options.get("idempotent", False), options.get("hedge_after_s"))
-    check_progress(options.get("on_progress"))
-    check_ahead(options.get("ahead", 1))
+    callee = Callee.of(target)
+    if callee.signature is None:
+        return NamedRemote(functions, callee, options)
+    return (RemoteStream if callee.is_stream else Remote)(functions, callee, options)
 
 
 def _checked_columns(columns: tuple[Any, ...]) -> tuple[Any, ...]:

@@ -17,7 +17,7 @@ method, and with ``assembly`` to see what depends on what.
 - ``control/``: the control thread, which runs handshakes and membership.
 - ``admin/``: monitoring and administration across nodes: activity, policy, inventory, audit, pairing.
 - ``files/``: backup, restore and other work on a machine's files.
-- ``blocking/``: ``zmesh.connect()``, for code without asyncio.
+- ``clients/``: accepts attached clients, and carries out their requests.
 """
 
 from zmesh.base.moved import former_names

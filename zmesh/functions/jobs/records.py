@@ -12,11 +12,7 @@ from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
 from zmesh.errors import MessageTooLarge
-from zmesh.functions.jobs.status import JobCounts as JobCounts
-from zmesh.functions.jobs.status import JobState as JobState
-from zmesh.functions.jobs.status import JobStatus as JobStatus
-from zmesh.functions.jobs.status import JobStep
-from zmesh.functions.jobs.status import checked_id as checked_id
+from zmesh.functions.jobs.status import JobState, JobStatus, JobStep
 from zmesh.state.protocol.kv_store import (
     KIB,
     VALUE_BYTES,

@@ -19,8 +19,9 @@ from zmesh.functions.encoding import Mismatch, is_json, read_untyped, reader_of,
 from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.handle import Job
 from zmesh.functions.jobs.index import JobIndex
-from zmesh.functions.jobs.records import DIRECTORY, JobCounts, JobState, JobStatus, checked_id, checked_size
+from zmesh.functions.jobs.records import DIRECTORY, checked_size
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
+from zmesh.functions.jobs.status import JobCounts, JobState, JobStatus, checked_id
 from zmesh.functions.jobs.store import JobStore
 from zmesh.functions.jobs.supervisor import WorkerSupervisor
 from zmesh.functions.node_interface import NodeParts
@@ -84,7 +85,7 @@ class Jobs:
                 f"a job's owner can have at most {MAX_OWNER_CHARS} characters, and its tags {MAX_TAG_CHARS:,}"
             )
         await self._check_with_worker(function, arguments)
-        job_id = _choose_job_id(function, arguments, job_id)
+        job_id = choose_job_id(function, arguments, job_id)
         store = await self._current_store_of(function)
         if owner and store.backlog.is_half_full:  # before that, no owner can have reached its quota
             await self._index(function).check_quota(owner, job_id)
@@ -93,7 +94,7 @@ class Jobs:
 
     async def _enqueue(self, function: str, arguments: bytes, job_id: str | None) -> tuple[str, bool]:
         """Store a job of ``Remote.spawn``, which has checked the arguments. Returns its id, and whether it is new."""
-        job_id = _choose_job_id(function, arguments, job_id)
+        job_id = choose_job_id(function, arguments, job_id)
         store = await self._synced_store(function)
         return await store.spawn(job_id, arguments, owner="", tags={})
 
@@ -199,7 +200,7 @@ class Jobs:
         return self._store(function)
 
 
-def _choose_job_id(function: str, arguments: bytes, job_id: str | None) -> str | None:
+def choose_job_id(function: str, arguments: bytes, job_id: str | None) -> str | None:
     """The id of a new job, or None for a random one. Raises ``MessageTooLarge``, ``UsageError``.
 
     A job that spawns another derives the id from its own, so that it finds the same child when it resumes.

@@ -5,6 +5,7 @@ returns *effects* that its driver, in a sibling package, carries out. So the sam
 in the simulator. docs/spec/ specifies the formats.
 
 - ``frames``: the frames of links and topics, and the control messages between nodes.
+- ``progress``: the progress report of a handler.
 - ``session``: ordered delivery between two nodes: numbers, acknowledgements, credit and reassembly.
 - ``streams``: flow control for streamed replies.
 - ``backpressure``: priority queues, and backpressure for a single full mailbox.

@@ -32,8 +32,8 @@ from zmesh.base.limits import (
     WIRE_VERSION,
 )
 from zmesh.base.model import is_number
-from zmesh.base.public import exported_from
 from zmesh.errors import ProtocolViolation, UsageError
+from zmesh.messaging.protocol.progress import Progress as Progress
 
 FLAG_PROBE: Final = 1  # asks for an immediate acknowledgement
 FLAG_REWIND: Final = 2  # records are missing: send again from the number ``ack`` on
@@ -1023,14 +1023,6 @@ class Credit(msgspec.Struct, array_like=True, frozen=True):
 
     items: _Number
     size: _Number
-
-
-@exported_from("zmesh")
-class Progress(msgspec.Struct, array_like=True, frozen=True):
-    """A handler's progress: as a ``fraction`` from 0 to 1, or None if it is unknown, and in words."""
-
-    fraction: Annotated[float, Meta(ge=0, le=1)] | None  # from 0 to 1, or None
-    text: Annotated[str, Meta(max_length=MAX_PROGRESS_CHARS)] = ""  # up to 1,024 characters
 
 
 class _Watch(msgspec.Struct, array_like=True, frozen=True):

@@ -14,12 +14,15 @@ import logging
 import threading
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
+from zmesh.client.own_node import LocalOperations
 from zmesh.errors import NotJoined
 from zmesh.functions.thread_pool import SERVED, check_cancelled
 from zmesh.messaging.pending_requests import OnProgress
-from zmesh.messaging.protocol.frames import Progress
+from zmesh.messaging.protocol.progress import Progress
+from zmesh.node.clients.messages import STREAMS, Request, window_of
 from zmesh.node.network import AgentNetwork
 
 logger = logging.getLogger("zmesh.requests")
@@ -40,6 +43,7 @@ class LoopPortal:
         """Without ``loop``, calls wait in the queue."""
         self.network = network
         self.loop = loop
+        self.operations = LocalOperations(network)
         self.calls: dict[LoopCall, None] = {}  # those that run; used in the loop
         self._queue: deque[Callable[[], object]] = deque()
         self._is_woken = False
@@ -118,6 +122,8 @@ class ThreadWaiter:
 class LoopCall:
     """One coroutine that the loop runs for a thread, with that thread's context variables."""
 
+    must_resend = False
+
     def __init__(self, waiter: ThreadWaiter, work: Callable[[], Awaitable[Any]]) -> None:
         self._waiter = waiter
         self._work = work
@@ -126,10 +132,21 @@ class LoopCall:
         self._result: Any = None
         self._error: BaseException | None = None
         self.is_done = self._is_cancelled = self._is_abandoned = False
-        self.items: deque[Any] | tuple[()] = ()
+        self.items: deque[bytes] | tuple[()] = ()
 
     def start(self) -> None:
         self._waiter.portal.post(self._begin)
+
+    def is_ready(self) -> bool:
+        return self.is_done
+
+    def next_item(self) -> bytes | None:
+        """Wait for an item in ``items``. Returns None at the end, and raises the coroutine's error."""
+        self._waiter.wait(self)
+        if self.items:
+            return self.items.popleft()
+        self.result()
+        return None
 
     def result(self) -> Any:
         """Wait for the end. Raises the coroutine's error."""
@@ -192,26 +209,19 @@ class LoopCall:
 class LoopStream(LoopCall):
     """A call that delivers the items of an async generator, a few ahead of the thread that reads them."""
 
-    items: deque[Any]
+    items: deque[bytes]
 
-    def __init__(
-        self, waiter: ThreadWaiter, source: AsyncGenerator[Any], around: Callable[..., Awaitable[None]], ahead: int
-    ) -> None:
-        """``around(read)`` awaits ``read()``, which reads the whole source."""
-        super().__init__(waiter, lambda: around(self._pump))
+    def __init__(self, waiter: ThreadWaiter, source: AsyncGenerator[bytes], ahead: int) -> None:
+        super().__init__(waiter, self._pump)
         self.items = deque()
         self._source = source
         self._limit = min(ahead, MAX_ITEMS)
         self._room: asyncio.Future[None] | None = None  # while the pump waits for the reader
 
-    def has_item(self) -> bool:
-        """Wait for an item in ``items``. Returns False at the end of the stream, and raises its error."""
+    def next_item(self) -> bytes | None:
         if not self.items and self._room is not None:
             self._waiter.portal.post(self._resume)
-        self._waiter.wait(self)
-        if not self.items:
-            self.result()
-        return bool(self.items)
+        return super().next_item()
 
     def _resume(self) -> None:
         if self._room is not None and not self._room.done():
@@ -228,3 +238,37 @@ class LoopStream(LoopCall):
                     if items:  # otherwise the reader has checked ``_room`` already
                         await self._room
                     self._room = None
+
+
+class PortalSession:
+    """One thread's requests to a node of this process. ``owner`` keeps that node running until the session ends."""
+
+    is_usable = True
+
+    def __init__(self, portal: LoopPortal, on_progress: OnProgress | None, owner: object = None) -> None:
+        self._waiter = ThreadWaiter(portal, on_progress)
+        self._report = None if on_progress is None else self._waiter.report
+        self._owner = owner
+        self._calls: deque[LoopCall] = deque()
+
+    def start(self, request: Request, _limits: object) -> LoopCall:
+        operations = self._waiter.portal.operations
+        if request.op in STREAMS:
+            return self.submit(LoopStream(self._waiter, operations.items(request, self._report), window_of(request)))
+        return self.submit(LoopCall(self._waiter, partial(operations.perform, request, self._report)))
+
+    def run(self, work: Callable[[], Awaitable[Any]]) -> Any:
+        """Await ``work()`` in the node's loop, and return its result."""
+        return self.submit(LoopCall(self._waiter, work)).result()
+
+    def submit(self, call: LoopCall) -> LoopCall:
+        while self._calls and self._calls[0].is_done:
+            self._calls.popleft()
+        self._calls.append(call)
+        call.start()
+        return call
+
+    def close(self) -> None:
+        while self._calls:
+            self._calls.pop().cancel()
+        self._owner = None

@@ -6,30 +6,34 @@ import asyncio
 import atexit
 import contextlib
 import contextvars
+import inspect
 import os
 import sys
 import threading
 import time
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Final
 
+from zmesh.base.config import NetworkConfig
 from zmesh.base.lazy import load
 from zmesh.base.process.loop import loop_factory
 from zmesh.base.process.threads import new_runner, use_daemon_threads
+from zmesh.client.connection import FORKED
+from zmesh.client.own_node import client_network
+from zmesh.client.portal import LEFT, LoopPortal, PortalSession
 from zmesh.errors import NotJoined, UsageError
-from zmesh.node.blocking.portal import LEFT, LoopPortal
+from zmesh.functions.service import is_serving_here
+from zmesh.functions.thread_pool import SERVED, check_cancelled
 from zmesh.node.network import AgentNetwork
 
 CLOSE_S: Final = 10.0  # for a graceful shutdown at ``close``: twice what a node waits for acknowledgements
 EXIT_S: Final = 2.0  # the same when the program ends
 HURRY_S: Final = 2.0  # after either, for announcing the departure alone
 CANCELLED_S: Final = 1.0  # for cancelled calls to end, before the node leaves without them
-FORKED: Final = (
-    "this call was started in the parent process, and cannot continue after a fork: repeat the call in this process"
-)
-GREEN: Final = (
-    "zmesh needs real threads and sockets, but {} has monkey-patched them: run gunicorn with '--worker-class gthread "
-    "--threads N', or call functions over HTTP through a gateway ('zmesh-node --http')"
+OWN_THREAD: Final = (
+    "a blocking call would deadlock the node that runs in this thread: use 'await network.remote(function)(...)' "
+    "here. An 'async def' function gets the network from its zmesh.Context; only a plain 'def' may block"
 )
 
 
@@ -51,7 +55,6 @@ class NodeThread(LoopPortal):
 
     def start(self) -> None:
         """Raises ``UsageError`` where there can be no thread."""
-        _check_threads()
         # Imported here, because Ctrl-C and the program's end cannot interrupt an import in another thread.
         load("zmesh.node.real_environment")
         _program.add(self)
@@ -126,6 +129,65 @@ class NodeThread(LoopPortal):
                 await self.network.leave_network()
 
 
+class NodeHandle:
+    """Keeps a ``NodeThread`` running while its client, or a call that has begun, refers to this object."""
+
+    def __init__(self, config: NetworkConfig) -> None:
+        """Raises ``UsageError``, ``NotJoined``."""
+        if is_exiting():
+            if threading.current_thread() is not threading.main_thread():
+                raise SystemExit  # ends a daemon thread without a traceback
+            raise NotJoined("the program has ended, and this client has left the mesh: make the call earlier")
+        self.is_pinned = False  # ``run`` has used the node, which may now hold the program's agents and locks
+        node = NodeThread(client_network(config))
+        node.start()
+        self.node = node
+
+    def __del__(self) -> None:
+        if hasattr(self, "node") and not self.node.is_ended:
+            self.node.stop()
+
+    def close(self) -> None:
+        if self.node.thread is threading.current_thread():
+            self.node.stop()
+        else:
+            leave([self.node], CLOSE_S)
+
+
+def check_may_block() -> None:
+    """Raises ``UsageError`` in the event loop of a node that serves functions, or belongs to a blocking client."""
+    if asyncio._get_running_loop() is not None and (
+        is_serving_here() or any(node.thread is threading.current_thread() for node in list(_program.nodes))
+    ):
+        raise UsageError(OWN_THREAD)
+
+
+def serving_portal() -> LoopPortal | None:
+    """Within a served plain function, the portal to its node. Raises ``CancelledError`` if its call is cancelled."""
+    served = SERVED.get()
+    if served is None:
+        return None
+    check_cancelled()
+    network, awaited = served
+    return LoopPortal(network, awaited.get_loop()) if isinstance(network, AgentNetwork) else None
+
+
+def run_in(portal: LoopPortal, work: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """See ``BlockingClient.run``."""
+    with contextlib.closing(PortalSession(portal, None)) as session:
+        return session.run(partial(_run, portal, work, args, kwargs))
+
+
+async def _run(portal: LoopPortal, work: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    try:
+        portal.network._node_on_loop.begin_state()
+        result = work(portal.network, *args, **kwargs)
+        return await result if inspect.isawaitable(result) else result
+    finally:
+        if isinstance(portal, NodeThread) and not portal.is_ended and not portal.network.is_joined:
+            portal.stop()  # ``work`` has left the mesh: the next call joins again
+
+
 def leave(nodes: Iterable[NodeThread], timeout_s: float) -> None:
     """Have the nodes leave, and wait for that for no more than ``timeout_s`` and ``HURRY_S``."""
     nodes = [node for node in nodes if node.thread.is_alive()]
@@ -136,15 +198,6 @@ def leave(nodes: Iterable[NodeThread], timeout_s: float) -> None:
                 node.stop()
         for node in nodes:
             node.thread.join(max(0.0, until - time.monotonic()))
-
-
-def _check_threads() -> None:
-    for name, module, ask in (
-        ("gevent", "gevent.monkey", "is_module_patched"),
-        ("eventlet", "eventlet.patcher", "is_monkey_patched"),
-    ):
-        if module in sys.modules and any(map(getattr(sys.modules[module], ask), ("threading", "thread", "socket"))):
-            raise UsageError(GREEN.format(name))
 
 
 # -- the end of the program --------------------------------------------------------------------------------------------
@@ -222,6 +275,7 @@ def is_exiting() -> bool:
 
 def _begin_child() -> None:
     global _program
+    SERVED.set(None)
     for node in _program.nodes:
         node.disown()
     _inherited.append(_program)

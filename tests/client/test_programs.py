@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -9,6 +10,7 @@ import textwrap
 
 import pytest
 
+from tests.client.test_client import Hanging, approve, share
 from tests.support.real_meshes import LOOPBACK, PATIENCE_S
 
 BEGINNING = """
@@ -58,14 +60,14 @@ def test_a_program_leaves_after_its_last_thread_and_its_last_exit_function(worke
         sys.exit()
     """
     assert output_of(worker, program, "import atexit, sys; atexit.register(lambda: print(call(2)))") == ["2", "4"]
-    assert worker.departures(1) == [True]
+    worker.check_clients_have_left(1)
 
 
 @pytest.mark.slow
 @pytest.mark.skipif((3, 12) <= sys.version_info < (3, 12, 3), reason="these versions start no thread at exit")
 def test_an_exit_function_can_make_the_first_call(worker):
     assert output_of(worker, "import atexit; atexit.register(lambda: print(call(2)))") == ["4"]
-    assert worker.departures(1) == [True]
+    worker.check_clients_have_left(1)
 
 
 @pytest.mark.slow
@@ -85,12 +87,13 @@ def test_forked_workers_join_once_each_and_leave(worker):
         print(call(4))
     """
     assert output_of(worker, program) == ["2", "4", "6", "8"]
-    assert worker.departures(3) == [True] * 3
-    assert len(worker.network.registry.nodes()) == 4
+    worker.check_clients_have_left(3)
+    assert len(worker.members()) <= 4
 
 
 @pytest.mark.slow
-def test_a_blocked_node_does_not_keep_the_program_from_ending(worker):
+def test_a_blocked_node_does_not_keep_the_program_from_ending(make_worker):
+    worker = make_worker()
     program = """
         import asyncio, threading
 
@@ -104,7 +107,8 @@ def test_a_blocked_node_does_not_keep_the_program_from_ending(worker):
 
 
 @pytest.mark.slow
-def test_a_first_answer_beside_a_running_node_needs_no_slow_import(worker):
+def test_a_first_answer_beside_a_running_node_needs_no_slow_import(make_worker):
+    worker = make_worker(accepts_clients=False)
     # These delays must not end while the program runs, even under load.
     never = (
         "import zmesh.registry.discovery.service as a, zmesh.state.lazy_start as b; a.MDNS_DELAY_S = b.DELAY_S = 3600"
@@ -115,3 +119,87 @@ def test_a_first_answer_beside_a_running_node_needs_no_slow_import(worker):
     assert loaded.isdisjoint([*slow.split(), "zmesh.gateway", "zmesh.tools"])
     state = "protocol.crdt protocol.raft protocol.kv_store state strong weak.store"
     assert loaded.isdisjoint(["zmesh.coordinator.coordination", *(f"zmesh.state.{name}" for name in state.split())])
+
+
+def test_an_attached_client_has_no_thread_and_imports_neither_asyncio_nor_zeromq(make_worker):
+    worker = make_worker()
+    worker.serve(share, approve)
+    program = """
+        import os, sys, threading
+
+        @zmesh.function(raises=ArithmeticError)
+        def share(context: zmesh.Context, whole: int, parts: int) -> int: ...
+
+        try:
+            zmesh.connect(zmesh.NetworkConfig()).remote(share, on_progress=print)(1, 0)
+        except (ZeroDivisionError, zmesh.NetworkError):
+            assert call(1) == 2
+        assert mesh.remote("approve").spawn(1).status().function == "approve"
+        print(threading.active_count(), *sys.modules)
+    """
+    threads, *loaded = output_of(worker, program)
+    assert threads == "1"
+    assert {"asyncio", "logging", "nacl", "sqlite3", "ssl", "zmq", "zmesh.node.network"}.isdisjoint(loaded)
+
+
+@pytest.mark.slow
+def test_an_attached_async_client_imports_no_zeromq(make_worker):
+    program = """
+        import asyncio, sys, threading
+
+        async def main():
+            async with zmesh.AsyncClient() as mesh:
+                print(await mesh.remote(double)(1), threading.active_count(), "zmq" in sys.modules)
+
+        asyncio.run(main())
+    """
+    assert output_of(make_worker(), program) == ["2", "1", "False"]
+
+
+def test_greenlets_of_gevent_wait_for_their_calls_together(make_worker):
+    arrived = asyncio.Barrier(50)
+
+    async def meet(x: int) -> int:
+        await arrived.wait()
+        return x
+
+    worker = make_worker()
+    hanging = Hanging()
+    worker.serve(meet, hanging.hang)
+    program = """
+        import gevent
+
+        greenlets = [gevent.spawn(mesh.remote("meet"), x) for x in range(50)]
+        print(sum(greenlet.get() for greenlet in greenlets))
+        with gevent.Timeout(0.05, False):
+            mesh.remote("hang")()
+        print(*call.map([1, 2]))
+    """
+    assert output_of(worker, program, "from gevent import monkey; monkey.patch_all()") == ["1225", "2", "4"]
+
+
+def test_the_calls_of_a_killed_client_are_cancelled_although_its_child_lives(make_worker):
+    worker = make_worker()
+    hanging = Hanging()
+    worker.serve(hanging.drip)
+    program = """
+        import os, sys, zmesh
+
+        stream = zmesh.connect().remote("drip")()
+        next(stream)
+        if not os.fork():
+            try:
+                next(stream)
+            except zmesh.UsageError as error:
+                print(error, flush=True)
+        sys.stdin.read()
+    """
+    command = [sys.executable, "-c", textwrap.dedent(program)]
+    variables = os.environ | {"ZMESH_HOME": str(worker.home), "ZMESH_LISTEN": LOOPBACK, "ZMESH_MDNS": "no"}
+    with subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
+        assert "after a fork" in client.stdout.readline()
+        hanging.expect("began")
+        client.kill()
+        hanging.expect("cancelled")
+        client.stdin.close()
+        client.stdout.read()  # until the child has ended

@@ -10,7 +10,6 @@ import threading
 import traceback
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from queue import SimpleQueue
 from types import SimpleNamespace
 
@@ -18,6 +17,7 @@ import pytest
 
 import zmesh
 from tests.support.real_meshes import LOOPBACK, PATIENCE_S, config
+from zmesh.functions.remote import BaseRemote
 from zmesh.messaging.rpc.slot_requests import RESTARTS_TIMEOUT
 
 
@@ -31,12 +31,11 @@ async def count(n: int) -> AsyncIterator[int]:
         yield number
 
 
-@dataclass
-class Patience:
-    """Notes, when it is decoded, how its call has waited."""
-
-    def __post_init__(self) -> None:
-        self.is_patient = RESTARTS_TIMEOUT.get()
+@zmesh.function(durable=True, raises=ValueError)
+async def approve(context: zmesh.Context, amount: int) -> int:
+    if amount < 0:
+        raise ValueError("negative")
+    return amount if await context.input(f"Pay {amount}?", bool) else 0
 
 
 class Hanging:
@@ -69,8 +68,6 @@ def test_functions_are_called_without_asyncio(worker, mesh):
     assert list(itertools.islice(halve.map(itertools.count(0, 2)), 100)) == list(range(100))
     assert mesh.remote(count).all(2) == {"worker": [0, 1]}
     assert [info.name for info in mesh.functions()] == ["count", "share"]
-    assert mesh.run(lambda network, name: network.ping(name), "worker") > 0
-    assert mesh.run(lambda network: network.info().is_client)
     with ThreadPoolExecutor(8) as threads:
         assert list(threads.map(halve, range(0, 400, 2))) == list(range(200))
 
@@ -78,6 +75,11 @@ def test_functions_are_called_without_asyncio(worker, mesh):
         return halve(2)
 
     assert asyncio.run(cell_of_a_notebook()) == 1
+    assert len(worker.members()) == (1 if worker.accepts_clients else 2)
+    assert mesh.run(lambda network, name: network.ping(name), "worker") > 0
+    assert mesh.run(lambda network: network.info().is_client)
+    assert halve(2) == 1
+    assert repr(mesh) == "<BlockingClient, joined>"
 
 
 def test_errors_point_to_the_line_of_the_call(worker, mesh):
@@ -120,13 +122,71 @@ def test_iterables_and_progress_stay_in_the_thread_of_the_caller(worker, mesh):
     assert threads == [threading.get_ident()] * 40
 
 
-def test_the_calls_of_a_map_wait_patiently_for_a_free_worker(worker, mesh):
-    async def make(x: int) -> Patience:
-        return Patience()
+def test_the_calls_of_a_map_wait_patiently_for_a_free_worker(worker, mesh, monkeypatch):
+    async def answer(self, to, args, kwargs) -> bytes:
+        return zmesh.pack(RESTARTS_TIMEOUT.get())
 
-    worker.serve(make)
-    assert next(mesh.remote(make).map([1])).is_patient
-    assert not mesh.remote(make)(1).is_patient
+    def is_patient(x: int) -> bool: ...
+
+    worker.serve()
+    monkeypatch.setattr(BaseRemote, "_answer", answer)
+    assert next(mesh.remote(is_patient).map([1]))
+    assert not mesh.remote(is_patient)(1)
+
+
+def test_a_timeout_cancels_the_call_at_the_worker(worker):
+    hanging = Hanging()
+    worker.serve(hanging.hang, share)
+    with zmesh.connect(config(worker.home, None, request_timeout_s=0.3)) as mesh:
+        assert mesh.remote(share, timeout_s=PATIENCE_S)(2) == 1
+        for remote, limit in (
+            (mesh.remote(hanging.hang), "0.3 s"),
+            (mesh.remote(hanging.hang, timeout_s=0.2), "0.2 s"),
+        ):
+            with pytest.raises(zmesh.RequestTimeout, match=f"hang.* timed out after {limit}"):
+                remote()
+    began = [hanging.events.get() for _ in range(hanging.events.qsize())]
+    hanging.expect("cancelled", began.count("began") - began.count("cancelled"))
+
+
+def test_all_returns_the_error_of_each_worker_and_large_values_arrive_whole(worker, mesh):
+    async def echo(data: bytes) -> bytes:
+        return data
+
+    worker.serve(share, echo)
+    assert type(mesh.remote(share).all(1, 0)["worker"]) is ZeroDivisionError
+    assert mesh.remote("share").all(1, 0)["worker"].error_type == "ArithmeticError"
+    blocks = [bytes([number]) * 3_000_000 for number in range(6)]
+    assert list(mesh.remote(echo).map(blocks)) == blocks
+    with pytest.raises(zmesh.MessageTooLarge):
+        mesh.remote(echo)(bytes(65 * 1024 * 1024))
+    with pytest.raises(zmesh.UnknownFunction, match="did you mean 'share'"):
+        mesh.remote("shares")(1)
+
+
+def test_jobs_are_spawned_answered_cancelled_and_retried(worker, mesh):
+    worker.serve(approve)
+    remote = mesh.remote(approve)
+    with pytest.raises(zmesh.InvalidArguments):
+        remote.spawn("much")
+    job = remote.spawn_as("first", 5)
+    assert (job.is_new, remote.spawn_as("first", 6).is_new) == (True, False)
+    assert next(status for status in job.watch() if status.question).question == "Pay 5?"
+    with pytest.raises(zmesh.RequestTimeout, match="Pay 5"):
+        job.result(0.01)
+    assert job.cancel()
+    with pytest.raises(zmesh.JobCancelled):
+        job.result()
+    job.retry()
+    asking = next(status for status in job.watch() if status.question)
+    job.answer(True, question_id=asking.question_id)
+    assert mesh.remote("approve").job("first").result() == job.result() == 5
+    assert [step.kind for step in job.steps()] == ["input"]
+    assert job.status().state is zmesh.JobState.DONE
+    with pytest.raises(ValueError, match="negative"):
+        remote.job(mesh.remote("approve").spawn(-1).id).result()
+    with pytest.raises(zmesh.UnknownJob):
+        remote.job("other").status()
 
 
 def test_ctrl_c_cancels_a_call_a_map_and_a_stream_at_the_worker(worker, mesh):
@@ -158,7 +218,7 @@ def test_a_dropped_stream_is_cancelled_and_a_dropped_client_leaves(worker):
     del stream
     hanging.expect("cancelled")
     del mesh
-    assert worker.departures(1) == [True]
+    worker.check_clients_have_left(1)
 
 
 def test_closing_ends_open_calls_and_refuses_later_ones(worker, mesh):
@@ -170,7 +230,7 @@ def test_closing_ends_open_calls_and_refuses_later_ones(worker, mesh):
         mesh.close()
         assert isinstance(call.exception(), zmesh.NotJoined)
     hanging.expect("cancelled")
-    assert worker.departures(1) == [True]
+    worker.check_clients_have_left(1)
     with pytest.raises(zmesh.NotJoined, match="closed"):
         mesh.functions()
 
@@ -220,7 +280,7 @@ def test_each_call_says_what_is_missing_until_a_worker_runs(worker, mesh):
     with pytest.raises(zmesh.KeystoreError, match="zmesh-node --join"):
         halve(2)
     worker.serve()
-    worker.do(worker.network.leave_network())
+    worker.leave()
     for call in (mesh.functions, lambda: halve(2), lambda: next(mesh.remote(count)(1))):
         with pytest.raises(zmesh.UnknownFunction, match=r"no other node of the mesh .* Start 'zmesh-node"):
             call()
@@ -249,7 +309,7 @@ def test_all_workers_of_a_new_machine_can_have_the_same_join_string(worker, tmp_
         assert list(threads.map(call, range(3))) == [1, 1, 1]
 
 
-def test_green_threads_are_refused_with_the_remedy(mesh, monkeypatch):
+def test_green_threads_without_a_node_are_refused_with_the_remedy(mesh, monkeypatch):
     monkeypatch.setitem(sys.modules, "gevent.monkey", SimpleNamespace(is_module_patched=lambda _: True))
-    with pytest.raises(zmesh.UsageError, match="gthread"):
+    with pytest.raises(zmesh.UsageError, match=r"Start 'zmesh-node' .*gthread"):
         mesh.functions()

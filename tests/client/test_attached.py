@@ -1,0 +1,222 @@
+"""What only an attached client meets: its node restarts, stalls, or cannot honour its settings."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import zmesh
+from tests.client.test_client import Hanging, approve, count, share
+from tests.support.real_meshes import LOOPBACK, PATIENCE_S, config, run
+
+ATTACHED = "<BlockingClient, attached>"
+JOINED = "<BlockingClient, joined>"
+MODULE = """
+import zmesh
+
+@zmesh.function
+def share(whole: int, parts: int = 2) -> int:
+    return whole // parts
+"""
+
+
+@contextlib.contextmanager
+def zmesh_node(home: Path) -> Iterator[subprocess.Popen[str]]:
+    (home.parent / "sharing.py").write_text(MODULE)
+    settings = ["--home", str(home), "--listen", LOOPBACK, "--preset", "patient", "--json"]
+    command = [Path(sys.executable).with_name("zmesh-node"), "--agent", "sharing", *settings]
+    variables = os.environ | {"ZMESH_MDNS": "no"}
+    pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=home.parent, env=variables, text=True, **pipes) as node:
+        try:
+            next(line for line in node.stdout if '"banner"' in line)
+            yield node
+        finally:
+            node.kill()
+
+
+@contextlib.contextmanager
+def stalled(worker) -> Iterator[None]:
+    has_stalled = threading.Event()
+    may_continue = threading.Event()
+    worker.loop.call_soon_threadsafe(lambda: (has_stalled.set(), may_continue.wait()))
+    has_stalled.wait()
+    try:
+        yield
+    finally:
+        may_continue.set()
+
+
+@pytest.mark.slow
+def test_a_client_of_zmesh_node_survives_its_stop_and_its_death(tmp_path):
+    home = tmp_path / "home"
+    with zmesh.connect(config(home, None)) as mesh, ThreadPoolExecutor(1) as threads:
+        halve = mesh.remote(share, timeout_s=PATIENCE_S)
+        with zmesh_node(home) as node:
+            assert halve(2) == 1
+            assert repr(mesh) == ATTACHED
+            node.send_signal(signal.SIGSTOP)
+            with zmesh.connect(config(home, None)) as late:
+                with pytest.raises(zmesh.RequestTimeout, match=r"after 0\.2 s: .* runs but does not answer"):
+                    late.remote("share", timeout_s=0.2)(2)
+                call = threads.submit(late.remote(share, timeout_s=PATIENCE_S), 4)
+                node.send_signal(signal.SIGCONT)
+                assert call.result() == 2
+        with zmesh_node(home):
+            assert halve(6) == 3
+            assert repr(mesh) == ATTACHED
+
+
+def test_a_call_waits_for_a_node_that_restarts(make_worker):
+    worker = make_worker()
+    worker.serve(share)
+    with zmesh.connect(config(worker.home, None)) as mesh, ThreadPoolExecutor(1) as threads:
+        assert mesh.remote(share)(2) == 1
+        worker.stop_accepting()
+        call = threads.submit(mesh.remote(share), 4)
+        assert not isinstance(_outcome(call, 0.3), int)
+        worker.accept()
+        assert call.result() == 2
+        assert worker.members() == ["worker"]
+
+
+def _outcome(future, timeout_s: float) -> object:
+    try:
+        return future.result(timeout_s)
+    except TimeoutError as error:
+        return error
+
+
+def test_a_node_that_shuts_down_finishes_open_calls_and_hands_over_the_rest(make_worker):
+    release = asyncio.Event()
+    started = []
+
+    async def slow(x: int) -> int:
+        started.append(x)
+        await release.wait()
+        return x
+
+    worker = make_worker(accepts_clients=False)
+    worker.serve(slow, approve)
+    first = make_worker("first", bootstrap=worker.network.info().addresses)
+    first.grace_s = PATIENCE_S
+    first.serve()
+    with zmesh.connect(config(worker.home, None)) as mesh, ThreadPoolExecutor(3) as threads:
+        job = mesh.remote(approve).spawn(7)
+        watch = job.watch()
+        next(status for status in watch if status.question)
+        results = threads.submit(list, mesh.remote(slow, ahead=4).map(range(20)))
+        worker.until(lambda: len(started) == 4, "the first calls have begun")
+        stopping = threads.submit(first.stop_accepting)
+        worker.until(lambda: not list(worker.home.glob("*/nodes/first/clients")), "the node no longer listens")
+        worker.accept()
+        worker.loop.call_soon_threadsafe(release.set)
+        assert results.result() == sorted(started) == list(range(20))
+        stopping.result()
+        job.answer(True)
+        assert list(watch)[-1].state is zmesh.JobState.DONE
+
+
+def test_a_call_that_its_node_has_lost_is_repeated_only_if_it_is_idempotent(make_worker):
+    hanging = Hanging()
+    worker = make_worker()
+    worker.serve(hanging.hang)
+    with zmesh.connect(config(worker.home, None)) as mesh, ThreadPoolExecutor(2) as threads:
+        plain = threads.submit(mesh.remote(hanging.hang))
+        idempotent = threads.submit(mesh.remote(hanging.hang, idempotent=True))
+        hanging.expect("began", 2)
+        worker.stop_accepting()
+        hanging.expect("cancelled", 2)
+        worker.accept()
+        hanging.expect("began")
+        assert isinstance(plain.exception(), zmesh.PeerLost)
+        assert "may have run" in str(plain.exception())
+        mesh.close()
+        assert isinstance(idempotent.exception(), zmesh.NotJoined)
+
+
+def test_a_client_falls_back_to_its_own_node_and_returns_to_the_machines(make_worker):
+    worker = make_worker()
+    worker.serve(share, count)
+    with zmesh.connect(config(worker.home, None)) as mesh:
+        assert mesh.remote(share)(2) == 1
+        worker.stop_accepting()
+        with contextlib.suppress(zmesh.RequestTimeout):
+            mesh.remote(share, timeout_s=0.5)(2)  # it waits for half of its timeout, and then starts a node
+        stream = mesh.remote(count, ahead=1)(10)
+        assert next(stream) == 0
+        assert repr(mesh) == JOINED
+        worker.accept()
+        while repr(mesh) != ATTACHED:
+            assert mesh.remote(share)(2) == 1
+        assert list(stream) == list(range(1, 10))
+        assert worker.departures(1) == [True]
+
+
+def test_a_stalled_node_is_waited_for_until_the_timeout_of_the_call(make_worker):
+    async def wait_in_vain(mesh: zmesh.AsyncClient) -> None:
+        async with mesh:
+            await mesh.functions()
+            with stalled(worker), pytest.raises(zmesh.RequestTimeout, match=r"share timed out after 0.1 s: no answer"):
+                await mesh.remote(share, timeout_s=0.1)(2)
+
+    worker = make_worker()
+    worker.serve(share)
+    run(wait_in_vain(zmesh.AsyncClient(config(worker.home, None))))
+    with zmesh.connect(config(worker.home, None)) as mesh:
+        assert mesh.remote(share)(2) == 1
+        with stalled(worker):
+            with pytest.raises(zmesh.RequestTimeout, match=r"share timed out after 0.1 s: no answer from worker"):
+                next(mesh.remote(share, timeout_s=0.1).map([2]))
+            with pytest.raises(zmesh.RequestTimeout, match="runs but does not answer"):
+                mesh.remote("share", timeout_s=0.1)(2)
+        assert mesh.remote(share)(2) == 1
+    assert worker.members() == ["worker"]
+
+
+def test_a_stalled_node_is_passed_over_for_another_one(make_worker):
+    worker = make_worker()
+    worker.serve(share)
+    first = make_worker("a-first")
+    first.serve()
+    with stalled(first), zmesh.connect(config(worker.home, None)) as mesh:
+        assert mesh.remote(share, timeout_s=PATIENCE_S)(2) == 1
+        assert repr(mesh) == ATTACHED
+
+
+@pytest.mark.parametrize(
+    "settings", [{"node_id": "script"}, {"zone": "elsewhere"}, {"unix_sockets": False}, {"max_message_bytes": 2**30}]
+)
+def test_settings_that_the_node_cannot_honour_get_an_own_node(make_worker, settings):
+    worker = make_worker()
+    worker.serve(share)
+    with zmesh.connect(config(worker.home, None).with_changes(**settings)) as mesh:
+        assert mesh.remote(share)(2) == 1
+        assert repr(mesh) == JOINED
+
+
+def test_a_bootstrap_address_gets_an_own_node_unless_the_node_has_it(make_worker):
+    other = make_worker("other", accepts_clients=False)
+    other.serve(share)
+    worker = make_worker()
+    worker.serve()
+    for addresses, state in ((worker.network.info().addresses, ATTACHED), (other.network.info().addresses, JOINED)):
+        with zmesh.connect(config(worker.home, None, bootstrap=addresses)) as mesh:
+            assert mesh.remote(share)(2) == 1
+            assert repr(mesh) == state
+
+
+def test_options_that_the_node_would_not_decode_are_refused_at_once():
+    for options in ({"priority": 7}, {"to": zmesh.Capability("share", key=7)}, {"timeout_s": "1"}):
+        with pytest.raises(zmesh.UsageError):
+            zmesh.connect().remote(share, **options)

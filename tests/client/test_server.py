@@ -1,0 +1,153 @@
+"""The node's side of the clients' socket, with clients that misbehave."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import os
+import socket
+import stat
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import msgspec
+import pytest
+
+import zmesh
+from tests.client.test_attached import stalled
+from tests.client.test_client import count, share
+from tests.support.real_meshes import PATIENCE_S, config
+from zmesh.base.process.open_files import raise_file_limit
+from zmesh.base.process.portability import PeerProcess, socket_path
+from zmesh.node.clients import messages
+from zmesh.node.clients.messages import FrameReader, Hello, Op, Reply, ReplyKind, Request, frame
+
+HELLO = frame(Hello(1, 30.0, 1024))
+POLICY = b'[everyone]\nmay.ask = ["share"]\nmay.offer = ["share", "count"]\nmay.administer = true\n'
+MIB = 1024 * 1024
+
+
+@pytest.fixture
+def worker(make_worker):
+    worker = make_worker()
+    worker.serve(share, count)
+    return worker
+
+
+def path_of(worker) -> Path:
+    return worker.home / "default/nodes/worker/clients"
+
+
+def dial(worker, data: bytes) -> socket.socket:
+    connection = socket.socket(socket.AF_UNIX)
+    connection.settimeout(PATIENCE_S)
+    with socket_path(path_of(worker)) as name:
+        connection.connect(name)
+    with contextlib.suppress(ConnectionError):
+        connection.sendall(data)
+    return connection
+
+
+def replies(connection: socket.socket) -> Iterator[Reply]:
+    """All but heartbeats, until the node closes the connection."""
+    frames = FrameReader(msgspec.msgpack.Decoder(Reply), 2**32)
+    with contextlib.suppress(ConnectionError):
+        while data := connection.recv(MIB):
+            yield from (reply for reply in frames.feed(data) if reply.kind is not ReplyKind.HEARTBEAT)
+
+
+def call(request_id: int, function: str = "share", op: Op = Op.CALL, **arguments: object) -> bytes:
+    return frame(Request(op, function, zmesh.pack(arguments), id=request_id))
+
+
+BAD_INPUT = {
+    "text": b"GET / HTTP/1.1\r\n\r\n",
+    "no hello": call(1, whole=2),
+    "another version": frame(Hello(2, 30.0, 1024)),
+    "two hellos": HELLO + HELLO,
+    "empty frame": HELLO + bytes(4),
+    "huge frame": HELLO + b"\xff\xff\xff\xff",
+    "deep nesting": HELLO + (50_000).to_bytes(4) + b"\x81\xa1x" + b"\x91" * 49_997,
+    "unknown operation": HELLO + frame({"type": "request", "op": "shell", "id": 1}),
+    "repeated id": HELLO + call(1, whole=2) + call(1, whole=2),
+}
+
+
+def test_bad_input_closes_only_its_own_connection(worker):
+    with zmesh.connect(config(worker.home, None)) as mesh:
+        stream = mesh.remote(count, ahead=1)(100)
+        for number, (what, data) in enumerate(BAD_INPUT.items()):
+            with dial(worker, data) as connection:
+                assert {reply.kind for reply in replies(connection)} <= {ReplyKind.WELCOME, ReplyKind.REFUSED}, what
+            assert next(stream) == number
+
+
+def test_the_socket_is_for_the_nodes_user_alone(worker, monkeypatch):
+    assert stat.S_IMODE(path_of(worker).stat().st_mode) == 0o600
+    monkeypatch.setattr(PeerProcess, "of", lambda _: PeerProcess(1, os.geteuid() + 1))  # a test has only one user
+    with dial(worker, HELLO + call(1, whole=2)) as connection:
+        assert list(replies(connection)) == []
+
+
+def test_a_stream_waits_for_a_client_that_gives_credit_without_reading(worker):
+    made = []
+
+    async def blocks() -> AsyncIterator[bytes]:
+        for number in itertools.count():
+            made.append(number)
+            yield bytes(MIB)
+
+    worker.serve(blocks)
+    with (
+        dial(worker, HELLO + call(1, "blocks", Op.STREAM)) as connection,
+        zmesh.connect(config(worker.home, None)) as mesh,
+    ):
+        worker.until(lambda: made, "the stream has begun")
+        for _ in range(100):
+            connection.sendall(frame(messages.Credit(1, 1000, 1000 * MIB)))
+            assert mesh.remote(share)(2) == 1
+        assert len(made) < 10
+        assert len(list(itertools.islice(replies(connection), 20))) == 20
+
+
+def test_a_client_that_lets_results_pile_up_is_disconnected(worker, caplog):
+    async def block() -> bytes:
+        return bytes(MIB)
+
+    worker.serve(block)
+    with dial(worker, HELLO + b"".join(call(number, "block") for number in range(1, 101))) as connection:
+        worker.until(lambda: "has not read 65 results" in caplog.text, "the node gives up")
+        assert len(list(replies(connection))) < 5
+
+
+def test_500_clients_that_start_while_the_node_is_busy_are_all_served(worker):
+    raise_file_limit()
+    with contextlib.ExitStack() as stack:
+        with stalled(worker):
+            clients = [stack.enter_context(dial(worker, HELLO + call(1, whole=2 * each))) for each in range(500)]
+        results = [zmesh.unpack(list(itertools.islice(replies(client), 2))[1].data) for client in clients]
+    assert results == list(range(500))
+
+
+def test_the_policy_holds_for_the_functions_of_the_node_itself(worker):
+    hidden = worker.network.registry.agents(capability="count")[0].agent_id
+    with zmesh.connect(config(worker.home, None)) as mesh:
+        assert list(mesh.remote(count, to=hidden)(1)) == [0]
+        worker.do(worker.network.apply_policy(POLICY))
+        assert mesh.remote(share)(2) == 1
+        assert [info.name for info in mesh.functions()] == ["share"]
+        assert isinstance(mesh.remote(count).all(1)["worker"], zmesh.Refused)
+        for refused in (mesh.remote(count)(1), mesh.remote(count, to=hidden)(1)):
+            with pytest.raises(zmesh.Refused):
+                next(refused)
+    assert worker.members() == ["worker"]
+
+
+def test_the_messages_are_those_of_the_specification():
+    vectors = json.loads((Path(__file__).parents[2] / "docs/spec/vectors/17-clients.json").read_text())
+    kinds = {"client": Hello | Request | messages.Credit | messages.Cancel, "node": Reply}
+    for vector in vectors:
+        (message,) = FrameReader(msgspec.msgpack.Decoder(kinds[vector["from"]]), MIB).feed(bytes.fromhex(vector["hex"]))
+        assert json.loads(msgspec.json.encode(message)) == vector["message"]
+        assert frame(message).hex() == vector["hex"]

@@ -1,0 +1,33 @@
+"""Unix sockets that only the user of this process can reach."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+from pathlib import Path
+from typing import Any, Final
+
+from zmesh.base.process.portability import PeerProcess, socket_path
+
+# From Python 3.13 on, asyncio removes the socket by the short name that it was bound to, which no longer exists then.
+OWN_CLEANUP: Final[dict[str, Any]] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
+
+
+def bind_privately(path: Path) -> socket.socket:
+    """A socket at this path, ready to listen. Raises ``OSError``."""
+    path.unlink(missing_ok=True)  # left by a killed process
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        with socket_path(path) as name:
+            listener.bind(name)
+            os.chmod(name, 0o600)
+    except BaseException:
+        listener.close()
+        raise
+    return listener
+
+
+def is_of_this_user(connection: Any) -> bool:
+    """Whether the process at the other end has the same user, according to the kernel."""
+    return PeerProcess.of(connection).uid == os.geteuid()

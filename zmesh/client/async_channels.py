@@ -1,0 +1,327 @@
+"""The way of an ``AsyncClient``'s requests: to an attached node over one connection, or to the client's own node."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import time
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import aclosing, asynccontextmanager, suppress
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING, Final, cast
+
+from zmesh.base.config import NetworkConfig
+from zmesh.base.lazy import load
+from zmesh.client.attachment import Attachment, Search
+from zmesh.client.connection import CHECK_S, LATE_S, Connection, MustResend, OpenCall, ResendCounter, TimeLimits
+from zmesh.errors import NotJoined, PeerLost, ProtocolViolation, UsageError
+from zmesh.functions.callee import OnProgress
+from zmesh.node.clients.messages import MAX_OPEN_REQUESTS, Request
+
+if TYPE_CHECKING:  # an attached client imports no node
+    from zmesh.client.own_node import LocalOperations
+
+CLOSED: Final = "this client is closed: make another one with zmesh.AsyncClient()"
+
+
+class AttachedChannel(asyncio.Protocol):
+    """One connection, on which all tasks have their calls."""
+
+    _transport: asyncio.Transport
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._loop = asyncio.get_running_loop()
+        self._slots = asyncio.Semaphore(MAX_OPEN_REQUESTS)
+        self._check: asyncio.TimerHandle | None = None
+        self._closed = asyncio.Event()
+
+    @property
+    def is_usable(self) -> bool:
+        return self._connection.is_usable
+
+    @property
+    def has_ended(self) -> bool:
+        return self._closed.is_set()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            self._connection.receive(data)
+        except ProtocolViolation:
+            self._transport.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._connection.lose()
+        self._connection.socket.close()
+        if self._check is not None:
+            self._check.cancel()
+        self._closed.set()
+
+    async def close(self) -> None:
+        self._connection.lose(partial(NotJoined, CLOSED))
+        self._transport.abort()
+        await self._closed.wait()
+
+    async def perform(self, request: Request, limits: TimeLimits, on_progress: OnProgress | None) -> bytes:
+        async with self._slots:
+            call = self._begin(request, limits, on_progress)
+            try:
+                await self._wait(call)
+                return call.result()
+            finally:
+                self._send(self._connection.abandon(call))
+
+    async def items(
+        self, request: Request, limits: TimeLimits, on_progress: OnProgress | None
+    ) -> AsyncGenerator[bytes]:
+        async with self._slots:
+            call = self._begin(request, limits, on_progress)
+            try:
+                while await self._wait(call):
+                    item, credit = call.take_item()
+                    self._send(credit)
+                    yield item
+                call.result()
+            finally:
+                self._send(self._connection.abandon(call))
+
+    def _begin(self, request: Request, limits: TimeLimits, on_progress: OnProgress | None) -> OpenCall:
+        if not self.is_usable or self._transport.is_closing():
+            self._connection.is_usable = False
+            raise MustResend
+        call, data = self._connection.begin(request, limits, on_progress)
+        self._transport.write(data)
+        if self._transport.is_closing():  # the write has failed
+            self._connection.is_usable = False
+            self._connection.end(call, MustResend())
+        elif self._check is None:
+            self._check = self._loop.call_later(CHECK_S, self._check_limits)
+        return call
+
+    async def _wait(self, call: OpenCall) -> bool:
+        """Wait until the call has an item, or has ended. Returns whether it has an item."""
+        if not (call.items or call.is_done):
+            changed = self._loop.create_future()
+            call.on_change = partial(_wake, changed)
+            await changed
+        return bool(call.items)
+
+    def _send(self, data: bytes) -> None:
+        if data and not self._transport.is_closing():
+            self._transport.write(data)
+
+    def _check_limits(self, was_blocked: bool = False) -> None:
+        """If this loop was blocked, replies may be waiting in the socket. They get their turn first."""
+        now = time.monotonic()
+        due = now if self._check is None else self._check.when() - self._loop.time() + now
+        if was_blocked or now - due < CHECK_S:
+            self._connection.expire(now)
+        self._check = None
+        if self._connection.calls:
+            self._check = self._loop.call_later(CHECK_S, self._check_limits, now - due >= CHECK_S)
+
+
+def _wake(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
+
+
+class OwnChannel:
+    """The client's own node, which runs on the program's event loop."""
+
+    def __init__(self, config: NetworkConfig) -> None:
+        from zmesh.client.own_node import LocalOperations, client_network
+
+        self._network = client_network(config)
+        self._operations: LocalOperations = LocalOperations(self._network)
+        self._joined = asyncio.Event()  # or joining has failed
+        self._must_leave = asyncio.Event()
+        self._error: Exception | None = None
+        self._open_requests = 0
+        self.is_usable = True
+        # The first caller's deadline and trace must not become those of the node.
+        self._task = asyncio.create_task(self._live(), context=contextvars.Context())
+
+    @property
+    def has_ended(self) -> bool:
+        return self._task.done()
+
+    async def _live(self) -> None:
+        try:
+            await self._network.join_network()
+            self._joined.set()
+            await self._must_leave.wait()
+        except Exception as error:  # noqa: BLE001 - it is for the callers
+            self._error = error
+        finally:
+            self.is_usable = False
+            self._joined.set()
+            await self._network.leave_network()
+
+    def retire(self) -> None:
+        """Leave the mesh when the open calls have ended."""
+        self.is_usable = False
+        if not self._open_requests:
+            self._must_leave.set()
+
+    async def close(self) -> None:
+        self._must_leave.set()
+        if not self._joined.is_set():
+            self._task.cancel()
+        await asyncio.wait([self._task])
+        self._joined.set()
+
+    @asynccontextmanager
+    async def _using(self) -> AsyncIterator[None]:
+        self._open_requests += 1
+        try:
+            await self._joined.wait()
+            if self._error is not None:
+                raise self._error
+            if self._must_leave.is_set():
+                raise NotJoined(CLOSED)
+            yield
+        except PeerLost:
+            if self._must_leave.is_set():
+                raise NotJoined(CLOSED) from None
+            raise
+        finally:
+            self._open_requests -= 1
+            if not self.is_usable:
+                self.retire()
+
+    async def perform(self, request: Request, _limits: TimeLimits, on_progress: OnProgress | None) -> bytes:
+        async with self._using():
+            return await self._operations.perform(request, on_progress)
+
+    async def items(
+        self, request: Request, _limits: TimeLimits, on_progress: OnProgress | None
+    ) -> AsyncGenerator[bytes]:
+        async with self._using(), aclosing(self._operations.items(request, on_progress)) as items:
+            async for item in items:
+                yield item
+
+
+Channel = AttachedChannel | OwnChannel
+
+
+class Dispatcher:
+    """Sends each request of an ``AsyncClient`` to its current node, and again if that node has gone."""
+
+    def __init__(self, config: NetworkConfig | None) -> None:
+        self.is_closed = False
+        self.channel: Channel | None = None
+        self._config = config
+        self._attachment: Attachment | None = None
+        self._channels: list[Channel] = []  # with earlier ones, which finish their calls
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._choosing = asyncio.Lock()
+
+    async def perform(self, request: Request, on_progress: OnProgress | None = None) -> bytes:
+        limits = TimeLimits.of(request, self._attaching.config.request_timeout_s)
+        resends = ResendCounter()
+        while True:
+            channel = await self._channel_for(request, limits)
+            with suppress(MustResend):
+                return await channel.perform(request, limits, on_progress)
+            resends.count(request)
+
+    async def items(self, request: Request, on_progress: OnProgress | None = None) -> AsyncGenerator[bytes]:
+        limits = TimeLimits.of(request, self._attaching.config.request_timeout_s)
+        resends = ResendCounter()
+        while True:
+            channel = await self._channel_for(request, limits)
+            with suppress(MustResend):
+                async with aclosing(channel.items(request, limits, on_progress)) as items:
+                    async for item in items:
+                        yield item
+                return
+            resends.count(request)
+
+    async def close(self) -> None:
+        self.is_closed = True
+        self.channel = None
+        while self._channels and self._loop is asyncio.get_running_loop():
+            await self._channels.pop().close()
+
+    @property
+    def _attaching(self) -> Attachment:
+        if self._attachment is None:
+            self._attachment = Attachment(self._config or NetworkConfig())
+        return self._attachment
+
+    async def _channel_for(self, request: Request, limits: TimeLimits) -> Channel:
+        self._check_usable()
+        channel = self.channel
+        if channel is not None and channel.is_usable and (type(channel) is AttachedChannel or self._choosing.locked()):
+            return channel
+        wait_s = limits.left_s() + LATE_S
+        try:
+            async with asyncio.timeout(None if wait_s == inf else wait_s):
+                await self._choosing.acquire()
+        except TimeoutError:
+            raise limits.timeout(request, "the node of this machine does not answer") from None
+        try:
+            self.channel = await self._choose(request, limits)
+        finally:
+            self._choosing.release()
+        return self.channel
+
+    async def _choose(self, request: Request, limits: TimeLimits) -> Channel:
+        self._check_usable()
+        current = self.channel if self.channel is not None and self.channel.is_usable else None
+        if isinstance(current, AttachedChannel):
+            return current
+        connection = await self._open(self._attaching.look() if current else self._attaching.search(request, limits))
+        channel: Channel
+        if connection is not None:
+            protocol = partial(AttachedChannel, connection)
+            try:
+                _, channel = await asyncio.get_running_loop().create_unix_connection(protocol, sock=connection.socket)
+            except BaseException:
+                connection.socket.close()
+                raise
+            if current is not None:
+                current.retire()
+        elif current is not None and current.is_usable:
+            return current
+        else:
+            await asyncio.to_thread(_import_node)
+            channel = OwnChannel(self._config or NetworkConfig())
+        if self.is_closed:
+            await channel.close()
+            raise NotJoined(CLOSED)
+        self._channels = [each for each in self._channels if not each.has_ended] + [channel]
+        return channel
+
+    async def _open(self, search: Search) -> Connection | None:
+        try:
+            while not self.is_closed:
+                try:
+                    delay_s = next(search)
+                except StopIteration as end:
+                    return cast("Connection | None", end.value)
+                await asyncio.sleep(delay_s)
+        finally:
+            search.close()
+        raise NotJoined(CLOSED)
+
+    def _check_usable(self) -> None:
+        if self.is_closed:
+            raise NotJoined(CLOSED)
+        loop = asyncio.get_running_loop()
+        self._loop = self._loop or loop
+        if loop is not self._loop:
+            raise UsageError(
+                "this AsyncClient belongs to another event loop: create one in each loop and in each forked process, "
+                "for example in the lifespan of your application"
+            )
+
+
+def _import_node() -> None:
+    load("zmesh.client.own_node")
+    load("zmesh.node.real_environment")

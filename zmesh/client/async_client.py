@@ -1,0 +1,202 @@
+"""``AsyncClient``, and its remotes: those of ``AgentNetwork``, with the client's node in place of an agent."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, overload
+
+from zmesh.base.config import NetworkConfig
+from zmesh.base.lazy import load
+from zmesh.base.model import Capability
+from zmesh.base.public import exported_from
+from zmesh.client.async_channels import AttachedChannel, Dispatcher
+from zmesh.client.attachment import checked_config
+from zmesh.client.stub import Stub
+from zmesh.errors import HandlerFailed, UsageError
+from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions
+from zmesh.functions.remote import BaseRemote, NamedRemote, Positional, Remote, RemoteStream
+from zmesh.functions.signatures import FunctionInfo
+from zmesh.node.clients.messages import Op, Request, decode
+
+if TYPE_CHECKING:  # they are imported when a program first uses a job
+    from zmesh.functions.jobs.handle import Job
+    from zmesh.functions.jobs.service import Jobs
+    from zmesh.node.network import Context, _TakesAnything
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+@exported_from("zmesh")
+class AsyncClient:
+    """``zmesh.connect()`` for asyncio: calls functions and jobs, and serves none. It suits the workers of web servers.
+
+        async with zmesh.AsyncClient() as mesh:
+            print(await mesh.remote(greet)("Ada"))
+
+    At its first call it attaches to a ``zmesh-node`` of its machine, and it reattaches when that node restarts. If
+    there is none, it runs a node with ``client=True`` on the program's event loop, until it can attach. A call that
+    starts that node can raise what ``AgentNetwork.join_network`` raises. All tasks of one event loop can share it.
+    """
+
+    def __init__(self, config: NetworkConfig | None = None) -> None:
+        """Without ``config`` it has the settings of the ``ZMESH_*`` variables. Raises ``ConfigurationError``."""
+        self._dispatcher = Dispatcher(checked_config(config, "AsyncClient"))
+
+    @overload
+    def remote(self, function: str, /, **options: Unpack[CallOptions]) -> NamedRemote: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self,
+        function: _TakesAnything[P, AsyncIterator[R] | Iterator[R]],
+        /,
+        **options: Unpack[CallOptions],
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self,
+        function: _TakesAnything[P, Coroutine[Any, Any, R]],
+        /,
+        **options: Unpack[CallOptions],
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: _TakesAnything[P, R], /, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self,
+        function: Callable[Concatenate[Context, P], AsyncIterator[R] | Iterator[R]],
+        /,
+        **options: Unpack[CallOptions],
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self, function: Callable[Concatenate[Context, P], Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(
+        self, function: Callable[Concatenate[Context, P], R], /, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: Callable[P, AsyncIterator[R]], /, **options: Unpack[CallOptions]
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: Callable[P, Iterator[R]], /, **options: Unpack[CallOptions]
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self, function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(self, function: Callable[P, R], /, **options: Unpack[CallOptions]) -> Remote[P, R]: ...
+    def remote(self, function: Callable[..., Any] | str, /, **options: Unpack[CallOptions]) -> object:
+        """As ``AgentNetwork.remote``. It needs no event loop, so it can stand at the top of a module."""
+        stub = Stub(Callee.of(function), options)
+        if stub.callee.signature is None:
+            return ClientNamedRemote(self._dispatcher, stub)
+        return (ClientRemoteStream if stub.callee.is_stream else ClientRemote)(self._dispatcher, stub)
+
+    async def functions(self, name: str | None = None) -> list[FunctionInfo]:
+        """As ``AgentNetwork.functions``. Raises ``UnknownFunction`` if no node is found."""
+        if name is not None and not isinstance(name, str):
+            raise UsageError(f"functions takes the name of a function, not {name!r:.100}")
+        return decode(await self._dispatcher.perform(Request(Op.FUNCTIONS, name or "")), type=list[FunctionInfo])
+
+    @property
+    def jobs(self) -> Jobs:
+        """As ``AgentNetwork.jobs``."""
+        load("zmesh.client.async_jobs")
+        from zmesh.client.async_jobs import ClientJobs
+
+        return ClientJobs(self._dispatcher)
+
+    async def close(self) -> None:
+        """Detach, or leave the mesh. Open calls are cancelled and raise ``NotJoined``, as all later ones do."""
+        await self._dispatcher.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __repr__(self) -> str:
+        channel = self._dispatcher.channel
+        if self._dispatcher.is_closed:
+            return "<AsyncClient, closed>"
+        if channel is None or not channel.is_usable:
+            return "<AsyncClient, not joined yet>"
+        return "<AsyncClient, attached>" if isinstance(channel, AttachedChannel) else "<AsyncClient, joined>"
+
+
+class BaseClientRemote(BaseRemote):
+    """Each method of ``BaseRemote`` that needs a node becomes a request, for which the node runs that method."""
+
+    def __init__(self, dispatcher: Dispatcher, stub: Stub) -> None:
+        self.name = stub.name
+        self._callee = stub.callee
+        self._signature = stub.callee.signature
+        self._read = stub.read
+        self._to = stub.options.to or Capability(stub.name)
+        self._ahead = stub.options.ahead or MAP_AHEAD
+        self._dispatcher = dispatcher
+        self._stub = stub
+
+    async def _ask(self, op: Op, args: Positional, kwargs: dict[str, Any]) -> bytes:
+        stub = self._stub
+        request = stub.request(op, await self._pack(args, kwargs))
+        try:
+            return await self._dispatcher.perform(request, stub.on_progress)
+        except HandlerFailed as failure:
+            raise stub.own_error(failure) from None
+
+    async def _names(self) -> list[str]:
+        return decode(await self._dispatcher.perform(self._stub.request(Op.PARAMETERS)), type=list[str])
+
+    async def _answer(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
+        return self._read(await self._ask(Op.CALL, args, kwargs))
+
+    async def _collect(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
+        return self._stub.read_mapped(await self._ask(Op.MAP, args, kwargs))
+
+    async def _all(self, args: Positional, kwargs: dict[str, Any]) -> dict[str, Any]:
+        return self._stub.read_all(await self._ask(Op.ALL, args, kwargs))
+
+    async def _items(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> AsyncGenerator[Any]:
+        stub = self._stub
+        request = stub.request(Op.STREAM, await self._pack(args, kwargs))
+        try:
+            async with aclosing(self._dispatcher.items(request, stub.on_progress)) as items:
+                async for item in items:
+                    yield self._read(item)
+        except HandlerFailed as failure:
+            raise stub.own_error(failure) from None
+
+    async def _spawn(self, job_id: str | None, args: Positional, kwargs: dict[str, Any]) -> Job[Any]:
+        load("zmesh.client.async_jobs")
+        from zmesh.client.async_jobs import spawn_job
+
+        request = self._stub.spawn_request(job_id, await self._pack(args, kwargs))
+        return await spawn_job(self._dispatcher, self._stub, request)
+
+    def _job(self, job_id: str, *, is_new: bool = False) -> Job[Any]:
+        load("zmesh.client.async_jobs")
+        from zmesh.client.async_jobs import ClientJob
+
+        return ClientJob(self._dispatcher, self._stub, job_id, is_new=is_new)
+
+
+class ClientRemote(BaseClientRemote, Remote[P, R]):
+    """A ``Remote`` of an ``AsyncClient``."""
+
+
+class ClientRemoteStream(BaseClientRemote, RemoteStream[P, R]):
+    """A ``RemoteStream`` of an ``AsyncClient``."""
+
+
+class ClientNamedRemote(BaseClientRemote, NamedRemote):
+    """A ``NamedRemote`` of an ``AsyncClient``."""

@@ -1,0 +1,120 @@
+"""The jobs of an ``AsyncClient``: ``Job`` and ``Jobs``, with the client's node in place of a store."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import aclosing
+from typing import Any, TypeVar
+
+from zmesh.client.async_channels import Dispatcher
+from zmesh.client.stub import Stub, checked_wait
+from zmesh.errors import HandlerFailed, UsageError
+from zmesh.functions.callee import Callee
+from zmesh.functions.decorator import check_durable_name
+from zmesh.functions.jobs.handle import Job
+from zmesh.functions.jobs.service import Jobs, choose_job_id
+from zmesh.functions.jobs.status import JobCounts, JobState, JobStatus, JobStep, checked_id
+from zmesh.node.clients.messages import Op, Request, decode
+
+R = TypeVar("R")
+
+
+class ClientJob(Job[R]):
+    """A ``Job`` of an ``AsyncClient``."""
+
+    def __init__(self, dispatcher: Dispatcher, stub: Stub, job_id: str, *, is_new: bool = False) -> None:
+        self.function = check_durable_name(stub.name)
+        self.id = checked_id(job_id)
+        self.is_new = is_new
+        self._read = stub.read
+        self._dispatcher = dispatcher
+        self._stub = stub
+
+    async def _ask(self, op: Op, payload: bytes = b"", **arguments: object) -> bytes:
+        try:
+            return await self._dispatcher.perform(self._stub.request(op, payload, self.id, **arguments))
+        except HandlerFailed as failure:
+            raise self._stub.own_error(failure) from None
+
+    async def status(self) -> JobStatus:
+        return decode(await self._ask(Op.JOB_STATUS), type=JobStatus)
+
+    async def watch(self) -> AsyncGenerator[JobStatus]:
+        async with aclosing(self._dispatcher.items(self._stub.request(Op.JOB_WATCH, job_id=self.id))) as statuses:
+            async for status in statuses:
+                yield decode(status, type=JobStatus)
+
+    async def _outcome(self, timeout_s: float | None) -> bytes:
+        return await self._ask(Op.JOB_RESULT, timeout_s=checked_wait(timeout_s))
+
+    async def steps(self) -> list[JobStep]:
+        return decode(await self._ask(Op.JOB_STEPS), type=list[JobStep])
+
+    async def arguments_json(self) -> bytes | None:
+        arguments: bytes | None = decode(await self._ask(Op.JOB_ARGUMENTS))
+        return arguments
+
+    async def _answer(self, data: bytes, question_id: str | None) -> None:
+        await self._ask(Op.JOB_ANSWER, data, question_id=question_id)
+
+    async def cancel(self) -> bool:
+        return decode(await self._ask(Op.JOB_CANCEL), type=bool)
+
+    async def retry(self) -> None:
+        await self._ask(Op.JOB_RETRY)
+
+
+async def spawn_job(dispatcher: Dispatcher, stub: Stub, request: Request) -> Job[Any]:
+    """Send a request that spawns a job. Within another job, the id is derived here, where that job runs."""
+    request.job_id = choose_job_id(request.function, request.payload, request.job_id)
+    job_id, is_new = decode(await dispatcher.perform(request), type=tuple[str, bool])
+    return ClientJob(dispatcher, stub, job_id, is_new=is_new)
+
+
+class ClientJobs(Jobs):
+    """``AsyncClient.jobs``."""
+
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        self._dispatcher = dispatcher
+
+    async def spawn(
+        self,
+        function: str,
+        arguments: bytes,
+        *,
+        job_id: str | None = None,
+        owner: str = "",
+        tags: Mapping[str, str] | None = None,
+    ) -> Job[Any]:
+        stub = _stub_of(function)
+        if not isinstance(arguments, bytes):
+            raise UsageError("a job's arguments must be bytes")
+        request = stub.request(Op.JOBS_SPAWN, arguments, job_id, owner=owner, tags=dict(tags or {}))
+        return await spawn_job(self._dispatcher, stub, request)
+
+    def get(self, function: str, job_id: str) -> Job[Any]:
+        return ClientJob(self._dispatcher, _stub_of(function), job_id)
+
+    async def find(self, job_id: str) -> Job[Any]:
+        function = await self._dispatcher.perform(Request(Op.JOBS_FIND, job_id=checked_id(job_id)))
+        return self.get(decode(function, type=str), job_id)
+
+    async def list(
+        self,
+        function: str | None = None,
+        *,
+        state: JobState | None = None,
+        owner: str | None = None,
+        limit: int = 100,
+        before: str = "",
+    ) -> builtins.list[JobStatus]:
+        query = {"function": function, "state": state, "owner": owner, "limit": limit, "before": before}
+        return decode(await self._dispatcher.perform(Request(Op.JOBS_LIST, arguments=query)), type=list[JobStatus])
+
+    async def counts(self) -> builtins.list[JobCounts]:
+        return decode(await self._dispatcher.perform(Request(Op.JOBS_COUNTS)), type=list[JobCounts])
+
+
+def _stub_of(function: str) -> Stub:
+    return Stub(Callee(check_durable_name(function)), {})

@@ -1,0 +1,205 @@
+"""``Attachment``: finds a node of this machine that accepts a client, and waits for one that restarts."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+import time
+from collections.abc import Generator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from zmesh.base.config import NetworkConfig
+from zmesh.base.process.portability import socket_path
+from zmesh.base.process.private_sockets import is_of_this_user
+from zmesh.client.connection import READ_BYTES, Connection, TimeLimits
+from zmesh.errors import ConfigurationError, ProtocolViolation
+from zmesh.node.clients.messages import SOCKET_NAME, VERSION, Hello, Request, frame, nodes_directory
+
+RESTART_WAIT_S: Final = 10.0  # for a client's node to return, before the client starts its own
+NEXT_NODE_S: Final = 0.5  # without a welcome, until the next node of the machine is asked too
+LOOK_INTERVAL_S: Final = 1.0  # between two looks for a node, while the client has its own
+MIN_DELAY_S: Final = 0.0005  # between two polls; it grows, since hundreds of clients may wait for one node
+MAX_DELAY_S: Final = 0.2
+# Yields how long to sleep, and returns a connection that the node has welcomed, or None.
+Search = Generator[float, None, Connection | None]
+
+
+def checked_config(config: object, maker: str) -> NetworkConfig | None:
+    """Raises ``ConfigurationError``."""
+    if config is None or isinstance(config, NetworkConfig):
+        return config
+    raise ConfigurationError(
+        f"{maker} takes a NetworkConfig, not {config!r:.100}: write zmesh.{maker}(), or for example "
+        f"zmesh.{maker}(zmesh.NetworkConfig(bootstrap='tcp://HOST:PORT'))"
+    )
+
+
+def green_library() -> str:
+    """The name of the library that has replaced threads and sockets by greenlets; "" if none has."""
+    for name, module, ask in (
+        ("gevent", "gevent.monkey", "is_module_patched"),
+        ("eventlet", "eventlet.patcher", "is_monkey_patched"),
+    ):
+        if module in sys.modules and any(map(getattr(sys.modules[module], ask), ("threading", "thread", "socket"))):
+            return name
+    return ""
+
+
+class Attachment:
+    """Decides whether a client attaches, and opens its connections.
+
+    A node listens on a socket in its directory. A socket that refuses the connection belongs to a node that has ended.
+    One that accepts it belongs to a node that runs, however slowly, so the client waits for its welcome. The searches
+    are generators that never block: the blocking client and the asyncio client each sleep in their own way.
+    """
+
+    def __init__(self, config: NetworkConfig) -> None:
+        self.config = config
+        self.refusal = "no zmesh-node runs on this machine"  # why the last search has found no node
+        self._hello = Hello(
+            VERSION,
+            float(config.request_timeout_s),
+            config.max_message_bytes,
+            config.bootstrap,
+            config.discover,
+            config.join,
+            config.strong,
+            config.zone,
+        )
+        # A name from a variable is meant for the machine's node, as all processes read the same variables.
+        has_own_name = config.node_id is not None and "node_id" not in config.found_elsewhere
+        self._is_possible = config.unix_sockets and not has_own_name
+        if not self._is_possible:
+            self.refusal = "a client with node_id, or without unix_sockets, does not attach"
+        self._was_attached = False
+        self._missing_since: float | None = None
+        self._next_look = 0.0
+
+    def search(self, request: Request, limits: TimeLimits) -> Search:
+        """Wait for a node that is slow or restarts. Raises ``RequestTimeout`` at the request's limit."""
+        wait_s = limits.left_s()
+        began = time.monotonic()
+        while self._is_possible:
+            try:
+                connection = yield from self._ask_nodes(began + wait_s)
+            except TimeoutError as error:
+                raise limits.timeout(request, str(error)) from None
+            if connection is not None or not self._was_attached:
+                return connection
+            now = time.monotonic()
+            self._missing_since = self._missing_since or now
+            if green_library():  # there can be no own node
+                if now >= began + wait_s:
+                    raise limits.timeout(request, "the node of this machine has stopped: start zmesh-node")
+            elif now >= self._missing_since + RESTART_WAIT_S or now >= began + wait_s / 2:
+                break
+            yield MAX_DELAY_S / 2
+        return None
+
+    def look(self) -> Search:
+        """For a client that has its own node: now and then, check briefly whether it could attach."""
+        now = time.monotonic()
+        if not self._is_possible or now < self._next_look:
+            return None
+        self._next_look = now + LOOK_INTERVAL_S
+        try:
+            return (yield from self._ask_nodes(now + MAX_DELAY_S))
+        except TimeoutError:
+            self._next_look = now + RESTART_WAIT_S
+            return None
+
+    def _ask_nodes(self, until: float) -> Search:
+        """Return the first node to welcome this client. Raises ``TimeoutError`` while one is silent."""
+        unasked = _socket_paths(self.config)
+        asked: dict[Connection, Path] = {}
+        next_at = 0.0
+        delay_s = MIN_DELAY_S
+        try:
+            while True:
+                now = time.monotonic()
+                for path in list(unasked):
+                    if asked and now < next_at:
+                        break
+                    with suppress(BlockingIOError):  # its backlog is full
+                        connection = self._dial(path)
+                        unasked.remove(path)
+                        if connection is not None:
+                            asked[connection] = path
+                            next_at = now + NEXT_NODE_S
+                if not (asked or unasked):
+                    return None
+                yield delay_s
+                delay_s = min(delay_s * 1.5, MAX_DELAY_S)
+                connection = self._take_welcomed(asked)
+                if connection is not None:
+                    return connection
+                if (asked or unasked) and time.monotonic() >= until:
+                    name = [*asked.values(), *unasked][0].parent.name.replace("+", "/")
+                    raise TimeoutError(f"{name}, the node of this machine, runs but does not answer")
+        finally:
+            for connection in asked:
+                connection.socket.close()
+
+    def _take_welcomed(self, asked: dict[Connection, Path]) -> Connection | None:
+        for connection in list(asked):
+            _poll(connection)
+            if not connection.is_usable:
+                name = asked.pop(connection).parent.name.replace("+", "/")
+                self.refusal = f"{name} has refused this client: {connection.refusal or 'see its log'}"
+                connection.socket.close()
+            elif connection.node_id:
+                del asked[connection]
+                self._was_attached = True
+                self._missing_since = None
+                return connection
+        return None
+
+    def _dial(self, path: Path) -> Connection | None:
+        """Connect and send the hello. Returns None if no node of this user listens there."""
+        try:
+            unix = socket.socket(socket.AF_UNIX)
+        except OSError as error:
+            raise ConfigurationError(
+                f"this process cannot open a connection ({error.strerror}): close some files, or start it with a "
+                "higher limit (`ulimit -n`)"
+            ) from None
+        connection = None
+        try:
+            unix.setblocking(False)
+            with socket_path(path) as name:
+                unix.connect(name)
+            if is_of_this_user(unix):
+                unix.sendall(frame(self._hello))
+                connection = Connection(unix, self._hello)
+        except BlockingIOError:
+            raise
+        except OSError:
+            return None
+        finally:
+            if connection is None:
+                unix.close()
+        return connection
+
+
+def _socket_paths(config: NetworkConfig) -> list[Path]:
+    directory = nodes_directory(config)
+    try:
+        names = sorted(os.listdir(directory))
+    except OSError:
+        return []
+    return [path for name in names if os.path.exists(path := directory / name / SOCKET_NAME)]
+
+
+def _poll(connection: Connection) -> None:
+    try:
+        data = connection.socket.recv(READ_BYTES)
+        connection.receive(data)
+    except BlockingIOError:
+        return
+    except (OSError, ProtocolViolation):
+        data = b""
+    if not data:
+        connection.lose()

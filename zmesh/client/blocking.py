@@ -1,0 +1,299 @@
+"""``connect`` and ``BlockingClient``, which decides whose node makes a call."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack, overload
+from weakref import WeakSet
+
+from zmesh.base.config import NetworkConfig
+from zmesh.base.lazy import load
+from zmesh.base.public import exported_from
+from zmesh.client.attachment import Attachment, checked_config, green_library
+from zmesh.client.blocking_remotes import (
+    BlockingNamedRemote,
+    BlockingRemote,
+    BlockingRemoteStream,
+    blocking_remote_for,
+    result_of,
+    shorten,
+)
+from zmesh.client.caller import Session
+from zmesh.client.connection import TimeLimits
+from zmesh.client.pool import CLOSED, AttachedSession, ConnectionPool
+from zmesh.errors import NotJoined, UsageError
+from zmesh.functions.callee import CallOptions, OnProgress
+from zmesh.functions.signatures import FunctionInfo
+from zmesh.node.clients.messages import Op, Request, decode
+
+if TYPE_CHECKING:  # an attached client imports no node
+    from zmesh.client.node_thread import NodeHandle
+    from zmesh.client.portal import LoopPortal
+    from zmesh.node.network import AgentNetwork, Context, _TakesAnything
+
+P = ParamSpec("P")
+R = TypeVar("R")
+MAX_RECEIVED: Final = 8  # clients with different settings that a process keeps for the pickles that it gets
+GREEN: Final = (
+    "under {library} a client cannot run its own node, which needs real threads, and {why}. Start 'zmesh-node' on this "
+    "machine, or run gunicorn with '--worker-class gthread --threads N'"
+)
+_starting = threading.RLock()  # for the node of any client
+
+
+@exported_from("zmesh")
+def connect(config: NetworkConfig | None = None) -> BlockingClient:
+    """A client that calls the functions of the mesh without asyncio: ``zmesh.connect().remote(summarize)(text)``.
+
+    This returns at once: the client attaches to a node of its machine, or starts its own, at its first call. Without
+    ``config`` it has the settings of the ``ZMESH_*`` variables, and within a plain function that a node serves, it
+    calls through that node. Raises ``ConfigurationError``.
+    """
+    return BlockingClient(config)
+
+
+@exported_from("zmesh")
+class BlockingClient:
+    """What ``connect`` returns. Make one for the whole program: all threads and forked processes can use it.
+
+    It attaches to a ``zmesh-node`` of its machine over a Unix socket, and reattaches when that node restarts. If there
+    is none, it runs a node with ``client=True`` in a background thread, until it can attach. A call that starts that
+    node can raise what ``AgentNetwork.join_network`` raises. The client ends at ``close``, at the end of ``with``, when
+    nothing refers to it any more, or when the program ends.
+    """
+
+    def __init__(self, config: NetworkConfig | None = None) -> None:
+        self._pool = ConnectionPool()
+        self._config = checked_config(config, "connect")
+        self._attachment: Attachment | None = None  # from the first call on, which reads the variables
+        self._own: NodeHandle | None = None
+        self._handles: WeakSet[NodeHandle] = WeakSet()  # with earlier nodes, which finish their calls
+
+    @overload
+    def remote(self, function: str, /, **options: Unpack[CallOptions]) -> BlockingNamedRemote: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self,
+        function: _TakesAnything[P, AsyncIterator[R] | Iterator[R]],
+        /,
+        **options: Unpack[CallOptions],
+    ) -> BlockingRemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self,
+        function: _TakesAnything[P, Coroutine[Any, Any, R]],
+        /,
+        **options: Unpack[CallOptions],
+    ) -> BlockingRemote[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: _TakesAnything[P, R], /, **options: Unpack[CallOptions]
+    ) -> BlockingRemote[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self,
+        function: Callable[Concatenate[Context, P], AsyncIterator[R] | Iterator[R]],
+        /,
+        **options: Unpack[CallOptions],
+    ) -> BlockingRemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self, function: Callable[Concatenate[Context, P], Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
+    ) -> BlockingRemote[P, R]: ...
+    @overload
+    def remote(
+        self, function: Callable[Concatenate[Context, P], R], /, **options: Unpack[CallOptions]
+    ) -> BlockingRemote[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: Callable[P, AsyncIterator[R]], /, **options: Unpack[CallOptions]
+    ) -> BlockingRemoteStream[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: Callable[P, Iterator[R]], /, **options: Unpack[CallOptions]
+    ) -> BlockingRemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self, function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
+    ) -> BlockingRemote[P, R]: ...
+    @overload
+    def remote(self, function: Callable[P, R], /, **options: Unpack[CallOptions]) -> BlockingRemote[P, R]: ...
+    def remote(self, function: Callable[..., Any] | str, /, **options: Unpack[CallOptions]) -> object:
+        """``AgentNetwork.remote`` without ``await``. It does not join, so it can stand at the top of a module.
+
+        ``on_progress`` is called in the thread that waits for the call. Raises ``UsageError``.
+        """
+        try:
+            return blocking_remote_for(self, function, options)
+        except UsageError as error:
+            shorten(error)
+            raise
+
+    def functions(self, name: str | None = None) -> list[FunctionInfo]:
+        """``AgentNetwork.functions``. Raises ``UnknownFunction`` if no node is found."""
+        try:
+            if name is not None and not isinstance(name, str):
+                raise UsageError(f"functions takes the name of a function, not {name!r:.100}")
+            found = decode(result_of(self, Request(Op.FUNCTIONS, name or "")), type=list[FunctionInfo])
+        except BaseException as error:
+            shorten(error)
+            raise
+        return found
+
+    @overload
+    def run(
+        self, work: Callable[Concatenate[AgentNetwork, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R: ...
+    @overload
+    def run(self, work: Callable[Concatenate[AgentNetwork, P], R], /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+    def run(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call ``work(network, ...)`` in the node's event loop, await it, and return its result.
+
+        This gives the rest of the API: ``mesh.run(lambda network: network.state.get("key"))``. ``work`` must not block,
+        and objects of the network that it returns can only be used within another ``run``. Ctrl-C cancels it.
+
+        It needs a node in this process. So the client starts its own, and makes all later calls through it.
+        """
+        try:
+            if not callable(work):
+                if inspect.iscoroutine(work):  # type: ignore[unreachable]  # a usual mistake
+                    work.close()
+                raise UsageError(
+                    f"run expects a function that takes the network, not {work!r:.100}: write mesh.run(main)"
+                )
+            load("zmesh.client.node_thread")
+            from zmesh.client.node_thread import run_in
+
+            portal = self._serving_portal()
+            if portal is not None and self._config is None:
+                return run_in(portal, work, args, kwargs)
+            own = self._own_node("mesh.run needs a node in this process")
+            own.is_pinned = True
+            return run_in(own.node, work, args, kwargs)
+        except BaseException as error:
+            shorten(error, Exception)
+            raise
+
+    def close(self) -> None:
+        """Detach, or leave the mesh. Open calls are cancelled and raise ``NotJoined``, as all later ones do."""
+        with _starting:
+            self._pool.close()
+            handles = list(self._handles)
+        for handle in handles:
+            handle.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __del__(self) -> None:
+        self._pool.close()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _received, (self._config,)
+
+    def __repr__(self) -> str:
+        own = self._own
+        if self._pool.is_closed:
+            return "<BlockingClient, closed>"
+        if own is not None and own.node.loop is not None and not own.node.is_ended:
+            return "<BlockingClient, joined>"
+        return "<BlockingClient, attached>" if self._pool.is_attached else "<BlockingClient, not joined yet>"
+
+    @property
+    def _attaching(self) -> Attachment:
+        if self._attachment is None:
+            self._attachment = Attachment(self._config or NetworkConfig())
+        return self._attachment
+
+    def _limits_of(self, request: Request) -> TimeLimits:
+        return TimeLimits.of(request, self._attaching.config.request_timeout_s)
+
+    def _session_for(self, request: Request, limits: TimeLimits, on_progress: OnProgress | None) -> Session:
+        """Choose the node for the calls of this thread."""
+        portal = self._serving_portal()
+        if portal is not None and self._config is None:
+            return _portal_session(portal, on_progress)
+        own = self._own
+        has_own = own is not None and not own.node.is_ended
+        # Only a node of this process passes on the cancellation of a served function, and the identity of a job.
+        if portal is None and not (own is not None and has_own and own.is_pinned):
+            pool = self._pool
+            connection = pool.take()
+            if connection is None:
+                connection = pool.open(self._attaching.look() if has_own else self._attaching.search(request, limits))
+            if connection is not None:
+                if own is not None:
+                    self._drop_own_node()
+                return AttachedSession(pool, connection, on_progress)
+        own = self._own_node(self._attaching.refusal)
+        return _portal_session(own.node, on_progress, own)
+
+    def _serving_portal(self) -> LoopPortal | None:
+        """The node that serves the function in this thread, if any. Raises if this thread must not make a call."""
+        if self._pool.is_closed:
+            raise NotJoined(CLOSED)
+        if "zmesh.node.network" not in sys.modules:
+            return None
+        if "zmesh.client.node_thread" not in sys.modules:
+            load("zmesh.client.node_thread")
+        from zmesh.client.node_thread import check_may_block, serving_portal
+
+        check_may_block()
+        return serving_portal()
+
+    def _own_node(self, why: str) -> NodeHandle:
+        own = self._own
+        if own is not None and not own.node.is_ended:
+            return own
+        library = green_library()
+        if library:
+            raise UsageError(GREEN.format(library=library, why=why))
+        load("zmesh.client.node_thread")
+        from zmesh.client.node_thread import NodeHandle
+
+        with _starting:
+            if self._pool.is_closed:
+                raise NotJoined(CLOSED)
+            if self._own is None or self._own.node.is_ended:
+                self._own = NodeHandle(self._config or NetworkConfig())
+                self._handles.add(self._own)
+            return self._own
+
+    def _drop_own_node(self) -> None:
+        with _starting:
+            if self._own is not None and (self._own.node.is_ended or not self._own.is_pinned):
+                self._own = None
+
+
+def _portal_session(portal: LoopPortal, on_progress: OnProgress | None, owner: object = None) -> Session:
+    from zmesh.client.portal import PortalSession
+
+    return PortalSession(portal, on_progress, owner)
+
+
+@lru_cache(MAX_RECEIVED)
+def _shared(config: NetworkConfig | None) -> BlockingClient:
+    return BlockingClient(config)
+
+
+def _received(config: NetworkConfig | None) -> BlockingClient:
+    """The client for a pickled one. A pool pickles it for each task, and its workers join only once."""
+    if _shared(config)._pool.is_closed:
+        _shared.cache_clear()
+    return _shared(config)
+
+
+def _begin_child() -> None:
+    global _starting
+    _starting = threading.RLock()
+
+
+os.register_at_fork(after_in_child=_begin_child)

@@ -1,0 +1,312 @@
+"""The remotes of a ``BlockingClient``. They pack arguments and read iterables in the caller's thread."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator
+from typing import Any, Final, Generic, ParamSpec, TypeVar
+
+from zmesh.base.process.tracebacks import own_lines
+from zmesh.base.public import exported_from
+from zmesh.client.caller import Caller, SessionSource
+from zmesh.client.stub import Stub, checked_wait
+from zmesh.errors import HandlerFailed, InternalError, InvalidArguments, NetworkError, UnknownFunction, UsageError
+from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions, OnProgress
+from zmesh.functions.decorator import check_durable_name
+from zmesh.functions.encoding import Mismatch, write
+from zmesh.functions.jobs.status import JobStatus, JobStep, checked_id
+from zmesh.functions.signatures import FunctionInfo
+from zmesh.node.clients.messages import MAX_OPEN_REQUESTS, Op, Request, decode
+
+P = ParamSpec("P")
+R = TypeVar("R")
+SLOW_ROW_S: Final = 0.01  # after an iterable has taken this long, ``map`` yields all that is ready before it asks again
+
+
+class BaseBlockingRemote:
+    """What all blocking remotes do. Any thread may use one, and it can be pickled if its function and options can."""
+
+    def __init__(
+        self, client: SessionSource, target: Callable[..., Any] | str, options: CallOptions, stub: Stub
+    ) -> None:
+        self.name = stub.name  # of the function
+        self._client = client
+        self._target = target
+        self._options = options
+        self._stub = stub
+        self._info: FunctionInfo | None = None  # of a function that is known by its name alone
+
+    def _pack(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+        callee = self._stub.callee
+        if not args or callee.signature is not None:
+            return callee.pack(args, kwargs, ())
+        info = self._described()
+        if info is not None:
+            return callee.pack(args, kwargs, list(info.arguments.get("properties", ())))
+        names = result_of(self._client, self._stub.request(Op.PARAMETERS))
+        return callee.pack(args, kwargs, decode(names, type=list[str]))
+
+    def _described(self) -> FunctionInfo | None:
+        if self._info is None:
+            found = result_of(self._client, self._stub.request(Op.DESCRIBE))
+            self._info = next(iter(decode(found, type=list[FunctionInfo])), None)
+        return self._info
+
+    def _result_of(self, request: Request) -> bytes:
+        return self._wait(result_of, self._client, request, self._stub.on_progress)
+
+    def _answer(self, payload: bytes) -> Any:
+        return self._stub.read(self._result_of(self._stub.request(Op.CALL, payload)))
+
+    def _items(self, payload: bytes) -> Generator[Any]:
+        return self._read_all(self._stub.request(Op.STREAM, payload), self._stub.read)
+
+    def _read_all(self, request: Request, read: Callable[[bytes], Any]) -> Generator[Any]:
+        caller = Caller(self._client, self._stub.on_progress)
+        try:
+            caller.start(request)
+            while (item := self._wait(caller.next_item)) is not None:
+                yield read(item)
+        except BaseException as error:
+            self._failed(error)
+            raise
+        finally:
+            caller.close()
+
+    def _wait(self, receive: Callable[..., R], *args: object) -> R:
+        """Call ``receive``. An exception that the function lists in ``raises`` is raised as itself."""
+        try:
+            return receive(*args)
+        except HandlerFailed as failure:
+            error = self._stub.own_error(failure)
+        raise error
+
+    def _map(self, columns: tuple[Iterable[Any], ...], fixed: dict[str, Any]) -> Generator[Any]:
+        if not columns or not all(isinstance(column, Iterable) for column in columns):
+            raise UsageError("map takes a plain iterable for each parameter, and fixed arguments by name")
+        return self._results(zip(*columns, strict=False), fixed)
+
+    def _results(self, rows: Iterator[tuple[Any, ...]], fixed: dict[str, Any]) -> Generator[Any]:
+        stub = self._stub
+        ahead = min(stub.options.ahead or MAP_AHEAD, MAX_OPEN_REQUESTS)
+        caller = Caller(self._client, stub.on_progress)
+        failure: Exception | None = None  # of an iterable or an argument: it is raised after the results before it
+        try:
+            while True:
+                asked_at = time.monotonic()
+                try:
+                    if (row := next(rows, None)) is None:
+                        break
+                    payload = self._pack(row, fixed)
+                    is_slow = time.monotonic() - asked_at > SLOW_ROW_S
+                    caller.start(stub.request(Op.MAP, payload))
+                except Exception as error:  # noqa: BLE001 - raised below
+                    failure = error
+                    break
+                while caller.pending and (len(caller.pending) >= ahead or caller.is_first_ready()):
+                    yield stub.read_mapped(self._wait(caller.take_first))
+                    if not is_slow:  # a call for each result keeps the workers busy while the reader is
+                        break
+            while caller.pending:
+                yield stub.read_mapped(self._wait(caller.take_first))
+            if failure is not None:
+                raise failure
+        except BaseException as error:
+            self._failed(error)
+            raise
+        finally:
+            caller.close()
+
+    def _all(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        return self._stub.read_all(self._result_of(self._stub.request(Op.ALL, self._pack(args, kwargs))))
+
+    def _spawn(self, job_id: str | None, args: tuple[Any, ...], kwargs: dict[str, Any]) -> BlockingJob[Any]:
+        try:
+            spawned = self._result_of(self._stub.spawn_request(job_id, self._pack(args, kwargs)))
+        except BaseException as error:
+            self._failed(error)
+            raise
+        job_id, is_new = decode(spawned, type=tuple[str, bool])
+        return BlockingJob(self, job_id, is_new=is_new)
+
+    def _failed(self, error: BaseException) -> None:
+        if isinstance(error, InvalidArguments | UnknownFunction):
+            self._info = None  # the function may have changed
+        shorten(error, *self._stub.callee.marks.raises)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return blocking_remote_for, (self._client, self._target, self._options)
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.name!r})"
+
+
+@exported_from("zmesh")
+class BlockingRemote(BaseBlockingRemote, Generic[P, R]):
+    """A function of the mesh, made by ``BlockingClient.remote``. Call it as the function itself.
+
+    A call raises what that of a ``Remote`` raises. Ctrl-C cancels it, here and at the worker.
+    """
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        try:
+            result: R = self._answer(self._pack(args, kwargs))
+        except BaseException as error:
+            self._failed(error)
+            raise
+        return result
+
+    def map(self, /, *columns: Iterable[Any], **fixed: Any) -> Generator[R]:
+        """As ``Remote.map``. The iterables are read in the reader's thread, between two results."""
+        return self._map(columns, fixed)
+
+    def all(self, /, *args: P.args, **kwargs: P.kwargs) -> dict[str, R | Exception]:
+        """As ``Remote.all``."""
+        try:
+            results: dict[str, R | Exception] = self._all(args, kwargs)
+        except BaseException as error:
+            self._failed(error)
+            raise
+        return results
+
+    def spawn(self, /, *args: P.args, **kwargs: P.kwargs) -> BlockingJob[R]:
+        """As ``Remote.spawn``."""
+        return self._spawn(None, args, kwargs)
+
+    def spawn_as(self, job_id: str, /, *args: P.args, **kwargs: P.kwargs) -> BlockingJob[R]:
+        """As ``Remote.spawn_as``."""
+        return self._spawn(self.job(job_id).id, args, kwargs)
+
+    def job(self, job_id: str) -> BlockingJob[R]:
+        """As ``Remote.job``."""
+        check_durable_name(self.name)
+        return BlockingJob(self, checked_id(job_id))
+
+
+@exported_from("zmesh")
+class BlockingJob(Generic[R]):
+    """A ``Job`` without ``await``. Any thread may use it. Ctrl-C ends the waiting, and not the job."""
+
+    def __init__(self, remote: BaseBlockingRemote, job_id: str, is_new: bool = False) -> None:
+        self.function = remote.name  # the name of its function
+        self.id = job_id  # by which any process finds it
+        self.is_new = is_new  # whether the call that has returned this object has stored the job
+        self._remote = remote
+
+    def _ask(self, op: Op, payload: bytes = b"", **arguments: object) -> bytes:
+        remote = self._remote
+        try:
+            return remote._result_of(remote._stub.request(op, payload, self.id, **arguments))
+        except BaseException as error:
+            remote._failed(error)
+            raise
+
+    def status(self) -> JobStatus:
+        """As ``Job.status``."""
+        return _read_status(self._ask(Op.JOB_STATUS))
+
+    def watch(self) -> Generator[JobStatus]:
+        """As ``Job.watch``."""
+        return self._remote._read_all(self._remote._stub.request(Op.JOB_WATCH, job_id=self.id), _read_status)
+
+    def result(self, timeout_s: float | None = None) -> R:
+        """As ``Job.result``."""
+        result: R = self._remote._stub.read(self._ask(Op.JOB_RESULT, timeout_s=checked_wait(timeout_s)))
+        return result
+
+    def steps(self) -> list[JobStep]:
+        """As ``Job.steps``."""
+        return decode(self._ask(Op.JOB_STEPS), type=list[JobStep])
+
+    def answer(self, value: object, *, question_id: str | None = None) -> None:
+        """As ``Job.answer``."""
+        try:
+            data = write(value)
+        except Mismatch as error:
+            raise InvalidArguments(f"this answer cannot be sent: {error}") from None
+        self._ask(Op.JOB_ANSWER, data, question_id=question_id)
+
+    def cancel(self) -> bool:
+        """As ``Job.cancel``."""
+        return decode(self._ask(Op.JOB_CANCEL), type=bool)
+
+    def retry(self) -> None:
+        """As ``Job.retry``."""
+        self._ask(Op.JOB_RETRY)
+
+    def __repr__(self) -> str:
+        return f"BlockingJob({self.function!r}, {self.id!r})"
+
+
+@exported_from("zmesh")
+class BlockingRemoteStream(BaseBlockingRemote, Generic[P, R]):
+    """A generator of the mesh, made by ``BlockingClient.remote``. Call it, and read its items with ``for``.
+
+    The stream starts when its first item is asked for. Closing or dropping the generator cancels it.
+    """
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Generator[R]:
+        try:
+            return self._items(self._pack(args, kwargs))
+        except BaseException as error:
+            self._failed(error)
+            raise
+
+    def map(self, /, *columns: Iterable[Any], **fixed: Any) -> Generator[list[R]]:
+        """As ``BlockingRemote.map``. Each result is the list of one stream's items."""
+        return self._map(columns, fixed)
+
+    def all(self, /, *args: P.args, **kwargs: P.kwargs) -> dict[str, list[R] | Exception]:
+        """As ``Remote.all``. Each result is the list of one stream's items."""
+        try:
+            results: dict[str, list[R] | Exception] = self._all(args, kwargs)
+        except BaseException as error:
+            self._failed(error)
+            raise
+        return results
+
+
+@exported_from("zmesh")
+class BlockingNamedRemote(BlockingRemote[..., Any]):
+    """A function that is known by its name alone. A call returns a plain value, or a generator if it streams."""
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        try:
+            info = self._described()
+            payload = self._pack(args, kwargs)
+            return self._items(payload) if info is not None and info.stream else self._answer(payload)
+        except BaseException as error:
+            self._failed(error)
+            raise
+
+
+def blocking_remote_for(
+    client: SessionSource, target: Callable[..., Any] | str, options: CallOptions
+) -> BaseBlockingRemote:
+    """See ``BlockingClient.remote``."""
+    stub = Stub(Callee.of(target), options)
+    if stub.callee.signature is None:
+        return BlockingNamedRemote(client, target, options, stub)
+    if stub.callee.is_stream:
+        return BlockingRemoteStream(client, target, options, stub)
+    return BlockingRemote(client, target, options, stub)
+
+
+def result_of(client: SessionSource, request: Request, on_progress: OnProgress | None = None) -> bytes:
+    """Make one request. Whatever ends the waiting cancels it."""
+    caller = Caller(client, on_progress)
+    try:
+        caller.start(request)
+        return caller.take_first()
+    finally:
+        caller.close()
+
+
+def _read_status(data: bytes) -> JobStatus:
+    return decode(data, type=JobStatus)
+
+
+def shorten(error: BaseException, *expected: type[BaseException]) -> None:
+    """Leave only the program's own lines in the traceback, unless zmesh is at fault. A bare ``raise`` adds no line."""
+    if isinstance(error, (NetworkError, KeyboardInterrupt, *expected)) and not isinstance(error, InternalError):
+        error.__traceback__ = own_lines(error.__traceback__)

@@ -1,0 +1,340 @@
+"""The client's side of one connection to a node, without I/O (docs/spec/17-clients.md)."""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import lru_cache, partial
+from math import inf
+from typing import TYPE_CHECKING, Final, NamedTuple
+from weakref import WeakSet
+
+import msgspec
+
+from zmesh.base.lazy import load
+from zmesh.base.model import Capability
+from zmesh.errors import MessageTooLarge, NetworkError, PeerLost, RequestTimeout, UsageError
+from zmesh.functions.callee import OnProgress
+from zmesh.messaging.protocol.progress import Progress
+from zmesh.node.clients.messages import (
+    CALLS,
+    HEARTBEAT_S,
+    READS,
+    WINDOW_BYTES,
+    Cancel,
+    Credit,
+    Failure,
+    FrameReader,
+    Hello,
+    Op,
+    Reply,
+    ReplyKind,
+    Request,
+    decode,
+    frame,
+    window_of,
+)
+
+if TYPE_CHECKING:
+    from zmesh.messaging.tracing import Tracing
+
+READ_BYTES: Final = 256 * 1024
+CHECK_S: Final = 0.25  # between two checks of the time limits, while a request is open
+LATE_S: Final = 1.0  # a node reports a timeout itself, with its cause: the client waits so much longer for that
+MIN_RESULT_WAIT_S: Final = 10.0  # for the node, in ``Job.result``: an ended job has a result, however short the timeout
+MAX_REPLY_BYTES: Final = 2**32
+# A request that has been sent again so often, each time within a second, is probably what ends its nodes.
+MAX_QUICK_RESENDS: Final = 8
+FORKED: Final = "this call was begun in the parent process, and cannot continue after a fork: make the call again here"
+_REPLIES: Final = msgspec.msgpack.Decoder(Reply)
+
+
+class MustResend(Exception):
+    """The node has gone, and the request has not run or may run twice."""
+
+
+class TimeLimits(NamedTuple):
+    """How long a client waits for a node that does not answer. A node that runs enforces all timeouts itself."""
+
+    began: float
+    total_s: float
+    silence_s: float
+
+    @classmethod
+    def of(cls, request: Request, default_s: float) -> TimeLimits:
+        op = request.op
+        options = request.options
+        total_s = inf
+        silence_s = options.idle_timeout_s or options.timeout_s or default_s
+        if op is Op.CALL:
+            total_s = options.timeout_s or (inf if options.idle_timeout_s else default_s)
+        elif op is Op.STREAM or (request.is_stream and op in CALLS):
+            total_s = (op is Op.STREAM and options.timeout_s) or inf
+            silence_s = options.idle_timeout_s or options.timeout_s or inf
+        elif op is Op.JOB_RESULT:
+            timeout_s = request.arguments["timeout_s"]
+            total_s = inf if timeout_s is None else max(timeout_s, MIN_RESULT_WAIT_S)
+            silence_s = inf
+        elif op is Op.JOB_WATCH:
+            silence_s = inf
+        elif op not in (*CALLS, Op.PARAMETERS, Op.DESCRIBE):
+            silence_s = default_s  # the options of a remote do not apply to its jobs
+        return cls(time.monotonic(), total_s, silence_s)
+
+    def left_s(self) -> float:
+        """How long a node may take to accept the client."""
+        return min(self.began + self.total_s - time.monotonic(), self.silence_s)
+
+    def timeout(self, request: Request, why: str) -> RequestTimeout:
+        what = request.function or request.op
+        limit_s = self.total_s if self.began + self.total_s <= time.monotonic() else self.silence_s
+        return RequestTimeout(f"{what} timed out after {limit_s:g} s: {why}")
+
+
+class ResendCounter:
+    """Keeps a request from being sent again without end."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._last = -inf
+
+    def count(self, request: Request) -> None:
+        """Raises ``PeerLost``."""
+        now = time.monotonic()
+        self._count = self._count + 1 if now - self._last < 1 else 1
+        self._last = now
+        if self._count > MAX_QUICK_RESENDS:
+            raise PeerLost(
+                f"{request.function or request.op}: the local node closes the connection each time: see its log"
+            )
+
+
+class OpenCall:
+    """One request on a connection, with what has arrived for it."""
+
+    def __init__(self, request: Request, limits: TimeLimits, on_progress: OnProgress | None) -> None:
+        self.id = request.id
+        self.request = request
+        self.limits = limits
+        self.sent_at = time.monotonic()
+        self.on_progress = on_progress
+        self.on_change: Callable[[], object] | None = None  # called for each item, and at the end
+        self.on_end: Callable[[BaseException | None], object] | None = None  # ends its span
+        self.items: deque[bytes] = deque()
+        self.has_had_items = False
+        self.is_done = False
+        self._result = b""
+        self._error: Exception | None = None
+        self._taken_items = 0  # since the last credit
+        self._taken_bytes = 0
+
+    @property
+    def must_resend(self) -> bool:
+        return isinstance(self._error, MustResend)
+
+    def end(self, result: bytes = b"", error: Exception | None = None) -> None:
+        if self.is_done:
+            return
+        self._result = result
+        self._error = error
+        self.is_done = True
+        if self.on_end is not None:
+            self.on_end(None if self.must_resend else error)
+        if self.on_change is not None:
+            self.on_change()
+
+    def result(self) -> bytes:
+        """The result of a call that is done. Raises its error, or ``MustResend``."""
+        if self._error is not None:
+            raise self._error
+        return self._result
+
+    def take_item(self) -> tuple[bytes, bytes]:
+        """The first of ``items``, and a credit to send, which is empty until half of the window is used."""
+        item = self.items.popleft()
+        self._taken_items += 1
+        self._taken_bytes += len(item)
+        if self.is_done or (2 * self._taken_items < window_of(self.request) and 2 * self._taken_bytes < WINDOW_BYTES):
+            return item, b""
+        credit = Credit(self.id, self._taken_items, self._taken_bytes)
+        self._taken_items = 0
+        self._taken_bytes = 0
+        return item, frame(credit)
+
+
+class Connection:
+    """Matches the node's replies to open calls. Its owner reads and writes ``socket``, and checks the time limits."""
+
+    def __init__(self, connected: socket.socket, hello: Hello) -> None:
+        self.socket = connected
+        self.node_id = ""  # from the node's welcome
+        self.refusal = ""  # why the node does not accept this client
+        self.is_usable = True  # for new requests
+        self.is_inherited = False  # from the parent process
+        self.calls: dict[int, OpenCall] = {}
+        self.heard_at = time.monotonic()
+        self._hello = hello
+        self._frames = FrameReader(_REPLIES, MAX_REPLY_BYTES)
+        self._last_id = 0
+        _connections.add(self)
+
+    def begin(self, request: Request, limits: TimeLimits, on_progress: OnProgress | None) -> tuple[OpenCall, bytes]:
+        """Open a call, and return it with the bytes to send. Raises ``MessageTooLarge``, ``UsageError``."""
+        if len(request.payload) > self._hello.max_message_bytes:
+            raise MessageTooLarge(
+                f"{len(request.payload)} bytes, and max_message_bytes is {self._hello.max_message_bytes}"
+            )
+        self._last_id += 1
+        request.id = self._last_id
+        request.wants_progress = on_progress is not None
+        call = OpenCall(request, limits, on_progress)
+        if "zmesh.node.network" in sys.modules:  # otherwise no handler runs in this process
+            request.deadline_s = _deadline_s()
+        if "opentelemetry.trace" in sys.modules:
+            _trace(call, _tracing_of(self.node_id))
+        try:
+            data = frame(request)
+        except (TypeError, ValueError, OverflowError) as error:
+            call.end(error=error)
+            raise UsageError(f"{request.function or request.op!r:.200} got an invalid argument: {error}") from None
+        self.calls[call.id] = call
+        return call, data
+
+    def abandon(self, call: OpenCall) -> bytes:
+        """Stop waiting for a call. Returns the bytes that cancel it, unless the node has ended it."""
+        call.end()
+        return b"" if self.calls.pop(call.id, None) is None else frame(Cancel(call.id))
+
+    def receive(self, data: bytes) -> None:
+        """Raises ``ProtocolViolation``."""
+        self.heard_at = time.monotonic()
+        for reply in self._frames.feed(data):
+            kind = reply.kind
+            call = self.calls.get(reply.id)
+            if kind is ReplyKind.CLOSING:
+                self.is_usable = False
+                for unread in [each for each in self.calls.values() if each.id > reply.id]:
+                    self.end(unread, MustResend())
+            elif call is not None:
+                self._deliver(call, reply)
+            elif kind is ReplyKind.WELCOME:
+                self.node_id = reply.data.decode()
+            elif kind is ReplyKind.REFUSED:
+                self.refusal = reply.data.decode()
+                self.is_usable = False
+
+    def _deliver(self, call: OpenCall, reply: Reply) -> None:
+        if reply.kind is ReplyKind.RESULT:
+            del self.calls[call.id]
+            call.end(reply.data)
+        elif reply.kind is ReplyKind.FAILURE:
+            self.end(call, decode(reply.data, type=Failure).to_error())
+        elif reply.kind is ReplyKind.RESEND:
+            self.end(call, MustResend())
+        elif call.is_done:  # it has timed out
+            return
+        elif reply.kind is ReplyKind.ITEM:
+            call.items.append(reply.data)
+            call.has_had_items = True
+            if call.on_change is not None:
+                call.on_change()
+        elif reply.kind is ReplyKind.PROGRESS and call.on_progress is not None:
+            _report(call.on_progress, reply.data)
+
+    def end(self, call: OpenCall, error: Exception) -> None:
+        """End a call that the node does not have, or no longer."""
+        self.calls.pop(call.id, None)
+        call.end(error=error)
+
+    def lose(self, error: Callable[[], NetworkError] | None = None) -> None:
+        """End all calls because the connection has ended: with ``error``, or as is safe for each."""
+        self.is_usable = False
+        for call in list(self.calls.values()):
+            self.end(call, self._loss_of(call) if error is None else error())
+
+    def _loss_of(self, call: OpenCall) -> Exception:
+        request = call.request
+        is_idempotent = request.op in CALLS and request.options.idempotent and not call.has_had_items
+        is_named_job = request.op in (Op.SPAWN, Op.JOBS_SPAWN) and request.job_id is not None
+        if request.op in READS or is_idempotent or is_named_job:
+            return MustResend()
+        return PeerLost(
+            f"{request.function}: lost the connection to {self.node_id}, the node that this client is attached to. "
+            "The request may have run: see that node's log"
+        )
+
+    def expire(self, now: float) -> None:
+        """End the calls that have waited too long. They stay in ``calls``, because the node may still have them."""
+        for call in list(self.calls.values()):
+            limits = call.limits
+            silent_s = now - max(self.heard_at, call.sent_at)
+            if now > limits.began + limits.total_s + LATE_S or silent_s > limits.silence_s + HEARTBEAT_S + LATE_S:
+                why = f"no answer from {self.node_id}, the node that this client is attached to"
+                call.end(error=limits.timeout(call.request, why))
+
+
+def _report(on_progress: OnProgress, data: bytes) -> None:
+    try:
+        on_progress(decode(data, type=Progress))
+    except Exception:
+        import logging  # slow to import, and needed only here
+
+        logging.getLogger("zmesh.requests").exception("on_progress raised; the request continues")
+
+
+def _deadline_s() -> float | None:
+    """What is left of the deadline of the request that this task or thread handles."""
+    from zmesh.messaging.pending_requests import DEADLINE
+
+    deadline = DEADLINE.get()
+    return None if deadline is None else deadline - time.monotonic()
+
+
+@lru_cache(1)
+def _tracing_of(node_id: str) -> Tracing:
+    load("zmesh.messaging.tracing")
+    from zmesh.messaging.tracing import Tracing
+
+    tracing = Tracing(node_id)
+    tracing.follow()
+    return tracing
+
+
+def _trace(call: OpenCall, tracing: Tracing) -> None:
+    """Put the request into the current trace, and give a call a span of this program's tracer provider."""
+    request = call.request
+    tracing.detect_provider()
+    span = None
+    if request.op in CALLS:
+        operation = "stream" if request.op is Op.STREAM else "request"
+        span = tracing.begin(operation, request.options.to or Capability(request.function), 0, request.payload)
+    request.trace = dict(tracing.headers(span) or {}) or None
+    if span is not None:
+        call.on_end = partial(tracing.end, span)
+
+
+_connections: Final[WeakSet[Connection]] = WeakSet()
+
+
+def _begin_child() -> None:
+    """A child must not read its parent's replies, nor keep the parent's calls running after the parent has died."""
+    for connection in list(_connections):
+        connection.is_usable = False
+        connection.is_inherited = True
+        for call in connection.calls.values():
+            call.items.clear()
+            call.on_change = None
+            call.on_end = None
+        connection.lose(partial(UsageError, FORKED))
+        if connection.socket.fileno() >= 0:  # an event loop may still use the number, so it must stay open
+            nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
+            os.dup2(nothing, connection.socket.fileno(), inheritable=False)
+            os.close(nothing)
+    _connections.clear()
+
+
+os.register_at_fork(after_in_child=_begin_child)

@@ -1,0 +1,82 @@
+"""The node that a client starts if it cannot attach to one."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from typing import Final
+
+from zmesh.base.config import NetworkConfig
+from zmesh.base.incidents import IncidentKind
+from zmesh.errors import UnknownFunction
+from zmesh.messaging.pending_requests import OnProgress
+from zmesh.node.clients.messages import Op, Request, encode
+from zmesh.node.clients.operations import Operations
+from zmesh.node.network import AgentNetwork
+
+EXPLANATIONS: Final = (
+    IncidentKind.ONE_SIDED,
+    IncidentKind.SEED_UNANSWERED,
+    IncidentKind.REFUSED_BY_PEER,
+    IncidentKind.REFUSED_CERTIFICATE,
+    IncidentKind.FOREIGN_MESH,
+)
+
+
+class ClientNetwork(AgentNetwork):
+    """Starts shared state lazily: function calls need none, and ``BlockingClient.run`` starts it for the rest."""
+
+    _delays_state = True
+
+
+def client_network(config: NetworkConfig) -> ClientNetwork:
+    changed = config.with_changes(client=True)
+    object.__setattr__(changed, "found_elsewhere", config.found_elsewhere)  # all workers read the same variables
+    return ClientNetwork(changed)
+
+
+class LocalOperations:
+    """``Operations`` on a node of this process. A client that is alone dials local nodes, and explains failures."""
+
+    def __init__(self, network: AgentNetwork) -> None:
+        self._network = network
+        self._operations = Operations(network, network._functions)
+
+    async def perform(self, request: Request, on_progress: OnProgress | None) -> bytes:
+        if self._is_alone():
+            await self._network._node_on_loop.peer_finder.meet_local_nodes()
+        try:
+            result = await self._operations.perform(request, on_progress)
+        except UnknownFunction as error:
+            raise self._explained(error) from None
+        if request.op is Op.FUNCTIONS and result == encode([]) and self._is_alone():
+            raise no_node_found(self._network, "no functions are known")
+        return result
+
+    async def items(self, request: Request, on_progress: OnProgress | None) -> AsyncGenerator[bytes]:
+        if self._is_alone():
+            await self._network._node_on_loop.peer_finder.meet_local_nodes()
+        try:
+            async with aclosing(self._operations.items(request, on_progress)) as items:
+                async for item in items:
+                    yield item
+        except UnknownFunction as error:
+            raise self._explained(error) from None
+
+    def _is_alone(self) -> bool:
+        return self._network.config.client and self._network.is_alone
+
+    def _explained(self, error: UnknownFunction) -> UnknownFunction:
+        return no_node_found(self._network, str(error).partition(", nor any")[0]) if self._is_alone() else error
+
+
+def no_node_found(network: AgentNetwork, what: str) -> UnknownFunction:
+    """The error for a client that has found no other node, with the likely cause."""
+    if why := network._joined.one_way_diagnosis.reason():
+        return UnknownFunction(f"{what}: {why}")
+    reasons = [incident.reason for incident in network.past_incidents() if incident.kind in EXPLANATIONS]
+    return UnknownFunction(
+        f"{what}: no other node of the mesh {network.info().mesh!r} in {network.config.home} was found. Start "
+        "'zmesh-node --agent MODULE', or give the address of a node that runs with ZMESH_BOOTSTRAP=tcp://HOST:PORT"
+        + "".join(f" ({reason})" for reason in reasons[-1:])
+    )

@@ -1,0 +1,210 @@
+"""The connections of an attached blocking client.
+
+A thread takes a connection from the pool for one call, map or stream, and reads and writes it itself. So there is no
+reader thread and no lock, and greenlets work like threads. A connection with open calls is closed instead of returned,
+which cancels those calls: that is safe wherever Ctrl-C has interrupted a read or a write.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from zmesh.client.attachment import Search
+from zmesh.client.connection import CHECK_S, READ_BYTES, Connection, MustResend, OpenCall, TimeLimits
+from zmesh.errors import NotJoined, ProtocolViolation
+from zmesh.functions.callee import OnProgress
+from zmesh.node.clients.messages import Request
+
+MAX_IDLE_CONNECTIONS: Final = 32  # each costs the node a file descriptor
+CLOSED: Final = "this client is closed: make another one with zmesh.connect()"
+
+
+class ConnectionPool:
+    """Any thread may use it. It relies on single operations of lists and dicts being atomic."""
+
+    def __init__(self) -> None:
+        self.is_closed = False
+        self._idle: list[Connection] = []
+        self._busy: dict[Connection, None] = {}
+
+    @property
+    def is_attached(self) -> bool:
+        return any(connection.is_usable for connection in [*self._idle, *self._busy])
+
+    def take(self) -> Connection | None:
+        """An idle connection, if there is one."""
+        while True:
+            try:
+                connection = self._idle.pop()
+            except IndexError:
+                return None
+            if connection.is_usable:
+                self._busy[connection] = None
+                return connection
+            connection.socket.close()
+
+    def open(self, search: Search) -> Connection | None:
+        """Run a search for a node. Raises ``NotJoined`` if the pool is closed meanwhile."""
+        try:
+            while not self.is_closed:
+                time.sleep(next(search))
+        except StopIteration as end:
+            connection: Connection | None = end.value
+            if connection is not None:
+                connection.socket.settimeout(CHECK_S)
+                self._busy[connection] = None
+            return connection
+        finally:
+            search.close()
+        raise NotJoined(CLOSED)
+
+    def release(self, connection: Connection, *, is_reusable: bool) -> None:
+        self._busy.pop(connection, None)
+        if is_reusable and len(self._idle) < MAX_IDLE_CONNECTIONS:
+            self._idle.append(connection)
+        else:
+            connection.socket.close()
+        if self.is_closed or not connection.is_usable:  # the other connections probably lead to the same node
+            self._close_idle()
+
+    def close(self) -> None:
+        """Open calls raise ``NotJoined``. Their threads close their connections."""
+        self.is_closed = True
+        self._close_idle()
+        for connection in list(self._busy):
+            with suppress(OSError):
+                connection.socket.shutdown(socket.SHUT_RDWR)
+
+    def _close_idle(self) -> None:
+        with suppress(IndexError):
+            while True:
+                self._idle.pop().socket.close()
+
+
+class AttachedSession:
+    """One thread's use of one connection."""
+
+    def __init__(self, pool: ConnectionPool, connection: Connection, on_progress: OnProgress | None) -> None:
+        self._pool = pool
+        self._connection = connection
+        self._on_progress = on_progress
+        self._is_in_step = True  # no read or write was cut short
+
+    @property
+    def is_usable(self) -> bool:
+        return self._connection.is_usable and self._is_in_step
+
+    def start(self, request: Request, limits: TimeLimits) -> AttachedAttempt:
+        connection = self._connection
+        call, data = connection.begin(request, limits, self._on_progress)
+        if not self.send(data, call) and not call.is_done:
+            connection.end(call, MustResend())  # the node has not got all of it
+        return AttachedAttempt(self, call)
+
+    def send(self, data: bytes, call: OpenCall) -> bool:
+        """Returns False if the node has gone, or the call has timed out."""
+        connection = self._connection
+        if not self._is_in_step:
+            return False
+        self._is_in_step = False
+        left = memoryview(data)
+        while left and not call.is_done:
+            try:
+                left = left[connection.socket.send(left, _NO_SIGPIPE) :]
+            except TimeoutError:
+                connection.expire(time.monotonic())
+            except OSError:  # replies to other calls may still be readable
+                connection.is_usable = False
+                break
+        self._is_in_step = not left
+        return self._is_in_step
+
+    def wait(self, call: OpenCall) -> None:
+        """Read until the call has an item, or has ended."""
+        connection = self._connection
+        connection.heard_at = time.monotonic()  # while this thread did not read, the node could not be heard
+        check_at = connection.heard_at + CHECK_S
+        while not (call.is_done or call.items):
+            self._read()
+            now = time.monotonic()
+            if now >= check_at:
+                check_at = now + CHECK_S
+                connection.expire(now)
+
+    def poll(self) -> None:
+        """Read what has arrived, without waiting."""
+        unix = self._connection.socket
+        unix.settimeout(0)
+        try:
+            self._read()
+        finally:
+            unix.settimeout(CHECK_S)
+
+    def _read(self) -> None:
+        connection = self._connection
+        was_in_step = self._is_in_step
+        self._is_in_step = False
+        try:
+            data = connection.socket.recv(READ_BYTES)
+        except (TimeoutError, BlockingIOError):
+            self._is_in_step = was_in_step
+            return
+        except OSError:
+            data = b""
+        try:
+            connection.receive(data)
+        except ProtocolViolation:
+            data = b""
+        if not data:
+            connection.lose(partial(NotJoined, CLOSED) if self._pool.is_closed else None)
+        self._is_in_step = was_in_step
+
+    def close(self) -> None:
+        connection = self._connection
+        is_reusable = self.is_usable and not connection.calls
+        for call in list(connection.calls.values()):
+            call.end()
+        self._pool.release(connection, is_reusable=is_reusable)
+
+
+# Programs that restore the default action of SIGPIPE, as shell filters do, must survive a restart of their node.
+_NO_SIGPIPE: Final = getattr(socket, "MSG_NOSIGNAL", 0)
+
+
+class AttachedAttempt:
+    """One request on the connection of a session."""
+
+    __slots__ = ("_call", "_session")
+
+    def __init__(self, session: AttachedSession, call: OpenCall) -> None:
+        self._session = session
+        self._call = call
+
+    @property
+    def must_resend(self) -> bool:
+        return self._call.must_resend
+
+    def is_ready(self) -> bool:
+        if not self._call.is_done:
+            self._session.poll()
+        return self._call.is_done
+
+    def result(self) -> bytes:
+        self._session.wait(self._call)
+        return self._call.result()
+
+    def next_item(self) -> bytes | None:
+        call = self._call
+        if not call.items:
+            self._session.wait(call)
+        if not call.items:
+            call.result()
+            return None
+        item, credit = call.take_item()
+        if credit:
+            self._session.send(credit, call)
+        return item

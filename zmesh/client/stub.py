@@ -1,0 +1,89 @@
+"""``Stub``: turns the calls of one function into requests, and their replies into values and errors."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from zmesh.base.model import Capability, Choice, MessagePriority, check_timeout
+from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
+from zmesh.functions.callee import Callee, CallOptions, checked_call_options
+from zmesh.functions.decorator import check_durable_name
+from zmesh.functions.exceptions import own_error
+from zmesh.node.clients.messages import Failure, Op, Options, Outcomes, Request, decode
+
+_SECONDS = ("timeout_s", "idle_timeout_s", "hedge_after_s")
+
+
+class Stub:
+    """What a client knows of one function, with the options of one remote. It does no I/O; any thread may use it."""
+
+    def __init__(self, callee: Callee, options: CallOptions) -> None:
+        """Raises ``UsageError``."""
+        given = checked_call_options(options)
+        self.callee = callee
+        self.name = callee.name
+        self.read: Callable[[bytes], Any] = callee.read
+        self.on_progress = given.pop("on_progress", None)
+        self.options = _plain_options(given)
+
+    def request(self, op: Op, payload: bytes = b"", job_id: str | None = None, **arguments: object) -> Request:
+        return Request(op, self.name, payload, self.options, self.callee.is_stream, job_id, arguments)
+
+    def spawn_request(self, job_id: str | None, payload: bytes) -> Request:
+        """With the durable function at hand, the arguments are checked here, and no worker is needed."""
+        check_durable_name(self.name)
+        if self.options.to not in (None, Capability(self.name, Choice.LEAST_OUTSTANDING)):
+            raise UsageError("a job goes to whoever is free: leave out to=, or serve the function under another name")
+        signature = self.callee.signature
+        if signature is None or not self.callee.marks.durable:
+            return self.request(Op.SPAWN, payload, job_id)
+        try:
+            signature.read_arguments(payload)
+        except InvalidArguments as error:
+            error.is_of_call = True
+            raise
+        return self.request(Op.SPAWN, payload, job_id, is_checked=True)
+
+    def read_mapped(self, data: bytes) -> Any:
+        """The result of one call of a ``map``."""
+        return list(map(self.read, decode(data, type=list[bytes]))) if self.callee.is_stream else self.read(data)
+
+    def read_all(self, data: bytes) -> dict[str, Any]:
+        """The result of ``all``."""
+        return {worker: self._outcome(each) for worker, each in decode(data, type=Outcomes).items()}
+
+    def _outcome(self, outcome: bytes | list[bytes] | Failure) -> Any:
+        if isinstance(outcome, Failure):
+            error = outcome.to_error()
+            return self.own_error(error) if isinstance(error, HandlerFailed) else error
+        try:
+            return list(map(self.read, outcome)) if isinstance(outcome, list) else self.read(outcome)
+        except HandlerFailed as error:
+            return error
+
+    def own_error(self, failure: HandlerFailed) -> Exception:
+        """The exception that the function has raised, if it lists its class in ``raises``."""
+        return own_error(failure, self.callee.marks.raises)
+
+
+def checked_wait(timeout_s: float | None) -> float | None:
+    """The timeout of ``Job.result``. Raises ``UsageError``."""
+    check_timeout(timeout_s)
+    return None if timeout_s is None else float(timeout_s)
+
+
+def _plain_options(given: dict[str, Any]) -> Options:
+    """The options in types that the node's decoder takes: it closes a connection for any other."""
+    priority = given.get("priority", MessagePriority.NORMAL)
+    if type(priority) is not MessagePriority:
+        raise UsageError(f"priority={priority!r} is not a zmesh.MessagePriority")
+    to = given.get("to")
+    if isinstance(to, Capability) and not (type(to.choice) is Choice and type(to.key) is str):
+        raise UsageError(f"a Capability takes a zmesh.Choice and a string as its key, unlike {to!r:.200}")
+    converted: dict[str, Any] = {name: float(given[name]) for name in _SECONDS if name in given}
+    if "resume" in given:
+        converted["resume"] = bool(given["resume"])
+    if to is not None and not isinstance(to, Capability):
+        converted["to"] = int(to)
+    return Options(**given | converted)

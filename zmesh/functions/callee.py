@@ -1,0 +1,123 @@
+"""What a caller knows of a function, and the options of its calls.
+
+Attached clients import this module, so it must stay free of asyncio and of the node's components.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from types import MethodType
+from typing import Any, Final, NamedTuple, TypedDict
+from weakref import WeakKeyDictionary
+
+from zmesh.base.model import Capability, MessagePriority
+from zmesh.base.public import exported_from
+from zmesh.errors import InvalidArguments, UsageError
+from zmesh.functions.decorator import FunctionOptions, function_options_of, is_unbound
+from zmesh.functions.encoding import read_untyped
+from zmesh.functions.signatures import Signature, pack_named
+from zmesh.messaging.protocol.progress import Progress
+from zmesh.messaging.validation import check_ahead, check_destination, check_hedge, check_progress, check_seconds
+
+OnProgress = Callable[[Progress], object]
+MAP_AHEAD: Final = 64  # calls of ``map`` that are open, or whose results are not read yet
+_SIGNATURES: Final = WeakKeyDictionary[Callable[..., Any], dict[tuple[bool, str | None], Signature]]()
+
+
+@exported_from("zmesh")
+class CallOptions(TypedDict, total=False):
+    """The keyword arguments of ``AgentNetwork.remote``. They apply to each call of the remote."""
+
+    to: int | Capability | None
+    """The agent to call, or how to choose one: ``Capability("chat", Choice.STICKY, key=user)``."""
+
+    timeout_s: float | None
+    """The limit of a call, or of a whole stream. For a call the default is ``NetworkConfig.request_timeout_s``."""
+
+    idle_timeout_s: float | None
+    """Fail after this long without progress. Without ``timeout_s`` a call may then last as long as it needs."""
+
+    priority: MessagePriority
+    """Calls with a higher priority go first wherever calls wait."""
+
+    idempotent: bool
+    """The function may run twice: if its worker is lost, another one gets the call."""
+
+    hedge_after_s: float | None
+    """Call a second worker too if the first has not answered after this many seconds. Only with ``idempotent``."""
+
+    on_progress: OnProgress | None
+    """Called with a ``zmesh.Progress`` for each ``Context.progress`` of the function."""
+
+    ahead: int
+    """How far ``map`` may be ahead of its reader (64 calls), or a stream (1,024 items)."""
+
+    resume: bool
+    """Continue a stream on another worker if its own is lost. The function must be ``zmesh.resumable``."""
+
+
+class Callee(NamedTuple):
+    """A function as its caller sees it: enough to encode arguments and decode results. Any thread may use it."""
+
+    name: str
+    signature: Signature | None = None  # None if the function is known by its name alone
+    marks: FunctionOptions = FunctionOptions()  # the options of its decorator
+    is_stream: bool = False
+    read: Callable[[bytes], Any] = read_untyped  # decodes a result, or an item
+
+    @classmethod
+    def of(cls, target: Callable[..., Any] | str) -> Callee:
+        """Raises ``UsageError``."""
+        if isinstance(target, str) and target:
+            return cls(str(target))
+        if not callable(target) or isinstance(target, type):
+            raise UsageError(f"remote takes a function or its name, not {target!r:.100}")
+        marks = function_options_of(target) or FunctionOptions()
+        signature = _signature_of(target, marks.name)
+        return cls(signature.name, signature, marks, signature.is_stream, signature.read_result)
+
+    def pack(self, args: tuple[Any, ...], kwargs: dict[str, Any], names: Sequence[str]) -> bytes:
+        """Encode arguments. ``names`` are the parameters of a function that is known by its name alone."""
+        try:
+            if self.signature is not None:
+                return self.signature.pack_arguments(args, kwargs)
+            named = dict(zip(names, args, strict=False), **kwargs)
+            if len(named) < len(args) + len(kwargs):
+                got = ", ".join([f"{len(args)} by position", *kwargs])
+                raise InvalidArguments(f"{self.name}: it takes each of ({', '.join(names)}) once, and got {got}")
+            return pack_named(self.name, named)
+        except InvalidArguments as error:
+            error.is_of_call = True
+            raise
+
+
+def _signature_of(function: Any, name: str | None) -> Signature:
+    """Reading a signature takes as long as dozens of calls, and many programs make a remote for each call."""
+    is_method = inspect.ismethod(function)
+    key = function.__func__ if is_method else function
+    if not inspect.isfunction(key):
+        return Signature(function, name)
+    known = _SIGNATURES.setdefault(key, {})
+    if (is_method, name) not in known:  # a caller may name a method by its class, since it has no instance
+        bound = MethodType(function, object()) if is_unbound(function) else function
+        known[is_method, name] = Signature(bound, name)
+    return known[is_method, name]
+
+
+def checked_call_options(given: CallOptions) -> dict[str, Any]:
+    """The options that are not None. Raises ``UsageError``."""
+    options: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
+    for name in options:
+        if name not in CallOptions.__annotations__:
+            raise UsageError(
+                f"remote has no option {name!r}: it takes {', '.join(CallOptions.__annotations__)}. "
+                f"The function's own arguments go to the call: remote(function)({name}=...)"
+            )
+    if "to" in options:
+        check_destination(options["to"])
+    check_seconds(timeout_s=options.get("timeout_s"), idle_timeout_s=options.get("idle_timeout_s"))
+    check_hedge(options.get("idempotent", False), options.get("hedge_after_s"))
+    check_progress(options.get("on_progress"))
+    check_ahead(options.get("ahead", 1))
+    return options

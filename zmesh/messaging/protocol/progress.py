@@ -1,0 +1,19 @@
+"""``Progress``, apart from the frames that carry it: attached clients import it, and must start quickly."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta
+
+from zmesh.base.limits import MAX_PROGRESS_CHARS
+from zmesh.base.public import exported_from
+
+
+@exported_from("zmesh")
+class Progress(msgspec.Struct, array_like=True, frozen=True):
+    """A handler's progress: as a ``fraction`` from 0 to 1, or None if it is unknown, and in words."""
+
+    fraction: Annotated[float, Meta(ge=0, le=1)] | None  # from 0 to 1, or None
+    text: Annotated[str, Meta(max_length=MAX_PROGRESS_CHARS)] = ""  # up to 1,024 characters

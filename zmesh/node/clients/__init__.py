@@ -1,0 +1,10 @@
+"""The node's side of clients (docs/design/18-blocking-client.md, docs/spec/17-clients.md).
+
+A client describes each call as a ``Request`` with encoded arguments. An attached client sends it over a Unix socket to
+a node of its machine; a client with a node of its own hands it over directly. Either way ``Operations`` carries it out
+with the node's ordinary remotes and jobs. ``zmesh.client`` has the other side.
+
+- ``messages``: the messages on the socket, and their framing. Clients import only this module.
+- ``operations``: carries out one request.
+- ``server``: accepts clients, and runs their requests with flow control.
+"""

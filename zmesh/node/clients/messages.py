@@ -1,0 +1,219 @@
+"""The messages between an attached client and its node (docs/spec/17-clients.md).
+
+Clients import this module at their start, so it must stay free of asyncio and of the node's components.
+"""
+
+from __future__ import annotations
+
+import enum
+import struct
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from zmesh.base.config import NetworkConfig
+from zmesh.base.model import Capability, MessagePriority
+from zmesh.errors import InternalError, NetworkError, ProtocolViolation
+
+VERSION: Final = 1
+SOCKET_NAME: Final = "clients"  # in the directory of a node
+MAX_OPEN_REQUESTS: Final = 16_384  # of one connection
+MAX_WINDOW_ITEMS: Final = 256  # of one stream, that the client has not acknowledged
+WINDOW_BYTES: Final = 1024 * 1024  # the same in bytes; one item may exceed it
+HEARTBEAT_S: Final = 1.0  # while a request is open; an idle connection is silent
+_LENGTH: Final = struct.Struct(">I")
+_PLAIN: Final = (str, bytes, int, float, type(None))
+
+
+class Op(enum.StrEnum):
+    """What a request asks for. Each stands for the method of that name of a remote, a job or ``Jobs``."""
+
+    CALL = "call"
+    STREAM = "stream"
+    MAP = "map"  # one call of a map
+    ALL = "all"
+    PARAMETERS = "parameters"
+    DESCRIBE = "describe"  # before a call by name
+    FUNCTIONS = "functions"
+    SPAWN = "spawn"
+    JOB_STATUS = "job.status"
+    JOB_WATCH = "job.watch"
+    JOB_RESULT = "job.result"
+    JOB_STEPS = "job.steps"
+    JOB_ARGUMENTS = "job.arguments"
+    JOB_ANSWER = "job.answer"
+    JOB_CANCEL = "job.cancel"
+    JOB_RETRY = "job.retry"
+    JOBS_SPAWN = "jobs.spawn"
+    JOBS_FIND = "jobs.find"
+    JOBS_LIST = "jobs.list"
+    JOBS_COUNTS = "jobs.counts"
+
+
+CALLS: Final = frozenset({Op.CALL, Op.STREAM, Op.MAP, Op.ALL})
+STREAMS: Final = frozenset({Op.STREAM, Op.JOB_WATCH})  # they are answered with items
+WRITES: Final = frozenset({Op.SPAWN, Op.JOB_ANSWER, Op.JOB_CANCEL, Op.JOB_RETRY, Op.JOBS_SPAWN})
+READS: Final = frozenset(Op) - CALLS - WRITES  # they change nothing, so they can always be sent again
+
+
+class Hello(Struct, tag="hello", omit_defaults=True):
+    """A client's first message. The node refuses a client whose settings it cannot honour."""
+
+    version: int
+    request_timeout_s: Annotated[float, Meta(gt=0)]
+    max_message_bytes: int
+    bootstrap: tuple[str, ...] = ()
+    discover: tuple[str, ...] = ()
+    join: str | None = None
+    strong: str | None = None
+    zone: str = ""
+
+
+class Options(Struct, frozen=True, cache_hash=True, omit_defaults=True):
+    """``CallOptions``, without the callback."""
+
+    to: int | Capability | None = None
+    timeout_s: float | None = None
+    idle_timeout_s: float | None = None
+    priority: MessagePriority | None = None
+    idempotent: bool | None = None
+    hedge_after_s: float | None = None
+    ahead: int | None = None
+    resume: bool | None = None
+
+
+class Request(Struct, tag="request", omit_defaults=True):
+    """One operation. The node does not decode ``payload``."""
+
+    op: Op
+    function: str = ""
+    payload: bytes = b""
+    options: Options = Options()
+    is_stream: bool = False  # in ``map`` and ``all``: the function yields items
+    job_id: str | None = None
+    arguments: dict[str, Any] = {}  # further arguments of the operation, by name
+    # The rest is set when the request is sent over a socket.
+    id: int = 0  # greater than that of each earlier request of the connection
+    wants_progress: bool = False
+    deadline_s: float | None = None  # what is left of the deadline of the handler that makes the call
+    trace: dict[str, str] | None = None
+
+
+class Credit(Struct, tag="credit"):
+    """The reader of a stream has taken so many more items and bytes."""
+
+    id: int
+    items: int
+    size: int
+
+
+class Cancel(Struct, tag="cancel"):
+    """The client no longer waits. There is no reply."""
+
+    id: int
+
+
+class ReplyKind(enum.IntEnum):
+    """What a message of the node means."""
+
+    WELCOME = 1  # the data is the node's name
+    REFUSED = 2  # the data is the reason
+    RESULT = 3  # ends a request, or a stream
+    FAILURE = 4  # ends a request with a ``Failure``
+    ITEM = 5
+    PROGRESS = 6
+    RESEND = 7  # ends a request that the client should send to another node
+    CLOSING = 8  # the node starts no request after the one with this id
+    HEARTBEAT = 9
+
+
+class Reply(Struct, array_like=True, gc=False):
+    """Any message of the node."""
+
+    kind: ReplyKind
+    id: int = 0
+    data: bytes = b""
+
+
+class Failure(Struct):
+    """One of the exceptions in ``zmesh.errors``."""
+
+    classes: list[str]  # from its own class up
+    args: list[Any]
+    attributes: dict[str, Any]
+
+    @classmethod
+    def of(cls, error: NetworkError) -> Failure:
+        return cls(
+            [kind.__name__ for kind in type(error).__mro__ if issubclass(kind, NetworkError)],
+            [_plain(each if isinstance(each, _PLAIN) else str(each)) for each in error.args],
+            {name: _plain(value) for name, value in vars(error).items() if isinstance(value, _PLAIN)},
+        )
+
+    def to_error(self) -> NetworkError:
+        """The exception, of the nearest class that this version has. No constructor runs."""
+        known = (getattr(sys.modules[NetworkError.__module__], name, None) for name in self.classes)
+        kind = next(
+            (each for each in known if isinstance(each, type) and issubclass(each, NetworkError)), InternalError
+        )
+        error = kind.__new__(kind)
+        error.args = tuple(self.args)
+        vars(error).update(self.attributes)
+        return error
+
+
+def _plain(value: object) -> object:
+    return value.encode("utf-8", "replace").decode() if isinstance(value, str) else value
+
+
+# The result of ``Op.ALL``, by worker: an encoded result, the encoded items of a stream, or an error.
+Outcomes = dict[str, bytes | list[bytes] | Failure]
+encode: Final = msgspec.msgpack.Encoder().encode
+decode: Final = msgspec.msgpack.decode
+
+
+def frame(message: Struct) -> bytes:
+    body = encode(message)
+    return _LENGTH.pack(len(body)) + body
+
+
+class FrameReader:
+    """Splits the bytes of a connection into messages of one type."""
+
+    def __init__(self, decoder: msgspec.msgpack.Decoder[Any], max_bytes: int) -> None:
+        self.decoder = decoder
+        self.max_bytes = max_bytes
+        self._buffer = bytearray()
+
+    def feed(self, data: bytes) -> Iterator[Any]:
+        """Yield the messages that are complete now. Raises ``ProtocolViolation``."""
+        buffer = self._buffer
+        buffer += data
+        while len(buffer) >= _LENGTH.size:
+            (size,) = _LENGTH.unpack_from(buffer)
+            if size > self.max_bytes:
+                raise ProtocolViolation("oversized_frame", f"{size:,} bytes, and the limit is {self.max_bytes:,}")
+            end = _LENGTH.size + size
+            if len(buffer) < end:
+                return
+            try:
+                with memoryview(buffer)[_LENGTH.size : end] as body:
+                    message = self.decoder.decode(body)
+            except (msgspec.DecodeError, ValueError, RecursionError) as error:
+                raise ProtocolViolation("malformed_frame", f"{error!s:.200}") from None
+            del buffer[:end]
+            yield message
+
+
+def window_of(request: Request) -> int:
+    """How many items of a stream the node sends without credit."""
+    return 1 if request.op is Op.JOB_WATCH else min(request.options.ahead or MAX_WINDOW_ITEMS, MAX_WINDOW_ITEMS)
+
+
+def nodes_directory(config: NetworkConfig) -> Path:
+    """Where the nodes of this machine and mesh have their directories."""
+    return config.home / config.mesh_name / "nodes"

@@ -1,0 +1,390 @@
+"""Accepts attached clients on a Unix socket, and runs their requests (docs/spec/17-clients.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections import deque
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import Final, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from zmesh.base.process.forks import direct_descriptors
+from zmesh.base.process.open_files import file_limit
+from zmesh.base.process.private_sockets import OWN_CLEANUP, bind_privately, is_of_this_user
+from zmesh.errors import InternalError, NetworkError, ProtocolViolation
+from zmesh.functions.service import FunctionService
+from zmesh.messaging.pending_requests import DEADLINE, OnProgress
+from zmesh.messaging.protocol.progress import Progress
+from zmesh.node.clients.messages import (
+    HEARTBEAT_S,
+    MAX_OPEN_REQUESTS,
+    READS,
+    SOCKET_NAME,
+    STREAMS,
+    VERSION,
+    WINDOW_BYTES,
+    Cancel,
+    Credit,
+    Failure,
+    FrameReader,
+    Hello,
+    Op,
+    Reply,
+    ReplyKind,
+    Request,
+    encode,
+    frame,
+    nodes_directory,
+    window_of,
+)
+from zmesh.node.clients.operations import Operations
+from zmesh.node.network import AgentNetwork, Context
+
+logger = logging.getLogger("zmesh.clients")
+
+BACKLOG: Final = 4096  # clients that start at once, while the node is busy
+RESERVED_FILES: Final = 256  # of the limit of open files, which clients leave to the node itself
+HEADER_BYTES: Final = 64 * 1024  # of a hello, or of a request without its payload
+# A client is disconnected if it leaves more replies unread than both of these. 64 are the calls of a default ``map``.
+MAX_UNREAD_REPLIES: Final = 64
+MAX_UNREAD_BYTES: Final = 64 * 1024 * 1024
+REPLY_OVERHEAD_BYTES: Final = 128  # the memory of a waiting reply, beyond its bytes
+GRACE_S: Final = 5.0
+_HELLOS: Final = msgspec.msgpack.Decoder(Hello)
+_MESSAGES: Final = msgspec.msgpack.Decoder(Request | Credit | Cancel)
+
+
+@contextlib.asynccontextmanager
+async def accepting_clients(network: AgentNetwork, grace_s: float = GRACE_S) -> AsyncIterator[None]:
+    """Let the programs of this user attach to a joined network.
+
+    At the end, clients are told to make new calls elsewhere, and their open calls get ``grace_s`` to finish. If the
+    socket cannot be opened, each client starts a node of its own.
+    """
+    if not network.config.unix_sockets:
+        yield
+        return
+    path = nodes_directory(network.config) / network.node_id.replace("/", "+") / SOCKET_NAME
+    try:
+        listener = bind_privately(path)
+    except OSError as error:
+        logger.warning("clients cannot attach to this node, because %s cannot be created: %s", path, error)
+        yield
+        return
+    descriptor = listener.fileno()
+    clients = ClientServer(network)
+    loop = asyncio.get_running_loop()
+    connection = partial(ClientConnection, clients)
+    server = await loop.create_unix_server(connection, sock=listener, backlog=BACKLOG, **OWN_CLEANUP)
+    direct_descriptors.add(descriptor)
+    try:
+        yield
+    finally:
+        direct_descriptors.discard(descriptor)
+        server.close()
+        path.unlink(missing_ok=True)
+        await clients.close(grace_s)
+
+
+class ClientServer:
+    """What the connections of one node share.
+
+    All clients call as one agent, which is not the one of the node's own calls. The policy checks that agent as if it
+    were on another node of this machine, so a client gains no rights by attaching to the node that serves a function.
+    """
+
+    def __init__(self, network: AgentNetwork) -> None:
+        self.network = network
+        self.runtime = network._node_on_loop.plane.runtime
+        self.is_closing = False
+        self._functions = FunctionService(lambda: network._node_on_loop, partial(Context, network), network)
+        self.operations = Operations(network, self._functions)
+        self._connections: dict[ClientConnection, None] = {}
+        self._all_closed = asyncio.Event()
+        self._has_warned = False
+
+    def add(self, connection: ClientConnection) -> bool:
+        """Returns False if the node takes no further client."""
+        limit = max(file_limit() - RESERVED_FILES, file_limit() // 2)
+        if len(self._connections) >= limit:
+            if not self._has_warned:
+                logger.warning(
+                    "%d clients are attached, and further ones start their own nodes: raise 'ulimit -n'", limit
+                )
+            self._has_warned = True
+            return False
+        if not self.is_closing:
+            self._connections[connection] = None
+        return not self.is_closing
+
+    def remove(self, connection: ClientConnection) -> None:
+        self._connections.pop(connection, None)
+        if self.is_closing and not self._connections:
+            self._all_closed.set()
+
+    def admit(self, hello: Hello) -> str:
+        """Why this node cannot act for a client with these settings; "" if it can."""
+        config = self.network.config
+        known_addresses = {*config.bootstrap, *(self.network.info().addresses if hello.bootstrap else ())}
+        differences = {
+            "version": hello.version != VERSION,
+            "max_message_bytes": hello.max_message_bytes > config.max_message_bytes,
+            "bootstrap": not known_addresses.issuperset(hello.bootstrap),
+            "discover": not set(config.discover).issuperset(hello.discover),
+            "join": hello.join not in (None, config.join),
+            "strong": hello.strong not in (None, config.strong),
+            "zone": hello.zone not in ("", config.zone),
+        }
+        names = [name for name, differs in differences.items() if differs]
+        if names:
+            return f"this node has another {', '.join(names)}"
+        self.runtime.access.guests.add(self._functions.caller().agent_id)
+        return ""
+
+    async def close(self, grace_s: float) -> None:
+        self.is_closing = True
+        try:
+            for connection in list(self._connections):
+                connection.shut_down()
+            if self._connections:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._all_closed.wait(), grace_s)
+        finally:
+            for connection in list(self._connections):
+                connection.abort()
+            self._functions.close()
+
+
+class StreamWindow:
+    """The items of one stream that its reader has not acknowledged."""
+
+    __slots__ = ("changed", "items", "size")
+
+    def __init__(self) -> None:
+        self.items = 0
+        self.size = 0
+        self.changed = asyncio.Event()
+
+
+class ClientConnection(asyncio.Protocol):
+    """One connection of a client. Each request runs in a task, which is cancelled if the connection ends.
+
+    The node always reads, so that a client never blocks in a write while it has replies to read. Memory is bounded on
+    the other side: a stream waits for credit and for room in the socket, progress is dropped while the socket is full,
+    and a client that lets too many results pile up is disconnected.
+    """
+
+    _transport: asyncio.Transport
+
+    def __init__(self, server: ClientServer) -> None:
+        self._server = server
+        self._frames = FrameReader(_HELLOS, HEADER_BYTES)
+        self._descriptor = -1
+        self._default_timeout_s: float | None = None  # the client's, if it is not the node's
+        self._last_id = 0
+        self._open: dict[int, tuple[Op, asyncio.Task[None]]] = {}
+        self._windows: dict[int, StreamWindow] = {}
+        self._unread: deque[bytes] = deque()  # replies that wait for room in the socket
+        self._unread_bytes = 0
+        self._writable = asyncio.Event()
+        self._writable.set()
+        self._heartbeat: asyncio.TimerHandle | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        connection = transport.get_extra_info("socket")
+        if not (is_of_this_user(connection) and self._server.add(self)):
+            self._transport.abort()
+            return
+        self._descriptor = connection.fileno()
+        direct_descriptors.add(self._descriptor)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._forget()
+        self._server.remove(self)
+
+    def abort(self) -> None:
+        self._forget()
+        self._transport.abort()
+
+    def _forget(self) -> None:
+        direct_descriptors.discard(self._descriptor)
+        self._descriptor = -1
+        for request_id in list(self._open):
+            self._cancel(request_id)
+        self._unread.clear()
+        if self._heartbeat is not None:
+            self._heartbeat.cancel()
+
+    def shut_down(self) -> None:
+        """Start no more requests, and close when the open calls have ended. Waits for jobs move to another node."""
+        self._send(ReplyKind.CLOSING, self._last_id)
+        for request_id, (op, _) in list(self._open.items()):
+            if op in READS:
+                self._cancel(request_id)
+                self._send(ReplyKind.RESEND, request_id)
+        self._close_if_done()
+
+    def _close_if_done(self) -> None:
+        if self._server.is_closing and not (self._open or self._unread):
+            self._close()
+
+    def _close(self) -> None:
+        self._forget()
+        self._transport.close()
+
+    # -- receiving -----------------------------------------------------------------------------------------------------
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            for message in self._frames.feed(data):
+                if self._transport.is_closing():
+                    return
+                if type(message) is Request:
+                    self._start(message)
+                elif type(message) is Credit:
+                    self._grant(message)
+                elif type(message) is Cancel:
+                    self._cancel(message.id)
+                    self._close_if_done()
+                else:
+                    self._greet(message)
+        except ProtocolViolation as error:
+            logger.warning("closed the connection of a client that sent invalid data: %r", str(error))
+            self.abort()
+
+    def _greet(self, hello: Hello) -> None:
+        reason = self._server.admit(hello)
+        if reason:
+            self._send(ReplyKind.REFUSED, 0, reason.encode())
+            self._close()
+            return
+        config = self._server.network.config
+        if hello.request_timeout_s != config.request_timeout_s:
+            self._default_timeout_s = hello.request_timeout_s
+        self._frames.decoder = _MESSAGES
+        self._frames.max_bytes = config.max_message_bytes + HEADER_BYTES
+        self._send(ReplyKind.WELCOME, 0, self._server.network.node_id.encode())
+
+    def _start(self, request: Request) -> None:
+        if self._server.is_closing:  # the client learns from CLOSING that this request has not run
+            return
+        if request.id <= self._last_id:
+            raise ProtocolViolation("request_id", f"{request.id} follows {self._last_id}")
+        if len(self._open) >= MAX_OPEN_REQUESTS:
+            raise ProtocolViolation("too_many_requests", f"{MAX_OPEN_REQUESTS:,} are open")
+        self._last_id = request.id
+        self._open[request.id] = request.op, self._server.runtime.tasks.spawn(self._serve(request))
+        if self._heartbeat is None:
+            self._heartbeat = self._server.runtime.loop.call_later(HEARTBEAT_S, self._beat)
+
+    def _grant(self, credit: Credit) -> None:
+        window = self._windows.get(credit.id)
+        if window is not None:
+            window.items -= credit.items
+            window.size -= credit.size
+            window.changed.set()
+
+    def _cancel(self, request_id: int) -> None:
+        if request_id in self._open:
+            _, task = self._open.pop(request_id)
+            task.cancel()
+
+    # -- one request ---------------------------------------------------------------------------------------------------
+
+    async def _serve(self, request: Request) -> None:
+        kind = ReplyKind.RESULT
+        try:
+            if request.trace is None:
+                data = await self._perform(request)
+            else:
+                with self._server.network.continue_trace(request.trace):
+                    data = await self._perform(request)
+        except NetworkError as error:
+            kind = ReplyKind.FAILURE
+            data = encode(Failure.of(error))
+        except Exception:
+            logger.exception("a request of a client has failed")
+            kind = ReplyKind.FAILURE
+            data = encode(Failure.of(InternalError("the node of this machine has failed: its log has the traceback")))
+        if self._open.pop(request.id, None) is not None:
+            self._send(kind, request.id, data)
+            self._close_if_done()
+
+    async def _perform(self, request: Request) -> bytes:
+        if request.deadline_s is not None:
+            DEADLINE.set(self._server.runtime.clock() + request.deadline_s)
+        on_progress = partial(self._report, request.id) if request.wants_progress else None
+        if request.op in STREAMS:
+            await self._stream(request, on_progress)
+            return b""
+        options = request.options
+        if self._default_timeout_s and not (request.is_stream or options.timeout_s or options.idle_timeout_s):
+            request.options = replace(options, timeout_s=self._default_timeout_s)
+        return await self._server.operations.perform(request, on_progress)
+
+    async def _stream(self, request: Request, on_progress: OnProgress | None) -> None:
+        max_items = window_of(request)
+        window = StreamWindow()
+        self._windows[request.id] = window
+        try:
+            async with contextlib.aclosing(self._server.operations.items(request, on_progress)) as items:
+                async for item in items:
+                    while not self._writable.is_set():
+                        await self._writable.wait()
+                    self._send(ReplyKind.ITEM, request.id, item)
+                    window.items += 1
+                    window.size += len(item)
+                    while window.items >= max_items or window.size >= WINDOW_BYTES:
+                        window.changed.clear()
+                        await window.changed.wait()
+        finally:
+            del self._windows[request.id]
+
+    def _report(self, request_id: int, progress: Progress) -> None:
+        if self._writable.is_set():
+            self._send(ReplyKind.PROGRESS, request_id, encode(progress))
+
+    # -- sending -------------------------------------------------------------------------------------------------------
+
+    def _beat(self) -> None:
+        """Show a waiting client that this node is not stalled."""
+        self._heartbeat = None
+        if self._open:
+            self._heartbeat = self._server.runtime.loop.call_later(HEARTBEAT_S, self._beat)
+            if self._writable.is_set():
+                self._send(ReplyKind.HEARTBEAT, 0)
+
+    def _send(self, kind: ReplyKind, request_id: int, data: bytes = b"") -> None:
+        if self._transport.is_closing():
+            return
+        reply = frame(Reply(kind, request_id, data))
+        if self._writable.is_set():
+            self._transport.write(reply)
+            return
+        self._unread.append(reply)
+        self._unread_bytes += len(reply) + REPLY_OVERHEAD_BYTES
+        if len(self._unread) > MAX_UNREAD_REPLIES and self._unread_bytes > MAX_UNREAD_BYTES:
+            logger.warning(
+                "closed the connection of a client that has not read %d results (%d MiB): it should make fewer calls "
+                "at a time, for example with a lower 'ahead'",
+                len(self._unread),
+                self._unread_bytes >> 20,
+            )
+            self.abort()
+
+    def pause_writing(self) -> None:
+        self._writable.clear()
+
+    def resume_writing(self) -> None:
+        self._writable.set()
+        while self._unread and self._writable.is_set() and not self._transport.is_closing():
+            reply = self._unread.popleft()
+            self._unread_bytes -= len(reply) + REPLY_OVERHEAD_BYTES
+            self._transport.write(reply)
+        self._close_if_done()
