@@ -84,7 +84,8 @@ from zmesh.node.admin.connectivity import DialCheck
 from zmesh.node.admin.pairing import JoinRequest, NearbyMesh
 from zmesh.node.administrator import AuthorityMember
 from zmesh.node.assembly import NetworkInfo
-from zmesh.node.network import AgentNetwork, Context
+from zmesh.node.context import Context
+from zmesh.node.network import AgentNetwork
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.member_table import RegistryEvent, RegistryEventKind
 from zmesh.registry.registry import Registry, RegistryView

@@ -18,11 +18,11 @@ from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions
 from zmesh.functions.remote import BaseRemote, NamedRemote, Positional, Remote, RemoteStream
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.node.clients.messages import Op, Request, decode
+from zmesh.node.context import Context, TakesAnything
 
 if TYPE_CHECKING:  # they are imported when a program first uses a job
     from zmesh.functions.jobs.handle import Job
     from zmesh.functions.jobs.service import Jobs
-    from zmesh.node.network import Context, _TakesAnything
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -49,20 +49,20 @@ class AsyncClient:
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
-        function: _TakesAnything[P, AsyncIterator[R] | Iterator[R]],
+        function: TakesAnything[P, AsyncIterator[R] | Iterator[R]],
         /,
         **options: Unpack[CallOptions],
     ) -> RemoteStream[P, R]: ...
     @overload
     def remote(
         self,
-        function: _TakesAnything[P, Coroutine[Any, Any, R]],
+        function: TakesAnything[P, Coroutine[Any, Any, R]],
         /,
         **options: Unpack[CallOptions],
     ) -> Remote[P, R]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
-        self, function: _TakesAnything[P, R], /, **options: Unpack[CallOptions]
+        self, function: TakesAnything[P, R], /, **options: Unpack[CallOptions]
     ) -> Remote[P, R]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts

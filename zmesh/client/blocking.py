@@ -30,11 +30,12 @@ from zmesh.errors import NotJoined, UsageError
 from zmesh.functions.callee import CallOptions, OnProgress
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.node.clients.messages import Op, Request, decode
+from zmesh.node.context import Context, TakesAnything
 
 if TYPE_CHECKING:  # an attached client imports no node
     from zmesh.client.node_thread import NodeHandle
     from zmesh.client.portal import LoopPortal
-    from zmesh.node.network import AgentNetwork, Context, _TakesAnything
+    from zmesh.node.network import AgentNetwork
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -79,20 +80,20 @@ class BlockingClient:
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
-        function: _TakesAnything[P, AsyncIterator[R] | Iterator[R]],
+        function: TakesAnything[P, AsyncIterator[R] | Iterator[R]],
         /,
         **options: Unpack[CallOptions],
     ) -> BlockingRemoteStream[P, R]: ...
     @overload
     def remote(
         self,
-        function: _TakesAnything[P, Coroutine[Any, Any, R]],
+        function: TakesAnything[P, Coroutine[Any, Any, R]],
         /,
         **options: Unpack[CallOptions],
     ) -> BlockingRemote[P, R]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
-        self, function: _TakesAnything[P, R], /, **options: Unpack[CallOptions]
+        self, function: TakesAnything[P, R], /, **options: Unpack[CallOptions]
     ) -> BlockingRemote[P, R]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts

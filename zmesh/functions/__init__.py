@@ -11,7 +11,7 @@ goes from ``Remote`` through ``Agent.request`` to ``FunctionServer``. A durable 
 - ``remote``: the caller's side: ``Remote`` and its variants, with ``map``, ``all`` and ``spawn``.
 - ``server``: the serving side: the handler of a function's agent.
 - ``thread_pool``: the threads in which a plain ``def`` runs.
-- ``context``: the ``Context`` parameter: progress, cancellation, and the steps of a job.
+- ``context``: the call or job behind a ``Context``: progress, cancellation, and the steps of a job.
 - ``steps``: the identity of a job's step, and the encoding of its result.
 - ``catalog``: which functions the mesh has, who serves them, and their descriptions.
 - ``signatures``: encodes and validates the arguments and the result of one function.

@@ -16,7 +16,7 @@ import msgspec
 from zmesh.base.model import MessageType
 from zmesh.errors import InvalidArguments, UsageError
 from zmesh.functions.catalog import DESCRIBE, DESCRIPTION_HASH_KEY, hash_of
-from zmesh.functions.context import CallContext, Invocation, PlainCall
+from zmesh.functions.context import Invocation, PlainCall
 from zmesh.functions.decorator import FunctionOptions, check_durable_name
 from zmesh.functions.encoding import is_json
 from zmesh.functions.exceptions import expected_error
@@ -35,7 +35,7 @@ _END: Final = object()
 # Within a function, while the mesh has a policy: its calls come from its own agent, and so have that agent's rights.
 SERVING: Final[ContextVar[FunctionServer | None]] = ContextVar("zmesh_serving", default=None)
 
-MakeContext = Callable[[Invocation], CallContext]
+MakeContext = Callable[[Invocation], object]
 
 
 class FunctionServer:

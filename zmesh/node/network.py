@@ -25,7 +25,6 @@ from typing import (
     Concatenate,
     Final,
     ParamSpec,
-    Protocol,
     Self,
     TypeVar,
     Unpack,
@@ -44,8 +43,8 @@ from zmesh.base.public import exported_from
 from zmesh.base.statistics import NodeActivity, Statistics
 from zmesh.coordinator.drain import Unfinished
 from zmesh.errors import ConfigurationError, NotJoined, UsageError
-from zmesh.functions.context import CallContext, Invocation
-from zmesh.functions.remote import CallOptions, NamedRemote, Remote, RemoteStream, remote_for
+from zmesh.functions.callee import CallOptions
+from zmesh.functions.remote import NamedRemote, Remote, RemoteStream, remote_for
 from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.agent import SYSTEM_AGENT, Agent
@@ -63,6 +62,7 @@ from zmesh.node.admin.pairing import JoinRequest, NearbyMesh
 from zmesh.node.admin.refusals import FrontendRefusal
 from zmesh.node.administrator import AuthorityMember
 from zmesh.node.assembly import NetworkInfo, Node
+from zmesh.node.context import Context, TakesAnything
 from zmesh.node.environment import Environment
 from zmesh.registry.event_stream import EventStream
 from zmesh.registry.health import HealthCheck
@@ -80,7 +80,7 @@ if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
     from zmesh.functions.jobs.service import Jobs
     from zmesh.state.state import State
 
-__all__ = ["AgentNetwork", "Context"]
+__all__ = ["AgentNetwork"]
 
 logger = logging.getLogger("zmesh")
 
@@ -88,34 +88,6 @@ _LAST_VALUE: Final = Retention()
 MAX_INCIDENTS: Final = 1000
 P = ParamSpec("P")
 R = TypeVar("R")
-R_co = TypeVar("R_co", covariant=True)
-
-
-@exported_from("zmesh")
-class Context(CallContext):
-    """The call or job that a function runs for. zmesh fills a first parameter of this type, unseen by callers."""
-
-    def __init__(self, network: AgentNetwork, call: Invocation) -> None:
-        super().__init__(call)
-        self._network = network
-
-    @property
-    def network(self) -> AgentNetwork:
-        """The network that serves the function. Calls made through it end no later than this one."""
-        return self._network
-
-
-class _NoContext:
-    """For type checkers: only ``object`` and ``Any`` accept it."""
-
-
-class _TakesAnything(Protocol[P, R_co]):
-    """For type checkers: a function whose first parameter is ``object`` or ``Any``, with all its parameters."""
-
-    @overload
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
-    @overload
-    def __call__(self, first: _NoContext, /, *args: Any, **kwargs: Any) -> R_co: ...
 
 
 @contextmanager
@@ -271,20 +243,20 @@ class AgentNetwork:
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
-        function: _TakesAnything[P, AsyncIterator[R] | Iterator[R]],
+        function: TakesAnything[P, AsyncIterator[R] | Iterator[R]],
         /,
         **options: Unpack[CallOptions],
     ) -> RemoteStream[P, R]: ...
     @overload
     def remote(
         self,
-        function: _TakesAnything[P, Coroutine[Any, Any, R]],
+        function: TakesAnything[P, Coroutine[Any, Any, R]],
         /,
         **options: Unpack[CallOptions],
     ) -> Remote[P, R]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
-        self, function: _TakesAnything[P, R], /, **options: Unpack[CallOptions]
+        self, function: TakesAnything[P, R], /, **options: Unpack[CallOptions]
     ) -> Remote[P, R]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts

@@ -43,7 +43,8 @@ from zmesh.node.clients.messages import (
     window_of,
 )
 from zmesh.node.clients.operations import Operations
-from zmesh.node.network import AgentNetwork, Context
+from zmesh.node.context import Context
+from zmesh.node.network import AgentNetwork
 
 logger = logging.getLogger("zmesh.clients")
 
