@@ -8,7 +8,7 @@ import zmesh
 from tests.state.real.test_state import CAUSAL, STRONG, until_three_vote
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import node_of, until
-from zmesh.node.blocking.client import ClientNetwork
+from zmesh.client.own_node import ClientNetwork
 from zmesh.state.lazy_start import DELAY_S
 
 
