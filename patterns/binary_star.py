@@ -144,7 +144,9 @@ class _BinaryStarClient(Handle[list[bytes]]):
     ) -> None:
         servers = endpoints_of(endpoints)
         if len(servers) != 2:
-            raise ConfigurationError(f"a Binary Star has two servers, not {len(servers)}: the primary comes first")
+            raise ConfigurationError(
+                f"a Binary Star needs exactly two servers, not {len(servers)}: the primary comes first"
+            )
         self._machine = LazyPirateMachine(timeout_s=timeout_s, tries=tries, servers=servers)
         self._max_frame_bytes = max_frame_bytes
         configs = {

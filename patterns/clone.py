@@ -498,11 +498,11 @@ class CloneClientMachine(PatternMachine[bool]):
 
     def _check_key(self, key: bytes) -> None:
         if not isinstance(key, bytes):
-            raise UsageError(f"a key is bytes, not {type(key).__name__}: encode it first")
+            raise UsageError(f"a key must be bytes, not {type(key).__name__}: encode it first")
         if not key or key in (HUGZ, KTHXBAI) or key[:1] == PRIVATE:
-            raise UsageError(f"{key!r} cannot be a key: the protocol uses it itself")
+            raise UsageError(f"{key!r} cannot be a key: it is reserved by the protocol")
         if not key.startswith(self._subtree):
-            raise UsageError(f"{key!r} is not below {self._subtree!r}, and this client only hears of keys that are")
+            raise UsageError(f"{key!r} is outside this client's subtree {self._subtree!r}")
 
     # -- the snapshot --------------------------------------------------------------------------------------------------
 
@@ -611,7 +611,7 @@ class CloneClientMachine(PatternMachine[bool]):
         for ticket in tickets:
             del self._waiting[ticket]
         unconfirmed = RequestTimeout(
-            f"the change was not confirmed within {self._timeout_s} s: whether it was made is unknown"
+            f"the change was not confirmed within {self._timeout_s} s, and may or may not have been made"
         )
         no_snapshot = RequestTimeout(f"no server has sent a snapshot within {self._timeout_s} s")
         return [

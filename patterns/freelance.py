@@ -235,7 +235,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         check_times(timeout_s=timeout_s)
         check_counts(tries=tries, at_once=at_once)
         if not endpoints:
-            raise ConfigurationError("endpoints must name a server")
+            raise ConfigurationError("endpoints must contain at least one server")
         self.refused = 0  # messages that answer nothing; mostly further answers to a request that has one
         self._servers = {endpoint: _KnownServer() for endpoint in endpoints}
         self._timeout_s = timeout_s

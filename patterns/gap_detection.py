@@ -263,7 +263,7 @@ def decode_query(frame: bytes) -> SubscriberQuery | None:
 def check_topic(topic: bytes) -> None:
     """Raise ``UsageError`` for a topic that users cannot have."""
     if not isinstance(topic, bytes):
-        raise UsageError(f"a topic is bytes, not {type(topic).__name__}: encode it first")
+        raise UsageError(f"a topic must be bytes, not {type(topic).__name__}: encode it first")
     if topic[:1] in (HEARTBEAT, PRIVATE):
         raise UsageError(f"{topic!r} cannot be a topic: it begins with 0xFE or 0xFF")
 
@@ -531,7 +531,7 @@ class NumberedPublisherMachine(PatternMachine[Any]):
     ) -> None:
         check_times(heartbeat_s=heartbeat_s)
         if not is_number(kept_bytes, math.inf):
-            raise ConfigurationError(f"kept_bytes={kept_bytes!r} must be a whole number, and not below 0")
+            raise ConfigurationError(f"kept_bytes={kept_bytes!r} must be a non-negative integer")
         self.refused = 0
         self._run = run
         self._max_kept_bytes = kept_bytes

@@ -67,7 +67,7 @@ class Certificate:
         """Read a ``.key_secret`` file of ``save`` or of pyzmq's ``zmq.auth``. Raises ``KeystoreError``."""
         public, secret = _load(file)
         if secret is None:
-            raise KeystoreError(f"{file} has no secret key: take the file that ends in .key_secret")
+            raise KeystoreError(f"{file} has no secret key: use the file that ends in .key_secret")
         return cls(public, secret)
 
     def save(self, directory: str | Path, name: str) -> None:
@@ -128,7 +128,7 @@ class Certificate:
 def _key(public: bytes | str) -> bytes:
     key = public.encode() if isinstance(public, str) else public
     if len(key) != Z85_CHARACTERS:
-        raise UsageError(f"{public!r} is no public key: that has {Z85_CHARACTERS} characters, as in a .key file")
+        raise UsageError(f"{public!r} is not a public key, which has {Z85_CHARACTERS} characters, as in a .key file")
     return key
 
 
@@ -197,7 +197,9 @@ class IronhouseDoor:
             config = SocketConfig(zmq.ROUTER, bind=[ZAP_ENDPOINT])
             self._driver = BlockingDriver(self._machine, {ZAP: config}, context, type(self).__name__)
         except AddressInUse:
-            raise UsageError("this context has a ZAP handler already: one decides for all of its sockets") from None
+            raise UsageError(
+                "this context already has a ZAP handler: there can only be one for all its sockets"
+            ) from None
         self._thread = threading.Thread(target=self._work, name="ironhouse-door", daemon=True)
         self._thread.start()
 
@@ -273,5 +275,5 @@ def _ask(decide: Decide, visitor: Visitor) -> str | None:
         name = decide(visitor)
         return str(name) if name else None
     except Exception:
-        logger.exception("a visitor from %s was refused, because `decide` has failed", visitor.address)
+        logger.exception("a client from %s was refused, because `decide` raised an exception", visitor.address)
         return None

@@ -39,7 +39,7 @@ TIMEOUT_S: Final = 2.5
 TRIES: Final = 3
 
 SERVER: Final = "server"  # the name of the client's socket
-ONE_AT_A_TIME: Final = "this client asks one thing at a time: wait for the answer, or use several clients"
+ONE_AT_A_TIME: Final = "this client supports one request at a time: wait for the reply, or use several clients"
 
 
 class _LazyPirateClient(Handle[list[bytes]]):
@@ -192,7 +192,7 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
 
     def doubt(self) -> str:
         """What nobody knows when no answer has come."""
-        return "whether the server acted on the request is unknown"
+        return "the server may or may not have processed the request"
 
     def expect_next_part(self, now: float) -> bool:
         """A part of the answer has arrived, so the request must not be repeated. False if nobody waits for it."""

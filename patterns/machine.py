@@ -175,7 +175,7 @@ class Pulse:
         check_times(heartbeat_s=self.heartbeat_s, silence_s=self.silence_s)
         if self.heartbeat_s >= self.silence_s:
             raise ConfigurationError(
-                f"heartbeat_s={self.heartbeat_s} must be below silence_s={self.silence_s}, best a third of it"
+                f"heartbeat_s={self.heartbeat_s} must be less than silence_s={self.silence_s}, ideally a third of it"
             )
 
 
@@ -221,7 +221,9 @@ def endpoints_of(given: object) -> list[str]:
     endpoints: list[Any] = list(given) if isinstance(given, Iterable) and not isinstance(given, bytes) else [given]
     for endpoint in endpoints:
         if not isinstance(endpoint, str):
-            raise ConfigurationError(f"{endpoint!r} is no endpoint: that is a text, such as 'tcp://127.0.0.1:5555'")
+            raise ConfigurationError(
+                f"invalid endpoint {endpoint!r}: it must be a string, such as 'tcp://127.0.0.1:5555'"
+            )
     return endpoints
 
 
@@ -230,7 +232,7 @@ def topics_of(given: object) -> list[bytes]:
     topics: list[Any] = list(given) if isinstance(given, Iterable) and not isinstance(given, bytes | str) else [given]
     for topic in topics:
         if not isinstance(topic, bytes):
-            raise UsageError(f"a topic is bytes, not {type(topic).__name__}: encode it first")
+            raise UsageError(f"a topic must be bytes, not {type(topic).__name__}: encode it first")
     return topics
 
 
@@ -241,7 +243,9 @@ def text_of(name: str, given: object) -> str:
     except UnicodeDecodeError:
         text = ""
     if not isinstance(text, str) or not text.isprintable() or not text:
-        raise UsageError(f"{given!r} is not a {name}: that has at least one character, and only printable ones")
+        raise UsageError(
+            f"{given!r} is not a valid {name}: it must have at least one character, and only printable ones"
+        )
     return text
 
 
@@ -250,7 +254,7 @@ def path_of(given: str | Path) -> Path:
     try:
         return Path(given)
     except TypeError:
-        raise UsageError(f"{given!r} is no path: that is a text, or a Path") from None
+        raise UsageError(f"invalid path {given!r}: it must be a string or a Path") from None
 
 
 # -- sockets and messages ----------------------------------------------------------------------------------------------
@@ -389,7 +393,7 @@ def _attach(attach: object, endpoint: str) -> None:
     except zmq.ZMQError as error:
         if error.errno == zmq.EADDRINUSE:  # on Windows, the numbers of ``errno`` are not those of libzmq
             raise AddressInUse(
-                f"another program listens on {endpoint} already: stop it, or choose another port"
+                f"{endpoint} is already in use by another program: stop it, or choose another port"
             ) from None
         reason = f"{zmq.strerror(error.errno or 0)}. An endpoint is for example 'tcp://127.0.0.1:5555'"
         raise ConfigurationError(f"{endpoint!r} is not an endpoint that can be used here: {reason}") from None
@@ -398,10 +402,10 @@ def _attach(attach: object, endpoint: str) -> None:
 def check_frames(frames: Sequence[bytes], max_frame_bytes: int = MAX_FRAME_BYTES) -> None:
     """Raise ``UsageError`` for a message that cannot be sent: the peer would disconnect when a frame is too long."""
     if not frames:
-        raise UsageError("a message has at least one frame: pass b'' for an empty one")
+        raise UsageError("a message must have at least one frame: pass b'' for an empty one")
     for frame in frames:
         if not isinstance(frame, bytes):
-            raise UsageError(f"a frame is bytes, not {type(frame).__name__}: encode it first")
+            raise UsageError(f"a frame must be bytes, not {type(frame).__name__}: encode it first")
         if 0 <= max_frame_bytes < len(frame):
             raise MessageTooLarge(_too_long(len(frame), max_frame_bytes))
 
@@ -427,9 +431,9 @@ def reply_frames(reply: Reply, max_frame_bytes: int) -> Frames:
 def _check_returned(reply: object) -> None:
     if inspect.iscoroutine(reply):
         reply.close()
-        raise UsageError("the handler is a coroutine function: use the class for asyncio, whose name begins with Async")
+        raise UsageError("the handler is a coroutine function: use the asyncio class, whose name starts with Async")
     if not isinstance(reply, Sequence) or isinstance(reply, str):
-        raise UsageError(f"a handler returns bytes, or several in a list, not {type(reply).__name__}")
+        raise UsageError(f"a handler must return bytes or a list of bytes, not {type(reply).__name__}")
 
 
 Result = TypeVar("Result")
@@ -540,7 +544,7 @@ SNDMORE_NOBLOCK: Final = int(zmq.SNDMORE) | NOBLOCK
 UNDELIVERABLE: Final = (int(zmq.EAGAIN), int(zmq.EHOSTUNREACH))
 MESSAGES_PER_BATCH: Final = 1000  # read from one socket before other sockets and deadlines get their turn
 LOG_AGAIN_S: Final = 60.0  # strangers must not fill the log
-CLOSED: Final = "it was closed meanwhile"
+CLOSED: Final = "it was closed during the operation"
 
 
 class Driver(ABC, Generic[Item]):
@@ -602,7 +606,7 @@ class Driver(ABC, Generic[Item]):
         """Where a bound socket listens, with the port that was chosen for ``tcp://...:*``."""
         self._check_open()
         if name not in self._configs:
-            raise UsageError(f"{name!r} is none of its sockets: it has {', '.join(map(repr, self._configs))}")
+            raise UsageError(f"unknown socket {name!r}: the sockets are {', '.join(map(repr, self._configs))}")
         listens = self.sockets[name].getsockopt_string(zmq.LAST_ENDPOINT)
         return re.sub(r"\[::ffff:([\d.]+)\]", r"\1", str(listens))  # IPv4, as a socket for both families writes it
 
@@ -649,12 +653,12 @@ class Driver(ABC, Generic[Item]):
 
     def _open(self) -> None:
         if self._context is not None:
-            raise UsageError("it is open already")
+            raise UsageError("it is already open")
         raise_file_limit()
         if self._given_context is None:
             self._check_reachable()
         elif self._given_context.closed:
-            raise UsageError("its context was terminated already: give it an open one, or none")
+            raise UsageError("its context has already been terminated: pass an open one, or none")
         self._context = self._given_context or zmq.Context()
         own_context = self._context if self._given_context is None else None
         self._finalizer = weakref.finalize(self, _close_abandoned, self._owner, self.sockets, own_context)
@@ -674,7 +678,9 @@ class Driver(ABC, Generic[Item]):
         for config in self._configs.values():
             for endpoint in endpoints_of(config.connect):
                 if endpoint.startswith("inproc:"):
-                    raise ConfigurationError(f"{endpoint} is only known to sockets of one context: pass it as context=")
+                    raise ConfigurationError(
+                        f"{endpoint} is only reachable from sockets of the same context: pass that context as context="
+                    )
 
     def _open_socket(self, name: str) -> None:
         if self._context is None:
@@ -739,7 +745,7 @@ class Driver(ABC, Generic[Item]):
         if now < self._log_at:
             return
         dropped = "a message was" if self._too_long == 1 else f"{self._too_long} messages were"
-        logger.warning("%s dropped that came over %s: %s", dropped, self.endpoint(name), error)
+        logger.warning("%s dropped on %s: %s", dropped, self.endpoint(name), error)
         self._too_long = 0
         self._log_at = now + LOG_AGAIN_S
 
@@ -927,7 +933,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         if wait_s is None:
             return math.inf
         if not isinstance(wait_s, int | float) or math.isnan(wait_s):
-            raise UsageError(f"{wait_s!r} is no time to wait: that is a number of seconds, or None for ever")
+            raise UsageError(f"invalid timeout {wait_s!r}: it must be a number of seconds, or None for no timeout")
         return self._now() + wait_s
 
     def _wait(self, until: float) -> None:
@@ -981,7 +987,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
     def _check_open(self) -> None:
         if not self.is_open:
-            raise UsageError("it is closed, or this process was forked since it was opened: make a new one")
+            raise UsageError("it is closed, or this process has forked since it was opened: create a new one")
 
     def _now(self) -> float:
         return time.monotonic()
@@ -1130,7 +1136,9 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         except zmq.ContextTerminated:  # by another thread, which waits until the sockets are closed
             self._close_sockets()
             self._end_context()
-            self._fail_all(UsageError("its context was terminated: close what uses a context before"))
+            self._fail_all(
+                UsageError("its context was terminated: close everything that uses a context before you terminate it")
+            )
         except Exception as error:
             self._fail_all(error if isinstance(error, NetworkError) else InternalError(f"{error!r}: please report it"))
             raise

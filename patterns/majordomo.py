@@ -195,12 +195,12 @@ class AsyncMajordomoClient(_MajordomoClient, AsyncHandle[list[bytes]]):
 
 def _check_version(version: int) -> None:
     if version not in (1, 2):
-        raise ConfigurationError(f"version={version} is neither 1 (7/MDP) nor 2 (18/MDP)")
+        raise ConfigurationError(f"version={version} must be 1 (7/MDP) or 2 (18/MDP)")
 
 
 def encode_service(name: str | bytes) -> bytes:
     """Raises ``UsageError`` for what is no service's name."""
-    return text_of("service's name", name).encode()
+    return text_of("service name", name).encode()
 
 
 # -- frames, by version ------------------------------------------------------------------------------------------------
@@ -377,7 +377,7 @@ class MajordomoClientMachine(LazyPirateMachine):
 
     def doubt(self) -> str:
         service = self.service.decode(errors="replace")
-        return f"perhaps no worker offers {service!r}; whether one acted on the request is unknown"
+        return f"there may be no worker for {service!r}; the request may or may not have been processed"
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
         header = self._answer_headers.get(WorkerCommand.PARTIAL)

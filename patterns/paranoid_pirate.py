@@ -394,7 +394,9 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         self._check_working()
         message = WorkerMessage(WorkerCommand.PARTIAL, self._address, body)
         if not self._codec.encode(message):
-            raise UsageError("this protocol has no replies in parts: Majordomo has them with version=2, on both sides")
+            raise UsageError(
+                "this protocol does not support partial replies: use Majordomo with version=2 on both sides"
+            )
         return self._send(now, message) if self.state is WorkerState.WORKING else []
 
     def reply(self, now: float, body: Frames) -> WorkerEffects:
@@ -471,7 +473,7 @@ class WorkerMachine(PatternMachine[list[bytes]]):
 
     def _check_working(self) -> None:
         if self.state not in (WorkerState.WORKING, WorkerState.ORPHANED):
-            raise UsageError("there is no request to reply to: take one first")
+            raise UsageError("there is no request to reply to: receive one first")
 
 
 # -- the queue's machine -----------------------------------------------------------------------------------------------

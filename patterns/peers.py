@@ -168,7 +168,9 @@ class _Subscriptions(_Watch):
     def __init__(self, publisher: AnySocket) -> None:
         self._source = _plain(publisher)
         if publisher.type != zmq.XPUB:
-            raise UsageError("only an XPUB socket knows who subscribes: use one in the place of PUB, it does the same")
+            raise UsageError(
+                "only an XPUB socket can see its subscribers: use one instead of PUB, which it can replace"
+            )
         self._source.set(zmq.XPUB_VERBOSER, 1)  # else it tells of the first subscriber of a topic and of the last
         self._prefixes: Counter[bytes] = Counter()
 
@@ -213,5 +215,5 @@ class AsyncSubscriptions(_Subscriptions):
 def _plain(socket: object) -> Socket:
     """The same socket without asyncio."""
     if not isinstance(socket, zmq.Socket):
-        raise UsageError(f"{socket!r} is no socket: that is what context.socket(...) returns")
+        raise UsageError(f"{socket!r} is not a socket: pass the result of context.socket(...)")
     return zmq.Socket(socket)

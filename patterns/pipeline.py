@@ -83,7 +83,7 @@ class _Pipeline(Listener[TaskDone]):
 
     def _begin(self) -> None:
         if self._open:
-            raise UsageError("this pipeline has tasks already: take all results first, or use several pipelines")
+            raise UsageError("this pipeline still has tasks: collect all results first, or use several pipelines")
 
     def _add(self, source: Iterator[Task]) -> bool:
         """Hand out tasks until ``at_once`` are open. Returns whether any is open."""
@@ -176,6 +176,6 @@ class PipelineMachine(WorkerQueueMachine):
         effects = super().give_up(request)
         if int.from_bytes(request.address[0], "big") < self._first_current:
             return effects
-        lost = f"{request.tries} workers were lost while they worked on the task {list(request.body)!r:.200}"
+        lost = f"{request.tries} workers were lost while processing the task {list(request.body)!r:.200}"
         advice = "the task itself may crash them: check it before you send it again"
         return [*effects, ReportError(PeerLost(f"{lost}: {advice}"))]

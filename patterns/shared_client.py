@@ -106,7 +106,7 @@ class SharedClient:
         """
         with self._lock:
             if self._is_closed or not self._thread.is_alive():
-                raise UsageError("it is closed, or this process was forked since it was opened: make a new one")
+                raise UsageError("it is closed, or this process has forked since it was opened: create a new one")
             answer = asyncio.run_coroutine_threadsafe(self._client.request(*frames), self._loop)
         try:
             return answer.result()
@@ -215,5 +215,5 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
 
     def _give_up(self, request: _OpenRequest) -> ReportError:
         waited = f"{self._tries} times {self._timeout_s} s"
-        error = RequestTimeout(f"no answer within {waited}: whether the server acted on the request is unknown")
+        error = RequestTimeout(f"no answer within {waited}: the server may or may not have processed the request")
         return ReportError(error, request.ticket)

@@ -226,7 +226,7 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         if self.state is SnailState.DEAD:
             return []
         if self._waiting >= self._max_waiting:
-            self._die(SnailEvent.FULL, f"{self._waiting} messages wait to be taken")
+            self._die(SnailEvent.FULL, f"{self._waiting} messages are queued")
             return []
         self._waiting += 1
         run, sent_at_us = _STAMP.unpack(frames[1])
@@ -244,7 +244,9 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         self._waiting -= 1
         late_s = message.clock.delay_s(now, message.sent_at)
         if self.state is SnailState.KEEPING_UP and late_s > self._max_delay_s:
-            self._die(SnailEvent.LATE, f"a message was taken {late_s:.1f} s late, and max_delay_s={self._max_delay_s}")
+            self._die(
+                SnailEvent.LATE, f"a message was received {late_s:.1f} s late, but max_delay_s={self._max_delay_s}"
+            )
         self.check_alive()
 
     def abandon(self, now: float, item: TimedMessage) -> list[Effect[TimedMessage]]:
@@ -254,7 +256,7 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
     def check_alive(self) -> None:
         """Raise ``TooSlow`` if the subscriber has given up."""
         if self.state is SnailState.DEAD:
-            raise TooSlow(f"{self._reason}: do less for each message, subscribe to less, or begin anew")
+            raise TooSlow(f"{self._reason}: do less work per message, subscribe to less, or start a new subscriber")
 
     def _die(self, event: SnailEvent, reason: str) -> None:
         self.state = STATES.after(self.state, event)

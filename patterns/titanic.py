@@ -149,7 +149,7 @@ class AsyncTitanicClient(AsyncMajordomoClient):
 
 
 def _encode_id(request_id: str) -> bytes:
-    return text_of("request's id", request_id).encode()
+    return text_of("request id", request_id).encode()
 
 
 def _read_id(answer: list[bytes]) -> str:

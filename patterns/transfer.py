@@ -315,9 +315,9 @@ class TransferClientMachine(PatternMachine[Chunk]):
 
     def fetch(self, now: float, name: bytes, first: int) -> list[Effect[Chunk]]:
         if self.state is not TransferClientState.IDLE:
-            raise UsageError("this client fetches one thing at a time: take all of it, or use several clients")
+            raise UsageError("this client supports one transfer at a time: read it to the end, or use several clients")
         if not is_number(first, MAX_CHUNKS):
-            raise UsageError(f"chunks have numbers from 0 to {MAX_CHUNKS - 1}, not {first}")
+            raise UsageError(f"chunk numbers must be from 0 to {MAX_CHUNKS - 1}, not {first}")
         self._change_state(TransferClientEvent.FETCH)
         self._sink = StreamSink(*self._window)
         self._name = name

@@ -57,7 +57,9 @@ async def _executing_commands(network: AgentNetwork, agent: Agent) -> AsyncItera
     try:
         listener = bind_privately(path)
     except OSError as error:
-        logger.warning("commands in a shell join the mesh by themselves, because %s cannot be made: %s", path, error)
+        logger.warning(
+            "cannot create the command socket %s, so 'zmesh' commands will join the mesh themselves: %s", path, error
+        )
         yield
         return
     commands = _CommandServer(network, agent)
@@ -121,9 +123,9 @@ class _CommandServer:
         except ConnectionError:
             raise  # the caller has disconnected, for example by Ctrl-C, which is not a failure
         except Exception:
-            logger.exception("a command that was given in a shell has failed")
+            logger.exception("a 'zmesh' command failed in this node")
             code = ExitCode.FAILED
-            error = "this is a bug in zmesh: the log of the node has the traceback"
+            error = "this is a bug in zmesh: the node's log has the traceback"
         await shell.send("end", code, error)
 
     async def _execute(

@@ -230,9 +230,7 @@ def _send(connection: socket.socket, message: list[Any]) -> None:
         raise NodeHasEnded(ENDED) from error
 
 
-ENDED: Final = (
-    "the node of this machine that ran this command has stopped: the command may or may not have taken effect"
-)
+ENDED: Final = "the node that was running this command has stopped: the command may or may not have taken effect"
 
 
 def _print_reports(messages: _NodeMessages, as_json: bool, is_endless: bool) -> int:

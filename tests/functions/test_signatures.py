@@ -76,7 +76,7 @@ def test_wrong_argument_is_refused_with_its_path(payload, path, said):
 @pytest.mark.parametrize(
     ("args", "kwargs", "said"),
     [
-        (("a", 1, []), {}, "got too many positional arguments (3): it takes text, max_words"),
+        (("a", 1, []), {}, r"too many positional arguments \(3\): it takes text, max_words"),
         (("a",), {"text": "b"}, "`text`: given twice"),
         (("a",), {"seen": [print]}, "`seen`: a `builtin_function_or_method` cannot be serialized"),
         (("\ud83d",), {}, "`text`: .* surrogates"),
@@ -132,7 +132,7 @@ def with_bad_result() -> socket.socket: ...
         (with_socket, "parameter peers .* `socket` cannot be serialized"),
         (with_stars, r"\*words .* take a list"),
         (with_slash, "word .* remove the /"),
-        (with_unknown_name, "parameter order .* 'Nowhere' is not defined"),
+        (with_unknown_name, "parameter order: .* 'Nowhere' is not defined"),
         (with_late_context, "must be the first"),
         (with_bad_result, "the result has the type socket"),
         ("summarize", "is not a function"),

@@ -201,7 +201,7 @@ async def test_texts_data_and_files_become_arguments_and_results_become_parts(de
         ("add", ["one and two"], A2AErrorCode.INVALID_PARAMS, '"required":["a","b"]'),
         ("echo", [{"data": {"txet": "a"}}], A2AErrorCode.INVALID_PARAMS, "txet"),
         ("echo", [{"raw": "AA=="}], A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, "no file"),
-        ("turn", [link], A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, "fetches no address"),
+        ("turn", [link], A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, "does not fetch URLs"),
         ("turn", [{"raw": "ä"}], A2AErrorCode.INVALID_PARAMS, "base64"),
         ("echo", [{}], A2AErrorCode.INVALID_PARAMS, "one of text"),
         ("ecco", ["a"], A2AErrorCode.INTERNAL_ERROR, "did you mean 'echo'"),
@@ -317,7 +317,7 @@ async def test_a_task_needs_no_worker_to_be_seen_and_asks_again_if_the_next_one_
     answering = asyncio.ensure_future(partner.send("report", "perhaps", taskId=task_id))
     await asyncio.sleep(20.0)
     await desk.network.serve(report)
-    assert brief(await answering).startswith("INPUT_REQUIRED Publish?\n\nThe last answer did not fit")
+    assert brief(await answering).startswith("INPUT_REQUIRED Publish?\n\nThe last answer was invalid")
 
 
 @at_desk

@@ -278,7 +278,7 @@ async def test_a_payload_that_is_too_large_is_refused_before_it_is_read(tmp_path
         assert await status(client, "POST", "/v1/request/7", data=parts(10)) == (200, "")
         for body in (bytes(1001), parts(11)):
             code, text = await status(client, "POST", "/v1/request/7", data=body)
-            assert (code, "1,000 bytes at most" in text) == (413, True)
+            assert (code, "limit of 1,000 bytes" in text) == (413, True)
 
 
 @in_loop

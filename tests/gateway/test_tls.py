@@ -73,7 +73,7 @@ async def test_a_name_with_two_addresses_is_served_at_both(tmp_path: Path, monke
                 assert answer.status == 200
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
-        with pytest.raises(zmesh.errors.AddressInUse, match=f"another program listens on port {port} of both.test"):
+        with pytest.raises(zmesh.errors.AddressInUse, match=f"port {port} of both.test is already in use"):
             async with desk(tmp_path, ServerSettings(host="both.test", port=port)):
                 pass
 
@@ -216,10 +216,10 @@ def test_a_certificate_that_cannot_be_used_is_an_error_at_the_start(tmp_path: Pa
         files[name].write_bytes(content)
     CertificateFiles(files["whole"])
     for names, told in {
-        ("empty",): "empty.pem has no certificate in PEM",
-        ("certificate",): "certificate.pem has no private key: name its file with --http-key",
+        ("empty",): "empty.pem contains no PEM certificate",
+        ("certificate",): "certificate.pem has no private key: pass the key file with --http-key",
         ("certificate", "empty"): "empty.pem has no private key",
-        ("certificate", "another"): "do not belong together",
+        ("certificate", "another"): "does not match the key",
         ("certificate", "secret"): "openssl pkey -in .*secret.pem",
     }.items():
         with pytest.raises(zmesh.ConfigurationError, match=told):

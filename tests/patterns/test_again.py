@@ -185,7 +185,7 @@ def test_a_request_within_the_loop_over_another_answer_is_refused() -> None:
         ):
             serving = asyncio.create_task(worker.serve(lambda frames: frames))
             async for _ in client.stream("echo", b"x"):
-                with pytest.raises(UsageError, match="one thing at a time"):
+                with pytest.raises(UsageError, match="one request at a time"):
                     await client.request("echo", b"y")
             async for _ in client.stream("echo", b"x"):
                 break
@@ -217,7 +217,7 @@ def test_a_client_that_was_closed_while_it_waited_can_ask_again() -> None:
             async with client:
                 waiting = asyncio.create_task(client.request(b"first"))
                 await asyncio.to_thread(server.recv_multipart)
-            with pytest.raises(UsageError, match="closed meanwhile"):
+            with pytest.raises(UsageError, match="closed during the operation"):
                 await waiting
             async with client:
                 waiting = asyncio.create_task(client.request(b"second"))

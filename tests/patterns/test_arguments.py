@@ -67,12 +67,12 @@ def terminated_context() -> zmq.Context[zmq.Socket[bytes]]:
 @pytest.mark.parametrize(
     ("make", "advice"),
     [
-        (lambda: SnailSubscriber(free_endpoint(), topics=["price"]), "a topic is bytes, not str: encode it"),
-        (lambda: LazyPirateClient(b"tcp://one:1"), "that is a text, such as 'tcp://"),
+        (lambda: SnailSubscriber(free_endpoint(), topics=["price"]), "a topic must be bytes, not str: encode it"),
+        (lambda: LazyPirateClient(b"tcp://one:1"), "it must be a string, such as 'tcp://"),
         (lambda: LazyPirateClient("127.0.0.1:5555"), "for example 'tcp://127.0.0.1:5555'"),
         (lambda: LazyPirateClient("tcp://127.0.0.1:99999"), "ports go up to 65535"),
         (lambda: MajordomoBroker("tcp://127.0.0.1:99999"), "ports go up to 65535"),
-        (lambda: LazyPirateClient("inproc://server"), "pass it as context="),
+        (lambda: LazyPirateClient("inproc://server"), "pass that context as context="),
         (lambda: LazyPirateClient(free_endpoint(), context=terminated_context()), "an open one, or none"),
         (lambda: LazyPirateClient(free_endpoint(), context=5), "must be a zmq.Context"),
         (lambda: LazyPirateClient(free_endpoint(), options=[1]), "must be a dictionary"),

@@ -84,7 +84,7 @@ def test_of_several_answers_the_first_one_counts() -> None:
 
 
 def test_settings_that_cannot_work_are_refused() -> None:
-    with pytest.raises(ConfigurationError, match="must name a server"):
+    with pytest.raises(ConfigurationError, match="must contain at least one server"):
         FreelanceClientMachine([])
 
 

@@ -83,7 +83,7 @@ def test_garbage_is_counted_and_changes_nothing(garbage: list[bytes]) -> None:
 def test_misuse_is_reported_at_once() -> None:
     machine = LazyPirateMachine()
     machine.request(0.0, 1, [b"hello"])
-    with pytest.raises(UsageError, match="one thing at a time"):
+    with pytest.raises(UsageError, match="one request at a time"):
         machine.request(0.0, 2, [b"hello"])
     with pytest.raises(ConfigurationError, match="tries=0"):
         LazyPirateMachine(tries=0)

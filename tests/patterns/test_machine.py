@@ -348,7 +348,7 @@ def test_closing_ends_what_another_thread_does() -> None:
         pipeline.close()
         running.result()
         for ended in request, fetched, results:  # what has come must not pass for all of it
-            with pytest.raises(UsageError, match="closed meanwhile"):
+            with pytest.raises(UsageError, match="closed during the operation"):
                 ended.result()
 
 

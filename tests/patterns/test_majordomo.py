@@ -297,10 +297,10 @@ def test_broker_worker_and_client_on_one_event_loop() -> None:
 def test_misuse_is_reported_at_once() -> None:
     with pytest.raises(ConfigurationError, match="version=3"):
         MajordomoClient(free_endpoint(), version=3)
-    with pytest.raises(UsageError, match="not a service's name"):
+    with pytest.raises(UsageError, match="not a valid service name"):
         MajordomoWorker(free_endpoint(), "")
     with MajordomoClient(free_endpoint(), timeout_s=0.01) as client:
-        with pytest.raises(UsageError, match="not a service's name"):
+        with pytest.raises(UsageError, match="not a valid service name"):
             client.request("a\nb", b"x")
         with pytest.raises(RequestTimeout):
             client.request("echo", b"x")
@@ -356,7 +356,7 @@ def test_threads_that_share_a_client_get_their_own_answers() -> None:
         numbers = [b"%d" % number for number in range(50)]
         assert list(threads.map(lambda number: client.request("echo", number), numbers)) == [[n] for n in numbers]
         for _ in client.stream("echo", b"part"):
-            with pytest.raises(UsageError, match="one thing at a time"):  # it would take what belongs to the loop
+            with pytest.raises(UsageError, match="one request at a time"):  # it would take what belongs to the loop
                 client.request("echo", b"within")
 
 
@@ -385,7 +385,7 @@ def test_an_endpoint_that_does_not_exist_is_refused() -> None:
 def test_a_client_learns_that_its_service_may_not_exist() -> None:
     with (
         MajordomoClient(free_endpoint(), timeout_s=0.01, tries=1) as client,
-        pytest.raises(RequestTimeout, match="perhaps no worker offers 'ehco'"),
+        pytest.raises(RequestTimeout, match="there may be no worker for 'ehco'"),
     ):
         client.request("ehco", b"x")
 

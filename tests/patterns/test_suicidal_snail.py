@@ -81,7 +81,7 @@ def test_too_many_waiting_messages_end_the_subscriber() -> None:
     news = _delivered(snail, 1.0, _stamped(1))
     assert [len(snail.receive(1.0, FEED, _stamped(1))) for _ in range(2)] == [1, 0]
     assert snail.state is SnailState.DEAD
-    with pytest.raises(TooSlow, match="2 messages wait"):
+    with pytest.raises(TooSlow, match="2 messages are queued"):
         snail.take(1.0, news)
 
 

@@ -100,7 +100,7 @@ def test_a_client_fetches_one_thing_at_a_time() -> None:
             serving = asyncio.create_task(server.serve(read))
             first = client.fetch(b"a")
             assert await anext(first) == b"a0"
-            with pytest.raises(UsageError, match="one thing at a time"):
+            with pytest.raises(UsageError, match="one transfer at a time"):
                 await anext(client.fetch(b"b"))
             await first.aclose()
             assert [chunk async for chunk in client.fetch(b"b", first=28)] == [b"b28", b"b29"]

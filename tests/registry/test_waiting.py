@@ -63,7 +63,7 @@ def test_what_no_agent_can_match_is_refused_at_once() -> None:
         for calling in (registry.wait_for_capability(None), registry.wait_for_agent("9"), registry.wait_for_nodes("2")):
             with pytest.raises(UsageError):
                 await calling
-        with pytest.raises(UsageError, match="status='active' is not"):
+        with pytest.raises(UsageError, match="status='active' must be"):
             registry.nodes("active")
 
     asyncio.run(ask())

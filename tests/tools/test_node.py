@@ -128,7 +128,7 @@ def test_an_empty_line_is_none(line: str) -> None:
         ("revoked", "'revoked' is not a command of this prompt: run 'zmesh revoked' in a shell"),
         ("doctor 1 2", "usage: doctor [tcp://HOST:PORT...] ("),
         ("policy check", "run 'zmesh policy check' in a shell"),
-        ("state put place caf\udce9", r"character 20 of 'state put place caf\\xe9' is not UTF-8"),
+        ("state put place caf\udce9", r"character 20 of 'state put place caf\\xe9' is not valid UTF-8"),
     ],
 )
 def test_a_mistake_says_what_to_type(line: str, text: str) -> None:

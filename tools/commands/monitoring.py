@@ -54,7 +54,9 @@ def percentiles(samples_s: Sequence[float]) -> dict[str, float]:
     }
 
 
-@network_command("ready", "say whether the node of this machine has joined, for probes of containers", needs_node=True)
+@network_command(
+    "ready", "check whether this machine's node has joined the mesh (for container readiness probes)", needs_node=True
+)
 async def ready(context: CommandContext) -> Reports:
     info = context.network.info()
     others = sum(not node.is_self and not node.is_client for node in context.network.registry.nodes(NodeStatus.ACTIVE))
@@ -63,7 +65,11 @@ async def ready(context: CommandContext) -> Reports:
 
 
 @network_command(
-    "ping", "measure the round trip to a node", Argument("node", "its name", "NODE"), COUNT, listed_as="answers"
+    "ping",
+    "measure the round-trip time to a node",
+    Argument("node", "the node's name", "NODE"),
+    COUNT,
+    listed_as="answers",
 )
 async def ping(context: CommandContext, node: str, count: int | None = None) -> Reports:
     await context.wait_for_sync()
@@ -78,11 +84,11 @@ async def ping(context: CommandContext, node: str, count: int | None = None) -> 
 
 @network_command(
     "bench",
-    "measure how fast an agent answers",
-    Argument("to", "an agent's id, or a capability", "TO", parse_destination),
-    Argument("--seconds", "how long (default: 5)", "SECONDS", seconds, {"default": 5.0, "dest": "duration"}),
-    Argument("--at-once", "how many requests are open at a time (default: 1)", "N", whole_number, {"default": 1}),
-    Argument("--size", "bytes of each payload (default: 64)", "BYTES", whole_number, {"default": 64}),
+    "benchmark an agent's request throughput and latency",
+    Argument("to", "an agent id or a capability", "TO", parse_destination),
+    Argument("--seconds", "duration (default: 5)", "SECONDS", seconds, {"default": 5.0, "dest": "duration"}),
+    Argument("--at-once", "number of concurrent requests (default: 1)", "N", whole_number, {"default": 1}),
+    Argument("--size", "payload size in bytes (default: 64)", "BYTES", whole_number, {"default": 64}),
 )
 async def bench(
     context: CommandContext, to: int | Capability, duration: float = 5.0, at_once: int = 1, size: int = 64
@@ -114,7 +120,7 @@ async def bench(
     rate = len(samples_s) / took_s
     times = percentiles(samples_s)
     spread = ", ".join(f"{name.removesuffix('_ms')} {value:.2f} ms" for name, value in times.items())
-    lines = [f"{rate:,.0f} answers a second, {len(failures):,} requests failed; {spread}"]
+    lines = [f"{rate:,.0f} replies per second, {len(failures):,} failed; {spread}"]
     yield Report("bench", lines, {"per_second": round(rate), "failed": len(failures), **times})
 
 
@@ -122,7 +128,7 @@ async def bench(
 
 
 @network_command(
-    "events", "print nodes and agents that come and go, and what is refused, until interrupted", COUNT, is_endless=True
+    "events", "print membership changes and incidents as they happen, until interrupted", COUNT, is_endless=True
 )
 async def events(context: CommandContext, count: int | None) -> Reports:
     shown = 0
@@ -147,8 +153,8 @@ async def _events(network: AgentNetwork) -> AsyncIterator[Report]:
         async for incident in network.incidents():
             found.put_nowait(incident_report(incident))
 
-    tasks.supervise("events of members", members)
-    tasks.supervise("events of incidents", incidents)
+    tasks.supervise("membership events", members)
+    tasks.supervise("incident events", incidents)
     try:
         while True:
             yield await found.get()
@@ -158,8 +164,8 @@ async def _events(network: AgentNetwork) -> AsyncIterator[Report]:
 
 @network_command(
     "losses",
-    "list the last messages that the node of this machine has lost, and why",
-    Argument("--all", "list those of all nodes", options=SWITCH | {"dest": "every"}),
+    "list the messages that this machine's node lost recently, and why",
+    Argument("--all", "include all nodes", options=SWITCH | {"dest": "every"}),
     COUNT,
     listed_as="losses",
 )
@@ -171,7 +177,7 @@ async def losses(context: CommandContext, every: bool = False, count: int | None
     found = await context.network.all_losses(on_unreached=away.append) if every else context.network.losses()
     found = found[-(count or 50) :]
     if not found:
-        yield Report("", ["the nodes that have answered have lost no message" if away else "no message was lost"])
+        yield Report("", ["the nodes that responded have lost no messages" if away else "no message was lost"])
     for line, loss in zip(table([_loss_row(loss) for loss in found]), found, strict=True):
         yield Report("loss", [line], msgspec.to_builtins(loss))
     for report in unreached_reports(zmesh.security.Reach((), tuple(away))):
@@ -192,7 +198,11 @@ def _check_running(context: CommandContext) -> None:
     if context.is_client:
         silence = describe_unresponsive_node(context.config)
         raise UsageError(
-            silence or "no node of the mesh runs on this machine: start 'zmesh-node', or give the command there"
+            silence
+            or (
+                "no node of the mesh is running on this machine: start 'zmesh-node', or run the command on a machine "
+                "that has one"
+            )
         )
 
 
@@ -207,16 +217,14 @@ COLUMNS: Final = (
     "resent/s",
     "failed/s",
     "lost/s",
-    "late ms",  # the longest delay of the event loop
+    "lag ms",  # the longest delay of the event loop
 )
 
 
 @network_command(
     "top",
-    "print once a second what a node does",
-    Argument(
-        "node", "the node's name (default: the node that runs here)", "NODE", options={"nargs": "?", "default": ""}
-    ),
+    "print a node's statistics once per second",
+    Argument("node", "the node's name (default: this machine's node)", "NODE", options={"nargs": "?", "default": ""}),
     COUNT,
     is_endless=True,
 )
@@ -227,7 +235,7 @@ async def top(context: CommandContext, node: str = "", count: int | None = None)
     name = node or context.network.node_id
     node_ids = [each.node_id for each in context.network.registry.nodes()]
     if name not in node_ids:
-        raise UsageError(f"no node {name!r} is in the mesh{nearest(name, node_ids)}")
+        raise UsageError(f"there is no node {name!r} in the mesh{nearest(name, node_ids)}")
     before = await context.network.activity(name, context.timeout_s)
     began = time.monotonic()
     shown = 0
@@ -268,7 +276,7 @@ def _rates(before: Statistics, now: Statistics, took_s: float) -> list[float]:
 # -- the report for support --------------------------------------------------------------------------------------------
 
 
-@network_command("report", "print a report for somebody who helps you, without secrets and payloads")
+@network_command("report", "print a diagnostic report for support, without secrets or payloads")
 async def report(context: CommandContext) -> Reports:
     """Versions, members, counters, losses and incidents, as one JSON object."""
     await context.wait_for_sync()

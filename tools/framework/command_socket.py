@@ -36,7 +36,7 @@ def describe_unresponsive_node(config: NetworkConfig) -> str:
                 connection.connect(name)
                 connection.recv(1)
         except TimeoutError:
-            return f"the node {node.node_id!r} of this machine (process {node.pid}) runs, and does not answer"
+            return f"the node {node.node_id!r} on this machine (process {node.pid}) is running, but not responding"
         except OSError:  # a program's node takes no commands
             continue
     return ""

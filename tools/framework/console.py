@@ -204,10 +204,12 @@ def read_input(name: str) -> bytes:
         with contextlib.nullcontext(sys.stdin.buffer) if name == "-" else open(os.path.expanduser(name), "rb") as file:
             data = file.read(MAX_INPUT_BYTES + 1)
     except OSError as error:
-        advice = f"; a text that begins with @ is written @@{name}" if isinstance(error, FileNotFoundError) else ""
-        raise UsageError(f"{name!r} cannot be read: {error.strerror}{advice}") from None
+        advice = (
+            f"; write a literal value that starts with @ as @@{name}" if isinstance(error, FileNotFoundError) else ""
+        )
+        raise UsageError(f"cannot read {name!r}: {error.strerror}{advice}") from None
     if len(data) > MAX_INPUT_BYTES:
-        raise UsageError(f"{name!r} is larger than a message may be ({MAX_INPUT_BYTES >> 20} MiB): send it in parts")
+        raise UsageError(f"{name!r} exceeds the maximum message size ({MAX_INPUT_BYTES >> 20} MiB): send it in parts")
     return data
 
 

@@ -97,7 +97,7 @@ class CommandContext:
                     async with asyncio.timeout(SILENT_WAIT_S):
                         await self._wait_for_agent(to)
                         return
-                waiting = f"no agent has {what}{self._did_you_mean(to)}: waiting for one, {self.timeout_s:g} s at most"
+                waiting = f"no agent has {what}{self._did_you_mean(to)}: waiting up to {self.timeout_s:g} s for one"
                 self.show(Report("", [waiting], beside_output=True, is_for_logs=True))
                 await self._wait_for_agent(to)
                 return

@@ -223,7 +223,7 @@ class Parser(argparse.ArgumentParser):
         else:
             advice = nearest(flag, self._option_string_actions)
             if "did you mean" not in advice and any(each.metavar in ("TEXT", "VALUE") for each in self._actions):
-                advice = ": write -- before a text that begins with -"
+                advice = ": put -- before an argument that starts with -"
         self.error(f"unknown argument {flag!r}{advice}")
 
     def _advice(self, word: str) -> str:
@@ -236,7 +236,7 @@ class Parser(argparse.ArgumentParser):
         own = [each.option_strings[0] for each in self._actions if each.option_strings and each.dest not in general]
         advice = [f"options are {', '.join(own)}"] if own else []
         if any(each.metavar in ("TEXT", "VALUE") for each in self._actions):
-            advice.insert(0, "put a text with blanks in quotes")
+            advice.insert(0, "quote arguments that contain spaces")
         return f"; {', and '.join(advice)}" if advice else f": '{self.prog}' takes only options"
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
@@ -295,7 +295,7 @@ def check_utf_8(text: str) -> str:
     except UnicodeEncodeError as error:
         shown = text.encode(errors="surrogateescape").decode(errors="backslashreplace")
         raise UsageError(
-            f"character {error.start + 1} of {shown!r:.200} is not UTF-8: have your terminal or program write UTF-8"
+            f"character {error.start + 1} of {shown!r:.200} is not valid UTF-8: set your terminal or program to UTF-8"
         ) from None
     return text
 
@@ -479,19 +479,19 @@ TOPICS = {
         "authority",
         "init",
     ),
-    "who may do what": ("policy", "token", "tokens", "revoke-token", "certificate", "audit"),
+    "access control": ("policy", "token", "tokens", "revoke-token", "certificate", "audit"),
     "stored data": ("backup", "restore", "encrypt"),
-    "watching and measuring": ("top", "events", "losses", "ping", "bench", "ready", "report"),
+    "monitoring": ("top", "events", "losses", "ping", "bench", "ready", "report"),
     "other": ("mcp", "completion", "help", "quit"),
 }
 GROUPS = {
     "jobs": "list, inspect, answer, cancel and retry jobs",
     "dead-letters": "list, replay or purge durable messages that a node's handlers could not process",
-    "state": "read, write and watch what agents share",
-    "audit": "say who did what, and check that nobody has changed that record",
-    "policy": "say who may do what in the mesh",
-    "authority": "manage who may let machines in and take them out: list them, give a share, take it back, restore it",
-    "raft": "look after the nodes that hold the strong store",
+    "state": "read, write and watch shared state",
+    "audit": "search, export and verify the audit log",
+    "policy": "manage the access policy",
+    "authority": "manage the mesh's certificate authority (CA): list, delegate, back up and restore it",
+    "raft": "manage the Raft store and its voters",
 }
 DEFAULTS = {"jobs": "list"}  # the command that a group's name means alone
 

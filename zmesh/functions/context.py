@@ -56,7 +56,9 @@ class Invocation:
         return asyncio.sleep(seconds)
 
     def input(self, question: str, reader: Reader, schema: dict[str, Any]) -> Coroutine[Any, Any, Any]:
-        raise UsageError(f"only a job can ask {question!r:.100}: start this function with spawn, not with a call")
+        raise UsageError(
+            f"only a job can ask for input ({question!r:.100}): start this function with spawn instead of calling it"
+        )
 
     def thread_began(self) -> Callable[[], None] | None:
         """Returns what to call when that thread has ended its work."""

@@ -199,7 +199,7 @@ class BaseRemote(RemoteFunction):
             return own_error(error, self._raises)
         if isinstance(error, UnknownAgent) and isinstance(to, Capability) and self._functions.agent is not None:
             if self._functions.node().registry.is_offered(to.name):
-                return UnknownFunction(f"no worker takes calls of {to.name!r} now: {error}")
+                return UnknownFunction(f"no worker is accepting calls of {to.name!r} right now: {error}")
             return self._functions.catalog.unknown(to.name)
         if isinstance(error, RequestTimeout) and error.waited_s is not None and self._functions.agent is not None:
             error.args = (self._describe_timeout(error.agent_id, error.waited_s),)
@@ -285,7 +285,10 @@ class BaseRemote(RemoteFunction):
         """Validate the arguments, and store the job. If the caller has the durable function, no worker is needed."""
         check_durable_name(self.name)
         if self._to != Capability(self.name, Choice.LEAST_OUTSTANDING):
-            raise UsageError("a job goes to whoever is free: leave out to=, or serve the function under another name")
+            raise UsageError(
+                "to= cannot be used with jobs, which go to any free worker: omit it, or serve the function under "
+                "another name"
+            )
         payload = await self._pack(args, kwargs)
         jobs = self._functions.jobs
         try:
@@ -423,7 +426,9 @@ def remote_for(functions: FunctionService, target: Callable[..., Any] | str, opt
 
 def _checked_columns(columns: tuple[Any, ...]) -> tuple[Any, ...]:
     if not columns or not all(isinstance(column, Iterable | AsyncIterable) for column in columns):
-        raise UsageError("map takes an iterable for each parameter, and fixed arguments by name: map(texts, words=10)")
+        raise UsageError(
+            "map takes an iterable for each parameter, and fixed arguments by keyword: map(texts, words=10)"
+        )
     return columns
 
 

@@ -65,7 +65,9 @@ class FunctionServer:
         self.is_durable = options.durable
         self.retries = options.retries
         if options.durable and signature.is_stream:
-            raise UsageError(f"{self.name} yields items, but a job has one result: return a list, or report progress")
+            raise UsageError(
+                f"{self.name} is a generator, but a job has a single result: return a list, or report progress"
+            )
         if options.durable:
             check_durable_name(self.name)
         raises = tuple(kind.__name__ for kind in options.raises)
@@ -266,4 +268,4 @@ def _close(items: Any, name: str) -> None:
     try:
         items.close()
     except Exception:
-        logger.exception("the generator %s raised while it was closed", name)
+        logger.exception("the generator %s raised an exception while it was being closed", name)

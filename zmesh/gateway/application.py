@@ -151,7 +151,9 @@ class _RequestFilter:
             if scope["type"] != "http" or not self._gateway.closing.done():
                 raise
             if "has_begun" not in scope["state"]:  # otherwise the response is cut off
-                await _error_response(NotJoined("this node leaves the mesh: ask another one"))(scope, receive, send)
+                await _error_response(NotJoined("this node is shutting down: use another node's gateway"))(
+                    scope, receive, send
+                )
 
     def _check_origin(self, connection: HTTPConnection) -> None:
         """Check the header ``Origin``, in which browsers name the page whose script calls. Other clients omit it.
@@ -164,7 +166,9 @@ class _RequestFilter:
         if origin is None or origin in self._origins or headers.get("sec-fetch-site") == "same-origin":
             return
         if origin.partition("://")[2] != headers.get("host"):
-            raise Refused(f"pages of {origin!r:.200} may not call this gateway: allow that with --http-origin")
+            raise Refused(
+                f"the origin {origin!r:.200} is not allowed to call this gateway: allow it with --http-origin"
+            )
 
 
 def _with_headers(scope: Scope, send: Send) -> Send:
@@ -231,7 +235,7 @@ async def _handle_error(request: Request, error: Exception) -> Response:
 async def _handle_http_error(request: Request, error: Exception) -> Response:
     """Explain Starlette's own errors: an unknown path, or a method that the path does not support."""
     status, headers = (error.status_code, error.headers) if isinstance(error, HTTPException) else (500, None)
-    text = f"there is no {request.url.path} here: {request.scope.get('root_path', '')}/openapi.json lists what there is"
+    text = f"unknown path {request.url.path}: {request.scope.get('root_path', '')}/openapi.json lists all paths"
     if headers and "Allow" in headers:  # Starlette names only the methods of the first route with this path
         routes = [route for route in request.app.state.routes if route.matches(request.scope)[0] is not Match.NONE]
         headers = {"Allow": ", ".join(sorted({method for route in routes for method in route.methods}))}

@@ -74,7 +74,7 @@ def decode_json(decode: Callable[[str | bytes], T], text: str | bytes) -> T:
     except RecursionError:
         raise msgspec.DecodeError(f"the JSON is {TOO_DEEP}") from None
     except UnicodeError as error:
-        raise msgspec.DecodeError(f"the JSON is not in UTF-8: {error}") from None
+        raise msgspec.DecodeError(f"the JSON is not valid UTF-8: {error}") from None
 
 
 def _replacing_lone_surrogates(decode: Callable[[str | bytes], T], text: str | bytes) -> T:

@@ -43,7 +43,7 @@ class LoadLimiter:
     def request(self) -> Iterator[PayloadReservation]:
         """Count a request, stream or WebSocket while it is open. Raises ``Overloaded``."""
         if self._open >= self._limits.open:
-            raise Overloaded(f"{self._open} requests are open here, which is the limit: try again later", 503)
+            raise Overloaded(f"too many concurrent requests (the limit is {self._open}): try again later", 503)
         self._open += 1
         body = PayloadReservation(self)
         try:
@@ -62,14 +62,17 @@ class LoadLimiter:
         if left < 1:
             wait_s = math.ceil((1 - left) / rate)
             raise Overloaded(
-                f"the token {name!r} may ask {rate:g} times a second: try again in {wait_s} s", 429, wait_s
+                f"the token {name!r} has exceeded its rate limit of {rate:g} requests per second: try again in "
+                f"{wait_s} s",
+                429,
+                wait_s,
             )
         self._buckets[name] = left - 1, now
 
     def check_body(self, size: int) -> None:
         """Raise ``Overloaded`` if there is no room for a payload of this size."""
         if self.body_bytes + size > self._limits.body_bytes:
-            raise Overloaded("there is no room for this payload beside other large ones: try again later", 503)
+            raise Overloaded("too many large payloads are in progress: try again later", 503)
 
 
 class PayloadReservation:

@@ -46,19 +46,21 @@ MAX_FUNCTIONS: Final = 200  # whose jobs have series
 # Counters that share one metric. The rest of their name, after the prefix, becomes a label.
 FAMILIES: Final[Mapping[str, tuple[str, str, str]]] = {
     "lost_": ("zmesh_messages_lost", "cause", "Messages that were not delivered or not handled."),
-    "dropped_": ("zmesh_frames_dropped", "reason", "Frames that were dropped; most of them are sent again."),
+    "dropped_": ("zmesh_frames_dropped", "reason", "Frames that were dropped; most are retransmitted."),
 }
 COUNTERS: Final = (*Counters.__struct_fields__, "lost_superseded", "lost_too_large", "jobs_done", "jobs_failed")
 BYTES: Final[Mapping[str, str]] = {"bytes_sent": "sent_bytes", "bytes_received": "received_bytes"}  # the unit goes last
 GAUGES: Final[Mapping[str, str]] = {
-    "handlers_running": "Handlers that have begun and not returned.",
-    "messages_queued": "Messages that wait for a handler of this node, or to be read.",
-    "unacknowledged": "Messages and answers from here that have not arrived.",
-    "peers_connected": "Nodes to which this one has a connection for messages.",
-    "nodes_missing": "Nodes that are cut off from this one.",
-    "is_in_minority": "1 while strong keys and locks cannot be used, because most of their holders are missing.",
-    "durable_outbox_bytes": "Durable messages that are kept here until their receivers have stored or handled them.",
-    "durable_inbox_bytes": "Durable messages that wait here for handlers.",
+    "handlers_running": "Handlers that are currently running.",
+    "messages_queued": "Messages queued on this node for a handler or a reader.",
+    "unacknowledged": "Messages and replies sent by this node that are not yet acknowledged.",
+    "peers_connected": "Nodes to which this node has a data connection.",
+    "nodes_missing": "Nodes that are unreachable from this node.",
+    "is_in_minority": (
+        "1 while strong keys and locks are unavailable, because a majority of the Raft voters is unreachable."
+    ),
+    "durable_outbox_bytes": "Outgoing durable messages, stored until their receivers have stored or handled them.",
+    "durable_inbox_bytes": "Incoming durable messages queued for handlers.",
     "audit_unsigned_s": "Age of the node's oldest entry in the audit log that no other node has countersigned.",
 }
 REFUSALS: Final[Mapping[str, str]] = {  # fields of ``Statistics``, and their causes in ``zmesh_refusals_total``
@@ -75,8 +77,8 @@ EXPIRING_MS: Final = 60 * 86_400_000  # only machines whose certificates end so 
 MAX_EXPIRING: Final = 20  # and only so many
 INVENTORY_CACHE_MS: Final = 60_000  # between two readings of the inventory, which checks a signature for each machine
 HISTOGRAMS: Final[Mapping[str, tuple[str, str]]] = {
-    "request_times": ("zmesh_request_duration_seconds", "From a request of this node to its answer."),
-    "loop_delays": ("zmesh_event_loop_delay_seconds", "How late the event loop runs what is due."),
+    "request_times": ("zmesh_request_duration_seconds", "Latency of the requests sent by this node."),
+    "loop_delays": ("zmesh_event_loop_delay_seconds", "Event-loop lag."),
 }
 
 
@@ -189,7 +191,9 @@ def _about(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
     about = InfoMetricFamily("zmesh_node", "The node, its mesh and its version.", labels=list(node))
     about.add_metric(list(node.values()), {"mesh": info.mesh, "version": __version__})
     yield about
-    yield _gauge("zmesh_start_time_seconds", "When the node joined, since the epoch.", info.incarnation / 1000, node)
+    yield _gauge(
+        "zmesh_start_time_seconds", "When the node joined, as a Unix timestamp.", info.incarnation / 1000, node
+    )
 
 
 def _counters(statistics: Statistics, node: Mapping[str, str]) -> Iterator[Metric]:
@@ -213,7 +217,7 @@ def _counters(statistics: Statistics, node: Mapping[str, str]) -> Iterator[Metri
 
 def _problems(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
     """A kind has a series only while it has problems: there are a hundred kinds."""
-    family = GaugeMetricFamily("zmesh_problems", "Faults of the node that last now, by kind.", labels=[*node, "kind"])
+    family = GaugeMetricFamily("zmesh_problems", "Ongoing problems of the node, by kind.", labels=[*node, "kind"])
     for kind, count in Counter(problem.kind for problem in network.problems()).items():
         family.add_metric([*node.values(), kind], count)
     yield family
@@ -225,10 +229,12 @@ def _gauge_name(field: str) -> str:
 
 def _refusals(network: AgentNetwork, statistics: Statistics, node: Mapping[str, str]) -> Iterator[Metric]:
     """Every cause has a series from the start, or Prometheus would not see its first refusal as an increase."""
-    family = CounterMetricFamily("zmesh_refusals", "What this node has refused, by cause.", labels=[*node, "cause"])
+    family = CounterMetricFamily(
+        "zmesh_refusals", "Requests and connections that this node has refused, by cause.", labels=[*node, "cause"]
+    )
     for name, cause in REFUSALS.items():
         family.add_metric([*node.values(), cause], getattr(statistics, name))
-    text = "Callers with tokens, and commands, that were refused."
+    text = "Gateway requests and commands that were refused."
     by_frontend = CounterMetricFamily("zmesh_door_refusals", text, labels=[*node, "door", "cause"])
     counts = network.refusals_by_door()
     for (frontend, cause), count in counts.items():
@@ -243,7 +249,9 @@ def _jobs(counts: Sequence[JobCounts], node: Mapping[str, str]) -> Iterator[Metr
     labels = [*node, "function"]
     jobs = GaugeMetricFamily("zmesh_jobs", "Jobs of the mesh, by state.", labels=[*labels, "state"])
     workers = GaugeMetricFamily("zmesh_job_workers", "Nodes that can run the jobs of a function.", labels=labels)
-    stuck = GaugeMetricFamily("zmesh_jobs_without_worker", "Open jobs that no worker can take.", labels=labels)
+    stuck = GaugeMetricFamily(
+        "zmesh_jobs_without_worker", "Unfinished jobs for which no worker is available.", labels=labels
+    )
     for each in sorted(counts, key=lambda each: not each.obstacle)[:MAX_FUNCTIONS]:
         values = [*node.values(), each.function]
         for state in JobState:
@@ -254,7 +262,7 @@ def _jobs(counts: Sequence[JobCounts], node: Mapping[str, str]) -> Iterator[Metr
 
 
 def _audit(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
-    family = GaugeMetricFamily("zmesh_audit_faults", "Faults of audit logs that last now.", labels=[*node, "fault"])
+    family = GaugeMetricFamily("zmesh_audit_faults", "Ongoing audit log problems.", labels=[*node, "fault"])
     counts = Counter(problem.kind for problem in network.problems())
     for kind, fault in AUDIT_FAULTS.items():
         family.add_metric([*node.values(), fault], counts[kind])
@@ -264,9 +272,9 @@ def _audit(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
 def _certificates(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
     info = network.info()
     now = now_ms()
-    text = "Time until the certificate of this node ends."
+    text = "Time until this node's certificate expires."
     yield _gauge("zmesh_certificate_left_seconds", text, (info.certificate_end_ms - now) / 1000, node)
-    text = "Time until the certificate of a machine ends, if that is soon. Only from holders of the authority."
+    text = "Time until a machine's certificate expires, if that is soon. Only reported by CA machines."
     family = GaugeMetricFamily("zmesh_machine_certificate_left_seconds", text, labels=[*node, "machine"])
     for machine, end_ms in _expiring(network.config.home, info.mesh, now - now % INVENTORY_CACHE_MS).items():
         family.add_metric([*node.values(), machine], (end_ms - now) / 1000)
@@ -291,7 +299,9 @@ def _members(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]
     """The number of nodes and agents in each state, as this node sees them."""
     listed = network.registry.nodes()
     relayed = sum(network.node_id in each.relays for each in listed if each.status is not NodeStatus.DISCONNECTED)
-    yield _gauge("zmesh_relay_guests", "Nodes that cannot be dialled, and for which this one relays.", relayed, node)
+    yield _gauge(
+        "zmesh_relay_guests", "Nodes that are not directly reachable, and use this node as their relay.", relayed, node
+    )
     nodes = Counter(each.status for each in listed if not (each.is_client or each.has_left))
     agents = Counter(each.status for each in network.registry.agents())
     for name, found in (("nodes", nodes), ("agents", agents)):
@@ -302,7 +312,7 @@ def _members(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]
 
 
 def _strong_store(statistics: Statistics, node: Mapping[str, str]) -> Iterator[Metric]:
-    text = "What the node is among those that hold the strong store."
+    text = "The node's role in the Raft store."
     family = GaugeMetricFamily("zmesh_strong_members", text, labels=[*node, "role"])
     for role in ("leader", "follower", "leaderless"):
         family.add_metric([*node.values(), role], getattr(statistics, f"is_strong_{role}"))
@@ -320,7 +330,7 @@ def _disk(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:
         free = shutil.disk_usage(home).free
     except OSError:
         return  # a simulated node has no disk
-    yield _gauge("zmesh_disk_free_bytes", "Room that is left where the node writes.", free, node)
+    yield _gauge("zmesh_disk_free_bytes", "Free disk space in the node's data directory.", free, node)
 
 
 def _files(keystore: Keystore, node_id: str) -> dict[str, Path]:

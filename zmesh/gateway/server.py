@@ -224,7 +224,7 @@ class _Server(uvicorn.Server):
                 accepted, _ = await loop.sock_accept(listener)
             except OSError as error:
                 slots.release()
-                logger.warning("no connection can be accepted now, trying again: %s", error)
+                logger.warning("cannot accept connections right now, retrying: %s", error)
                 await asyncio.sleep(BUSY_S)
                 continue
             task = self._tasks.spawn(_handshake(accepted, context, connect))
@@ -300,7 +300,7 @@ def _listen(host: str, port: int) -> list[socket.socket]:
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except socket.gaierror as error:
-        raise ConfigurationError(f"http: there is no address for {host!r}: {error.strerror}") from error
+        raise ConfigurationError(f"http: cannot resolve {host!r}: {error.strerror}") from error
     for family, *_, address in dict.fromkeys(found):
         chosen = listeners[0].getsockname()[1] if listeners else port
         try:
@@ -315,7 +315,7 @@ def _listen(host: str, port: int) -> list[socket.socket]:
     if is_taken and port == 0 and listeners:  # the port that was free at the first address is taken at another
         return _listen(host, port)
     if is_taken and port != 0:
-        raise AddressInUse(f"http: another program listens on port {port} of {host}: choose another one")
+        raise AddressInUse(f"http: port {port} of {host} is already in use: choose another one")
     raise ConfigurationError(f"http: cannot listen on port {port} of {host}: {os.strerror(failures[0].errno or 0)}")
 
 
@@ -352,8 +352,8 @@ def _issuer(network: AgentNetwork) -> Callable[[], Path]:
     keystore = Keystore(network.config.home, info.mesh)
     if not keystore.has_authority():
         raise ConfigurationError(
-            "http: only the machine that founded the mesh can issue certificates: type 'zmesh certificate "
-            f"{hosts[0]} > gateway.pem' there, and give this node the file with --http-certificate"
+            f"http: only the machine that created the mesh can issue certificates: run 'zmesh certificate {hosts[0]} "
+            "> gateway.pem' there, and pass the file to this node with --http-certificate"
         )
     return lambda: keystore.issue_web_certificate(info.node_id, hosts)
 
@@ -401,14 +401,14 @@ class CertificateFiles:
         try:
             certificate, key = (path.read_bytes() for path in (self._certificate, self._key or self._certificate))
             if b"CERTIFICATE-----" not in certificate:
-                raise ConfigurationError(f"{self._certificate} has no certificate in PEM")
+                raise ConfigurationError(f"{self._certificate} contains no PEM certificate")
             if b"PRIVATE KEY-----" not in key:
-                advice = "name its file with --http-key" if self._key is None else "in PEM"
+                advice = "pass the key file with --http-key" if self._key is None else "in PEM"
                 raise ConfigurationError(f"{self._key or self._certificate} has no private key: {advice}")
             context.load_cert_chain(self._certificate, self._key, password=self._refuse_passphrase)
         except ssl.SSLError as error:
             why = error.reason or error
-            raise ConfigurationError(f"{self}: the certificate and the key do not belong together ({why})") from None
+            raise ConfigurationError(f"{self}: the certificate does not match the key ({why})") from None
         except OSError as error:
             raise ConfigurationError(f"cannot read {error.filename}: {error.strerror}") from None
         return context
@@ -420,8 +420,8 @@ class CertificateFiles:
         """
         key = self._key or self._certificate
         raise ConfigurationError(
-            f"the key in {key} has a passphrase, which the gateway cannot ask for: 'openssl pkey -in {key} -out "
-            "NEW.pem' writes it without one"
+            f"the key in {key} has a passphrase, which the gateway cannot prompt for: remove it with 'openssl pkey "
+            f"-in {key} -out NEW.pem'"
         )
 
     def _stat_files(self) -> list[tuple[int, int, int] | None]:
@@ -432,7 +432,7 @@ class CertificateFiles:
         if state != self._state:
             try:
                 self._current = self._load()
-                logger.info("the certificate in %s is used from now on", self)
+                logger.info("loaded the new certificate from %s", self)
             except ConfigurationError as error:
                 asyncio.get_running_loop().call_later(REPLACEMENT_GRACE_S, self._report_if_unchanged, state, error)
             self._state = state
@@ -440,7 +440,7 @@ class CertificateFiles:
 
     def _report_if_unchanged(self, state: list[tuple[int, int, int] | None], error: ConfigurationError) -> None:
         if self._stat_files() == state:
-            self._report(f"the gateway keeps using its earlier certificate: {error}")
+            self._report(f"the gateway keeps using its previous certificate: {error}")
 
     def __str__(self) -> str:
         return str(self._certificate) + (f" and {self._key}" if self._key is not None else "")

@@ -48,7 +48,7 @@ def test_each_value_arrives_as_it_was_typed(page):
 
 def test_a_wrong_argument_is_marked_at_its_field(page):
     lines = page.get_by_label("lines", exact=True)
-    for typed, complaint in (("[", "not JSON"), ('[{"item": "jam", "count": 0}]', "lines[0].count: expected")):
+    for typed, complaint in (("[", "Invalid JSON"), ('[{"item": "jam", "count": 0}]', "lines[0].count: expected")):
         call(page, "shop.reserve", lines=typed)
         expect(page.locator(".field .bad")).to_contain_text(complaint)
         expect(lines).to_be_focused()

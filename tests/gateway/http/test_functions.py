@@ -227,7 +227,7 @@ async def test_metadata_replaces_nothing_that_zmesh_says_of_an_agent(desk):
 async def test_metadata_gives_a_client_no_capability_that_it_may_not_offer(desk):
     token = desk.token(may=["offer page"])
     async with await Client(desk).begin(token=token, capabilities=["page"], metadata={"keyed": "bank"}) as client:
-        assert "does not allow to offer bank" in repr(client.welcome)
+        assert "does not allow you to offer bank" in repr(client.welcome)
 
 
 # -- OpenAPI -----------------------------------------------------------------------------------------------------------
@@ -299,7 +299,7 @@ async def test_an_assistant_describes_and_calls_functions(desk):
         assert await use_tool(desk, token, "call", name="shop.reserve", arguments=arguments) == {"result": 1}
     tea = {"lines": [{"item": "tea"}]}
     assert await use_tool(desk, token, "call", name="shop.reserve", arguments=tea) == "OutOfStock: no tea"
-    assert "has not run" in await use_tool(desk, token, "call", name="label")
+    assert "was not run" in await use_tool(desk, token, "call", name="label")
     failed = await use_tool(desk, token, "call", name="spell", arguments={"words": ["a", "fail"]})
     assert ("no ink" in failed, '["a"]' in failed) == (True, True)
 
@@ -311,7 +311,7 @@ async def test_an_endless_stream_is_stopped_for_an_assistant(desk):
             yield "x" * (MAX_COLLECTED_BYTES // 4)
 
     await desk.network.serve(endless)
-    assert "ask for less" in await use_tool(desk, desk.token(), "call", name="endless")
+    assert "request less data" in await use_tool(desk, desk.token(), "call", name="endless")
     await asyncio.sleep(1.0)
     assert desk.network.statistics().handlers_running == 0
 

@@ -180,7 +180,7 @@ async def test_metrics_and_the_doctor_name_jobs_that_no_worker_can_take(desk):
     assert "NAME=VALUE" in (await run_line(context, "call --spawn report tides")).lines[0]
     await run_line(context, "call report topic=007 --id later")
     assert await anna("GET", "jobs/report/later/arguments") == (200, {"topic": "007"})
-    assert "no worker takes" in (await run_line(context, "jobs show later")).lines[3]
+    assert "no worker is accepting" in (await run_line(context, "jobs show later")).lines[3]
 
 
 @at_desk

@@ -87,11 +87,11 @@ def test_a_node_that_comes_and_goes_is_shown(served: Served, page: Page) -> None
         expect(second).to_have_attribute("data-state", "active")
         node.signal(signal.SIGKILL)
         expect(second).to_have_attribute("data-state", "disconnected")
-    expect(page.locator("#summary")).to_contain_text("1 gone")
+    expect(page.locator("#summary")).to_contain_text("1 disconnected")
 
 
 def test_a_node_that_is_cut_off_is_named_until_it_is_back(served: Served, page: Page) -> None:
-    alarm = page.get_by_role("alert").filter(has_text="desk does not reach desk/2")
+    alarm = page.get_by_role("alert").filter(has_text="desk cannot reach desk/2")
     with start_node(served.home, "--name", "desk/2") as node:
         expect(page.locator("#map .node", has_text="desk/2")).to_have_attribute("data-state", "active")
         node.signal(signal.SIGSTOP)
@@ -157,7 +157,7 @@ def test_an_agent_that_fails_is_a_problem_with_its_last_error_as_text(served: Se
         ask("fail")
     expect(page.locator("#problems")).to_contain_text(f"ValueError: {SCRIPT}")
     expect(page.locator("#summary")).to_contain_text("1 problem")
-    page.get_by_role("tab", name="Trouble").click()
+    page.get_by_role("tab", name="Incidents").click()
     expect(page.locator("#failures")).to_contain_text(f"ValueError: {SCRIPT}")
     assert page.locator("main img").count() == 0
     visit(page, f"{served.url}/#{new_token(served.home, 'onlooker', '--may', 'ask echo')}")
@@ -211,6 +211,6 @@ def test_who_may_not_see_something_gets_a_refusal(served: Served, window: Page) 
     page = visit(window, f"{served.url}/#{new_token(served.home, 'guest', '--may', 'ask echo')}")
     expect(page.get_by_role("tabpanel", name="Nodes")).to_contain_text("desk")
     page.get_by_role("tab", name="Audit log").click()
-    expect(page.get_by_role("tabpanel")).to_contain_text("does not allow to administer")
+    expect(page.get_by_role("tabpanel")).to_contain_text("does not allow you to administer")
     run("zmesh", "revoke-token", "guest", home=served.home)
-    expect(page.locator("#refusal")).to_contain_text("not valid")
+    expect(page.locator("#refusal")).to_contain_text("invalid, expired or revoked")

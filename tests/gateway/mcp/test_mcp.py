@@ -75,13 +75,13 @@ async def test_the_official_client_is_satisfied(tmp_path: Path, mode: str) -> No
         ("ask", {"to": 7, "text": "hi"}, '"result": "hi"'),  # as 'who' writes an id
         ("ask", {"to": "7", "text": "hi", "timeout_s": "5"}, '"result": "hi"'),
         ("read", {"wait_s": None, "seen": None}, '"result": []'),
-        ("read", {"wait_s": -1}, "'wait_s' of read is a number from 0, not -1"),
+        ("read", {"wait_s": -1}, "'wait_s' of read must be a non-negative number, not -1"),
         ("ask", {"to": "7", "text": 5}, "'text' of ask is a text, not 5"),
         ("ask", {"to": "7", "text": None}, "ask needs 'text'; it takes to, text, timeout_s"),
         ("ask", {"to": "7", "text": "", "timeout": 5}, "ask has no 'timeout'"),
-        ("send", {"to": "8", "text": "hi"}, "for the agent 8, which is not there now"),
-        ("send", {"to": "8", "text": "hi"}, "only when that agent and the gateway's node run at the same time"),
-        ("send", {"to": "7", "text": "hi"}, "kept, and on its way"),
+        ("send", {"to": "8", "text": "hi"}, "for the agent 8, which is offline"),
+        ("send", {"to": "8", "text": "hi"}, "only when that agent and the gateway's node are running at the same time"),
+        ("send", {"to": "7", "text": "hi"}, "stored, and being delivered"),
     ],
 )
 @in_loop
@@ -314,7 +314,7 @@ async def test_an_assistant_with_a_new_token_has_only_the_rights_of_that_token(d
     assert await use_tool(desk, desk.token("bob"), "put", key="door", text="1234") == {"result": "written"}
     desk.revoke("bob")
     bob = desk.token("bob", may=["ask shout"])
-    assert "does not allow to read door" in await use_tool(desk, bob, "get", key="door")
+    assert "does not allow you to read door" in await use_tool(desk, bob, "get", key="door")
     await asyncio.sleep(TOKEN_CHECK_S + 1)
     assert await use_tool(desk, bob, "ask", to="shout", text="a") == {"result": "A"}
 
@@ -353,7 +353,7 @@ async def test_a_request_waits_for_its_one_answer_however_often_the_assistant_re
     assert await use_tool(desk, bob, "read") == {"result": []}
     assert "there is no message" in await use_tool(desk, bob, "answer", message=number + 1, text="")
     assert await use_tool(desk, bob, "answer", message=number, text="yes") == {"result": "answered"}
-    assert "does not wait for an answer" in await use_tool(desk, bob, "answer", message=number, text="no")
+    assert "is not waiting for an answer" in await use_tool(desk, bob, "answer", message=number, text="no")
     assert (await asking).payload == b"yes"
 
 
@@ -408,7 +408,7 @@ async def test_an_assistant_finds_agents_publishes_and_reads_shared_values(desk)
     assert (await anext(member)).payload == b"hi"
     await use_tool(desk, bob, "put", key="door", text="1234")
     assert await use_tool(desk, bob, "get", key="door") == {"result": {"versioned": "1234"}}
-    assert "no agent has the capability 'fly' now" in await use_tool(desk, bob, "send", to="fly", text="")
+    assert "no agent currently has the capability 'fly'" in await use_tool(desk, bob, "send", to="fly", text="")
 
 
 @at_desk
@@ -419,10 +419,10 @@ async def test_a_tool_is_cancelled_when_its_caller_disconnects(desk):
     reading.said.put_nowait({"type": "http.disconnect"})
     await asyncio.sleep(1.0)
     assert (await use_tool(desk, desk.token("ada"), "send", to="bob", text="hi"))["result"].startswith(
-        "kept, and on its"
+        "stored, and being delivered"
     )
     (message,) = (await use_tool(desk, bob, "read", wait_s=5))["result"]
-    assert "does not wait for an answer" in await use_tool(desk, bob, "answer", message=message["message"], text="")
+    assert "is not waiting for an answer" in await use_tool(desk, bob, "answer", message=message["message"], text="")
 
 
 # -- callers that have gone --------------------------------------------------------------------------------------------
@@ -489,7 +489,7 @@ async def test_senders_do_not_wait_for_a_closed_assistant_and_durable_messages_d
     async with asyncio.timeout(5.0):
         for _ in range(held + 40):
             await speaker.send(zmesh.Capability("bob"), bytes(size))
-    with pytest.raises(zmesh.HandlerFailed, match=f"{held} messages wait for this assistant"):
+    with pytest.raises(zmesh.HandlerFailed, match=f"this assistant has {held} unread messages"):
         await speaker.request(zmesh.Capability("bob"), bytes(size))
     await speaker.send(zmesh.Capability("bob"), bytes(size), durable=True)
     await asyncio.sleep(1.0)

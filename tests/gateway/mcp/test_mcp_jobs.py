@@ -60,11 +60,11 @@ async def test_an_assistant_without_tasks_gets_the_id_and_follows_it_with_a_tool
     question = await use_tool(desk, token, "job", job=job, wait_s=60)
     assert (question["question"], question["schema"]) == ("Publish?", {"type": "boolean"})
     assert [each["job"] for each in (await use_tool(desk, token, "job"))["result"]] == [job]
-    assert "stays open" in await use_tool(desk, token, "job", job=job, answer="perhaps")
+    assert "remains open" in await use_tool(desk, token, "job", job=job, answer="perhaps")
     assert isinstance(await use_tool(desk, token, "job", job=job, answer="yes", question_id="earlier"), str)
     ended = await use_tool(desk, token, "job", job=job, answer=True, question_id=question["question_id"], wait_s=60)
     assert (ended["state"], ended["result"]) == ("done", "all about tides")
-    assert "has not run" in await use_tool(desk, token, "call", name="report")
+    assert "was not run" in await use_tool(desk, token, "call", name="report")
     for topic, more, expected in (("ink", {"wait_s": 5}, "failed"), ("sea", {"cancel": True}, "cancelled")):
         job = (await use_tool(desk, token, "call", name="report", arguments={"topic": topic}))["job"]
         assert (await use_tool(desk, token, "job", job=job, **more))["state"] == expected

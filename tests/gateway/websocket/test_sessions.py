@@ -42,7 +42,7 @@ async def end_of(client, op=None):
 async def test_tokens_are_checked_renewed_and_revoked(desk):
     stranger, nobody = await Client(desk).begin(token="wrong"), await Client(desk).begin()
     assert await end_of(stranger, stranger.welcome) == ("NotLetIn", websocket.CLOSE_TOKEN)
-    assert "this needs a token" in nobody.welcome["text"]
+    assert "a token is required" in nobody.welcome["text"]
     client = await Client(desk).begin(token=desk.token("first") + "\r\n")  # as a file has it
     renewed = await client.ask("token", token=desk.token("second"))
     assert 3500 < renewed["expires_in_s"] <= 3600
@@ -252,7 +252,7 @@ async def test_no_item_and_no_message_that_is_too_large_reaches_a_client(desk):
     python = await desk.network.register_agent(8, handler=items)
     client = await Client(desk).begin(token=desk.token(), agent=True)
     assert (await client.ask("stream", to="8"))["error"] == "MessageTooLarge"
-    with pytest.raises(HandlerFailed, match="a WebSocket of the gateway carries up to"):
+    with pytest.raises(HandlerFailed, match="the WebSocket limit is"):
         await python.request(int(client.welcome["agent"]), bytes(MAX_PAYLOAD_BYTES + 1))
 
 

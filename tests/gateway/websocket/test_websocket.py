@@ -279,7 +279,7 @@ async def test_mistakes_are_explained_and_do_no_harm(tmp_path: Path) -> None:
             await client.send(op="presence", id=number)
         while (op := await client.next())["op"] != "error":
             pass
-        assert "id 1003 is in use" in op["text"]
+        assert "id 1003 is already in use" in op["text"]
         assert (await client.ask("request", to="shout"))["error"] == "TooManyOpen"
         await client.send(op="cancel", id=1003)
         while (answer := await client.ask("request", to="shout", text="a"))["op"] == "error":  # it is being ended
@@ -320,7 +320,7 @@ async def test_what_waits_for_a_client_fails_when_it_leaves(tmp_path: Path, capl
         ends = await asyncio.gather(*asked, return_exceptions=True)
         assert all(isinstance(end, zmesh.NetworkError) for end in ends)
         await until(lambda: network.statistics().handlers_running == 0, "no handler waits any more")
-    assert "the client of the gateway has gone" in caplog.text
+    assert "the gateway's client has disconnected" in caplog.text
     assert "Traceback" not in caplog.text
 
 

@@ -334,7 +334,7 @@ async def test_an_unknown_option_is_refused_with_those_that_the_manual_lists(tmp
             where = json.dumps({"url": url, "token": new_token(network)})
             told = await node(program.replace("PATH", json.dumps(str(LIBRARY))).replace("WHERE", where))
         assert await network.state.keys() == []
-    assert told.pop("number").startswith("UsageError: the options of request are an object, not a number")
+    assert told.pop("number").startswith("UsageError: the options of request must be an object, not a number")
     table = REFERENCE.read_text("utf-8").replace("`", "").partition("| Method | Options |")[2].partition("\n\n")[0]
     listed = {
         call: known

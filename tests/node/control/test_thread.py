@@ -268,7 +268,7 @@ def _stall() -> None:
 
 @pytest.mark.parametrize(
     ("act", "says"),
-    [(_compute, r"called at .*test_thread\.py:\d+ \(_compute\).*process pool"), (_stall, "was stopped")],
+    [(_compute, r"called at .*test_thread\.py:\d+ \(_compute\).*process pool"), (_stall, "was suspended")],
 )
 def test_a_stalled_node_reports_the_cause(
     mesh: Mesh, act: Callable[[], None], says: str, monkeypatch: pytest.MonkeyPatch

@@ -165,7 +165,7 @@ def test_the_backup_of_an_encrypted_machine_needs_its_key_and_shows_no_secret(tm
 
 def test_a_copy_of_the_state_that_is_encrypted_is_called_so(tmp_path):
     source = founded(tmp_path / "old", is_encrypted=True).journals()["desk"]
-    for name, said in (("plain", "run 'zmesh encrypt'"), ("encrypted", "is not encrypted with the key in")):
+    for name, said in (("plain", "run 'zmesh encrypt'"), ("encrypted", "is not encrypted with this machine's key")):
         files = founded(tmp_path / name, is_encrypted=name == "encrypted").state_files()["desk"]
         with pytest.raises(JournalError, match=said):
             zmesh.restore_state(source, files.weak)

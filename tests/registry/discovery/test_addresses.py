@@ -107,7 +107,7 @@ def test_a_node_without_mapped_ports_announces_only_the_advertised_hosts() -> No
 
 
 def test_more_hosts_than_peers_accept_cannot_be_advertised() -> None:
-    with pytest.raises(ConfigurationError, match="17 hosts, and a node can announce 16"):
+    with pytest.raises(ConfigurationError, match="17 hosts, but a node can advertise at most 16"):
         advertised_hosts("*", [f"10.0.0.{number}" for number in range(17)])
 
 
@@ -345,7 +345,7 @@ def test_an_impossible_name_is_reported() -> None:
         name.encode("idna")  # as ``socket.getaddrinfo`` does first
 
     async def scenario(discovery: BootstrapDiscovery, reports: Reports) -> None:
-        assert "not a host name" in await reports.next_failed()
+        assert "invalid host name" in await reports.next_failed()
 
     _run([f"tcp://{name}.example"], scenario, refusal.value)
 
@@ -365,10 +365,10 @@ def test_a_string_that_is_no_address_is_refused_at_once() -> None:
 @pytest.mark.parametrize(
     ("listen", "advertise", "part"),
     [
-        ("*", ["localhost"], "other machines cannot dial"),
-        ("*", ["::1", "LOCALHOST"], "other machines cannot dial"),
-        ("*", ["203.0.113.5", "Auto"], "takes 'Auto' for a host's name"),
-        ("*", ["wlp3s0:17650"], "the name of an interface"),
+        ("*", ["localhost"], "other machines cannot reach"),
+        ("*", ["::1", "LOCALHOST"], "other machines cannot reach"),
+        ("*", ["203.0.113.5", "Auto"], "would treat 'Auto' as a host name"),
+        ("*", ["wlp3s0:17650"], "is a network interface"),
         ("*", ["lo"], "give its address, 127.0.0.1"),
         ("*", [], ""),
         ("*", ["localhost", "nas"], ""),

@@ -240,9 +240,9 @@ def test_hosts_without_numeric_addresses_are_reported() -> None:
     async def main() -> None:
         async with Node("first", hosts=("desk.example",)) as first:
             text = first.failed.get_nowait()
-            assert "none of the hosts to announce is numeric: desk.example" in text
+            assert "none of the advertised hosts is an IP address: desk.example" in text
             assert "bootstrap address" in text
-            assert first.discovery.state.startswith("failed: none of the hosts")
+            assert first.discovery.state.startswith("failed: none of the advertised hosts")
 
     _run(main())
 

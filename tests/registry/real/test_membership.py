@@ -152,7 +152,7 @@ async def test_agent_ids_are_taken_once_per_node(home: Path) -> None:
         assert a.registry.agents() == []
         again = await a.register_agent(7)
         for call in (seven.send(7, b""), seven.request(7, b"")):
-            with pytest.raises(zmesh.UnknownAgent, match="was closed"):
+            with pytest.raises(zmesh.UnknownAgent, match="is closed"):
                 await call
         await again.send(7, b"to itself")
         assert [message.payload for message in await read(again, 1)] == [b"to itself"]

@@ -84,7 +84,7 @@ def test_functions_of_a_module_are_listed_and_called_from_a_shell(tmp_path):
             4,
             "zmesh: no node serves the function 'miror'; did you mean 'mirror'?\n",
         )
-        assert "is written @@ada" in shell("call", "summarize", "text=@ada")[1]
+        assert "starts with @ as @@ada" in shell("call", "summarize", "text=@ada")[1]
         assert "zmesh request echo" in shell("call", "echo")[1]
         assert shell("call", "share", "0")[1].startswith("zmesh: share raised ZeroDivisionError")
 

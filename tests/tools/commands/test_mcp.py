@@ -173,8 +173,8 @@ def test_an_assistant_without_a_mesh_learns_how_to_join_one(tmp_path: Path) -> N
 def test_an_assistant_learns_when_a_message_to_an_unknown_id_arrives_and_how_to_drop_it(tmp_path: Path) -> None:
     with Assistant(tmp_path, "ada") as ada:
         told = ada.use("send", to="12345", text="hello")
-    assert told.startswith("no agent with the id 12345 is known now")
-    assert "only when that agent and your own 'zmesh mcp' run at the same time" in told
+    assert told.startswith("no agent with the id 12345 is currently known")
+    assert "only when that agent and your own 'zmesh mcp' are running at the same time" in told
     (purge,) = re.findall(r"'zmesh (dead-letters .*?)'", told)
     assert run_here("zmesh", *purge.split(), home=tmp_path).stdout == b"1 purged\n"
 

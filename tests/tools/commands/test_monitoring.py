@@ -56,7 +56,7 @@ def test_a_lost_message_is_listed_with_its_cause(home: Path) -> None:
 @pytest.mark.parametrize("node", [pytest.param((), marks=pytest.mark.slow), ("desk/2",)], ids=["asked", "another"])
 def test_rates_are_printed_each_second(home: Path, node: tuple[str, ...]) -> None:
     rates = json.loads(run_via_node("top", *node, "--count", "1", "--json", home=home).stdout)
-    assert (rates["lost/s"], rates["late ms"] > 0) == (0, True)
+    assert (rates["lost/s"], rates["lag ms"] > 0) == (0, True)
 
 
 @pytest.mark.slow

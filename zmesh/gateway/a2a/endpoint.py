@@ -70,7 +70,7 @@ CONTENT_TYPES: Final = (
 )
 SENDS: Final = ("SendMessage", "SendStreamingMessage")
 METHODS: Final = (*SENDS, "GetTask", "CancelTask", "SubscribeToTask", "ListTasks", "GetExtendedAgentCard")
-NO_PUSH: Final = "this gateway calls no webhooks: use SubscribeToTask or GetTask"
+NO_PUSH: Final = "this gateway does not support webhooks: use SubscribeToTask or GetTask"
 
 _HOST: Final = re.compile(r"([\w.-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\])(:\d{1,5})?", re.ASCII)
 _ERROR_CODES: Final = {  # by ``Problem.error``; all others are internal errors
@@ -140,7 +140,7 @@ def _usage(info: FunctionInfo) -> str:
     name = text_parameter(info)
     if name is None:
         return f"Send its arguments as one JSON object, in a data part or as the whole text. Its schema: {schema}"
-    what = "Plain text" if accepts_string(info.arguments["properties"][name]) else "A text with only a value"
+    what = "Plain text" if accepts_string(info.arguments["properties"][name]) else "A bare value as text"
     return f"{what} is its argument {name!r}. Or send a data part with this schema: {schema}"
 
 
@@ -165,7 +165,7 @@ def _public_url(request: Request) -> str:
         host = f"{host}:{port}"
     if scheme not in ("http", "https") or not _HOST.fullmatch(host):
         address = f"{scheme}://{host}"
-        raise UsageError(f"{address!r:.200} is no address: check the headers Host, Forwarded and X-Forwarded-*")
+        raise UsageError(f"invalid address {address!r:.200}: check the headers Host, Forwarded and X-Forwarded-*")
     path = scope.get("root_path", "")
     if prefix := forwarded("prefix").strip("/"):  # it stands for the server's own root path, before those of mounts
         mounts = path.removeprefix(scope.get("app_root_path", path))
@@ -210,14 +210,13 @@ def _method(request: Request, rpc: RpcRequest) -> str:
     version = version or ("0.3" if method.startswith(("message/", "tasks/", "agent/")) else PROTOCOL)
     if version.split(".")[:2] != PROTOCOL.split("."):
         raise A2AError(
-            A2AErrorCode.VERSION_NOT_SUPPORTED, f"this is A2A {PROTOCOL}, not {version!r:.80}: update the client"
+            A2AErrorCode.VERSION_NOT_SUPPORTED,
+            f"this gateway supports A2A {PROTOCOL}, not {version!r:.80}: update the client",
         )
     if "PushNotificationConfig" in method:
         raise A2AError(A2AErrorCode.PUSH_NOTIFICATION_NOT_SUPPORTED, NO_PUSH)
     if method not in METHODS:
-        raise A2AError(
-            A2AErrorCode.METHOD_NOT_FOUND, f"there is no method {method!r:.80}; there are {', '.join(METHODS)}"
-        )
+        raise A2AError(A2AErrorCode.METHOD_NOT_FOUND, f"unknown method {method!r:.80}; supported: {', '.join(METHODS)}")
     return method
 
 
@@ -279,7 +278,9 @@ async def _call(request: Request, info: FunctionInfo, message: ClientMessage) ->
                 async for value in values:
                     size += len(value)
                     if info.stream and size > MAX_COLLECTED_BYTES:
-                        raise UsageError(f"the stream was stopped at {MAX_COLLECTED_BYTES:,} bytes: ask for less")
+                        raise UsageError(
+                            f"the stream was truncated at {MAX_COLLECTED_BYTES:,} bytes: request less data"
+                        )
                     parts.append(part_of(bytes(value), is_bytes=is_bytes))
     except InvalidArguments as error:
         raise with_schema(error, info.arguments) from None
@@ -306,7 +307,9 @@ async def _in_responses(rpc: RpcRequest, events: Events) -> AsyncGenerator[bytes
             elif name != "end":
                 yield event("message", rpc.response(result=data)) if name else b":\n\n"
     if name not in ("end", "error"):
-        problem = Problem("NotJoined", "this gateway stops. A task goes on: subscribe to it again, at any gateway")
+        problem = Problem(
+            "NotJoined", "this gateway is shutting down. The task continues: subscribe to it again at any gateway"
+        )
         yield event("message", rpc.response(error=_error_of(problem)))
 
 

@@ -73,7 +73,7 @@ class Part(A2AParams, frozen=True):
         if self.data is not msgspec.UNSET:
             contents.append(self.data)
         if len(contents) != 1:
-            raise ValueError("a part has one of text, data, raw and url")
+            raise ValueError("a part must have exactly one of text, data, raw and url")
 
 
 class ClientMessage(A2AParams, frozen=True):
@@ -127,7 +127,7 @@ class RpcRequest:
         method = self._fields.get("method")
         if self._fields.get("jsonrpc") != "2.0" or not isinstance(method, str) or self._id is None:
             raise A2AError(
-                A2AErrorCode.INVALID_REQUEST, 'a request is one object with "jsonrpc": "2.0", an id and a method'
+                A2AErrorCode.INVALID_REQUEST, 'a request must be one object with "jsonrpc": "2.0", an id and a method'
             )
         return method
 
@@ -136,7 +136,7 @@ class RpcRequest:
         try:
             return msgspec.convert(_in_camel_case(self._fields.get("params") or {}), kind, strict=False)
         except msgspec.ValidationError as error:
-            raise A2AError(A2AErrorCode.INVALID_PARAMS, f"the params are wrong: {error}") from None
+            raise A2AError(A2AErrorCode.INVALID_PARAMS, f"invalid params: {error}") from None
 
     def response(self, **outcome: object) -> Json:
         """The response with this ``result`` or ``error``."""
@@ -181,7 +181,7 @@ def arguments_in(parts: Sequence[Part], info: FunctionInfo) -> bytes:
     for part in _files(parts):
         name = next((name for name in file_parameters(info) if name not in arguments), None)
         if name is None:
-            more = "no further file" if file_parameters(info) else "no file"
+            more = "no more files" if file_parameters(info) else "no files"
             raise A2AError(A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, f"{info.name} takes {more}: send text or data")
         arguments[name] = _file_value(part, parameters[name])
     text = _text(parts)
@@ -203,7 +203,9 @@ def answer_in(parts: Sequence[Part], schema: object) -> bytes:
     """The answer to a question that a message means, in JSON. Raises ``A2AError``, ``UsageError``."""
     for part in _files(parts):
         if not _takes_file(schema):
-            raise A2AError(A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, "the question takes no file: send text or data")
+            raise A2AError(
+                A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, "the question does not accept a file: send text or data"
+            )
         return _encoded(_file_value(part, schema))
     for part in parts:
         if part.data is not msgspec.UNSET:
@@ -214,7 +216,7 @@ def answer_in(parts: Sequence[Part], schema: object) -> bytes:
 def with_schema(error: InvalidArguments, schema: object) -> InvalidArguments:
     """Add the schema to an error, so that a model can correct its message."""
     wanted = f"{msgspec.json.encode(schema).decode():.{MAX_SCHEMA_CHARS}}"
-    return InvalidArguments(f"{error}\nSend a data part that fits {wanted}")
+    return InvalidArguments(f"{error}\nSend a data part that matches {wanted}")
 
 
 def _text(parts: Sequence[Part]) -> str | None:
@@ -277,7 +279,7 @@ def _file_value(part: Part, schema: object) -> object:
             return content | {"filename": part.filename, "media_type": part.media_type}
         if "raw" in content and each.get("contentEncoding") == "base64":
             return content["raw"]
-    advice = "the gateway fetches no address: send the file as raw" if part.raw is None else "send the file as a url"
+    advice = "the gateway does not fetch URLs: send the file as raw" if part.raw is None else "send the file as a url"
     raise A2AError(A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, advice)
 
 

@@ -69,7 +69,7 @@ class TaskFilter(A2AParams, frozen=True):
 
     def __post_init__(self) -> None:
         if self.status not in (ANY_STATE, *STATES.values(), *OTHER_STATES):
-            raise ValueError(f"the status is one of {', '.join(STATES.values())}")
+            raise ValueError(f"the status must be one of {', '.join(STATES.values())}")
 
     def matches(self, status: JobStatus) -> bool:
         return (
@@ -116,11 +116,15 @@ class FunctionTasks:
         job = await self._jobs.job(message.task_id, self.function)
         status = job.found
         if message.context_id not in ("", _context_of(status)):
-            raise A2AError(A2AErrorCode.INVALID_PARAMS, "the task belongs to another context: send its own, or none")
+            raise A2AError(
+                A2AErrorCode.INVALID_PARAMS,
+                "the task belongs to another context: send the task's own contextId, or none",
+            )
         if status.state is not JobState.ASKING:
             advice = "send a message without a taskId" if status.has_ended else "wait until it requires input"
             raise A2AError(
-                A2AErrorCode.UNSUPPORTED_OPERATION, f"the task is {status.state}, and has no question: {advice}"
+                A2AErrorCode.UNSUPPORTED_OPERATION,
+                f"the task is {status.state}, and is not waiting for input: {advice}",
             )
         try:
             await job.answer_json(answer_in(message.parts, status.schema), question_id=status.question_id)
@@ -135,13 +139,15 @@ class FunctionTasks:
     async def cancel(self, task_id: str) -> Json:
         job = await self._jobs.job(task_id, self.function)
         if not await job.cancel():
-            raise A2AError(A2AErrorCode.TASK_NOT_CANCELABLE, "the task has ended: GetTask shows how")
+            raise A2AError(A2AErrorCode.TASK_NOT_CANCELABLE, "the task has already finished: GetTask shows its outcome")
         return _task(await job.status())
 
     async def subscribe(self, task_id: str) -> Events:
         job = await self._jobs.job(task_id, self.function)
         if job.found.has_ended:
-            raise A2AError(A2AErrorCode.UNSUPPORTED_OPERATION, "the task has ended: GetTask shows how")
+            raise A2AError(
+                A2AErrorCode.UNSUPPORTED_OPERATION, "the task has already finished: GetTask shows its outcome"
+            )
         return JobTask(job, job.found).events()
 
     async def page(self, task_filter: TaskFilter) -> Json:

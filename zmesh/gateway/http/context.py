@@ -24,7 +24,7 @@ TOKEN_CHECK_S: Final = 10.0  # between checks whether the tokens of agents are s
 
 
 def _refuse(_: AgentMessage) -> None:
-    raise UsageError("this agent only sends for clients of the HTTP gateway, and cannot receive messages")
+    raise UsageError("this agent only sends on behalf of HTTP gateway clients, and cannot receive messages")
 
 
 class Gateway:

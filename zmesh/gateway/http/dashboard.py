@@ -65,7 +65,7 @@ async def page(request: Request) -> Response:
 
 
 class CountParams(QueryParams, frozen=True):
-    count: Annotated[int, Meta(ge=1, le=1000, description="how many at most")] = 100
+    count: Annotated[int, Meta(ge=1, le=1000, description="maximum number of results")] = 100
 
 
 class Leaders(Struct, frozen=True):

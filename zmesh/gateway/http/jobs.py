@@ -22,20 +22,22 @@ class JobsParams(QueryParams, frozen=True):
     function: Annotated[str | None, Meta(description="only the jobs of this function")] = None
     state: Annotated[JobState | None, Meta(description="only the jobs in this state")] = None
     id: Annotated[str | None, Meta(description="only the job with this id, if you do not know its function")] = None
-    count: Annotated[int, Meta(ge=1, le=1000, description="how many at most")] = 100
-    before: Annotated[str, Meta(description="the cursor of the last job of a list, to continue it")] = ""
+    count: Annotated[int, Meta(ge=1, le=1000, description="maximum number of results")] = 100
+    before: Annotated[str, Meta(description="the cursor of the last job on the previous page")] = ""
 
 
 class SpawnParams(QueryParams, frozen=True):
-    id: Annotated[str | None, Meta(description="start it once: the same id again gives the same job")] = None
+    id: Annotated[
+        str | None, Meta(description="idempotency key: submitting the same id again returns the same job")
+    ] = None
 
 
 class ResultParams(QueryParams, frozen=True):
-    timeout_s: Annotated[Seconds | None, Meta(description="how long to wait for the end of the job")] = None
+    timeout_s: Annotated[Seconds | None, Meta(description="how long to wait for the job to finish")] = None
 
 
 class AnswerParams(QueryParams, frozen=True):
-    question_id: Annotated[str | None, Meta(description="refuse the answer if the job asks something else now")] = None
+    question_id: Annotated[str | None, Meta(description="fail if the job is now asking a different question")] = None
 
 
 class Spawned(Struct, frozen=True):
@@ -118,7 +120,7 @@ async def job_result(request: Request, params: ResultParams) -> Response:
     try:
         result = await while_connected(request, found.result_json(None if found.found.has_ended else timeout_s))
     except RequestTimeout as error:
-        raise RequestTimeout(f"{error} (ask again, or wait longer with ?timeout_s=)") from None
+        raise RequestTimeout(f"{error} (retry, or wait longer with ?timeout_s=)") from None
     return _raw_json_response(request, result)
 
 

@@ -71,9 +71,9 @@ def _operation(info: FunctionInfo, name: str, schemas: _Schemas, problem: object
     plain = (
         {"application/jsonl": text | {"x-item": result}} if info.stream else {"application/json": {"schema": result}}
     )
-    failures = {"422": "the arguments are wrong, and the function has not run", "default": "it failed"}
+    failures = {"422": "the arguments are invalid, and the function was not run", "default": "it failed"}
     if info.raises:
-        failures = {"409": f"the function has raised {' or '.join(info.raises)}"} | failures
+        failures = {"409": f"the function raised {' or '.join(info.raises)}"} | failures
     return {
         "operationId": name,
         "tags": ["functions"],

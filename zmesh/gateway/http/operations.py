@@ -38,11 +38,11 @@ def parse_params(request: Request, kind: type[ParamsT]) -> ParamsT:
         for name, value in given.items():
             if name not in schemas:
                 advice = nearest(name, schemas) if schemas else " here"
-                raise UsageError(f"there is no parameter {name!r:.80}{advice}") from None
+                raise UsageError(f"unknown parameter {name!r:.80}{advice}") from None
             with contextlib.suppress(msgspec.ValidationError):
                 msgspec.convert({name: value}, kind, strict=False)
                 continue
-            raise UsageError(f"{name} is {_valid_values(schemas[name], components)}, not {value!r:.80}") from None
+            raise UsageError(f"{name} must be {_valid_values(schemas[name], components)}, not {value!r:.80}") from None
         raise
 
 

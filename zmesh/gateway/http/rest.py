@@ -103,19 +103,17 @@ async def read_body(request: Request) -> bytes:
     parts = bytearray()
     declared = request.headers.get("content-length", "0")
     if declared.isdecimal() and int(declared) > max_bytes:  # refused before it is sent
-        raise MessageTooLarge(f"a payload has {max_bytes:,} bytes at most here")
+        raise MessageTooLarge(f"the payload exceeds this gateway's limit of {max_bytes:,} bytes")
     try:
         async with asyncio.timeout(BODY_IDLE_TIMEOUT_S) as limit:
             async for part in request.stream():
                 body.grow(len(part))
                 parts += part
                 if len(parts) > max_bytes:
-                    raise MessageTooLarge(f"a payload has {max_bytes:,} bytes at most here")
+                    raise MessageTooLarge(f"the payload exceeds this gateway's limit of {max_bytes:,} bytes")
                 limit.reschedule(asyncio.get_running_loop().time() + BODY_IDLE_TIMEOUT_S)
     except TimeoutError:
-        raise UsageError(
-            f"the rest of the payload did not arrive: nothing came for {BODY_IDLE_TIMEOUT_S:g} s"
-        ) from None
+        raise UsageError(f"timed out reading the request body: no data for {BODY_IDLE_TIMEOUT_S:g} s") from None
     caller_of(request).check_valid()  # the payload may have taken long
     return bytes(parts)
 
@@ -124,7 +122,7 @@ async def read_body(request: Request) -> bytes:
 
 
 class AgentsParams(QueryParams, frozen=True):
-    capability: Annotated[str | None, Meta(description="only those with this capability")] = None
+    capability: Annotated[str | None, Meta(description="only agents with this capability")] = None
 
 
 class Change(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -177,31 +175,50 @@ def _change(event: RegistryEvent) -> Change:
 class ChoiceParams(QueryParams, frozen=True):
     """The parameters for choosing an agent by capability."""
 
-    choice: Annotated[Choice, Meta(description="how an agent with the capability is chosen")] = Choice.ROUND_ROBIN
-    key: Annotated[str, Meta(description="for the choices rendezvous and sticky: the same agent for the same key")] = ""
+    choice: Annotated[Choice, Meta(description="load-balancing strategy for choosing an agent with the capability")] = (
+        Choice.ROUND_ROBIN
+    )
+    key: Annotated[
+        str, Meta(description="for the rendezvous and sticky strategies: the same key goes to the same agent")
+    ] = ""
 
 
 class RequestParams(ChoiceParams, frozen=True):
-    timeout_s: Annotated[Seconds | None, Meta(description="how long to wait for the answer")] = None
-    idempotent: Annotated[bool, Meta(description="another agent may be asked if the first is lost")] = False
+    timeout_s: Annotated[Seconds | None, Meta(description="how long to wait for the reply")] = None
+    idempotent: Annotated[
+        bool, Meta(description="the request may be retried on another agent if the first is lost")
+    ] = False
 
 
 class StreamParams(RequestParams, frozen=True):
-    idle_timeout_s: Annotated[Seconds | None, Meta(description="the longest silence of the agent")] = None
+    idle_timeout_s: Annotated[
+        Seconds | None, Meta(description="idle timeout: the longest time without a reply or progress")
+    ] = None
 
 
-Priority = Annotated[Literal["low", "normal", "high", "critical"], Meta(description="urgent ones overtake others")]
+Priority = Annotated[
+    Literal["low", "normal", "high", "critical"], Meta(description="higher-priority messages overtake others")
+]
 
 
 class SendParams(ChoiceParams, frozen=True):
-    durable: Annotated[bool, Meta(description="store it first: it arrives even after restarts")] = False
+    durable: Annotated[
+        bool, Meta(description="store the message first, so that it is delivered even after restarts")
+    ] = False
     until: Annotated[
         Literal["sent", "delivered", "handled"],
-        Meta(description="when to answer: at once, when its node has it, or when its handler has returned"),
+        Meta(
+            description=(
+                "when to respond: immediately, when the receiver's node has the message, or when the handler has "
+                "returned"
+            )
+        ),
     ] = "sent"
     timeout_s: Annotated[Seconds, Meta(description="how long to wait for that")] = 10.0
     priority: Priority = "normal"
-    ttl_ms: Annotated[int, Meta(ge=0, description="drop it if it has waited for this time; 0: never")] = 0
+    ttl_ms: Annotated[
+        int, Meta(ge=0, description="drop the message if it is not delivered within this time; 0 means no limit")
+    ] = 0
 
 
 class Sent(msgspec.Struct, frozen=True):
@@ -325,15 +342,17 @@ async def send(request: Request, params: SendParams) -> Response:
 
 
 class PublishParams(QueryParams, frozen=True):
-    key: Annotated[str, Meta(description="what it is about: publishers keep the last message of each key")] = ""
-    durable: Annotated[bool, Meta(description="store copies for all members: they arrive even after restarts")] = False
+    key: Annotated[str, Meta(description="the message key: publishers retain the last message of each key")] = ""
+    durable: Annotated[
+        bool, Meta(description="store a copy for each subscriber, so that it is delivered even after restarts")
+    ] = False
     priority: Priority = "normal"
 
 
 class ListenParams(QueryParams, frozen=True):
-    last: Annotated[int, Meta(ge=0, description="begin with this many of the messages that publishers keep")] = 0
-    last_values: Annotated[bool, Meta(description="begin with the last message of each key that they keep")] = False
-    newest: Annotated[bool, Meta(description="when one event is sent, go on with the newest message")] = False
+    last: Annotated[int, Meta(ge=0, description="start with this many retained messages")] = 0
+    last_values: Annotated[bool, Meta(description="start with the last retained message of each key")] = False
+    newest: Annotated[bool, Meta(description="conflate: after each event, skip to the newest message")] = False
 
 
 class Message(msgspec.Struct, frozen=True, kw_only=True):
@@ -469,19 +488,19 @@ def _message_fields(message: AgentMessage) -> dict[str, object]:
 
 
 class StrongParams(QueryParams, frozen=True):
-    strong: Annotated[bool, Meta(description="use the strong store, which all nodes agree on")] = False
+    strong: Annotated[bool, Meta(description="use the strongly consistent Raft store")] = False
 
 
 class ListParams(StrongParams, frozen=True):
-    prefix: Annotated[str, Meta(description="only keys that begin with this")] = ""
+    prefix: Annotated[str, Meta(description="only keys with this prefix")] = ""
 
 
 class PutParams(StrongParams, frozen=True):
-    ttl_s: Annotated[Seconds | None, Meta(description="remove the key after this time")] = None
+    ttl_s: Annotated[Seconds | None, Meta(description="expire the key after this time")] = None
 
 
 class AddParams(QueryParams, frozen=True):
-    add: Annotated[int, Meta(description="what to add; less than 0 takes away")] = 1
+    add: Annotated[int, Meta(description="the amount to add; may be negative")] = 1
 
 
 class Value(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -546,7 +565,7 @@ async def value(request: Request, params: StrongParams) -> Response:
         kinds = await _state_of(request).contents(key)
         found = [kinds["versioned"]] if "versioned" in kinds else list(kinds.values())  # the value that ``put`` wrote
     if not found:
-        raise KeyNotFound(f"there is nothing under {key!r}" + ("" if params.strong else ", unless it is a strong key"))
+        raise KeyNotFound(f"the key {key!r} does not exist" + ("" if params.strong else ", unless it is a strong key"))
     return (
         payload_response(request, found[0], headers)
         if isinstance(found[0], bytes)
@@ -561,11 +580,11 @@ def _condition(request: Request, params: StrongParams) -> int | None:
     if wanted is None and unwanted is None:
         return None
     if not params.strong:
-        raise UsageError("only strong keys can be written on a condition: add ?strong=true")
+        raise UsageError("conditional writes are only supported for strong keys: add ?strong=true")
     if unwanted == "*":
         return 0
     if wanted is None:
-        raise UsageError(f"If-None-Match must be *, for a key that must be new, not {unwanted!r:.80}")
+        raise UsageError(f"If-None-Match must be * (the key must not exist yet), not {unwanted!r:.80}")
     revision = wanted.strip().removeprefix("W/").strip('"')  # proxies that compress responses add the W/
     if not (revision.isascii() and revision.isdecimal() and len(revision) < 20):
         raise UsageError(f"If-Match must be the ETag that the key was read with, not {wanted!r:.80}")
@@ -632,7 +651,7 @@ async def openapi(request: Request) -> Response:
     """Serve the OpenAPI document. It needs no token; with one, it also has the functions that the token may call."""
     gateway = gateway_of(request)
     described = {**openapi_document(OPERATIONS), "servers": [{"url": request.scope.get("root_path") or "/"}]}
-    described["info"]["description"] = "Get this document with a valid token, and it has each function of the mesh too."
+    described["info"]["description"] = "Request this document with a valid token to include the mesh's functions."
     if request.headers.get("authorization", "").partition(" ")[2].strip() and gateway.network.is_joined:
         with contextlib.suppress(Unauthenticated):
             caller = gateway.authenticate(request)

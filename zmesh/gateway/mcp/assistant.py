@@ -49,7 +49,7 @@ MAX_WAIT_S: Final = 600.0
 MAX_MESSAGES: Final = 20  # that one call reads
 MAX_REPEATED: Final = 200  # that are kept while one answer after the other is late
 DEFAULT_TIMEOUT_S: Final = 60.0
-ALONE: Final = "no other machine is seen: run 'zmesh-node' on this one to see how to join a mesh"
+ALONE: Final = "no other machine was found: run 'zmesh-node' on this one to see how to join a mesh"
 MAX_LISTED: Final = 200
 MAX_PUBLISHED: Final = 1000  # messages of groups that wait for the assistant; then the oldest are dropped
 MAX_PUBLISHED_BYTES: Final = 8 * 1024 * 1024  # the same in bytes
@@ -57,8 +57,8 @@ MAX_HELD: Final = 1000  # unread direct messages, not counting durable ones; fur
 MAX_HELD_BYTES: Final = 256 * 1024  # the same in bytes. Each holds credit that the other agents of the node need too
 CLIENT_TIMEOUT_S: Final = 1.0  # every client waits this long; a later answer may come after its timeout
 REPEATED: Final = (
-    "your last 'read' has returned the messages in 'repeated' after a wait, perhaps too late for you. Ignore those "
-    "whose numbers you know. Pass 'seen' to get each message once"
+    "your last 'read' returned the messages in 'repeated' after a wait, so you may have missed them. Ignore those "
+    "whose numbers you have already seen. Pass 'seen' to get each message once"
 )
 
 _call: ContextVar[ToolRequest] = ContextVar("call")  # of the running tool
@@ -131,7 +131,10 @@ class AssistantInbox:
         if message.to_agent is not None and not message.is_durable:
             size = len(message.payload)
             if self._held and (len(self._held) >= MAX_HELD or sum(self._held.values()) + size > MAX_HELD_BYTES):
-                raise InboxFull(f"{len(self._held)} messages wait for this assistant: send later, or durably")
+                raise InboxFull(
+                    f"this assistant has {len(self._held)} unread messages, which is its limit: send later, or send a "
+                    "durable message"
+                )
             self._held[self._next] = size
         entry = self._entries[self._next] = InboxMessage(self._next, message)
         self._next += 1
@@ -227,12 +230,14 @@ class AssistantInbox:
         """Answer a request. Raises ``UsageError`` unless the assistant has read it, and its requester still waits."""
         if not self._first <= number < self._next:
             raise UsageError(
-                f"there is no message {number}: the number is wrong, or from before a restart, which ends all "
-                "requests. Call 'read' for those that wait now"
+                f"there is no message {number}: the number is wrong, or is from before a restart, which cancels all "
+                "requests. Call 'read' to get the pending messages"
             )
         entry = self._entries.get(number)
         if entry is None or not entry.wants_answer or entry.outcome.done():
-            raise UsageError(f"message {number} does not wait for an answer: it was answered, or its time is over")
+            raise UsageError(
+                f"message {number} is not waiting for an answer: it was already answered, or has timed out"
+            )
         if not entry.is_read:
             raise UsageError(f"you have not read message {number}: call 'read' first, and answer what it asks")
         entry.end(text.encode())
@@ -254,14 +259,14 @@ _KINDS: Final[dict[str, tuple[dict[str, object], Any, str]]] = {
     "str": ({"type": "string"}, str, "a text"),
     "str | None": ({"type": "string"}, str, "a text"),
     "bool": ({"type": "boolean"}, bool, "true or false"),
-    "float": ({"type": "number", "minimum": 0}, Annotated[float, _FROM_0], "a number from 0"),
-    "int": ({"type": "integer"}, Annotated[int, _FROM_0], "a whole number from 0"),
-    "int | None": ({"type": "integer", "minimum": 0}, Annotated[int, _FROM_0], "a whole number from 0"),
+    "float": ({"type": "number", "minimum": 0}, Annotated[float, _FROM_0], "a non-negative number"),
+    "int": ({"type": "integer"}, Annotated[int, _FROM_0], "a non-negative integer"),
+    "int | None": ({"type": "integer", "minimum": 0}, Annotated[int, _FROM_0], "a non-negative integer"),
     "dict[str, Any] | None": ({"type": "object", "additionalProperties": True}, dict[str, Any], "an object"),
 }
 _PARAMETER_DESCRIPTIONS: Final = {
     "to": "an agent's id or capability, as 'who' lists them",
-    "text": "what to say",
+    "text": "the message text",
     "name": "the name of a function",
     "arguments": "the function's arguments by name, as 'describe' shows them",
     "timeout_s": f"how long to wait for the answer, in seconds; {MAX_WAIT_S:g} at most",
@@ -269,12 +274,12 @@ _PARAMETER_DESCRIPTIONS: Final = {
     "seen": "the number of the last message that you got, or 0: later ones are returned again if they were lost",
     "message": "the number of the message, as 'read' returned it",
     "job": "the id of a job; without it, your newest jobs are listed",
-    "answer": "the answer to the job's question: a text, or JSON that fits the question's schema",
-    "question_id": "of the question that you answer, so that no later one gets the answer",
-    "cancel": "true ends the job",
+    "answer": "the answer to the job's question: a string, or JSON that matches the question's schema",
+    "question_id": "the id of the question that you are answering, so that the answer cannot go to a later question",
+    "cancel": "true cancels the job",
     "group": "a name with dots, such as team.backend",
-    "key": "the name of the value",
-    "prefix": "only keys that begin with this",
+    "key": "the key",
+    "prefix": "only keys with this prefix",
 }
 
 
@@ -351,7 +356,7 @@ class Assistant:
                     content = structured(info, result)
                     return self._with_notices(ToolResult([as_text(content)], content))
         known = ", ".join([*list(found)[:MAX_LISTED], *TOOLS])
-        raise RpcError(INVALID_PARAMS, f"there is no tool {call.name!r:.80}; there are {known}")
+        raise RpcError(INVALID_PARAMS, f"unknown tool {call.name!r:.80}; available: {known}")
 
     def _with_notices(self, result: ToolResult) -> ToolResult:
         """Append zmesh's own notices as a second text, so that the first has only the function's result."""
@@ -465,7 +470,7 @@ class Assistant:
     @property
     def _registration(self) -> tuple[ClientRights, ClientSubscriptions]:
         if self._registered is None:
-            raise UsageError("the mesh is not joined yet")
+            raise UsageError("this server has not joined the mesh yet")
         return self._registered
 
     def _destination(self, to: str) -> int | Capability:
@@ -528,7 +533,7 @@ class Assistant:
         if job:
             return _ToolFields(await jobs.use(job, min(wait_s, MAX_WAIT_S), answer, question_id, cancel=cancel))
         if cancel or answer is not None:
-            raise UsageError("name the job: without arguments, this tool lists yours")
+            raise UsageError("specify the job: without arguments, this tool lists your jobs")
         return await jobs.newest()
 
     @tool
@@ -553,12 +558,12 @@ class Assistant:
         await network.wait_for_news()
         if isinstance(destination, Capability) and not network.registry.agents(capability=to):
             raise UnknownAgent(
-                f"no agent has the capability {to!r} now: 'who' lists those that are there. "
-                "To reach one that is away, send to its id"
+                f"no agent currently has the capability {to!r}: 'who' lists those that are online. To reach an "
+                "offline agent, send to its id"
             )
         with suggesting_names(self._rights, destination):
             receipt = await own.send(destination, text.encode(), durable=True)
-        queued = f"kept, and on its way as {receipt.message_id}"
+        queued = f"stored, and being delivered as {receipt.message_id}"
         if isinstance(destination, Capability):
             return queued
         receiver = network.registry.agent(destination)
@@ -566,15 +571,15 @@ class Assistant:
             return queued
         sender = "the gateway's node" if self._rights.name else "your own 'zmesh mcp'"
         waits = (
-            f"kept as {receipt.message_id} for the agent {destination}, which is not there now. It waits on "
-            f"{network.node_id}, and arrives only when that agent and {sender} run at the same time"
+            f"stored as {receipt.message_id} for the agent {destination}, which is offline. It waits on "
+            f"{network.node_id}, and is delivered only when that agent and {sender} are running at the same time"
         )
         if receiver is not None:
             return waits
         return (
-            f"no agent with the id {destination} is known now: it is away, or the id is wrong ('who' lists the ids). "
-            f"The message is {waits}. If the id is wrong, tell your user that 'zmesh dead-letters purge --waiting "
-            f"--node {network.node_id} --to {destination}' deletes it while that node is stopped"
+            f"no agent with the id {destination} is currently known: it is offline, or the id is wrong ('who' lists "
+            f"the ids). The message is {waits}. If the id is wrong, tell your user that 'zmesh dead-letters purge "
+            f"--waiting --node {network.node_id} --to {destination}' deletes it while that node is stopped"
         )
 
     @tool
@@ -680,4 +685,4 @@ def _converted(name: str, parameter: inspect.Parameter, value: object) -> object
             return msgspec.json.decode(value, type=kind)
         return msgspec.convert(value, kind, strict=False)
     except (msgspec.DecodeError, msgspec.ValidationError, RecursionError):
-        raise UsageError(f"{parameter.name!r} of {name} is {wanted}, not {reprlib.repr(value)}") from None
+        raise UsageError(f"{parameter.name!r} of {name} must be {wanted}, not {reprlib.repr(value)}") from None

@@ -118,7 +118,9 @@ async def result_of(
                 async for value in values:
                     size += len(value) + 1
                     if info.stream and size > MAX_COLLECTED_BYTES:
-                        raise UsageError(f"the stream was stopped at {MAX_COLLECTED_BYTES:,} bytes: ask for less")
+                        raise UsageError(
+                            f"the stream was truncated at {MAX_COLLECTED_BYTES:,} bytes: request less data"
+                        )
                     found.append(value)
                     if info.stream and loop.time() >= reported_at + ITEM_REPORT_INTERVAL_S:
                         reported_at = loop.time()
@@ -148,8 +150,8 @@ def explain_failure(info: FunctionInfo, error: NetworkError, items: Sequence[msg
     text = problem_of(error).text
     if isinstance(error, InvalidArguments):
         schema = msgspec.json.encode(info.arguments).decode()
-        return f"{text}\nThe function has not run. Call it again with arguments that fit {schema:.{MAX_SHOWN_CHARS}}"
+        return f"{text}\nThe function was not run. Call it again with arguments that match {schema:.{MAX_SHOWN_CHARS}}"
     if items:
         shown = msgspec.json.encode(items[:MAX_SHOWN_CHARS]).decode()
-        return f"{text}\nBefore that, {len(items)} items came. They begin with {shown:.{MAX_SHOWN_CHARS}}"
+        return f"{text}\nItems received before the error: {len(items)}. They begin with {shown:.{MAX_SHOWN_CHARS}}"
     return text

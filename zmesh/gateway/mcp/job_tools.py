@@ -34,7 +34,9 @@ if TYPE_CHECKING:
 
 POLL_MS: Final = 1000  # between two requests of a client for the state of a task
 MAX_LISTED_JOBS: Final = 20  # in a list, which must leave room in a model's context
-FOLLOW: Final = "it goes on without you: call the tool 'job' with this id and wait_s, for its result or its question"
+FOLLOW: Final = (
+    "the job continues in the background: call the tool 'job' with this id and wait_s to get its result or its question"
+)
 ANSWER: Final = "call the tool 'job' with 'answer' and 'question_id'. If it is for your user to decide, ask them first"
 FIELD: Final = "answer"  # the only one of a form, if a question wants no class of simple fields
 
@@ -54,7 +56,7 @@ def timestamp(at_ms: int) -> str:
 def status_text(status: JobStatus) -> str:
     """The text that accompanies a job's state: its question, its error, why it is blocked, or its progress."""
     if status.state == "asking":
-        return status.question + (f"\n\nThe last answer did not fit: {status.complaint}" if status.complaint else "")
+        return status.question + (f"\n\nThe last answer was invalid: {status.complaint}" if status.complaint else "")
     if status.state == "failed":
         return f"{status.error_type}: {status.error_text}"
     if status.has_ended:
@@ -125,7 +127,7 @@ class AssistantJobs:
         """The result of ``tasks/get``, ``tasks/update`` or ``tasks/cancel``. Raises ``RpcError`` too."""
         task_id = params.get("taskId")
         if not isinstance(task_id, str):
-            raise RpcError(INVALID_PARAMS, f"{method} needs a taskId, which is a text")
+            raise RpcError(INVALID_PARAMS, f"{method} needs a taskId, which must be a string")
         try:
             job = await self._jobs.job(task_id)
             if method == "tasks/get":
@@ -156,7 +158,9 @@ async def _answer(job: ClientJob, value: object, question_id: str) -> None:
         await job.answer_json(msgspec.json.encode(value), question_id=question_id or None)
     except InvalidArguments as error:
         schema = msgspec.json.encode(job.found.schema).decode()
-        raise UsageError(f"{error}\nThe question stays open. Its answer must fit {schema:.{MAX_SHOWN_CHARS}}") from None
+        raise UsageError(
+            f"{error}\nThe question remains open. The answer must match {schema:.{MAX_SHOWN_CHARS}}"
+        ) from None
 
 
 def _task(status: JobStatus) -> Json:
@@ -211,7 +215,7 @@ async def _update(job: ClientJob, responses: object) -> None:
         with contextlib.suppress(WrongJobState):  # somebody else was quicker
             await _answer(job, _filled_in(content if isinstance(content, dict) else {}, status), status.question_id)
     elif action != "cancel":
-        raise UsageError("a response has an action: accept, decline or cancel")
+        raise UsageError("a response must have an action: accept, decline or cancel")
 
 
 # -- forms, which in MCP have only strings, numbers and booleans -------------------------------------------------------
@@ -221,7 +225,7 @@ def _form(schema: Json | None) -> Json:
     fields = _simple_fields(schema)
     if fields is not None and schema is not None:
         return {"type": "object", "properties": fields, "required": schema.get("required", [])}
-    as_json = {"type": "string", "description": f"JSON that fits {msgspec.json.encode(schema).decode()}"}
+    as_json = {"type": "string", "description": f"JSON that matches {msgspec.json.encode(schema).decode()}"}
     return {"type": "object", "properties": {FIELD: _field(schema) or as_json}, "required": [FIELD]}
 
 

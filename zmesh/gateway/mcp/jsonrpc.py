@@ -127,9 +127,11 @@ def read(data: bytes, version: str = "") -> ParsedMessages:
         _add(received, content)
         return received
     if version and version not in WITH_BATCHES:
-        raise RpcError(INVALID_REQUEST, f"the version {version!r:.80} has no batches: send one message at a time")
+        raise RpcError(
+            INVALID_REQUEST, f"protocol version {version!r:.80} does not support batches: send one message at a time"
+        )
     if not 0 < len(content) <= MAX_BATCH_MESSAGES:
-        raise RpcError(INVALID_REQUEST, f"a batch has 1 to {MAX_BATCH_MESSAGES} messages, not {len(content)}")
+        raise RpcError(INVALID_REQUEST, f"a batch must have 1 to {MAX_BATCH_MESSAGES} messages, not {len(content)}")
     for part in content:
         try:
             _add(received, part)
@@ -140,17 +142,17 @@ def read(data: bytes, version: str = "") -> ParsedMessages:
 
 def _add(received: ParsedMessages, message: object) -> None:
     if not isinstance(message, dict):
-        raise RpcError(INVALID_REQUEST, "a message is one JSON object")
+        raise RpcError(INVALID_REQUEST, "a message must be one JSON object")
     method = message.get("method")
     request = _id_in(message, "id")
     params = _object_in(message, "params")
     if not isinstance(method, str):
         if "result" not in message and "error" not in message:
-            raise RpcError(INVALID_REQUEST, "a request has a method, which is a text", request=request)
+            raise RpcError(INVALID_REQUEST, "a request must have a method, which must be a string", request=request)
     elif request is not None:
         received.requests.append({"id": request, "method": method, "params": params, "is_batched": received.is_batch})
     elif "id" in message:
-        raise RpcError(INVALID_REQUEST, "the id of a request is a text or a number")
+        raise RpcError(INVALID_REQUEST, "the id of a request must be a string or a number")
     elif method == "notifications/cancelled":
         cancelled_id = _id_in(params, "requestId")
         if cancelled_id is not None:
@@ -182,16 +184,16 @@ def check(message: Message, version: str = "") -> bool:
     is_implied = version == CURRENT or (not version and (CAPABILITIES in meta or method == "server/discover"))
     requested = meta.get(VERSION, CURRENT if is_implied else version or WITH_INITIALIZE[0])
     if not isinstance(requested, str):
-        raise RpcError(INVALID_PARAMS, f"{VERSION} in _meta is a text, such as {CURRENT}")
+        raise RpcError(INVALID_PARAMS, f"{VERSION} in _meta must be a string, such as {CURRENT}")
     if requested not in SUPPORTED:
         versions = {"supported": SUPPORTED, "requested": requested}
-        raise RpcError(UNSUPPORTED_VERSION, f"this server speaks {CURRENT}, not {requested!r:.80}", versions)
+        raise RpcError(UNSUPPORTED_VERSION, f"this server supports {CURRENT}, not {requested!r:.80}", versions)
     if requested != CURRENT:
         return False
     if method in ("initialize", "ping"):
         raise RpcError(UNKNOWN_METHOD, f"the version {CURRENT} has no method {method!r}: call server/discover")
     if version in ("", CURRENT) and not (VERSION in meta and isinstance(meta.get(CAPABILITIES), dict)):
-        raise RpcError(INVALID_PARAMS, f"a request of {CURRENT} has {VERSION} and {CAPABILITIES} in its _meta")
+        raise RpcError(INVALID_PARAMS, f"a {CURRENT} request must have {VERSION} and {CAPABILITIES} in its _meta")
     is_for_tasks = method == LISTEN and "taskIds" in _object_in(message["params"], "notifications")
     if (is_for_tasks or method in TASK_METHODS) and not _has_tasks(message):
         text = f"{method} needs the extension {TASKS} among the client's capabilities: or use the tool 'job'"
@@ -221,7 +223,9 @@ async def respond(
         if is_cancelled():
             raise
         toolbox.tasks.failed("a request of an assistant", error)
-        return RpcError(INTERNAL_ERROR, f"{type(error).__name__}: the server's log has more").response(message["id"])
+        return RpcError(INTERNAL_ERROR, f"{type(error).__name__}: see the server's log for details").response(
+            message["id"]
+        )
     if is_current:
         result = {"resultType": "complete", **result, "_meta": {**_object_in(result, "_meta"), SERVER: SERVER_INFO}}
     return {"jsonrpc": "2.0", "id": message["id"], "result": result}
@@ -260,7 +264,7 @@ async def _result(
         return await toolbox.serve_task(call)
     if method == LISTEN and is_current and functions:
         return await _listen(toolbox, message, notify, functions)
-    raise RpcError(UNKNOWN_METHOD, f"there is no method {method!r:.80} here")
+    raise RpcError(UNKNOWN_METHOD, f"unknown method {method!r:.80}")
 
 
 async def changes(toolbox: Toolbox, functions: Sequence[str]) -> AsyncGenerator[dict[str, object]]:
@@ -302,7 +306,7 @@ async def _call(
     name = params.get("name")
     arguments = params.get("arguments") or {}
     if not isinstance(name, str) or not isinstance(arguments, dict):
-        raise RpcError(INVALID_PARAMS, "a call has the name of a tool, and an object of arguments")
+        raise RpcError(INVALID_PARAMS, "a call must have a tool name and an object of arguments")
     began = -inf if message.get("is_batched") else asyncio.get_running_loop().time()
     call = ToolRequest(name, arguments, message, report, _trace_headers(message), began, functions, takes_tasks)
     try:

@@ -38,7 +38,7 @@ MAX_REVOKED: Final = 1000  # tokens whose names are remembered, for the audit lo
 SUBSCRIBE: Final = "subscribe to"
 GENERATED_NAME: Final = re.compile(r"token-\d+")  # as ``zmesh token`` calls those that were given no name
 NODE_RULE: Final = "the rights of the gateway's machine"
-TOKEN_ADVICE: Final = "type 'zmesh token' on the gateway's machine, and send 'Authorization: Bearer TOKEN'"
+TOKEN_ADVICE: Final = "run 'zmesh token' on the gateway's machine, and send 'Authorization: Bearer TOKEN'"
 
 T = TypeVar("T")
 Listener = Callable[[], None]
@@ -223,7 +223,9 @@ class Caller(ClientRights):
     def decide(self, act: str, target: str | int) -> None:
         if self._limits is not None and not self._is_within_limits(act, target):
             what = f"{act} agent {target}" if isinstance(target, int) else f"{act} {target}"
-            text = f"the token {self.name!r} does not allow to {what}: make one with {_missing_right(act, target)}"
+            text = (
+                f"the token {self.name!r} does not allow you to {what}: create one with {_missing_right(act, target)}"
+            )
             raise self._record(Refused(text), "limits", what, "the limits of the token")
         if roles := self._token.roles:
             try:
@@ -284,7 +286,7 @@ class Caller(ClientRights):
 def _missing_right(act: str, target: str | int) -> str:
     """The option of ``zmesh token`` that would allow it."""
     if isinstance(target, int):
-        return "--may 'ask CAPABILITY', for something that this agent can do"
+        return "--may 'ask CAPABILITY', for a capability of this agent"
     return f"--may {shlex.quote(act if act == 'administer' else f'{act} {target}')}"
 
 
@@ -433,7 +435,7 @@ class TokenValidator:
             rule = "the token is wrong" if text else "there is no token"
         with suppress(NetworkError):  # the network was left
             self._network.note_refusal(frontend, "token", who, what, rule)
-        problem = "this token is not valid, or not any more" if text else "this needs a token"
+        problem = "this token is not valid: it is unknown, expired or revoked" if text else "a token is required"
         error = Unauthenticated(f"{problem}: {TOKEN_ADVICE}")
         _recorded.add(error)
         raise error

@@ -126,7 +126,8 @@ async def function_named(rights: ClientRights, name: str) -> FunctionInfo:
         return info
     if function_at(rights.network, Capability(name)) is not None:
         raise UnknownFunction(
-            f"no worker of {name!r} has described it: none answers, or {rights.network.node_id} may not ask it"
+            f"cannot get the schema of {name!r}: no worker is responding, or {rights.network.node_id} is not allowed "
+            "to call it"
         )
     raise unknown_function(rights, name)
 
@@ -180,7 +181,7 @@ def _suggestions(rights: ClientRights, name: str, names: Collection[str]) -> str
     if close := difflib.get_close_matches(name[:200].casefold(), known, n=3):
         return f"; did you mean {' or '.join(repr(known[each]) for each in close)}?"
     more = f", and {len(known) - MAX_NAMED} more" if len(known) > MAX_NAMED else ""
-    return f"; you can ask {', '.join(map(repr, list(known.values())[:MAX_NAMED]))}{more}" if known else ""
+    return f"; you can call {', '.join(map(repr, list(known.values())[:MAX_NAMED]))}{more}" if known else ""
 
 
 # -- errors ------------------------------------------------------------------------------------------------------------
@@ -254,7 +255,7 @@ def compact_json(payload: bytes) -> msgspec.Raw:
     try:
         return msgspec.Raw(msgspec.json.format(payload.decode(), indent=-1))
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise HandlerFailed("ValueError", f"its answer is not JSON: {error}") from None
+        raise HandlerFailed("ValueError", f"the reply is not valid JSON: {error}") from None
 
 
 async def with_progress(

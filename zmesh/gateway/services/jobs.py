@@ -49,7 +49,7 @@ class ClientJobs:
             raise unknown_function(self.rights, function) from None
         status = await job.status()
         if not self._is_visible(status):
-            raise UsageError(f"a program of the mesh has taken the id {job.id!r}: choose another one")
+            raise UsageError(f"the job id {job.id!r} is already used by a program in the mesh: choose another one")
         return ClientJob(self, job, status)
 
     async def job(self, job_id: str, function: str | None = None) -> ClientJob:
@@ -130,7 +130,7 @@ class ClientJobs:
         who = (
             "there is no job" if self._is_operator() or not self.owner else f"the token {self.rights.name!r} has no job"
         )
-        return UnknownJob(f"{who} {job_id!r:.200}{of}: check the id; ended jobs are kept for a limited time")
+        return UnknownJob(f"{who} {job_id!r:.200}{of}: check the id; finished jobs are only kept for a limited time")
 
 
 class ClientJob:

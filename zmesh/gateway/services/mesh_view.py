@@ -195,7 +195,7 @@ class MeshSampler:
         not delay the page.
         """
         if self._counting is None or self._counting.done():
-            self._counting = self._tasks.spawn(self._count_jobs(), "counting jobs for the live page")
+            self._counting = self._tasks.spawn(self._count_jobs(), "counting jobs for the dashboard")
         await asyncio.wait((self._counting,), timeout=NODE_TIMEOUT_S)
         return self._jobs if monotonic() - self._counted_at < RECENT_S else None
 

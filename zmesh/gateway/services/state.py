@@ -143,7 +143,7 @@ class ClientState:
         """The versioned value of a key that ``watch`` has yielded. The watch continues if this is refused."""
         found = await self._state.get(key)
         if not self.may_read(key):
-            raise Refused(f"{key!r} may not be read any more")
+            raise Refused(f"reading {key!r} is no longer allowed")
         return found
 
     async def watch_strong(self, key: str) -> AsyncGenerator[bytes | None]:
@@ -199,7 +199,9 @@ class ClientState:
         except ConcurrentWrites:
             if self.may_read(key):
                 raise
-            raise Refused(f"{key!r} takes no more values until somebody who may read it has written it") from None
+            raise Refused(
+                f"{key!r} accepts no more concurrent values until a client that may read it has overwritten them"
+            ) from None
         await self._state.flushed()
         if not self.may_read(key):
             return WriteResult()
@@ -229,7 +231,7 @@ class ClientState:
         try:
             yield None if revision is None else zmesh.Fence(key, revision)
         except LockLost:
-            raise ValueChanged(f"{key!r} was changed meanwhile: read it again") from None
+            raise ValueChanged(f"{key!r} has changed since you read it: read it again") from None
 
     async def delete(self, key: str, consistency: ConsistencyLevel = EVENTUAL) -> bool:
         """Remove a key. Returns False only if the caller may read it, and it had no value in the weak store."""

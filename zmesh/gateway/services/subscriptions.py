@@ -22,7 +22,7 @@ class GroupPaused(HandledElsewhere):
     """Fails the handler of a message that its sender waits for, so that a durable one is kept, and tried again."""
 
     def __init__(self, group: str | None) -> None:
-        super().__init__(f"its receiver may not hear the group {group!r} now")
+        super().__init__(f"the receiver is no longer allowed to subscribe to the group {group!r}")
 
 
 class _JoinOptions(NamedTuple):

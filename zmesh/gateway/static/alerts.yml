@@ -6,12 +6,12 @@ groups:
         expr: up{job=~"zmesh.*"} == 0
         for: 1m
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} is not responding"
       - alert: ZmeshCut
         expr: zmesh_nodes_missing > 0
         for: 1m
         annotations:
-          summary: "{{ $labels.node_id }} does not reach {{ $value }} nodes: is the network between them cut?"
+          summary: "{{ $labels.node_id }} cannot reach {{ $value }} nodes: check for a network partition"
       - alert: ZmeshMinority
         expr: zmesh_in_minority == 1
         for: 1m
@@ -27,7 +27,7 @@ groups:
         expr: rate(zmesh_event_loop_delay_seconds_sum[5m]) > 0.2 or increase(zmesh_event_loop_delay_seconds_count[5m]) - ignoring (le) increase(zmesh_event_loop_delay_seconds_bucket{le="2.5"}[5m]) > 0.5
         for: 1m
         annotations:
-          summary: "A handler on {{ $labels.node_id }} blocks the event loop: let it await, or use asyncio.to_thread"
+          summary: "A handler on {{ $labels.node_id }} blocks the event loop: make it await, or use asyncio.to_thread"
       - alert: ZmeshAgentFailing
         expr: zmesh_problems{kind="agent_failing"} > 0
         for: 1m
@@ -37,7 +37,7 @@ groups:
         expr: zmesh_problems{kind=~"link_stalled|groups_stalled"} > 0
         for: 1m
         annotations:
-          summary: "Messages between {{ $labels.node_id }} and a node that lives do not get through: see 'zmesh doctor'"
+          summary: "Messages between {{ $labels.node_id }} and a live node are not getting through: see 'zmesh doctor'"
       - alert: ZmeshProblem
         expr: zmesh_problems{kind!~"agent_failing|link_stalled|groups_stalled|blocked|audit_changed|audit_failed|audit_rewound"} > 0
         for: 1m
@@ -48,7 +48,7 @@ groups:
         expr: max by (function) (zmesh_jobs_without_worker) > 0
         for: 5m
         annotations:
-          summary: "No worker can take {{ $value }} jobs of {{ $labels.function }}: 'zmesh doctor' says why"
+          summary: "No worker is available for {{ $value }} jobs of {{ $labels.function }}: 'zmesh doctor' says why"
       - alert: ZmeshJobsFailed
         expr: increase(zmesh_jobs_failed_total[10m]) > 0
         annotations:
@@ -73,7 +73,7 @@ groups:
       - alert: ZmeshAuditLogDamaged
         expr: zmesh_audit_faults{fault=~"damaged.*"} > 0
         annotations:
-          summary: "{{ $labels.node_id }} has found an audit log that was changed or cut off: 'zmesh doctor' says whose"
+          summary: "{{ $labels.node_id }} has found an audit log that was modified or truncated: 'zmesh doctor' says whose"
       - alert: ZmeshAuditLogNotWritten
         expr: zmesh_audit_faults{fault="not_written"} > 0
         for: 1m
@@ -89,4 +89,4 @@ groups:
         expr: zmesh_certificate_left_seconds < 30 * 86400 or zmesh_machine_certificate_left_seconds < 30 * 86400
         for: 5m
         annotations:
-          summary: "The certificate of {{ or $labels.machine $labels.node_id }} has less than 30 days left: let it meet a machine with the authority, or revoke it"
+          summary: "The certificate of {{ or $labels.machine $labels.node_id }} expires in less than 30 days: connect it to a CA machine, or revoke it"

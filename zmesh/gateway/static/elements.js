@@ -44,7 +44,7 @@ export function indented(json) {
 
 const MOST_SHOWN = 200_000; // characters of one value
 
-export const shortened = (text) => (text.length > MOST_SHOWN ? `${text.slice(0, MOST_SHOWN)} … (cut off)` : text);
+export const shortened = (text) => (text.length > MOST_SHOWN ? `${text.slice(0, MOST_SHOWN)} … (truncated)` : text);
 export const isText = (json) => json.startsWith('"');
 
 /** A text as it is, and any other value as JSON in lines. */

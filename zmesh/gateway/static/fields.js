@@ -81,8 +81,8 @@ function numberControl(schema, start) {
     const typed = input.value.trim().replace("\u2212", "-");
     if (!typed) return undefined;
     const [, sign, whole, fraction, power] = /^([+-]?)(\d*)(?:\.(\d*))?([eE][+-]?\d+)?$/.exec(typed) ?? [];
-    if (schema.type === "integer" && (!whole || power || Number(fraction))) throw new Error("Write a whole number, such as 1200.");
-    if (!whole && !fraction) throw new Error("Write a number, such as 1200.5.");
+    if (schema.type === "integer" && (!whole || power || Number(fraction))) throw new Error("Enter a whole number, such as 1200.");
+    if (!whole && !fraction) throw new Error("Enter a number, such as 1200.5.");
     const rest = schema.type === "integer" ? "" : `${fraction ? `.${fraction}` : ""}${power ?? ""}`;
     return `${sign === "-" ? "-" : ""}${whole.replace(/^0+/, "") || "0"}${rest}`;
   };
@@ -117,10 +117,10 @@ function jsonControl(schema, start, isRequired) {
       return typed;
     } catch (error) {
       if (takesText && !/^[[{"]/.test(typed)) return JSON.stringify(input.value);
-      throw new Error(`This is not JSON: ${error.message}`);
+      throw new Error(`Invalid JSON: ${error.message}`);
     }
   };
-  return { input, read, words: takesText ? "as JSON if it is no text" : "as JSON" };
+  return { input, read, words: takesText ? "as JSON, unless it is a string" : "as JSON" };
 }
 
 function controlFor(schema, isRequired) {
@@ -163,7 +163,7 @@ export class Field {
       { class: "field" },
       element("p", {}, element("label", { for: id }, name), " ", element("span", { id: `${id}-kind`, class: "note" }, kind)),
       input,
-      needsNull ? element("label", { class: "choice note" }, this.#nothing, `Pass nothing as ${name}`) : "",
+      needsNull ? element("label", { class: "choice note" }, this.#nothing, `Pass null as ${name}`) : "",
       element("p", { id: `${id}-about`, class: "note about" }, about),
       this.#problem,
     );
@@ -173,7 +173,7 @@ export class Field {
   /** The argument as JSON, or undefined if the function's default applies. Throws for what cannot be sent. */
   read() {
     const json = this.#nothing.checked ? "null" : this.#control.read();
-    if (json === undefined && this.#isRequired) throw new Error("This needs a value.");
+    if (json === undefined && this.#isRequired) throw new Error("A value is required.");
     return !this.#isRequired && json === this.#untouched ? undefined : json;
   }
 

@@ -119,7 +119,7 @@ export class FunctionsTab {
         if (name === "error") throw Object.assign(new Error(JSON.parse(json).text), { problem: JSON.parse(json) });
         if (name === "end") return outcome.end("Done");
       }
-      throw new Error("the gateway has closed the connection before the end");
+      throw new Error("the gateway closed the connection before the call finished");
     } catch (error) {
       if (running.signal.aborted) outcome.end("Cancelled");
       else this.#explain(error, outcome);
@@ -140,7 +140,7 @@ export class FunctionsTab {
       $("outcome").replaceChildren();
       this.#showJob(job);
     } catch (error) {
-      if (running.signal.aborted) outcome.end("Given up", "The job may have started: the tab Jobs shows it then.");
+      if (running.signal.aborted) outcome.end("Stopped waiting", "The job may have started: check the Jobs tab.");
       else this.#explain(error, outcome);
     } finally {
       if (this.#running === running) this.#setRunning(null);

@@ -18,7 +18,7 @@ const errorOf = (job) => [job.error_type, job.error_text].filter(Boolean).join("
 const progressOf = ({ fraction, text: words }) => [fraction !== null && `${Math.round(fraction * 100)} %`, words].filter(Boolean).join(": ");
 
 function stateOf(job) {
-  if (job.obstacle) return ["troubled", job.obstacle.startsWith("no worker") ? "no worker" : "no room"];
+  if (job.obstacle) return ["troubled", job.obstacle.startsWith("no worker") ? "no worker" : "no space"];
   return job.state === "running" && job.wakes_ms ? ["queued", "sleeping"] : [job.state, job.state];
 }
 
@@ -26,7 +26,7 @@ function stateOf(job) {
 function nowOf(job) {
   if (ENDED.includes(job.state)) return "";
   if (!job.wakes_ms) return progressOf(job);
-  return `${job.state === "queued" ? "Tries again at" : "Sleeps until"} ${moment(job.wakes_ms)}`;
+  return `${job.state === "queued" ? "Retries at" : "Sleeps until"} ${moment(job.wakes_ms)}`;
 }
 
 const UNITS = [[172_800_000, 86_400_000, "days"], [7_200_000, 3_600_000, "h"], [120_000, 60_000, "min"], [1000, 1000, "s"]];
@@ -207,7 +207,7 @@ export class JobsTab {
       text((job) => moment(job.created_ms)),
       text((job) => note(job).slice(0, NOTE_LENGTH)),
     ];
-    const none = "This token has no jobs to see. Start one in the tab Functions, if a function there is durable.";
+    const none = "This token has no jobs. Start one from a durable function in the Functions tab.";
     fill($("job-list"), jobs, pathOf, columns, isFiltered ? "No job matches." : none);
     $("job-pages").hidden = this.#cursors.length === 1 && !this.#next;
     $("newer-jobs").disabled = this.#cursors.length === 1;
@@ -315,7 +315,7 @@ class JobDetail {
     const isOpen = !ENDED.includes(job.state);
     const facts = [
       `A job of ${job.function}, started ${moment(job.created_ms)} by ${job.owner ? `the token ${job.owner} at ` : ""}${job.caller}.`,
-      job.node && job.state !== "queued" && `${isOpen ? "It is" : "It ran"} on ${job.node}${job.starts > 1 ? `, in its run ${job.starts}` : ""}.`,
+      job.node && job.state !== "queued" && `${isOpen ? "It is" : "It ran"} on ${job.node}${job.starts > 1 ? `, attempt ${job.starts}` : ""}.`,
       !isOpen && `It ended after ${duration(job.changed_ms - job.created_ms)}.`,
       ...Object.entries(job.tags).map(([name, value]) => `${name}: ${value}.`),
       job.trace_id && `Trace ${job.trace_id}.`,
@@ -328,14 +328,14 @@ class JobDetail {
     $("job-progress").hidden = !isOpen || job.fraction === null;
     $("job-progress").value = job.fraction ?? 0;
     tell($("job-obstacle"), job.obstacle);
-    tell($("job-error"), errorOf(job) && `${job.state === "failed" ? "" : "An earlier run has failed with "}${errorOf(job)}`);
+    tell($("job-error"), errorOf(job) && `${job.state === "failed" ? "" : "An earlier attempt failed with "}${errorOf(job)}`);
     write($("job-value-title"), this.#shown.part === "result" ? "Result" : "Arguments");
     write($("job-value"), this.#shown.value);
     $("cancel-job").hidden = !isOpen;
     $("retry-job").hidden = isOpen || job.state === "done";
     this.#showQuestion(job);
     // One that this page has caused stands at its field.
-    tell($("job-complaint"), job.complaint && job.complaint !== this.#shown.complaint ? `The last answer did not fit: ${job.complaint}` : "");
+    tell($("job-complaint"), job.complaint && job.complaint !== this.#shown.complaint ? `The last answer was invalid: ${job.complaint}` : "");
     showSteps(job, this.#shown.steps, isOpen ? this.#gateway.now() : job.changed_ms);
     if (!this.#shown.isInView && $("job").offsetParent) {
       this.#shown.isInView = true; // after a link, the map would fill the window
@@ -386,7 +386,7 @@ function showSteps(job, steps, until) {
   write($("job-axis").firstChild, moment(from));
   write($("job-axis").lastChild, `+ ${duration(to - from)}`);
   const none = ENDED.includes(job.state) ? "It has recorded no steps." : "It has recorded no step yet.";
-  const notes = [!all.length && none, isCut && `These are its last ${plural(steps.length, "step")}.`, isShortened && all.length > 1 && "Long waits are drawn shorter."];
+  const notes = [!all.length && none, isCut && `These are its last ${plural(steps.length, "step")}.`, isShortened && all.length > 1 && "Long waits are not drawn to scale."];
   write($("job-steps-note"), notes.filter(Boolean).join(" "));
 }
 
@@ -412,7 +412,7 @@ function openStep({ state, question, node, wakes_ms: wakes, created_ms: created,
   if (state === "asking") return [{ kind: "input", name: question, node, began_ms: Math.min(began, changed), ended_ms: 0 }];
   if (state === "failed") return [{ kind: "failure", name: "failed", node, began_ms: changed, ended_ms: changed }];
   const since = steps.length ? began : changed;
-  return state === "running" && !wakes ? [{ kind: "step", name: "at work", node, began_ms: since, ended_ms: 0 }] : [];
+  return state === "running" && !wakes ? [{ kind: "step", name: "running", node, began_ms: since, ended_ms: 0 }] : [];
 }
 
 function stepRow() {

@@ -29,7 +29,7 @@ async function call(path, options = {}) {
   const answer = await fetch(path, { ...options, headers, cache: "no-store" });
   if (answer.ok) return answer;
   const problem = await answer.json().catch(() => ({ text: `the gateway answers ${answer.status}` }));
-  if (answer.status === 401 && used === token) signOut("This token is not valid, or not any more.");
+  if (answer.status === 401 && used === token) signOut("This token is invalid, expired or revoked.");
   throw Object.assign(new Error(problem.text), { problem });
 }
 
@@ -117,7 +117,7 @@ async function follow() {
       }
     } catch (error) {
       if (signal.aborted || !token) return;
-      alarm(`There is no answer from the node (${error.message}).${age()} Trying again.`);
+      alarm(`The node is not responding (${error.message}).${age()} Retrying.`);
     }
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
   }
@@ -133,7 +133,7 @@ const age = () => (view ? ` This page shows the mesh at ${clock(view.at_ms)}.` :
 
 setInterval(() => {
   const isSilent = token && !document.hidden && Date.now() - heard > SILENCE_MS;
-  if (isSilent && $("alarm").hidden) alarm(`The node sends no more data.${age()}`);
+  if (isSilent && $("alarm").hidden) alarm(`The node has stopped sending data.${age()}`);
 }, RETRY_MS);
 
 function alarm(text) {
@@ -169,14 +169,14 @@ function showTables() {
 function cut({ node_id, status: { missing, has_majority: hasMajority } }) {
   if (!missing.length)
     return hasMajority === false
-      ? "Strong keys, locks and elections cannot be used: too few of the nodes that hold them are there."
+      ? "Strong keys, locks and elections are unavailable: a majority of the Raft voters is unreachable."
       : "";
   const since = clock(Math.min(...missing.map((each) => each.since_ms)));
   const strong = {
-    true: " Strong keys and locks can be used here.",
-    false: " Strong keys and locks can be used on the other side only.",
+    true: " Strong keys and locks are available on this side.",
+    false: " Strong keys and locks are only available on the other side.",
   };
-  return `The mesh is cut since ${since}: ${node_id} does not reach ${missing.map((each) => each.node_id).join(", ")}.${strong[hasMajority] ?? ""}`;
+  return `Network partition since ${since}: ${node_id} cannot reach ${missing.map((each) => each.node_id).join(", ")}.${strong[hasMajority] ?? ""}`;
 }
 
 const history = new Map(); // by node: the messages handled each second, the last minute of them
@@ -197,11 +197,11 @@ function remember({ nodes }) {
 
 const WORDS = {
   active: "active",
-  inactive: "silent",
-  disconnected: "gone",
+  inactive: "not responding",
+  disconnected: "disconnected",
   maintenance: "in maintenance",
   left: "left",
-  troubled: "in trouble",
+  troubled: "degraded",
 };
 const TROUBLE = ["inactive", "disconnected", "maintenance"];
 
@@ -214,7 +214,7 @@ function healthOf({ info, problems, is_unanswered: isUnanswered }) {
 }
 
 const UNANSWERED =
-  "It sends heartbeats, but does not answer: its event loop is blocked, or messages to or from it do not get through.";
+  "It sends heartbeats, but does not respond: its event loop is blocked, or messages to or from it are not getting through.";
 
 /** The problems of all nodes. One that several nodes have in the same words is listed once. */
 function problemsOf({ node_id: gateway, nodes, agents, jobs_without_worker: jobs }) {
@@ -268,13 +268,13 @@ function showSummary(seen) {
   ]
     .filter(([count]) => count)
     .map(([count, word]) => `${count} ${word}`);
-  if (status.has_majority === false) counts.push("no strong store");
+  if (status.has_majority === false) counts.push("Raft store unavailable");
   else if (!seen.jobs_without_worker) counts.push("jobs not checked");
   write($("mesh"), mesh === "default" ? "zmesh" : `zmesh: ${mesh}`);
-  const standing = counts.length ? counts.join(", ") : "all well";
+  const standing = counts.length ? counts.join(", ") : "all healthy";
   write(
     $("summary"),
-    `${plural(there.length, "node")}, ${plural(agent_count, "agent")}: ${standing}. As ${node_id} sees it.`,
+    `${plural(there.length, "node")}, ${plural(agent_count, "agent")}: ${standing}. As seen by ${node_id}.`,
   );
   document.title = counts.length ? `zmesh: ${standing}` : "zmesh";
 }
@@ -354,7 +354,7 @@ function drawMap({ nodes, agents, traffic }) {
   const left = nodes.length - shown.length;
   const notes = [
     left && `${plural(left, "more node")} in the list below.`,
-    drawn.relays.size && "A dashed line joins a node that cannot be dialled with the member that relays for it.",
+    drawn.relays.size && "A dashed line connects a node that is not directly reachable to its relay.",
   ];
   write($("map-note"), notes.filter(Boolean).join(" "));
 }
@@ -423,7 +423,7 @@ function drawNode(group, node, { x, y, radius, room, inRows }, agents) {
   const { info, rates } = node;
   const [halo, satellites, ring, sign, name, rate] = group.children;
   const state = healthOf(node);
-  const pace = rates ? `, ${amount(rates.handled)} messages a second, ${amount(rates.waiting)} waiting` : "";
+  const pace = rates ? `, ${amount(rates.handled)} messages per second, ${amount(rates.waiting)} queued` : "";
   set(group, {
     transform: `translate(${x} ${y})`,
     "data-state": state,
@@ -512,15 +512,15 @@ function showDetail({ nodes, agents, traffic }) {
     Address: info.is_self
       ? "serves this page"
       : [info.address && `${info.address}:${info.port}`, CONNECTIONS[info.connection]].filter(Boolean).join(", ") ||
-        "not known",
+        "unknown",
     Reached: reachOf(info),
     "Relays for": some(guests),
     Zone: info.zone || "–",
     Started: moment(info.incarnation),
-    "To others": `${amount(sum(0))}/s`,
-    "From others": `${amount(sum(1))}/s`,
-    Requests: known(rates?.request_ms, (value) => (value ? `half within ${milliseconds(value)}` : "–")),
-    "Loop late": known(rates?.delay_ms, milliseconds),
+    "Sent": `${amount(sum(0))}/s`,
+    "Received": `${amount(sum(1))}/s`,
+    Requests: known(rates?.request_ms, (value) => (value ? `p50 ${milliseconds(value)}` : "–")),
+    "Event-loop lag": known(rates?.delay_ms, milliseconds),
     Failures: known(rates?.failed, (value) => `${amount(value)}/s`),
     Key: info.fingerprint,
   };
@@ -584,7 +584,7 @@ const AGENT_COLUMNS = [
   text(({ info }) => info.node_id),
   badge(({ info, breaker, is_failing: isFailing }) => {
     if (isFailing) return ["troubled", "failing"];
-    return breaker === "closed" ? [info.status, WORDS[info.status]] : ["inactive", "passed over"];
+    return breaker === "closed" ? [info.status, WORDS[info.status]] : ["inactive", "circuit open"];
   }),
   text(({ handled }) => known(handled)),
   text(({ waiting }) => known(waiting)),
@@ -678,7 +678,7 @@ async function showAnswer(answer, took) {
   const head = element(
     "p",
     { class: "note" },
-    `Agent ${answer.headers.get("Zmesh-Agent")} has answered in ${milliseconds(took)}.`,
+    `Agent ${answer.headers.get("Zmesh-Agent")} replied in ${milliseconds(took)}.`,
   );
   const type = answer.headers.get("Content-Type");
   if (type === "application/octet-stream") {
@@ -768,11 +768,11 @@ $("writing").addEventListener("submit", async (event) => {
 async function loadLeaders() {
   const { strong, holders } = await read("v1/leaders");
   const leads = strong?.leader
-    ? `${strong.leader} leads, since election ${strong.term}. It holds ${plural(strong.keys, "key")}.`
-    : "There is no leader: strong keys, locks and elections wait until most of these nodes are there.";
+    ? `${strong.leader} is the leader (term ${strong.term}). The store holds ${plural(strong.keys, "key")}.`
+    : "There is no leader: strong keys, locks and elections wait until a majority of these nodes is available.";
   const none = strong
-    ? "There is none yet: the first strong key, lock or election makes it."
-    : "Another server holds it.";
+    ? "Not created yet: the first strong key, lock or election creates it."
+    : "An external server holds it.";
   write($("strong-store"), strong?.voters.length ? leads : none);
   const members = strong
     ? [...strong.voters.map((each) => [each, "voter"]), ...strong.learners.map((each) => [each, "learner"])]
@@ -819,7 +819,7 @@ async function loadTrouble() {
     incidents,
     (each) => `${each.kind} ${each.source}`,
     [text((each) => each.kind.replaceAll("_", " ")), text((each) => each.source), text((each) => each.reason)],
-    "Nothing was refused, and nothing went wrong.",
+    "No incidents.",
   );
 }
 
@@ -836,7 +836,7 @@ async function loadAudit() {
   const rows = new Map(); // by what they say: several nodes of this machine write down the same
   for (const each of await read("v1/audit")) rows.set(cells.map((cell) => cell(each)).join("\n"), each);
   const table = $("audit").querySelector("table");
-  fill(table, [...rows.values()], (each) => each.number, cells.map(text), "Nothing was written yet.");
+  fill(table, [...rows.values()], (each) => each.number, cells.map(text), "The audit log is empty.");
 }
 
 const loads = {

@@ -61,7 +61,7 @@ function checked(call, options = {}) {
   const known = `it takes ${OPTIONS[call].join(", ") || "none"}`;
   if (typeof options !== "object" || options === null) {
     const given = options === null ? "null" : `a ${typeof options}`; // not its value, which may be a token
-    throw new MeshError("UsageError", `the options of ${call} are an object, not ${given}; ${known}`);
+    throw new MeshError("UsageError", `the options of ${call} must be an object, not ${given}; ${known}`);
   }
   const unknown = Object.keys(options).find((name) => !OPTIONS[call].includes(name));
   if (unknown !== undefined) throw new MeshError("UsageError", `${call} has no option '${unknown}'; ${known}`);
@@ -298,12 +298,12 @@ class Session {
   }
 
   #makeRoom(size) {
-    if (size > LINE_BYTES) throw new MeshError("MessageTooLarge", `${size} bytes are too many for one message`);
+    if (size > LINE_BYTES) throw new MeshError("MessageTooLarge", `${size} bytes exceeds the maximum message size`);
     const limit = this.#options.bufferBytes;
     if (this.#size + size > limit) {
       throw new MeshError(
         "BufferFull",
-        `${this.#size} bytes wait for the gateway, and ${limit} is the limit: await earlier calls before you make more`,
+        `${this.#size} bytes are queued for the gateway, and the limit is ${limit}: await earlier calls before you make more`,
       );
     }
   }
@@ -420,7 +420,7 @@ class Session {
     for (const call of again) this.#size += call.size;
     this.#queued.unshift(...again);
     for (const call of calls.filter((call) => !call.again)) {
-      call.reject(new MeshError("SessionLost", "the gateway no longer has this session: it may or may not have done this"));
+      call.reject(new MeshError("SessionLost", "the gateway no longer has this session: the operation may or may not have taken effect"));
     }
   }
 
@@ -869,7 +869,7 @@ export class Mesh extends EventTarget {
     const progress = (fraction, text) => tell({ op: "progress", fraction, text });
     try {
       const handler = op.group === undefined ? this.#handler : this.#memberOf(op.group);
-      if (!handler) throw new MeshError("NoHandler", "this client takes no messages");
+      if (!handler) throw new MeshError("NoHandler", "this client does not accept messages");
       const answer = await handler(new Message(op, work.abort.signal, progress));
       if (typeof answer?.next === "function") await this.#sendItems(answer, op.kind === "stream", work, tell);
       else if (op.kind === "stream") await this.#sendItems([answer], true, work, tell);
@@ -976,7 +976,7 @@ export async function connect(options = {}) {
   const url = new URL(options.url ?? new URL("v1/socket", import.meta.url), globalThis.location?.href);
   url.protocol = url.protocol.replace("http", "ws");
   if (!url.protocol.startsWith("ws")) {
-    throw new MeshError("UsageError", "say where the gateway is: connect({ url: 'http://HOST:PORT', token })");
+    throw new MeshError("UsageError", "the gateway's URL is required: connect({ url: 'http://HOST:PORT', token })");
   }
   return new Mesh({ bufferBytes: BUFFER_BYTES, capabilities: [], metadata: {}, ...options, urls: socketsAt(url) })._begin();
 }

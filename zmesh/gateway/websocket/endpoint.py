@@ -125,7 +125,7 @@ class SessionTable:
                 raise ConnectionClosing.because(error) from None
             if entry.connection is not None:
                 entry.connection.close_soon(
-                    ConnectionClosing(CLOSE_ELSEWHERE, "Elsewhere", "the session has a new connection")
+                    ConnectionClosing(CLOSE_ELSEWHERE, "Elsewhere", "the session was resumed on a new connection")
                 )
             if entry.ending is not None:
                 entry.ending.cancel()
@@ -158,7 +158,7 @@ class SessionTable:
     def _make_room(self) -> None:
         if len(self._sessions) >= MAX_SESSIONS:
             if not self._away:
-                text = f"this gateway has {MAX_SESSIONS} clients: use another node's"
+                text = f"this gateway is at its limit of {MAX_SESSIONS} clients: use another node's gateway"
                 raise ConnectionClosing(CLOSE_FULL, "TooManyClients", text)
             self._end(next(iter(self._away.values())))
 
@@ -266,16 +266,20 @@ class WebSocketConnection:
             async with asyncio.timeout(HELLO_TIMEOUT_S):
                 event = await self._receive()
         except TimeoutError:
-            raise ConnectionClosing(CLOSE_WRONG, "Silence", f"no 'hello' came within {HELLO_TIMEOUT_S:g} s") from None
+            raise ConnectionClosing(
+                CLOSE_WRONG, "Silence", f"no 'hello' was received within {HELLO_TIMEOUT_S:g} s"
+            ) from None
         if event["type"] != "websocket.receive":
             return None
         try:
             hello = self.codec.decode(_content(event))
         except msgspec.DecodeError as error:
-            raise ConnectionClosing(CLOSE_WRONG, "UsageError", f"the first message is a 'hello': {error}") from None
+            raise ConnectionClosing(
+                CLOSE_WRONG, "UsageError", f"the first message must be a 'hello': {error}"
+            ) from None
         if not isinstance(hello, HelloOp):
             raise ConnectionClosing(
-                CLOSE_WRONG, "UsageError", 'the first message is a \'hello\', as in {"op": "hello"}'
+                CLOSE_WRONG, "UsageError", 'the first message must be a \'hello\', as in {"op": "hello"}'
             )
         hello.token = hello.token or self._token
         return hello

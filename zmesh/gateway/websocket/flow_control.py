@@ -23,7 +23,7 @@ BUFFER_BYTES: Final = 1024 * 1024  # waiting for a client; above this, group mes
 BATCH_BYTES: Final = 64 * 1024  # the ops in one WebSocket message fill about this much
 STREAM_AHEAD: Final = 256  # items of a client's stream that its reader has not used yet
 STREAM_BYTES: Final = 1024 * 1024  # the same in bytes, for any stream
-GONE: Final = "the client of the gateway has gone"
+GONE: Final = "the gateway's client has disconnected"
 
 
 class ClientGone(HandledElsewhere):
@@ -153,7 +153,8 @@ class ResumeBuffer:
         if not 0 <= new <= len(self._sent):
             total_sent = self._acknowledged + len(self._sent)
             raise UsageError(
-                f"cannot acknowledge {count} messages: {self._acknowledged} were before, and {total_sent} sent"
+                f"cannot acknowledge {count} messages: {self._acknowledged} were already acknowledged, and "
+                f"{total_sent} were sent"
             )
         for _ in range(new):
             self.size -= len(self._sent.popleft())

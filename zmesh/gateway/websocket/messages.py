@@ -44,8 +44,8 @@ def check_size(what: str, payload: bytes) -> bytes:
     """Raise ``MessageTooLarge`` if a payload is too large for the WebSocket."""
     if len(payload) > MAX_PAYLOAD_BYTES:
         raise MessageTooLarge(
-            f"{what} has {len(payload)} bytes, and a WebSocket of the gateway carries up to {MAX_PAYLOAD_BYTES}: send "
-            "it in parts, as a stream, or over HTTP"
+            f"{what} has {len(payload)} bytes, but the WebSocket limit is {MAX_PAYLOAD_BYTES}: send it in parts, as a "
+            "stream, or over HTTP"
         )
     return payload
 
@@ -56,7 +56,7 @@ def check_content(text: str | None, data: bytes | None) -> bytes:
     Raises ``UsageError`` if it has both, ``MessageTooLarge``.
     """
     if text is not None and data is not None:
-        raise UsageError("a payload is a 'text' or 'data' (in JSON as base64), and not both")
+        raise UsageError("a payload must be either 'text' or 'data' (base64 in JSON), not both")
     return check_size("this payload", data if data is not None else (text or "").encode())
 
 
@@ -512,7 +512,7 @@ class MsgpackCodec:
         except RecursionError:
             raise msgspec.DecodeError(f"the op is {TOO_DEEP}") from None
         except UnicodeError as error:
-            raise msgspec.DecodeError(f"a text of the op is not in UTF-8: {error}") from None
+            raise msgspec.DecodeError(f"a string in the op is not valid UTF-8: {error}") from None
 
     def split(self, received: Line) -> Sequence[Line]:
         data = received if isinstance(received, bytes) else received.encode()

@@ -251,7 +251,7 @@ class ClientSession:
             return
         handle = _SYNC_HANDLERS.get(kind)
         if handle is None:
-            raise UsageError(f"{op.op_name(kind.__name__)!r} comes first, and once for each connection")
+            raise UsageError(f"{op.op_name(kind.__name__)!r} must be sent first, and only once per connection")
         try:
             handle(self, request)
         except UsageError as error:  # without an id, because it would be one of the gateway's ids
@@ -262,10 +262,13 @@ class ClientSession:
 
     def _begin(self, request: Any, perform: Callable[[ClientSession, Any], Awaitable[Reply]]) -> None:
         if request.id in self._tasks:
-            text = f"id {request.id} is in use: count up, and use no id again"
+            text = f"id {request.id} is already in use: use increasing ids, and never reuse one"
             self._emit(op.ErrorOp("UsageError", text, request.id))
         elif len(self._tasks) >= MAX_OPEN:
-            text = f"{MAX_OPEN} requests and subscriptions of this connection are open: wait until one has ended"
+            text = (
+                f"this connection is at its limit of {MAX_OPEN} open requests and subscriptions: wait until one has "
+                "finished"
+            )
             self._emit(op.ErrorOp("TooManyOpen", text, request.id))
         else:
             self._tasks[request.id] = self._background.spawn(self._run(request, perform), "an op of a client")
@@ -288,7 +291,7 @@ class ClientSession:
             if is_cancelled():
                 raise
             self._background.failed(f"a client's {op.op_name(type(request).__name__)}", error)
-            reply = op.ErrorOp("InternalError", f"{type(error).__name__}: the gateway's log has more", number)
+            reply = op.ErrorOp("InternalError", f"{type(error).__name__}: see the gateway's log for details", number)
         finally:
             self._tasks.pop(number, None)
             self._watches.discard(number)
@@ -300,7 +303,10 @@ class ClientSession:
         """Queue an answer without waiting for room, because the client's open operations limit the answers."""
         line = self._encode(reply)
         if self.buffer.size + len(line) > MAX_BUFFERED_BYTES and not isinstance(reply, op.ErrorOp):
-            text = f"{self.buffer.size} bytes wait for this client, with no room for {len(line)} more: read faster"
+            text = (
+                f"slow consumer: {self.buffer.size} bytes are buffered for this client, with no room for {len(line)} "
+                "more: read faster"
+            )
             line = self._encode(op.ErrorOp("BufferFull", text, number))
         self.buffer.put(line)
 

@@ -68,7 +68,7 @@ def advertised_hosts(listen_host: str, advertise: Sequence[str] = ()) -> tuple[s
     """
     given = tuple(dict.fromkeys(advertise))
     if len(given) > MAX_HOSTS:
-        raise ConfigurationError(f"advertise has {len(given)} hosts, and a node can announce {MAX_HOSTS}: name fewer")
+        raise ConfigurationError(f"advertise has {len(given)} hosts, but a node can advertise at most {MAX_HOSTS}")
     if given:
         return given
     if listen_host not in WILDCARDS:
@@ -82,19 +82,22 @@ def advertised_hosts(listen_host: str, advertise: Sequence[str] = ()) -> tuple[s
 def why_unusable(listen_host: str, advertise: Sequence[tuple[str, int | None]]) -> str:
     """Cause and remedy if ``advertise`` looks like a mistake, or "". It is no error: any name may be a host's."""
     interfaces = _interface_addresses() if any(not is_numeric(host) for host, _ in advertise) else {}
-    leave_out = "or leave the setting out, and the node announces the addresses of this machine"
+    leave_out = "or omit the setting to advertise this machine's own addresses"
     for host, _ in advertise:
         if host in interfaces.values() or _LIKE_AN_INTERFACE.fullmatch(host):
             found = best_first(address for address, name in interfaces.items() if name == host)
             address = f"its address, {found[0]}" if found else "an address"
-            return f"advertise takes a host, and {host!r} is the name of an interface: give {address}, {leave_out}"
+            return f"advertise takes a host, but {host!r} is a network interface: give {address}, {leave_out}"
         if _NO_HOST.fullmatch(host):
-            return f"advertise takes {host!r} for a host's name: give the address at which others dial, {leave_out}"
+            return (
+                f"advertise would treat {host!r} as a host name: give the address that other nodes connect to, "
+                f"{leave_out}"
+            )
     is_only_local = all(is_loopback(host.lower()) and port is None for host, port in advertise)
     if advertise and is_only_local and not is_loopback(listen_host):
         return (
-            f"advertise has only {advertise[0][0]!r}, which other machines cannot dial: give the address at which they "
-            f"do, {leave_out}. To keep them out, use --listen tcp://127.0.0.1:7650"
+            f"advertise has only {advertise[0][0]!r}, which other machines cannot reach: give an address that they "
+            f"can, {leave_out}. To accept only local connections, use --listen tcp://127.0.0.1:7650"
         )
     return ""
 
@@ -435,7 +438,7 @@ class BootstrapDiscovery:
         except TimeoutError:
             self._report(address, f"cannot resolve {host!r}: no answer within {RESOLVE_TIMEOUT_S:.0f} s")
         except (OSError, UnicodeError) as error:
-            reason = error.strerror if isinstance(error, OSError) else "not a host name"
+            reason = error.strerror if isinstance(error, OSError) else "invalid host name"
             self._report(address, f"cannot resolve {host!r}: {reason}")
         else:
             self._unresolved.discard(address)
@@ -445,4 +448,4 @@ class BootstrapDiscovery:
     def _report(self, address: str, reason: str) -> None:
         if address not in self._unresolved:
             self._unresolved.add(address)
-            self._failed(f"bootstrap address {address}: {reason}; check its spelling, or give a numeric address")
+            self._failed(f"bootstrap address {address}: {reason}; check its spelling, or use an IP address")

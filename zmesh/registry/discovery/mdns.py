@@ -151,8 +151,8 @@ class MdnsDiscovery:
             reason = str(error) or type(error).__name__
             self._state = f"failed: {reason}"
             self._failed(
-                f"mDNS discovery is off ({reason}): nodes on this network are not found automatically: "
-                "name one of them with a bootstrap address"
+                f"mDNS discovery is off ({reason}), so nodes on this network will not be found automatically: give "
+                "one of them as a bootstrap address"
             )
 
     async def _open(self) -> None:
@@ -211,7 +211,7 @@ class MdnsDiscovery:
         addresses = [host.partition("%")[0] for host in self._hosts if is_numeric(host)]
         if not addresses:
             raise RuntimeError(
-                f"none of the hosts to announce is numeric: {', '.join(self._hosts) or 'there are none'}"
+                f"none of the advertised hosts is an IP address: {', '.join(self._hosts) or 'there are none'}"
             )
         label = instance_label(self._mesh_id, self._node_id)
         return AsyncServiceInfo(

@@ -249,9 +249,9 @@ class Discovery:
         if self._mdns is not None:
             await self._mdns.start()
         elif self._is_mdns_delayed:
-            self._tasks.spawn(self._start_mdns_later(), "start of mDNS")
-        self._tasks.supervise("watch of the interfaces", self._watch_interfaces)
-        self._tasks.supervise("dialling of found nodes", self._candidates.dial_strangers)
+            self._tasks.spawn(self._start_mdns_later(), "mDNS startup")
+        self._tasks.supervise("network interface monitor", self._watch_interfaces)
+        self._tasks.supervise("connecting to discovered nodes", self._candidates.dial_strangers)
 
     async def _start_mdns_later(self) -> None:
         await asyncio.sleep(MDNS_DELAY_S)
@@ -286,7 +286,7 @@ class Discovery:
             await self._mdns.update_pairing_port(port)
 
     def states(self) -> dict[str, str]:
-        without_mdns = "starts in a moment" if self._is_mdns_delayed else "switched off"
+        without_mdns = "starting shortly" if self._is_mdns_delayed else "disabled"
         return {
             "mdns": self._mdns.state if self._mdns is not None else without_mdns,
             "bootstrap": self._bootstrap.state,

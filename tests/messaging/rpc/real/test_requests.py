@@ -340,9 +340,9 @@ def yields_plainly(message: zmesh.AgentMessage) -> Iterator[bytes]:
 async def test_a_handler_of_which_nothing_has_run_has_handled_nothing(home: Path, handler: Any) -> None:
     async with Mesh(home) as mesh:
         seven, _ = await agents(*await mesh.pair(), b_handler=handler)
-        with pytest.raises(zmesh.HandlerFailed, match="has not run"):
+        with pytest.raises(zmesh.HandlerFailed, match=r"without awaiting it|was not run"):
             await seven.request(9, b"")
-        with pytest.raises(zmesh.MessageFailed, match="has not run"):
+        with pytest.raises(zmesh.MessageFailed, match=r"without awaiting it|was not run"):
             await (await seven.send(9, b"")).handled(PATIENCE_S)
 
 
