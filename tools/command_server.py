@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -41,14 +41,21 @@ JOIN_FLAGS: Final = ("bootstrap", "discover", "mdns", "strong")  # flags about h
 
 
 @contextlib.asynccontextmanager
-async def serving_commands(network: AgentNetwork, agent: Agent, grace_s: float = GRACE_S) -> AsyncIterator[None]:
-    """Serve the commands and the clients of this machine. At the end, the open calls of clients get ``grace_s``."""
-    async with accepting_clients(network, grace_s), _executing_commands(network, agent):
+async def serving_commands(
+    network: AgentNetwork, agent: Agent, grace_s: float = GRACE_S, why_not_ready: Callable[[], str] = str
+) -> AsyncIterator[None]:
+    """Serve the commands and the clients of this machine. At the end, the open calls of clients get ``grace_s``.
+
+    ``why_not_ready`` is that of ``CommandContext``.
+    """
+    async with accepting_clients(network, grace_s), _executing_commands(network, agent, why_not_ready):
         yield
 
 
 @contextlib.asynccontextmanager
-async def _executing_commands(network: AgentNetwork, agent: Agent) -> AsyncIterator[None]:
+async def _executing_commands(
+    network: AgentNetwork, agent: Agent, why_not_ready: Callable[[], str]
+) -> AsyncIterator[None]:
     """Execute the commands of ``zmesh`` on this machine, and send their messages with ``agent``.
 
     If the socket cannot be opened, each ``zmesh`` joins the mesh itself.
@@ -62,7 +69,7 @@ async def _executing_commands(network: AgentNetwork, agent: Agent) -> AsyncItera
         )
         yield
         return
-    commands = _CommandServer(network, agent)
+    commands = _CommandServer(network, agent, why_not_ready)
     server = await asyncio.start_unix_server(commands.serve, sock=listener, **OWN_CLEANUP)
     try:
         yield
@@ -79,7 +86,8 @@ class _CommandServer:
     fetches any input from the shell, runs the command on this node's network, and streams the reports back.
     """
 
-    def __init__(self, network: AgentNetwork, agent: Agent) -> None:
+    def __init__(self, network: AgentNetwork, agent: Agent, why_not_ready: Callable[[], str]) -> None:
+        self._why_not_ready = why_not_ready
         self._network = network
         self._agent = agent
         self._parser = shell_parser()
@@ -161,7 +169,14 @@ class _CommandServer:
             found = await self._find_on_disk(command, settings, arguments)
             if found is not None:
                 return await _print(shell, settings, _read_in_thread(found))
-            context = CommandContext(self._network, settings.timeout, shell.show, agent=self._agent, is_shell=True)
+            context = CommandContext(
+                self._network,
+                settings.timeout,
+                shell.show,
+                agent=self._agent,
+                is_shell=True,
+                why_not_ready=self._why_not_ready,
+            )
             with AuthorizedRequest(context.rights):
                 async with contextlib.aclosing(run(context, **arguments)) as reports:
                     return await shell.unless_disconnected(_print(shell, settings, reports))

@@ -36,7 +36,7 @@ else:
         "zmesh.client.blocking": "BlockingClient connect",
         "zmesh.client.blocking_remotes": "BlockingJob BlockingNamedRemote BlockingRemote BlockingRemoteStream",
         "zmesh.functions.callee": "CallOptions",
-        "zmesh.functions.decorator": "function",
+        "zmesh.functions.decorator": "function lifespan",
         "zmesh.functions.encoding": "pack unpack",
         "zmesh.functions.jobs.status": "JobCounts JobState JobStatus JobStep",
         "zmesh.functions.signatures": "FunctionInfo",

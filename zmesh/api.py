@@ -63,7 +63,7 @@ from zmesh.errors import (
     WrongJobState,
 )
 from zmesh.functions.callee import CallOptions
-from zmesh.functions.decorator import function
+from zmesh.functions.decorator import function, lifespan
 from zmesh.functions.encoding import pack, unpack
 from zmesh.functions.remote import NamedCall, NamedRemote, Remote, RemoteStream
 from zmesh.functions.signatures import FunctionInfo
@@ -263,6 +263,7 @@ __all__ = [
     "connect",
     "event_loop_name",
     "function",
+    "lifespan",
     "once",
     "pack",
     "restore_state",

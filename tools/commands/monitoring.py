@@ -59,6 +59,8 @@ def percentiles(samples_s: Sequence[float]) -> dict[str, float]:
 )
 async def ready(context: CommandContext) -> Reports:
     info = context.network.info()
+    if reason := context.why_not_ready():
+        raise NetworkError(f"{info.node_id} is not ready: {reason}")
     others = sum(not node.is_self and not node.is_client for node in context.network.registry.nodes(NodeStatus.ACTIVE))
     line = f"{info.node_id} is in the mesh {info.mesh!r}, with {others} other node{'' if others == 1 else 's'}"
     yield Report("ready", [line], {"node_id": info.node_id, "mesh": info.mesh, "others": others})

@@ -49,6 +49,7 @@ class CommandContext:
         agent: Agent | None = None,
         stop: Callable[[], None] = lambda: None,
         is_shell: bool = False,
+        why_not_ready: Callable[[], str] = str,
     ) -> None:
         """``is_shell`` means that a running node executes a command typed in a shell, not at its own prompt."""
         self.network = network
@@ -56,6 +57,7 @@ class CommandContext:
         self.timeout_s = timeout_s  # how long to wait for other nodes
         self.show = show  # prints reports before the command has a result
         self.stop = stop
+        self.why_not_ready = why_not_ready  # "" unless the node is a supervisor whose workers do not serve
         self.is_client = agent is None
         self.is_shell = self.is_client or is_shell
         self.join_requests: list[JoinRequest] = []
