@@ -6,8 +6,9 @@ COPY patterns /src/patterns
 COPY tools /src/tools
 RUN pip install --no-cache-dir '/src[uvloop,discovery,gateway,metrics]' && \
     useradd --uid 1000 zmesh && install -d -o zmesh /data /join
+COPY deploy/app.py /app/
 USER 1000
-ENV ZMESH_HOME=/data/zmesh ZMESH_LISTEN=tcp://*:7650
+ENV PYTHONPATH=/app ZMESH_HOME=/data/zmesh ZMESH_LISTEN=tcp://*:7650
 VOLUME /data
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s CMD ["zmesh", "ready"]
 CMD ["zmesh-node"]

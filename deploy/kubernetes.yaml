@@ -1,9 +1,12 @@
-# A mesh in a cluster, of the image that deploy/Dockerfile makes. The nodes wait until there is a join string:
+# A mesh in a cluster, of the image that deploy/Dockerfile makes. The other pods wait for their join strings:
 #
 #   kubectl apply --filename deploy/kubernetes.yaml
 #   kubectl rollout status statefulset/zmesh-founder
 #   kubectl exec zmesh-founder-0 -- zmesh invite --machines 100 --address tcp://zmesh-founder-0.zmesh:7650 |
 #     kubectl create secret generic zmesh-join --from-file=string=/dev/stdin
+#   kubectl exec zmesh-founder-0 -- zmesh invite --ephemeral --machines 1000000 --valid 365d \
+#     --address tcp://zmesh-founder-0.zmesh:7650 |
+#     kubectl create secret generic zmesh-join-ephemeral --from-file=string=/dev/stdin
 apiVersion: v1
 kind: Service
 metadata:
@@ -17,7 +20,7 @@ spec:
     - name: zmesh
       port: 7650
 ---
-# It founds the mesh, and lets others in. Keep its volume: the founding key is there.
+# It creates the mesh, and admits the others. Keep its volume: the founding key is there.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -56,6 +59,7 @@ spec:
           requests:
             storage: 2Gi
 ---
+# Servers that stay. With the founder, they are the voters of the Raft store.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -99,7 +103,43 @@ spec:
           requests:
             storage: 2Gi
 ---
-# Keeps a majority of the nodes with the strong store running while machines of the cluster are drained.
+# Ephemeral machines that run the application. Scale them freely: they never vote, and are forgotten when they are gone.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: zmesh-worker
+spec:
+  replicas: 2
+  selector:
+    matchLabels: {app: zmesh-worker}
+  template:
+    metadata:
+      labels: {app: zmesh-worker}
+    spec:
+      terminationGracePeriodSeconds: 30 # running calls and jobs get 20 s to finish
+      securityContext: {runAsNonRoot: true, runAsUser: 1000}
+      containers:
+        - name: worker
+          image: zmesh-node
+          command: [zmesh-node, --agent, app, --workers, "2"]
+          env:
+            - {name: ZMESH_DISCOVER, value: "dns://zmesh"}
+            - {name: ZMESH_MDNS, value: "0"}
+            - name: ZMESH_JOIN # every new pod needs it, so replace the secret before it expires
+              valueFrom:
+                secretKeyRef: {name: zmesh-join-ephemeral, key: string}
+          ports:
+            - containerPort: 7650
+          readinessProbe:
+            exec:
+              command: [zmesh, ready]
+            timeoutSeconds: 5
+          volumeMounts:
+            - {name: data, mountPath: /data}
+      volumes:
+        - {name: data, emptyDir: {}} # a restarted container keeps its name and keys
+---
+# Keeps a majority of the Raft voters running while machines of the cluster are drained.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -75,7 +75,7 @@ def objects(output: bytes) -> list[dict[str, Any]]:
 def test_init_makes_a_mesh_once(tmp_path: Path) -> None:
     first, second = (run_here("zmesh", "init", "--mesh", "lab", home=tmp_path) for _ in range(2))
     assert (first.returncode, first.stderr) == (0, b"")
-    assert b"founded the mesh 'lab'" in first.stdout
+    assert b"created the mesh 'lab'" in first.stdout
     assert (second.returncode, second.stdout) == (2, b"")
     assert second.stderr.startswith(b"zmesh: the mesh 'lab' exists already")
     assert second.stderr.count(b"\n") == 1

@@ -57,7 +57,7 @@ class InvitationOptions(msgspec.Struct, frozen=True):
 
 def _check_exclusive(is_list: bool, withdraw: str | None, options: InvitationOptions) -> None:
     if (is_list or withdraw is not None) and options != InvitationOptions():
-        raise UsageError("--list and --withdraw make no invitation: leave the other options out")
+        raise UsageError("--list and --withdraw do not create an invitation, and cannot be combined with its options")
 
 
 def invite_on_disk(
@@ -97,9 +97,9 @@ def _parse_address(text: str) -> str:
 
 @network_command(
     "invite",
-    "print a join string for 'zmesh-node --join' on the next machine; or list invitations, or withdraw one",
+    "create a join string for 'zmesh-node --join' on a new machine, or list or withdraw invitations",
     Argument(
-        "--valid", "how long the string is good for: 600, 2h, 7d (default: 1h)", "SECONDS", seconds, {"default": 3600}
+        "--valid", "how long the join string is valid: 600, 2h, 7d (default: 1h)", "SECONDS", seconds, {"default": 3600}
     ),
     Argument("--machines", "how many machines can join with it (default: 1)", "N", whole_number, {"default": 1}),
     Argument(
@@ -109,7 +109,7 @@ def _parse_address(text: str) -> str:
         _parse_address,
         {"action": "append"},
     ),
-    Argument("--name", "give this name back to a machine that has lost its keys", "NAME"),
+    Argument("--name", "let the new machine reuse this name, for example after it has lost its keys", "NAME"),
     Argument("--role", "a role for the new machine, such as guest; may be repeated", "ROLE", str, {"action": "append"}),
     Argument(
         "--ephemeral",
@@ -117,8 +117,10 @@ def _parse_address(text: str) -> str:
         options=SWITCH,
     ),
     (
-        Argument("--list", "instead list the invitations, and who has used them", options=SWITCH | {"dest": "is_list"}),
-        Argument("--withdraw", "instead end an invitation, by its id in the list or by its join string", "ID"),
+        Argument(
+            "--list", "list the invitations, and the machines that used them", options=SWITCH | {"dest": "is_list"}
+        ),
+        Argument("--withdraw", "withdraw an invitation, by its id or its join string", "ID"),
     ),
     on_disk=invite_on_disk,
     alone=invite_alone,
@@ -152,7 +154,7 @@ def _make(config: NetworkConfig, options: InvitationOptions, own: Sequence[str],
     roles = options.role or ()
     if not addresses:
         raise KeystoreError(
-            "no node runs here that could let the new machine in: start 'zmesh-node', or give a node's --address"
+            "no node is running here to admit the new machine: start 'zmesh-node', or pass a node's --address"
         )
     join = authority.create_invitation(
         now_ms(),
@@ -208,7 +210,7 @@ def _withdrawn(outcome: Outcome) -> Iterator[Report]:
     lines = [f"the invitation {invitation.id} of {invitation.by or 'this machine'} is withdrawn"]
     if invitation.used_by:
         users = zmesh.security.some_of(invitation.used_by)
-        lines.append(f"machines that have joined with it stay, unless you revoke them: {users}")
+        lines.append(f"machines that joined with it remain members unless you revoke them: {users}")
     return decision_reports(
         Report("invitation_withdrawn", lines, msgspec.to_builtins(invitation)), outcome.reach, outcome.warnings
     )

@@ -34,12 +34,12 @@ if TYPE_CHECKING:
     from zmesh.security import Administration, InventoryListing, Machine, Outcome, Reach, Ruling
 
 DEFAULT_MESH = "default"
-NO_NODE = "no node runs here, or none answers: start 'zmesh-node'"
-SILENT = "runs here and does not answer: it reads the decision from the disk when it continues"
+NO_NODE = "no node is running on this machine, or none responds: start 'zmesh-node'"
+SILENT = "is running on this machine but not responding: it reads the change from disk when it resumes"
 MACHINE = Argument("node", "a machine's name, or the fingerprint of its key", "NODE")
 
 
-@disk_command("init", "found a mesh on this machine, as 'zmesh-node' does by itself")
+@disk_command("init", "create a mesh on this machine ('zmesh-node' does this automatically)")
 def init(settings: ClientSettings) -> list[Report]:
     config = settings.network_config()
     mesh = config.mesh or DEFAULT_MESH  # not config.mesh_name, which is an existing mesh
@@ -47,8 +47,8 @@ def init(settings: ClientSettings) -> list[Report]:
     keystore.found(now_ms())
     mesh_id = keystore.mesh_id()
     lines = [
-        f"founded the mesh {mesh!r} (id {mesh_id}); its keys are in {config.home / mesh}",
-        "next: start 'zmesh-node', and run 'zmesh invite' for each further machine",
+        f"created the mesh {mesh!r} (id {mesh_id}); its keys are in {config.home / mesh}",
+        "next: start 'zmesh-node', and run 'zmesh invite' for each additional machine",
     ]
     return [Report("founded", lines, {"mesh": mesh, "mesh_id": mesh_id, "directory": str(config.home / mesh)})]
 
@@ -102,7 +102,7 @@ def machines_alone(settings: ClientSettings) -> Iterator[Report]:
 
 @network_command(
     "machines",
-    "list every machine that was ever let in: its roles, version, last contact and certificate",
+    "list the admitted machines, online or not, with their roles, version, last contact and certificate",
     on_disk=lambda settings: None if can_reach_mesh(settings) else machines_alone(settings),
     alone=machines_alone,
     listed_as="machines",
@@ -118,9 +118,9 @@ async def machines(context: CommandContext) -> Reports:
 
 
 _LACKS = {
-    "silent": "has not confirmed the latest decisions",
-    "not_stored": "cannot store decisions",
-    "earlier_version": "ignores all decisions",
+    "silent": "has not confirmed the latest changes",
+    "not_stored": "cannot store revocations or policies",
+    "earlier_version": "ignores revocations and policies",
 }
 
 
@@ -165,9 +165,7 @@ def _chosen_roles(roles: Sequence[str], none: bool) -> list[str]:
     """Roles may be separated by commas, as ``machines`` prints them."""
     found = [role for word in roles for role in word.split(",") if role]
     if bool(found) == none:  # exactly one of the two must be given
-        raise UsageError(
-            "name all roles that the machine has from now on, or give --none ('zmesh machines' lists them)"
-        )
+        raise UsageError("list all roles that the machine should have, or pass --none ('zmesh machines' lists them)")
     return found
 
 
@@ -186,10 +184,10 @@ def _set_roles(node: str, roles: Sequence[str], none: bool) -> tuple[Decide, Rep
 
 @network_command(
     "role",
-    "replace the roles of a machine, also while it is off: role laptop guest",
+    "replace a machine's roles, even while it is offline: role laptop guest",
     MACHINE,
-    Argument("roles", "all roles that it has from now on", "ROLE", options={"nargs": "*"}),
-    Argument("--none", "take all its roles away", options=SWITCH),
+    Argument("roles", "the machine's complete new list of roles", "ROLE", options={"nargs": "*"}),
+    Argument("--none", "remove all roles", options=SWITCH),
     on_disk=lambda settings, **given: decide_on_disk(settings, *_set_roles(**given)),
     alone=lambda settings, **given: decide_alone(settings, *_set_roles(**given)),
     has_prompt_options=True,
@@ -206,20 +204,18 @@ async def role(context: CommandContext, node: str, roles: Sequence[str], none: b
 
 def _revoked(node: str, outcome: Outcome) -> Iterator[Report]:
     name = outcome.rulings[0].name or node
-    lines = [f"{name} is taken out of the mesh: a node that knows this ends its connections, and admits it no more"]
+    lines = [f"{name} is revoked: other nodes close their connections to it, and refuse new ones"]
     for each in outcome.withdrawn:
-        knew = "knew" if name in each.used_by else "may have known"
+        used = "used" if name in each.used_by else "may have used"
         others = [user for user in each.used_by if user != name]
         check = ""
         if others:
-            check = f". Check that these, which joined with it, are yours: {zmesh.security.some_of(others)}"
-        lines.append(
-            f"the invitation {each.id}, which it {knew}, was good for {each.left} more, and is withdrawn{check}"
-        )
-    lines.append(f"by mistake? 'zmesh reinstate {name}'. For a new installation: 'zmesh invite --name {name}'")
+            check = f". Check that you own the other machines that joined with it: {zmesh.security.some_of(others)}"
+        lines.append(f"the invitation {each.id}, which it {used}, is withdrawn ({each.left} unused){check}")
+    lines.append(f"to undo this, run 'zmesh reinstate {name}'. To reuse the name, run 'zmesh invite --name {name}'")
     if outcome.must_join_again:
         again = ", ".join(outcome.must_join_again)
-        lines.append(f"machines that it had let in must join again: {again}. Invite those that you know")
+        lines.append(f"the machines that it admitted must join again: {again}. Invite those that you trust")
     fields = {
         "node_id": name,
         "must_join_again": list(outcome.must_join_again),
@@ -234,7 +230,7 @@ def _revoke(node: str) -> tuple[Decide, ReportOutcome]:
 
 @network_command(
     "revoke",
-    "take a machine out of the mesh: lost, stolen, sold",
+    "revoke a lost or stolen machine, and withdraw the invitation that it used",
     MACHINE,
     on_disk=lambda settings, node: decide_on_disk(settings, *_revoke(node)),
     alone=lambda settings, node: decide_alone(settings, *_revoke(node)),
@@ -247,7 +243,9 @@ async def revoke(context: CommandContext, node: str) -> Reports:
 
 def _reinstated(outcome: Outcome) -> Iterator[Report]:
     names = [ruling.name or zmesh.security.key_label(ruling) for ruling in outcome.rulings]
-    report = Report("reinstated", [f"{', '.join(names)} may come back, with the keys that it has"], {"nodes": names})
+    report = Report(
+        "reinstated", [f"{', '.join(names)} is reinstated, and can reconnect with its existing keys"], {"nodes": names}
+    )
     return decision_reports(report, outcome.reach)
 
 
@@ -257,7 +255,7 @@ def _reinstate(node: str) -> tuple[Decide, ReportOutcome]:
 
 @network_command(
     "reinstate",
-    "let a machine in again that was revoked by mistake",
+    "undo the revocation of a machine",
     MACHINE,
     on_disk=lambda settings, node: decide_on_disk(settings, *_reinstate(node)),
     alone=lambda settings, node: decide_alone(settings, *_reinstate(node)),
@@ -268,7 +266,7 @@ async def reinstate(context: CommandContext, node: str) -> Reports:
         yield report
 
 
-@disk_command("revoked", "list the machines that were taken out of the mesh")
+@disk_command("revoked", "list the revoked machines")
 def revoked(settings: ClientSettings) -> list[Report]:
     config = settings.network_config()
     found = zmesh.security.revocations(keystore_of(config).rulings())

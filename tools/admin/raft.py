@@ -18,20 +18,20 @@ if TYPE_CHECKING:
     )
 
 
-@network_command("raft status", "show the leader and the voters of the strong store, and how far each is behind")
+@network_command("raft status", "show the Raft leader and voters, and the replication lag of each")
 async def raft_status(context: CommandContext) -> Reports:
     yield _raft_report(await context.network.state.strong_status(timeout_s=context.timeout_s))
 
 
-@network_command("raft snapshot", "let all members write a snapshot and shorten their logs")
+@network_command("raft snapshot", "make all replicas write a snapshot and compact their logs")
 async def raft_snapshot(context: CommandContext) -> Reports:
     yield _raft_report(await context.network.state.strong_snapshot(timeout_s=context.timeout_s))
 
 
 @network_command(
     "raft transfer",
-    "let another node lead, for example before this one is stopped",
-    Argument("to", "which voter (default: the most up-to-date one)", "NODE", options={"nargs": "?", "default": ""}),
+    "transfer leadership to another voter, for example before maintenance",
+    Argument("to", "the new leader (default: the most up-to-date one)", "NODE", options={"nargs": "?", "default": ""}),
 )
 async def raft_transfer(context: CommandContext, to: str) -> Reports:
     yield _raft_report(await context.network.state.strong_transfer(to, timeout_s=context.timeout_s))
@@ -40,17 +40,19 @@ async def raft_transfer(context: CommandContext, to: str) -> Reports:
 _VOTER = Argument("node", "the node's name, as 'zmesh members' lists it", "NODE")
 
 
-@network_command("raft add", "let a node vote whenever it is up; another may lose its vote", _VOTER)
+@network_command("raft add", "make a node a voter whenever it is running; another node may lose its vote", _VOTER)
 async def raft_add(context: CommandContext, node: str) -> Reports:
     yield _raft_report(await context.network.state.strong_set_voter(node, True, timeout_s=context.timeout_s))
 
 
-@network_command("raft remove", "take a node's vote away, and give it none again", _VOTER)
+@network_command("raft remove", "remove a node from the voters until 'raft auto' or 'raft add'", _VOTER)
 async def raft_remove(context: CommandContext, node: str) -> Reports:
     yield _raft_report(await context.network.state.strong_set_voter(node, False, timeout_s=context.timeout_s))
 
 
-@network_command("raft auto", "undo 'add' or 'remove': the mesh decides again whether a node votes", _VOTER)
+@network_command(
+    "raft auto", "undo 'raft add' or 'raft remove', so that the mesh decides whether the node votes", _VOTER
+)
 async def raft_auto(context: CommandContext, node: str) -> Reports:
     yield _raft_report(await context.network.state.strong_set_voter(node, None, timeout_s=context.timeout_s))
 
@@ -58,14 +60,14 @@ async def raft_auto(context: CommandContext, node: str) -> Reports:
 def _raft_report(status: StrongStatus) -> Report:
     fields = msgspec.to_builtins(status)
     if not status.voters:
-        line = "there is no strong store yet: the first strong key, lock or election makes it"
+        line = "there is no strong store yet: the first strong key, lock or election creates it"
         return Report("raft", [line], fields)
     head = f"led by {status.leader}" if status.leader else "no leader"
     rows = [_raft_row(member, "voter", status) for member in status.voters]
     rows += [_raft_row(member, "learner", status) for member in status.learners]
     log = f"log from {status.first_index} to {status.last_index}, committed to {status.commit_index}"
     lines = [
-        f"{head} (term {status.term}, as {status.node_id} says)",
+        f"{head} (term {status.term}, reported by {status.node_id})",
         *(f"  {line}" for line in table(rows)),
         f"{status.keys:,} keys at revision {status.revision}",
         f"{log}, snapshot at {status.snapshot_index}",
@@ -85,4 +87,5 @@ def _raft_row(member: StrongMember, part: str, status: StrongStatus) -> list[str
     if status.role != "leader":
         return [member.node_id, part, ""]
     behind = status.last_index - member.match_index
-    return [member.node_id, part, f"{behind:,} entries behind, heard {member.silent_s:.1f} s ago"]
+    entries = "entry" if behind == 1 else "entries"
+    return [member.node_id, part, f"{behind:,} {entries} behind, last contact {member.silent_s:.1f} s ago"]

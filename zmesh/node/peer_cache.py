@@ -21,6 +21,7 @@ from zmesh.errors import (
 )
 from zmesh.node.environment import NodeHome
 from zmesh.registry.registry import Registry
+from zmesh.security.crypto.certificates import is_ephemeral
 
 logger = logging.getLogger("zmesh.coordinator.coordinator")
 
@@ -183,12 +184,17 @@ class PeerCache:
         if len(kept) < MAX_REMEMBERED:
             names = self._registry.names()
             first = zlib.crc32(self._node_id.encode()) % len(names)  # so that not all nodes store the same members
-            more = ((name, address_of(name)) for name in (*names[first:], *names[:first]) if name not in kept)
+            # The addresses of ephemeral machines would soon be useless, and displace those of machines that are off.
+            staying = (name for name in (*names[first:], *names[:first]) if not self._is_ephemeral(name))
+            more = ((name, address_of(name)) for name in staying if name not in kept)
             found = ((name, address) for name, address in more if address and _can_be_dialled(address))
             kept.update(islice(found, MAX_REMEMBERED - len(kept)))
         self._members = kept
         known = tuple(dict.fromkeys((*kept.values(), *self._remembered)))[:MAX_REMEMBERED]
         return known or self._home.addresses
+
+    def _is_ephemeral(self, node_id: str) -> bool:
+        return is_ephemeral(self._registry.certificate_of(node_id))
 
     def _report(self, kind: IncidentKind, reason: str) -> None:
         self._incidents.report(kind, source=self._node_id, reason=reason, always=True)

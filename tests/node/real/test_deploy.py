@@ -26,7 +26,7 @@ import yaml
 
 from tests.registry.discovery.servers import dnsmasq_command
 from tests.support.namespaces import Machine, MachineFactory
-from tests.tools.programs import PATIENCE_S, environment, start_node
+from tests.tools.programs import PATIENCE_S, environment, soon, start_node
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 DOCKERFILE = (DEPLOY / "Dockerfile").read_text(encoding="utf-8")
@@ -97,6 +97,7 @@ class Container:
         home, self.log = volumes["/data"] / "zmesh", volumes["/data"] / "log"
         programs = {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+            "PYTHONPATH": f"{DEPLOY.parent}:{DEPLOY}",  # the image has ``app.py`` in /app
             "ZMESH_HOME": str(home),
             "ZMESH_LISTEN": "tcp://*:7650",
         }
@@ -130,14 +131,14 @@ class Container:
 
 def test_the_services_of_the_compose_file_become_a_mesh(namespaces: MachineFactory, tmp_path: Path) -> None:
     services = yaml.safe_load((DEPLOY / "compose.yaml").read_text(encoding="utf-8"))["services"]
-    dns, *machines = namespaces(3)
+    dns, *machines = namespaces(4)
     names = tmp_path / "resolv.conf"
     names.write_text(f"nameserver {dns.ipv4}\n", encoding="ascii")
     records = [f"--host-record=zmesh,founder,{machines[0].ipv4}"]  # of those who are there when the others ask
     shared = {"/join": tmp_path / "join"}
-    founder, node = (
+    founder, node, worker = (
         Container(machine, services[kind], shared | {"/data": tmp_path / f"data-{number}"}, names)
-        for number, (machine, kind) in enumerate(zip(machines, ("founder", "node"), strict=True))
+        for number, (machine, kind) in enumerate(zip(machines, ("founder", "node", "worker"), strict=True))
     )
     running = [dns.start([*dnsmasq_command(), *records])]
     with ExitStack() as stack:
@@ -148,10 +149,13 @@ def test_the_services_of_the_compose_file_become_a_mesh(namespaces: MachineFacto
         founder.run(*invitation.command)
         running.append(node.start())
         node.wait_for(1)
+        running.append(worker.start())
+        soon(lambda: "Hello Ada" in founder.run("zmesh", "call", "greet", "Ada"), "the worker does not answer")
+        assert founder.run("zmesh", "machines").count("ephemeral") == 1
         for program in running[1:]:
             (first,) = Path(f"/proc/{program.pid}/task/{program.pid}/children").read_text("ascii").split()
             os.kill(int(first), signal.SIGTERM)
-        assert [program.wait(PATIENCE_S) for program in running[1:]] == [0, 0]
+        assert [program.wait(PATIENCE_S) for program in running[1:]] == [0, 0, 0]
         log = founder.log.read_text()
         assert "node  " in log
         assert "zmesh1." not in log, "whoever reads the log could join"
@@ -178,6 +182,7 @@ def test_the_manifest_is_one_of_kubernetes() -> None:
         "Service",
         "StatefulSet",
         "StatefulSet",
+        "Deployment",
         "PodDisruptionBudget",
     ]
     for version in ("1.30", "1.35"):

@@ -16,7 +16,7 @@ import zmesh
 from tests.security.real.test_audit import entries
 from tests.security.real.test_revoked import incidents, sees
 from tests.support.real_meshes import config, in_loop, until
-from tests.tools.programs import node_here, run_here, run_via_node, start_node
+from tests.tools.programs import node_here, run, run_here, run_via_node, start_node
 from zmesh.base.records import StrongPart, VoterPreference
 from zmesh.security import AuditEvent, Keystore, PolicyError
 
@@ -107,7 +107,7 @@ async def test_a_machine_whose_name_was_given_away_cannot_pose_as_its_successor(
         await run_once(site, server, "first", "worker", join)
         await run_once(site, server, "second", "worker", join)
         await until(lambda: entries(tmp_path / "server", AuditEvent.MEMBER_FORGOTTEN), "the release is in force")
-        first = await site.start("first", "worker", bootstrap=server.info().addresses)
+        first = await site.start("first", "worker")
         await until(lambda: incidents(first, "refused_by_peer"), "it is refused")
         assert "was forgotten, and another machine has its name now" in incidents(first, "refused_by_peer")[0]
         assert not sees(server, "worker")
@@ -143,11 +143,11 @@ async def test_a_forgotten_machine_frees_its_name_and_keeps_its_invitation(tmp_p
         assert not (await server.reach()).is_complete
         with pytest.raises(zmesh.InvitationError, match="run `zmesh forget laptop`"):
             await site.start("new", "laptop", join)
-        done = await asyncio.to_thread(run_here, "zmesh", "forget", "laptop", "--json", home=tmp_path / "server")
+        done = await asyncio.to_thread(run, "zmesh", "forget", "laptop", "--json", home=tmp_path / "server")
         assert (done.returncode, json.loads(done.stdout)["node_id"]) == (0, "laptop")
         assert (await server.reach()).is_complete
         assert await names_in_inventory(server) == ["server"]
-        old = await site.start("old", "laptop", bootstrap=server.info().addresses)
+        old = await site.start("old", "laptop")
         await until(lambda: incidents(old, "refused_by_peer"), "its certificate is refused")
         await site.start("new", "laptop", join)
         await until(lambda: sees(server, "laptop"), "the new machine has the name")

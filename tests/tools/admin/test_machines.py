@@ -31,7 +31,7 @@ def test_a_machine_that_is_off_is_named_however_the_command_runs(tmp_path: Path)
         assert run_via_node("audit", "search", "--all", home=home).returncode == 5
 
     done = run_here("zmesh", "role", "server", "robot", home=home)
-    assert (done.returncode, b"server (no node runs here" in done.stderr) == (5, True)
+    assert (done.returncode, b"server (no node is running on this machine" in done.stderr) == (5, True)
     rows = [json.loads(line) for line in run_here("zmesh", "machines", "--json", home=home).stdout.splitlines()]
     assert [(row["name"], row["roles"], row["is_revoked"]) for row in rows] == [
         ("desk", [], False),

@@ -39,8 +39,8 @@ def test_a_machine_is_revoked_listed_and_reinstated(nodes: dict[str, NodeHere], 
     assert zmesh(desk, "revoked").stdout == b"nobody\n"
     done = zmesh(desk, "revoke", "laptop")
     assert (done.returncode, done.stderr) == (0, b"")
-    assert b"laptop is taken out of the mesh" in done.stdout
-    assert b"by mistake? 'zmesh reinstate laptop'" in done.stdout
+    assert b"laptop is revoked: " in done.stdout
+    assert b"to undo this, run 'zmesh reinstate laptop'" in done.stdout
     told = nodes["laptop"].event("incident", kind="revoked")
     assert "laptop was revoked by `zmesh revoke`" in told["reason"]
     (listed,) = [json.loads(line) for line in zmesh(desk, "revoked", "--json").stdout.splitlines()]
@@ -51,7 +51,7 @@ def test_a_machine_is_revoked_listed_and_reinstated(nodes: dict[str, NodeHere], 
     assert b"laptop is revoked already" in again.stderr
     nodes["desk"].event("incident", kind="revoked", source="laptop")
     assert b"laptop was taken out of the mesh" in run_via_node("doctor", home=desk).stdout
-    assert b"laptop may come back" in zmesh(desk, "reinstate", "laptop").stdout
+    assert b"laptop is reinstated" in zmesh(desk, "reinstate", "laptop").stdout
     assert zmesh(desk, "revoked").stdout == b"nobody\n"
     nodes["desk"].event("incident", kind="reinstated", source="laptop")
     nodes["laptop"].event("incident", kind="reinstated", source="laptop")
