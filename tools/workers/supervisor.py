@@ -32,6 +32,7 @@ CRASH_LOOP_EXITS: Final = 3  # in a row
 STOP_MARGIN_S: Final = STOP_TIMEOUT_S + 10.0  # after the grace period: for shutdown code, and to leave the mesh
 HURRIED_STOP_S: Final = STOP_TIMEOUT_S  # for a worker without a grace period
 MAX_PREFIX_CHARS: Final = 18  # a node's name has at most 31 characters after the slash
+WORKERS_AT_USUAL_PORTS: Final = 65  # the range from 7650 has room for 100 nodes; further workers take random ports
 SETTLING_HEARTBEATS: Final = 2  # until other nodes know what this one knows
 
 
@@ -140,7 +141,7 @@ class Supervisor:
 
     def _spawn(self, number: int) -> WorkerProcess:
         name = f"{self._prefix}{number}"
-        load = Load(self._worker_settings(name), name.partition("/")[2], self._has_prompt)
+        load = Load(self._worker_settings(name, number), name.partition("/")[2], self._has_prompt)
         worker = WorkerProcess(number, name, load)
         self._processes[worker] = asyncio.ensure_future(self._watch(worker))
         return worker
@@ -152,7 +153,7 @@ class Supervisor:
             del self._processes[worker]
             self._announced.discard(worker)
 
-    def _worker_settings(self, name: str) -> NodeSettings:
+    def _worker_settings(self, name: str, number: int) -> NodeSettings:
         """A worker finds the mesh through this node, which alone has the well-known port, the vote and the gateway."""
         host, port = parse_listen(self._settings.listen)
         local_host, local_port = node_of(self._network).local_address
@@ -162,7 +163,7 @@ class Supervisor:
             home=self._network.config.home.absolute(),
             mesh=self._network.info().mesh,
             join=None,
-            listen=self._settings.listen if port is None else _address(host, 0),
+            listen=self._settings.listen if port is None and number <= WORKERS_AT_USUAL_PORTS else _address(host, 0),
             advertise=tuple(each for each in self._settings.advertise if parse_advertised(each)[1] is None),
             bootstrap=(_address(local_host, local_port),),
             discover=(),

@@ -1,0 +1,120 @@
+"""The grace period of a node that has been told to stop, in the simulator."""
+
+import asyncio
+
+import pytest
+
+import zmesh
+from tests.support.directed import directed
+from zmesh.node.network import node_of
+
+pytestmark = pytest.mark.computes
+
+
+async def shut_down(node):
+    """As SIGTERM does. Returns how long the node has waited for its work."""
+
+    async def stop():
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        await node_of(node.network).finish_running_work()
+        waited_s = clock() - began
+        await node.network.leave_network()
+        return waited_s
+
+    return await node.call(stop)
+
+
+class Mailer:
+    def __init__(self):
+        self.sent = []
+
+    @zmesh.function(durable=True)
+    async def send_all(self, context: zmesh.Context, count: int) -> str:
+        for number in range(count):
+            self.sent.append(number)
+            await asyncio.sleep(1.0)
+        return context.network.node_id
+
+    @zmesh.function
+    async def send_one(self) -> str:
+        return "sent"
+
+    @zmesh.function
+    async def send_later(self, context: zmesh.Context) -> str:
+        self.sent.append("waiting")
+        await asyncio.sleep(8.0)
+        return await context.network.remote(self.send_one)()
+
+
+async def worker_of(mesh, name, mailer, **settings):
+    node = await mesh.node(name, voter=False, **settings)
+    for function in (mailer.send_all, mailer.send_one, mailer.send_later):
+        await node.call(node.network.serve, function)
+    return node
+
+
+@directed
+async def test_a_job_of_eight_seconds_finishes_and_does_nothing_twice(mesh):
+    mailer = Mailer()
+    store = await mesh.node("store")
+    worker = await worker_of(mesh, "a", mailer)
+    job = await store.call(store.network.remote(mailer.send_all).spawn, 8)
+    await mesh.until(lambda: mailer.sent, 10.0)
+    assert 7.0 < await shut_down(worker) < 9.0
+    assert await store.call(job.result) == "a"
+    assert mailer.sent == list(range(8))
+
+
+@pytest.mark.parametrize(("settings", "grace_s"), [({}, 20.0), ({"grace_period_s": 5}, 5.0)])
+@directed
+async def test_a_longer_job_moves_to_another_worker_when_the_grace_period_ends(mesh, settings, grace_s):
+    mailer = Mailer()
+    store = await mesh.node("store")
+    worker = await worker_of(mesh, "a", mailer, **settings)
+    job = await store.call(store.network.remote(mailer.send_all).spawn, 30)
+    await mesh.until(lambda: mailer.sent, 10.0)
+    await worker_of(mesh, "b", Mailer())
+    began = asyncio.get_running_loop().time()
+    assert await shut_down(worker) == pytest.approx(grace_s, abs=0.1)
+    assert asyncio.get_running_loop().time() - began < grace_s + 2.0  # the step gets no second grace period
+    assert await store.call(job.result) == "b"
+
+
+@directed
+async def test_a_running_call_finishes_and_can_still_call_a_function_of_its_own_node(mesh):
+    mailer = Mailer()
+    caller = await mesh.node("caller")
+    worker = await worker_of(mesh, "a", mailer)
+    calling = asyncio.ensure_future(caller.call(caller.network.remote(mailer.send_later)))
+    await mesh.until(lambda: mailer.sent, 10.0)
+    await shut_down(worker)
+    assert await calling == "sent"
+
+
+@directed
+async def test_no_call_fails_while_one_of_two_workers_stops(mesh):
+    caller = await mesh.node("caller")
+    first = await worker_of(mesh, "a", Mailer())
+    await worker_of(mesh, "b", Mailer())
+    await asyncio.sleep(2.0)
+    stopping = asyncio.ensure_future(shut_down(first))
+
+    async def keep_calling():
+        while not stopping.done():
+            await asyncio.gather(*(caller.network.remote("send_one")() for _ in range(4)))
+            await asyncio.sleep(0.001)
+
+    await caller.call(keep_calling)
+
+
+@directed
+async def test_an_idle_worker_does_not_wait_for_the_store_or_for_unread_messages(mesh):
+    await mesh.node("store")
+    worker = await worker_of(mesh, "a", Mailer())
+    agent = await worker.call(worker.network.register_agent, 7)
+    await worker.call(agent.send, 7, b"nobody reads this")
+    await asyncio.sleep(2.0)
+    mesh.kill("store")
+    await asyncio.sleep(5.0)
+    assert await shut_down(worker) < 1.0

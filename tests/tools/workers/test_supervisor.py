@@ -1,0 +1,307 @@
+"""``zmesh-node --workers``, with real processes."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.tools.programs import Program, command, run_here, run_via_node, soon, start_node
+from tests.tools.workers.applications import (
+    call,
+    events,
+    is_running,
+    notes,
+    parent_of,
+    supervisor,
+    wait_until_gone,
+    write_app,
+)
+from zmesh.base.config import NAME_PATTERN
+from zmesh.tools.workers.reloader import source_directories
+from zmesh.tools.workers.supervisor import backoff_s, worker_prefix
+
+HELD = """
+@zmesh.function
+async def held() -> str:
+    note("began")
+    await until("go")
+    return "finished"
+"""
+
+
+def test_workers_serve_the_module_and_a_killed_one_is_restarted(tmp_path: Path) -> None:
+    write_app(tmp_path, "note(os.getpid())")
+    with supervisor(tmp_path, 2) as node:
+        assert node.event("banner")["workers"] == ["desk/worker-1", "desk/worker-2"]
+        pids = {event["node_id"]: event["pid"] for event in events(node, "worker_started")}
+        assert sorted(map(int, notes(tmp_path))) == sorted(pids.values())  # no other process imports the module
+        name, pid, _ = call(tmp_path, "whoami")
+        assert pids[name] == pid
+
+        os.kill(pid, signal.SIGKILL)
+        assert node.event("worker_exited", node_id=name, pid=pid)["reason"] == "was killed by SIGKILL"
+        restarted = events(node, "worker_started", 3)[-1]
+        assert restarted["node_id"] == name
+        soon(lambda: call(tmp_path, "whoami")[1] == restarted["pid"], "the new worker gets no call")
+
+        node.signal(signal.SIGTERM)
+        assert node.wait()[0] == 0
+    assert not any(is_running(int(pid)) for pid in notes(tmp_path))
+
+
+def test_backoff_doubles_from_half_a_second_to_30_seconds() -> None:
+    assert [backoff_s(exits) for exits in (1, 2, 3, 6, 7, 10_000)] == [0.5, 1.0, 2.0, 16.0, 30.0, 30.0]
+
+
+def test_the_workers_of_two_supervisors_have_different_valid_names() -> None:
+    supervisors = ["desk", "desk/2", "desk/" + "a" * 31, "desk/" + "a" * 30 + "b"]
+    names = [f"{worker_prefix(each)}257" for each in supervisors]
+    assert names[:2] == ["desk/worker-257", "desk/2-worker-257"]
+    assert len(set(names)) == len(names)
+    assert all(NAME_PATTERN.fullmatch(name) for name in names)
+
+
+@pytest.mark.slow
+def test_a_crash_loop_is_a_problem_until_a_restart_brings_working_code(tmp_path: Path) -> None:
+    failing = """
+    @zmesh.lifespan
+    async def lifespan(network):
+        raise ConnectionError("no database")
+        yield
+    """
+    write_app(tmp_path, failing)
+    with supervisor(tmp_path, 1) as node:
+        assert "no database" in node.event("incident", kind="worker_crash_loop", source="desk/worker-1")["reason"]
+        assert [event["restart_in_s"] for event in events(node, "worker_exited")[:3]] == [0.5, 1.0, 2.0]
+        doctor = run_via_node("doctor", home=tmp_path)
+        assert doctor.returncode == 1
+        assert b"crash loop" in doctor.stdout
+        unready = run_via_node("ready", home=tmp_path)
+        assert (unready.returncode, b"0 of 1 workers are serving" in unready.stderr) == (1, True)
+
+        write_app(tmp_path, version=2)
+        node.signal(signal.SIGHUP)
+        node.event("workers_restarted")
+        assert b"crash loop" not in run_via_node("doctor", home=tmp_path).stdout
+        assert run_via_node("ready", home=tmp_path).returncode == 0
+        node.signal(signal.SIGTERM)
+        assert node.wait()[1].count('raise ConnectionError("no database")') == 1
+
+
+@pytest.mark.slow
+def test_a_module_that_cannot_be_imported_ends_the_first_start_with_one_traceback(tmp_path: Path) -> None:
+    write_app(tmp_path, "{}['weights']")
+    with supervisor(tmp_path, 3) as node:
+        code, errors = node.wait()
+    assert code == 2
+    assert errors.count("Traceback") == 1
+    assert "app.py" in errors.splitlines()[1]
+    assert errors.splitlines()[-1].startswith("zmesh-node: --agent app: importing app raised KeyError: 'weights'")
+
+
+@pytest.mark.slow
+def test_workers_end_when_their_supervisor_is_killed_even_if_they_are_blocked(tmp_path: Path) -> None:
+    blocking = """
+    @zmesh.lifespan
+    async def lifespan(network):
+        yield
+        note("shut down")
+
+    @zmesh.function
+    async def block() -> None:
+        note("blocked")
+        time.sleep(1000)
+    """
+    write_app(tmp_path, blocking)
+    with supervisor(tmp_path, 2) as node:
+        pids = [event["pid"] for event in events(node, "worker_started", 2)]
+        pids.append(parent_of(pids[0]))
+        with Program(command("zmesh", "call", "block", "--timeout", "60"), home=tmp_path):
+            soon(lambda: notes(tmp_path), "the call does not start")
+            node.signal(signal.SIGKILL)
+            for pid in pids:
+                wait_until_gone(pid)
+    assert notes(tmp_path) == ["blocked", "shut down"]
+
+
+@pytest.mark.slow
+def test_workers_outlive_the_fork_server_and_a_new_one_is_started(tmp_path: Path) -> None:
+    write_app(tmp_path)
+    with supervisor(tmp_path, 1) as node:
+        pid = node.event("worker_started")["pid"]
+        fork_server = parent_of(pid)
+        os.kill(fork_server, signal.SIGKILL)
+        wait_until_gone(fork_server)
+        assert call(tmp_path, "whoami")[1] == pid
+        os.kill(pid, signal.SIGKILL)
+        assert events(node, "worker_started", 2)[-1]["pid"] != pid
+
+
+@pytest.mark.slow
+def test_old_workers_stay_if_the_new_code_fails_to_start(tmp_path: Path) -> None:
+    write_app(tmp_path)
+    with supervisor(tmp_path, 1) as node:
+        old = node.event("worker_started")["pid"]
+        write_app(tmp_path, "@zmesh.lifespan\nasync def lifespan(network):\n    yield {}['weights']", version=2)
+        node.signal(signal.SIGHUP)
+        assert "KeyError: 'weights'" in node.event("incident", kind="worker_restart_failed")["reason"]
+        assert call(tmp_path, "whoami")[1:] == [old, 1]
+        assert b"the old workers stay" in run_via_node("doctor", home=tmp_path).stdout
+
+        write_app(tmp_path, "@zmesh.lifespan\nasync def lifespan(network):\n    yield await until('never')", version=3)
+        node.signal(signal.SIGHUP)
+        node.expect(lambda event: event["event"] == "node_restarted" or len(events(node, "node_joined")) > 2)
+        write_app(tmp_path, version=4)
+        node.signal(signal.SIGHUP)  # it replaces the restart that hangs
+        node.event("workers_restarted")
+        assert call(tmp_path, "whoami")[2] == 4
+        assert b"the old workers stay" not in run_via_node("doctor", home=tmp_path).stdout
+
+
+@pytest.mark.slow
+def test_a_durable_message_in_the_journal_of_a_worker_is_sent_after_a_rolling_restart(tmp_path: Path) -> None:
+    sending = """
+    @zmesh.function
+    async def post(context: zmesh.Context) -> None:
+        agent = await context.network.register_agent()
+        await agent.send(77, b"kept", durable=True)
+    """
+    write_app(tmp_path, sending)
+    with supervisor(tmp_path, 1) as node:
+        node.event("banner")
+        call(tmp_path, "post")
+        node.signal(signal.SIGHUP)
+        node.event("workers_restarted")
+        assert call(tmp_path, "whoami")[0] == "desk/worker-1"
+        with Program(command("zmesh", "listen", "--id", "77", "--json"), home=tmp_path) as listener:
+            listener.event("message", payload="kept")
+
+
+FIXED = """
+class Fixed:
+    agent_id = 7
+    def handle(self, message):
+        return str(VERSION).encode()
+"""
+
+
+@pytest.mark.slow
+def test_an_agent_with_a_fixed_id_never_runs_twice(tmp_path: Path) -> None:
+    write_app(tmp_path, FIXED)
+    with start_node(tmp_path, "--agent", "app:Fixed", "--workers", "2") as node:
+        code, errors = node.wait()
+    assert (code, "agent_id 7 can exist only once" in errors) == (2, True)
+    with start_node(tmp_path, "--agent", "app:Fixed", "--workers", "1") as node:
+        node.event("banner")
+        write_app(tmp_path, FIXED, version=2)
+        node.signal(signal.SIGHUP)
+        events(node, "worker_started", 2)
+        order = [event["event"] for event in node.events if event["event"].startswith("worker_")]
+        assert order == ["worker_started", "worker_stopped", "worker_started"]
+        assert node.type("request 7 version")["payload"] == "2"
+
+
+@pytest.mark.slow
+def test_reload_follows_the_source_and_survives_a_syntax_error(tmp_path: Path) -> None:
+    write_app(tmp_path, "def broken(")
+    with start_node(tmp_path, "--agent", "app", "--reload") as node:
+        node.error("SyntaxError")
+        write_app(tmp_path, version=2)
+        events(node, "worker_started", 1)
+        assert call(tmp_path, "whoami")[2] == 2
+        write_app(tmp_path, "def broken(", version=3)
+        assert "SyntaxError" in node.event("incident", kind="worker_restart_failed")["reason"]
+        assert call(tmp_path, "whoami")[2] == 2
+
+
+@pytest.mark.slow
+def test_a_second_edit_in_the_same_second_is_not_hidden_by_cached_bytecode(tmp_path: Path) -> None:
+    def edit(version: int) -> None:
+        write_app(tmp_path, version=version)
+        os.utime(tmp_path / "app.py", (4_000_000_000, 4_000_000_000))  # "just now", however slow the machine is
+
+    edit(1)
+    with supervisor(tmp_path, 1, more={"PYTHONDONTWRITEBYTECODE": ""}) as node:
+        os.kill(node.event("worker_started")["pid"], signal.SIGSTOP)
+        edit(2)
+        os.kill(node.event("worker_started")["pid"], signal.SIGKILL)
+        events(node, "worker_started", 2)
+        assert call(tmp_path, "whoami")[2] == 2
+
+
+def test_reload_watches_the_working_directory_and_the_modules_outside_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for directory in ("project/inner", "scripts", "installed/shop"):
+        (tmp_path / directory).mkdir(parents=True)
+    (tmp_path / "installed/shop/__init__.py").write_text("raise SystemExit", encoding="utf-8")
+    monkeypatch.chdir(tmp_path / "project")
+    monkeypatch.syspath_prepend(tmp_path / "installed")
+    found = source_directories(["inner/app.py", f"{tmp_path}/scripts/app.py:Model", "shop.orders", "missing"])
+    assert found == [tmp_path / "project", tmp_path / "scripts", tmp_path / "installed/shop"]
+
+
+@pytest.mark.slow
+def test_draining_the_supervisor_drains_its_workers(tmp_path: Path) -> None:
+    def statuses() -> set[str]:
+        listed = run_via_node("members", "--json", home=tmp_path).stdout.splitlines()
+        return {json.loads(line)["status"] for line in listed}
+
+    write_app(tmp_path, HELD)
+    with supervisor(tmp_path, 2) as node:
+        node.event("banner")
+        with Program(command("zmesh", "call", "held", "--json", "--timeout", "60"), home=tmp_path) as caller:
+            soon(lambda: notes(tmp_path), "the call does not start")
+            assert run_via_node("drain", "--timeout", "2", home=tmp_path).returncode != 0
+            (tmp_path / "go").touch()
+            assert run_via_node("drain", "--timeout", "60", home=tmp_path).returncode == 0
+            assert caller.event("result")["result"] == "finished"
+        soon(lambda: statuses() == {"maintenance"}, "the workers are not in maintenance")
+        node.type("maintenance off")
+        soon(lambda: statuses() == {"active"}, "the workers stay in maintenance")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_to_all_processes_lets_a_running_call_finish(tmp_path: Path, signum: signal.Signals) -> None:
+    write_app(tmp_path, HELD)
+    with supervisor(tmp_path, 1, "--grace-period-s", "600") as node:
+        worker = node.event("worker_started")["pid"]
+        with Program(command("zmesh", "call", "held", "--json", "--timeout", "60"), home=tmp_path) as caller:
+            soon(lambda: notes(tmp_path), "the call does not start")
+            os.killpg(os.getpgid(worker), signum)
+            soon(lambda: b"maintenance" in run_via_node("members", home=tmp_path).stdout, "the worker does not drain")
+            (tmp_path / "go").touch()
+            assert caller.event("result")["result"] == "finished"
+        assert node.wait() == (0, "")
+
+
+@pytest.mark.slow
+def test_workers_never_vote(tmp_path: Path) -> None:
+    write_app(
+        tmp_path,
+        "@zmesh.function\ndef voter(context: zmesh.Context) -> object:\n    return context.network.config.voter",
+    )
+    with supervisor(tmp_path, 1, "--voter") as node:
+        node.event("banner")
+        assert call(tmp_path, "voter") is False
+
+
+@pytest.mark.parametrize(
+    ("arguments", "text"),
+    [
+        (["--workers", "2"], "--workers has no effect without --agent"),
+        (["--reload"], "--reload has no effect without --agent"),
+        (["--agent", "app", "--workers", "0"], "--workers is '0'"),
+        (["--agent", "app", "--workers", "257"], "at most 256"),
+        (["--agent", "app", "--grace-period-s", "soon"], "--grace-period-s is 'soon'"),
+    ],
+)
+def test_wrong_options_are_refused_before_the_node_joins(tmp_path: Path, arguments: list[str], text: str) -> None:
+    ended = run_here("zmesh-node", *arguments, home=tmp_path)
+    assert (ended.returncode, text in ended.stderr.decode()) == (2, True)
+    assert not (tmp_path / "default").exists()
