@@ -138,7 +138,7 @@ class _RequestProxy(NamedListener):
 class RequestProxy(_RequestProxy, BlockingService[None]):
     """Listens at one endpoint for REQ sockets and at another for REP sockets, which get requests in turn.
 
-    While no server is there, up to ``waiting`` requests wait for one, for ``waiting_s``.
+    While no server is connected, up to ``waiting`` requests wait for one, for ``waiting_s``.
     """
 
 

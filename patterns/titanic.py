@@ -109,7 +109,7 @@ class TitanicClient(MajordomoClient):
         return _read_answer(JobKind.FIND_ANSWER, self.request("titanic.reply", _encode_id(request_id)))
 
     def wait(self, request_id: str, timeout_s: float) -> list[bytes]:
-        """The answer's frames, as soon as they are there. Raises ``RequestTimeout``."""
+        """The answer's frames, as soon as they arrive. Raises ``RequestTimeout``."""
         until = time.monotonic() + timeout_s
         while (answer := self.fetch(request_id)) is None:
             if time.monotonic() >= until:
@@ -135,7 +135,7 @@ class AsyncTitanicClient(AsyncMajordomoClient):
         return _read_answer(JobKind.FIND_ANSWER, await self.request("titanic.reply", _encode_id(request_id)))
 
     async def wait(self, request_id: str, timeout_s: float) -> list[bytes]:
-        """The answer's frames, as soon as they are there. Raises ``RequestTimeout``."""
+        """The answer's frames, as soon as they arrive. Raises ``RequestTimeout``."""
         until = time.monotonic() + timeout_s
         while (answer := await self.fetch(request_id)) is None:
             if time.monotonic() >= until:

@@ -200,7 +200,7 @@ class MailboxFull(PeerError):
 
 
 class BacklogFull(PeerError):
-    """The function has as many unfinished jobs as the strong store takes. This one was not stored."""
+    """The function has as many unfinished jobs as the Raft store takes. This one was not stored."""
 
 
 class JobCancelled(PeerError):

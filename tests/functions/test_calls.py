@@ -113,7 +113,7 @@ async def test_mistakes_name_their_remedy(mesh):
         await read(a, count, 1)
     with pytest.raises(zmesh.InvalidArguments, match="`a`: expected `int`, got `str`"):
         await call(a, add, "1")
-    with pytest.raises(zmesh.InvalidArguments, match=r"takes each of \(a, b\) once"):
+    with pytest.raises(zmesh.InvalidArguments, match=r"expected each of \(a, b\) once"):
         await call(a, "add", 1, 2, 3)
     with pytest.raises(zmesh.UsageError, match="own arguments go to the call"):
         a.network.remote(add, b=2)

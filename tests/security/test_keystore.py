@@ -272,7 +272,7 @@ def test_a_damaged_machine_name_is_refused_with_its_file(
 ) -> None:
     claim(founder, None).release()
     next(tmp_path.rglob("machine")).write_text("desk/../2")
-    with pytest.raises(KeystoreError, match="machine is damaged: write this machine's name into it"):
+    with pytest.raises(KeystoreError, match="machine is corrupt: write this machine's name into it"):
         claim(founder, None)
 
 

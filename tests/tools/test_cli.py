@@ -380,7 +380,7 @@ def test_a_sent_message_has_an_id_for_why(running: Path) -> None:
 @pytest.mark.slow
 def test_a_slip_in_a_capability_is_said_while_it_waits(running: Path) -> None:
     with contextlib.closing(Terminal(command("zmesh", "request", "ehco", "hi"), home=running)) as terminal:
-        terminal.expect("no agent has the capability 'ehco'; did you mean 'echo'[?]: waiting for one, 10 s at most")
+        terminal.expect("no agent has the capability 'ehco'; did you mean 'echo'[?]: waiting up to 10 s for one")
     with joining_with_long_timeout():
         ended = run_here("zmesh", "request", "ehco", "hi", "--timeout", "1", home=running)
     assert ended.returncode == 4
@@ -391,7 +391,7 @@ def test_a_slip_in_a_capability_is_said_while_it_waits(running: Path) -> None:
 def test_a_script_learns_what_a_command_waits_for(running: Path, form: str) -> None:
     asking = ("request", "nobody", "hi", form, "--timeout")
     with Program(command("zmesh", *asking, "90"), home=running) as waiting:
-        waiting.error("no agent has the capability 'nobody': waiting for one, 90 s at most\n")
+        waiting.error("no agent has the capability 'nobody': waiting up to 90 s for one\n")
         waiting.signal(signal.SIGINT)
         assert (waiting.wait()[0], waiting.events) == (130, [])
     if form != "--no-mdns":

@@ -179,7 +179,7 @@ def _make(config: NetworkConfig, options: InvitationOptions, own: Sequence[str],
 
 
 def _listed(listing: InventoryListing) -> Iterator[Report]:
-    heads = ["ID", "STATE", "MADE ON", "UNTIL", "ROLES", "USED BY"]
+    heads = ["ID", "STATE", "CREATED ON", "UNTIL", "ROLES", "USED BY"]
     lines = table([heads, *map(_row, listing.invitations)]) if listing.invitations else ["no invitations"]
     yield Report("invitations", lines, {"invitations": msgspec.to_builtins(listing.invitations)})
     yield from unreached_reports(listing.reach)
@@ -191,7 +191,7 @@ def _row(each: InvitationStatus) -> list[str]:
     elif each.is_withdrawn:
         state = "withdrawn"
     elif each.is_open:
-        state = f"open for {each.left}"
+        state = f"open, {each.left} left"
     else:
         state = "expired"
     users = [zmesh.security.some_of(each.used_by)]
@@ -200,14 +200,14 @@ def _row(each: InvitationStatus) -> list[str]:
     if each.has_unknown_users and each.is_ephemeral:
         users.append("forgotten machines")
     elif each.has_unknown_users:
-        users.append("perhaps others")
+        users.append("possibly others")
     roles = ", ".join(each.roles) or "-"
     return [each.id, state, each.by or "?", clock_time(each.expires_ms), roles, ", ".join(filter(None, users)) or "-"]
 
 
 def _withdrawn(outcome: Outcome) -> Iterator[Report]:
     (invitation,) = outcome.withdrawn
-    lines = [f"the invitation {invitation.id} of {invitation.by or 'this machine'} is withdrawn"]
+    lines = [f"withdrew the invitation {invitation.id} of {invitation.by or 'this machine'}"]
     if invitation.used_by:
         users = zmesh.security.some_of(invitation.used_by)
         lines.append(f"machines that joined with it remain members unless you revoke them: {users}")

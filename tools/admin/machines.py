@@ -143,7 +143,7 @@ def _machine_row(machine: Machine, lack: str) -> list[str]:
         "revoked" if machine.is_revoked else "",
         "expired" if 0 < machine.expires_ms < now_ms() else "",
         "ephemeral" if machine.is_ephemeral else "",
-        "holds the authority" if machine.has_authority else "",
+        "CA" if machine.has_authority else "",
         f"on {machine.home}" if machine.home else "",
         lack,
     ]
@@ -173,7 +173,7 @@ def _roles_set(roles: Sequence[str], outcome: Outcome) -> Iterator[Report]:
     name = outcome.rulings[0].name.partition("/")[0]
     noun = "roles" if len(roles) > 1 else "role"
     has = f"only the {noun} {', '.join(roles)}" if roles else "no role"
-    report = Report("roles_set", [f"{name} has {has} from now on"], {"node_id": name, "roles": list(roles)})
+    report = Report("roles_set", [f"{name} now has {has}"], {"node_id": name, "roles": list(roles)})
     return decision_reports(report, outcome.reach, outcome.warnings)
 
 

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from zmesh.base.model import show_count
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import Argument, Reports, network_command
@@ -69,7 +70,7 @@ def _raft_report(status: StrongStatus) -> Report:
     lines = [
         f"{head} (term {status.term}, reported by {status.node_id})",
         *(f"  {line}" for line in table(rows)),
-        f"{status.keys:,} keys at revision {status.revision}",
+        f"{show_count(status.keys, 'key')} at revision {status.revision}",
         f"{log}, snapshot at {status.snapshot_index}",
     ]
     if status.added:

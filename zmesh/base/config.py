@@ -95,42 +95,43 @@ class NetworkConfig:
     mesh: str | None = _unless_set(None)  # the mesh's name in the home directory; None: last joined, or the only one
     node_id: str | None = _unless_set(None)  # the node's name; None: the host's name, with a number if that is taken
     home: Path = field(default=_unless_set(DEFAULT_HOME))  # the directory of keys and certificates
-    listen: str | None = _unless_set(None)  # the first of four ports: "tcp://HOST:PORT"; None: everywhere, from 7650
-    # Names or addresses to announce to others: "HOST", or "HOST:PORT" if that port is mapped to the node's first one.
-    # (): those of this machine.
+    # "tcp://HOST:PORT", the first of the node's four ports. None: all interfaces, and the first free ports from 7650.
+    listen: str | None = _unless_set(None)
+    # Addresses to advertise to other nodes: "HOST", or "HOST:PORT" if that port is forwarded to the node's first one.
+    # By default, this machine's own addresses.
     advertise: tuple[str, ...] = _unless_set(())
     bootstrap: tuple[str, ...] = _unless_set(())  # nodes to connect to: "tcp://HOST:PORT"
     # Where nodes register and find each other: "consul://HOST", "etcd://HOST,HOST" or "dns://NAME". Several are
     # allowed.
     discover: tuple[str, ...] = field(default=_unless_set(()), repr=False)
     join: str | None = field(default=_unless_set(None), repr=False)  # a join string, which is a secret
-    mdns: bool = _unless_set(True)  # find nodes on the local network, and be found there
+    mdns: bool = _unless_set(True)  # discover nodes on the local network with mDNS, and announce this one
     unix_sockets: bool = _unless_set(True)  # for nodes of the same machine and user: no TCP and no encryption
     tls: bool = _unless_set(True)  # use TLS with nodes of other machines that do the same; otherwise ZeroMQ
-    zone: str = _unless_set("")  # the node's location, in your own words: nodes with the same zone are near each other
+    zone: str = _unless_set("")  # availability zone or site: nodes in the same zone count as close to each other
     client: bool = False  # a short-lived node: it stores nothing for others, and they do not rely on it
     preset: PresetName = field(default=_unless_set("lan"))  # "local", "lan", "wan" or "patient": see ``Timings``
     timings: Timings | None = None  # replaces the timings of the preset
-    window_bytes: int = 4 * MIB  # how much each peer may send before this node has handled earlier messages
+    window_bytes: int = 4 * MIB  # backpressure: how many unhandled bytes each peer may send to this node
     max_message_bytes: int = 64 * MIB  # use the same on all nodes: a larger message ends the session with its sender
     request_timeout_s: float = 30.0  # for requests without a ``timeout_s``
     handler_concurrency: int = 1024  # how many handlers of an agent may run at a time; further messages wait
-    durable_limit_bytes: int = _unless_set(1024 * MIB)  # for messages that wait to be sent; above it, sends fail
-    durable_inbox_limit_bytes: int = _unless_set(1024 * MIB)  # for messages to agents here; above it, senders keep them
-    durable_attempts: int = _unless_set(10)  # how often a handler may fail to handle a durable message
-    durable_silence_s: float = _unless_set(86_400.0)  # a handler without progress for so long is given up
-    durable_takeover_s: float = _unless_set(10.0)  # after so long, other nodes take over work of a silent node
-    durable_absence_s: float = _unless_set(7 * 86_400.0)  # how long messages are kept for an absent group member
-    # An etcd for strong keys and locks, the same on all nodes: "etcd://HOST:PORT,HOST:PORT"; None: the mesh stores
-    # them.
+    durable_limit_bytes: int = _unless_set(1024 * MIB)  # size of the durable outbox; when it is full, sends fail
+    durable_inbox_limit_bytes: int = _unless_set(1024 * MIB)  # size of the durable inbox; when full, senders wait
+    durable_attempts: int = _unless_set(10)  # delivery attempts before a durable message is dead-lettered
+    durable_silence_s: float = _unless_set(86_400.0)  # an attempt fails after this long without progress
+    durable_takeover_s: float = _unless_set(10.0)  # redeliver an unresponsive node's messages after this long
+    durable_absence_s: float = _unless_set(7 * 86_400.0)  # how long messages are kept for an offline subscriber
+    # An etcd for strong keys and locks, the same on all nodes: "etcd://HOST:PORT,HOST:PORT"; None: the built-in
+    # Raft store.
     strong: str | None = field(default=_unless_set(None), repr=False)
-    # Whether this node gets a vote in the strong store. False: never, as suits a laptop. True: it stays, and need not
-    # prove that. None: if it seems to stay.
+    # Whether this node may be a Raft voter. False: never, which suits a laptop. True: immediately. None: once it has
+    # been running long enough to count as a long-lived process.
     voter: bool | None = _unless_set(None)
     # The maximum number of voters, an odd number; the largest of all nodes applies. None: five on as many
     # machines, or three on one.
     voter_count: int | None = _unless_set(None)
-    relay: bool = _unless_set(True)  # forward, unread, for members that cannot be dialled, such as those behind a NAT
+    relay: bool = _unless_set(True)  # relay encrypted traffic for nodes that are not directly reachable (NAT)
     idle_link_s: float = 300.0  # an unused connection is closed after this time, until the next message
     grace_period_s: float = _unless_set(20.0)  # after SIGTERM, how long running calls and jobs may take to finish
     # The fields that a variable or a file has given. Several nodes may read the same ones, so they cannot fix a name or

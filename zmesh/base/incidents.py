@@ -32,7 +32,7 @@ class IncidentKind(enum.StrEnum):
     SEED_UNANSWERED = "seed_unanswered"  # a given address does not answer, and is tried again
     DISCOVERY_FAILED = "discovery_failed"  # a discovery method does not work
     NOT_ADVERTISED = "not_advertised"  # a mapped port that this node is configured to announce leads to another program
-    UNUSABLE_ADDRESS = "unusable_address"  # this node is configured to announce an address that others cannot dial
+    UNUSABLE_ADDRESS = "unusable_address"  # this node is configured to announce an address that others cannot reach
     ADDRESSES_UNREADABLE = "addresses_unreadable"  # the file with the addresses of members cannot be read
     ADDRESSES_NOT_STORED = "addresses_not_stored"  # the file with the addresses of members cannot be written
     OTHER_MESH = "other_mesh"  # another mesh is nearby, or a peer sent a ruling or a policy of another mesh
@@ -51,13 +51,13 @@ class IncidentKind(enum.StrEnum):
     REFUSED_BY_PEER = "refused_by_peer"  # another node refused this one
     REFUSED_KEY = "refused_key"  # a client has a key without a certificate, or expects another key here
     REFUSED_CERTIFICATE = "refused_certificate"  # a peer's certificate is not valid in this mesh
-    REFUSED_MECHANISM = "refused_mechanism"  # a client speaks ZeroMQ, but not CURVE
+    REFUSED_MECHANISM = "refused_mechanism"  # a client uses ZeroMQ without CURVE
     REFUSED_DOMAIN = "refused_domain"  # a client connected to a socket that is not one of zmesh's
     REFUSED_INTRODUCTION = "refused_introduction"  # this node refused a node that introduced itself
     REFUSED_UNIX_CONNECTION = "refused_unix_connection"  # a process of this machine did not prove that it is a member
     REFUSED_TLS_CONNECTION = "refused_tls_connection"  # a client of the TLS port did not prove that it is a member
     REFUSED_RELAY_CONNECTION = "refused_relay_connection"  # a client of the relay's port did not prove a key
-    MALFORMED_HANDSHAKE = "malformed_handshake"  # a client does not speak ZeroMQ
+    MALFORMED_HANDSHAKE = "malformed_handshake"  # a client does not use ZeroMQ
     ABANDONED_HANDSHAKE = "abandoned_handshake"  # a client hung up during the handshake
     SILENT_CONNECTION = "silent_connection"  # a client connected and sent nothing
     UNKNOWN_SENDER = "unknown_sender"  # a control frame came from a node that is not admitted
@@ -108,10 +108,10 @@ class IncidentKind(enum.StrEnum):
     WORK_FAILED = "work_failed"  # a singleton or periodic work has raised an error
     WORK_GOES_ON = "work_goes_on"  # work was cancelled and does not end, so it may be done twice
     WORK_PUT_OFF = "work_put_off"  # processes have ended during a singleton or a periodic run, so it waits for a while
-    WORK_WAITS = "work_waits"  # a singleton or periodic work cannot run, because the strong store cannot be used
+    WORK_WAITS = "work_waits"  # a singleton or periodic work cannot run, because the Raft store cannot be used
     RUN_OVERDUE = "run_overdue"  # a run of periodic work has not ended, and the next one is left out
     LEASE_LOST = "lease_lost"  # a lock, an election or work of this node has ended against its will
-    SLOW_LEASE = "slow_lease"  # the strong store renews leases slowly, so a take-over of work would take longer
+    SLOW_LEASE = "slow_lease"  # the Raft store renews leases slowly, so a take-over of work would take longer
     INTERVAL_DIFFERS = "interval_differs"  # two nodes offer periodic work of one name at different intervals
     SHARED_WORK_NAME = "shared_work_name"  # two nodes offer periodic work of one name from different files
     RUNS_LEFT_OUT = "runs_left_out"  # runs of periodic work were skipped
@@ -130,12 +130,12 @@ class IncidentKind(enum.StrEnum):
     FORBIDDEN_STATE_KEPT = "forbidden_state_kept"  # the disk still has shared values that the node may not read
     CLOCK_SKEW = "clock_skew"  # a write has a time far ahead of this node's clock
     DISK_SET_BACK = "disk_set_back"  # other nodes have writes of this node that its own disk lacks
-    STRONG_FAILED = "strong_failed"  # this node cannot keep its copy of the strong store
-    STRONG_DAMAGED = "strong_damaged"  # this node's copy of the strong store is damaged, lost or old: it does not vote
-    STRONG_STORE_ABSENT = "strong_store_absent"  # the strong store cannot be used from this node
+    STRONG_FAILED = "strong_failed"  # this node cannot keep its copy of the Raft store
+    STRONG_DAMAGED = "strong_damaged"  # this node's copy of the Raft store is damaged, lost or old: it does not vote
+    STRONG_STORE_ABSENT = "strong_store_absent"  # the Raft store cannot be used from this node
     STRONG_VOTERS_DIFFER = "strong_voters_differ"  # nodes ask for different numbers of voters
-    STRONG_FOUNDER_ABSENT = "strong_founder_absent"  # no node that holds the strong store can be reached
-    STRONG_STORE_DIFFERS = "strong_store_differs"  # a peer uses another strong store than this node
+    STRONG_FOUNDER_ABSENT = "strong_founder_absent"  # no node that holds the Raft store can be reached
+    STRONG_STORE_DIFFERS = "strong_store_differs"  # a peer uses another Raft store than this node
 
     # The disk
     DISK_FULL = "disk_full"  # the disk of the home directory has no room for new data
@@ -146,12 +146,12 @@ class IncidentKind(enum.StrEnum):
     CORRUPT_MEMBERS = "corrupt_members"  # the stored members of a durable group are damaged, and are asked again
     CORRUPT_JOURNAL = "corrupt_journal"  # a whole file was unreadable, and was renamed
     CORRUPT_SHARD = "corrupt_shard"  # a shard of shared state was damaged, and is restored from its replicas
-    CORRUPT_LOG = "corrupt_log"  # the strong store's file was damaged: the node does not vote until it is readmitted
+    CORRUPT_LOG = "corrupt_log"  # the Raft store's file was damaged: the node does not vote until it is readmitted
     REPAIRED_STREAM = "repaired_stream"  # one of two copies of a stream's last number was damaged; nothing is lost
     REPAIRED_HARD_STATE = "repaired_hard_state"  # one of two copies of a term and a vote was damaged; nothing is lost
 
     # A peer broke the wire specification: the reasons of ``ProtocolViolation``
-    WRONG_VERSION = "wrong_version"  # a peer speaks another version of the protocol
+    WRONG_VERSION = "wrong_version"  # a peer uses another version of the protocol
     OVERSIZE_FRAME = "oversize_frame"  # a control frame is larger than allowed
     OVERSIZE_MESSAGE = "oversize_message"  # a message is larger than this node accepts
     CHUNK_OUT_OF_ORDER = "chunk_out_of_order"  # a part of a large message does not follow the previous part
@@ -161,7 +161,7 @@ class IncidentKind(enum.StrEnum):
     IMPOSSIBLE_KEPT = "impossible_kept"  # a peer claims to have stored durable messages that were not sent
     IMPOSSIBLE_MATCH = "impossible_match"  # a replica claims a longer log than the leader has
     TOO_MANY_WATCHES = "too_many_watches"  # a peer watches more strong keys than allowed
-    NO_STRONG_STORE = "no_strong_store"  # a peer asked this node for a strong store that it does not hold
+    NO_STRONG_STORE = "no_strong_store"  # a peer asked this node for a Raft store that it does not hold
     FORGED_BROADCAST = "forged_broadcast"  # a broadcast has no valid signature of its origin
     FORGED_POLICY = "forged_policy"  # a policy has a false signature
     FORGED_RECORD = "forged_record"  # a node's record belongs to another node, or to another start
@@ -175,9 +175,9 @@ class IncidentKind(enum.StrEnum):
     MALFORMED_STATE = "malformed_state"  # a message about shared state names an unknown service
     MALFORMED_CAUSES = "malformed_causes"  # the history of causal writes cannot be decoded
     MALFORMED_ANTI_ENTROPY = "malformed_anti_entropy"  # a message between replicas of shared state is invalid
-    MALFORMED_STRONG = "malformed_strong"  # a request to the strong store, or its answer, is invalid
-    MALFORMED_RAFT = "malformed_raft"  # a message between replicas of the strong store is invalid
-    MALFORMED_CONFIGURATION = "malformed_configuration"  # a list of the strong store's voters cannot be decoded
+    MALFORMED_STRONG = "malformed_strong"  # a request to the Raft store, or its answer, is invalid
+    MALFORMED_RAFT = "malformed_raft"  # a message between replicas of the Raft store is invalid
+    MALFORMED_CONFIGURATION = "malformed_configuration"  # a list of the Raft store's voters cannot be decoded
 
 
 @exported_from("zmesh")

@@ -84,7 +84,7 @@ class AuthorityPart(enum.IntEnum):
 
     NONE = 0  # cannot certify
     SHARE = 1  # was given a share of the authority
-    FOUNDING = 2  # has the founding key
+    FOUNDING = 2  # has the root CA key
 
 
 class RelayPart(enum.IntEnum):

@@ -102,7 +102,7 @@ LIVENESS_EVENTS: Final = (  # events that can change whether a node counts as de
 class Coordination:
     """``network.coordinator``: locks, elections, singletons and keyed agents for the whole mesh.
 
-    All of them are leases in the strong store, so they need a majority of its voters. This object keeps the work that
+    All of them are leases in the Raft store, so they need a majority of its voters. This object keeps the work that
     this node offers, and hands it over to other nodes when this one is drained or leaves.
     """
 
@@ -140,7 +140,7 @@ class Coordination:
         """A lock for the whole mesh.
 
         If its holder dies, the next one gets the lock after ``ttl_s`` at most. With less than 3 s, a holder may also
-        lose it when the leader of the strong store dies.
+        lose it when the leader of the Raft store dies.
 
         ``timeout_s`` is how long to wait for the lock: None for as long as it takes, 0 to take it only if it is free.
         Raises ``UsageError``.

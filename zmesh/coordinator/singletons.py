@@ -333,7 +333,7 @@ class Singleton:
             self._incidents.end(IncidentKind.WORK_WAITS, source=self.name)
 
     async def known(self) -> None:
-        """Wait until this node is in the queue, or the strong store could not be reached.
+        """Wait until this node is in the queue, or the Raft store could not be reached.
 
         Raises ``Refused``.
         """

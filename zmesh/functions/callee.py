@@ -84,8 +84,8 @@ class Callee(NamedTuple):
                 return self.signature.pack_arguments(args, kwargs)
             named = dict(zip(names, args, strict=False), **kwargs)
             if len(named) < len(args) + len(kwargs):
-                got = ", ".join([f"{len(args)} by position", *kwargs])
-                raise InvalidArguments(f"{self.name}: it takes each of ({', '.join(names)}) once, and got {got}")
+                got = ", ".join([f"{len(args)} positional", *kwargs])
+                raise InvalidArguments(f"{self.name}: expected each of ({', '.join(names)}) once, but got {got}")
             return pack_named(self.name, named)
         except InvalidArguments as error:
             error.is_of_call = True

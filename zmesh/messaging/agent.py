@@ -1163,16 +1163,16 @@ def _check_agent(
 ) -> None:
     """Raises ``ConfigurationError``."""
     if not is_agent_id(agent_id):
-        raise ConfigurationError(f"agent id {agent_id!r} is not an integer from 0 to 2**64 - 1")
+        raise ConfigurationError(f"agent id {agent_id!r} must be an integer from 0 to 2**64 - 1")
     if metadata is not None and not isinstance(metadata, Mapping):
-        raise ConfigurationError(f"metadata maps strings to strings, which {metadata!r:.100} does not")
+        raise ConfigurationError(f"metadata must map strings to strings, not {metadata!r:.100}")
     for key, value in (metadata or {}).items():
         if type(key) is not str or type(value) is not str:
-            raise ConfigurationError(f"metadata maps strings to strings, not {key!r}: {value!r}")
+            raise ConfigurationError(f"metadata must map strings to strings, not {key!r}: {value!r}")
     if handler is not None and not callable(handler):
-        raise ConfigurationError(f"a handler is a function of one message, not {handler!r:.100}")
+        raise ConfigurationError(f"a handler must be a function that takes one message, not {handler!r:.100}")
     if health is not None and not isinstance(health, HealthCheck):
-        raise ConfigurationError(f"health is a zmesh.HealthCheck, not {health!r:.100}")
+        raise ConfigurationError(f"health must be a zmesh.HealthCheck, not {health!r:.100}")
     if type(weight) is not int or not 1 <= weight <= MAX_WEIGHT:
-        raise ConfigurationError(f"weight={weight!r:.100} is not an integer from 1 to {MAX_WEIGHT}")
+        raise ConfigurationError(f"weight={weight!r:.100} must be an integer from 1 to {MAX_WEIGHT}")
     check_record(AgentRecord(agent_id, capabilities, dict(metadata or {})))

@@ -44,7 +44,7 @@ class AuthorityMember(msgspec.Struct, frozen=True, kw_only=True):
     """A node that can admit machines, renew their certificates, and remove them from the mesh."""
 
     node_id: str  # its name
-    is_founding: bool  # it has the founding key, which grants and withdraws the shares of the others
+    is_founding: bool  # it has the root CA key, which grants and withdraws the delegations of the others
     is_there: bool  # it is running, and this node receives its heartbeats
 
 

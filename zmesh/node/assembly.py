@@ -70,11 +70,11 @@ class NetworkInfo(msgspec.Struct, frozen=True, kw_only=True):
     incarnation: int  # when the node started, in ms since the epoch; grows with each start
     addresses: tuple[str, ...]  # "tcp://HOST:PORT"
     discovery: dict[str, str]  # the status of each discovery method
-    has_authority: bool  # whether this machine has the mesh's founding key
+    has_authority: bool  # whether this machine has the mesh's root CA key
     is_client: bool  # whether it joined with ``NetworkConfig(client=True)``
     has_policy: bool = False  # without a policy in force, every node may do everything
     certificate_end_ms: int = 0  # when the certificate of this machine expires, unless it is renewed; 0 if simulated
-    relays: tuple[str, ...] = ()  # the members that forward to this node, because some nodes cannot dial it
+    relays: tuple[str, ...] = ()  # this node's relays, for nodes that cannot connect to it directly
 
 
 DISK_CHECK_INTERVALS: Final = 5  # idle intervals of the timers between two checks

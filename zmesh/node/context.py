@@ -127,11 +127,11 @@ class Context(ContextParameter):
         """
         self._check_loop("input")
         if not question or not isinstance(question, str):
-            raise UsageError(f"a question is a text that is not empty, not {question!r:.100}")
+            raise UsageError(f"a question must be a non-empty string, not {question!r:.100}")
         try:
             return self._call.input(question, reader_of(kind), schema_of(readable(kind)))
         except Mismatch as error:
-            raise UsageError(f"an answer of the type {name_of(kind)} cannot travel: {error}") from None
+            raise UsageError(f"an answer of the type {name_of(kind)} cannot be serialized: {error}") from None
 
     def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:
         """Sleep, for days if need be. The end is recorded, and the job does not use a concurrency slot meanwhile.
@@ -153,7 +153,7 @@ class Context(ContextParameter):
 
     def _check_loop(self, what: str) -> None:
         if get_ident() != self._loop_thread:
-            raise UsageError(f"context.{what} must be awaited: write the function with 'async def'")
+            raise UsageError(f"context.{what} must be awaited: define the function with 'async def'")
 
 
 class _NoContext:

@@ -687,7 +687,7 @@ class AgentNetwork:
         )
 
     async def take_authority(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
-        """Withdraw a node's share in the authority. It stays a member. Returns and raises as ``revoke`` does."""
+        """Withdraw a node's CA delegation. It stays a member. Returns and raises as ``revoke`` does."""
         return await self._node_on_loop.administrator.administer(
             lambda authority, members, now_ms: authority.take_authority(node, members, now_ms), timeout_s
         )
@@ -708,7 +708,7 @@ class AgentNetwork:
         ``text`` is the content of a ``policy.toml``. With ``observe``, the policy in force stays, and nodes count what
         this one would decide otherwise; an empty text ends that, and so does applying a policy. Returns once all nodes
         that enforce policies have the policy, or after ``timeout_s``; the result lists the nodes that have it. Raises
-        ``PolicyError``, ``KeystoreError`` if this machine has no share in the authority, ``NotJoined``.
+        ``PolicyError``, ``KeystoreError`` if this machine is not a CA, ``NotJoined``.
         """
         return await self._node_on_loop.administrator.apply_policy(text, is_observed=observe, timeout_s=timeout_s)
 
@@ -870,9 +870,9 @@ class AgentNetwork:
         return await self._node_on_loop.joiner.other_mesh_at(address)
 
     async def check_dialling(self, timeout_s: float = 5.0) -> DialCheck:
-        """Ask members of up to three other machines to dial this node directly, as ``zmesh doctor`` does.
+        """Ask members of up to three other machines to connect to this node directly, as ``zmesh doctor`` does.
 
-        A node that they cannot dial is reached through ``info().relays``. Raises ``UsageError``, ``NotJoined``.
+        A node that they cannot connect to is reached through ``info().relays``. Raises ``UsageError``, ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
         node = await self._synced_node()

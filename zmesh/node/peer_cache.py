@@ -87,7 +87,7 @@ class PeerCache:
         try:
             self._remembered = self._home.remembered()[:MAX_REMEMBERED]
         except KeystoreError as error:
-            reason = f"the stored addresses of members cannot be read, and are replaced: {error}"
+            reason = f"the cached peer addresses cannot be read, and will be replaced: {error}"
             self._report(IncidentKind.ADDRESSES_UNREADABLE, reason)
         self._running = Tasks(self._incidents).supervise("peer cache", self._run)
 
@@ -138,15 +138,14 @@ class PeerCache:
         chosen = [self._remembered[(self._next + n) % count] for n in range(min(count, DIALLED_AT_ONCE))]
         self._next = (self._next + len(chosen)) % count if count else 0
         if chosen:
-            logger.debug("asking where members were: %s", ", ".join(chosen))
+            logger.debug("trying cached peer addresses: %s", ", ".join(chosen))
             self._dial([parse_peer_address(address) for address in chosen], False)
 
     def _report_alone(self, waited_s: float) -> None:
         addresses = f"{len(self._remembered)} address{'es' if len(self._remembered) > 1 else ''}"
         reason = (
-            f"no node of this mesh was found within {waited_s:g} s, nor at the {addresses} that members had last: "
-            "start another node, or give the address of one that runs with --bootstrap tcp://HOST:PORT; the search "
-            "continues"
+            f"no peers found within {waited_s:g} s, including at the {addresses} where they were last seen: start "
+            "another node, or pass the address of a running one with --bootstrap tcp://HOST:PORT; still searching"
         )
         self._report(IncidentKind.NOBODY_FOUND, reason)
 
@@ -173,9 +172,7 @@ class PeerCache:
             try:
                 await self._home.remember(current)
             except KeystoreError as error:
-                self._report(
-                    IncidentKind.ADDRESSES_NOT_STORED, f"the addresses of members could not be stored: {error}"
-                )
+                self._report(IncidentKind.ADDRESSES_NOT_STORED, f"could not cache the peer addresses: {error}")
 
     def _current(self) -> tuple[str, ...]:
         """The addresses to store: first those of members, preferably stored ones, and then those of earlier members."""

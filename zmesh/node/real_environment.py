@@ -758,7 +758,7 @@ def _was_forgotten(keystore: Keystore, invitation: Invitation, is_abandoned: Cal
     try:
         renewed = renew(keystore.whom_to_ask(invitation.addresses), machine, RENEW_TIMEOUT_S, is_abandoned)
     except RevokedKeys as error:
-        logger.info("this machine joins again: %s", error)
+        logger.info("this machine is joining again: %s", error)
         return True
     except InvitationError as error:
         logger.info("this machine's certificate was not renewed: %s", error)

@@ -37,7 +37,7 @@ class RegistryEventKind(enum.Enum):
     NODE_CHANGED = "node_changed"  # its address, its maintenance, or something else that is listed of it
     NODE_RESTARTED = "node_restarted"  # a new process has its name
     NODE_SUSPECTED = "node_suspected"  # it has missed heartbeats
-    NODE_RECOVERED = "node_recovered"  # it is heard from again
+    NODE_RECOVERED = "node_recovered"  # it is responding again
     NODE_DIED = "node_died"  # it was declared dead
     NODE_LEFT = "node_left"  # it has left the mesh by itself
     NODE_FORGOTTEN = "node_forgotten"  # gone for so long that it is no longer listed

@@ -153,11 +153,11 @@ class Keystore:
         self._ruled_by = b""  # the key of the authority that made them
 
     def exists(self) -> bool:
-        """Whether this machine is a member of the mesh: it has founded it, or was enrolled in it."""
+        """Whether this machine is a member of the mesh: it has created it, or was enrolled in it."""
         return is_there(self._directory / "mesh.msgpack")
 
     def has_authority(self) -> bool:
-        """Whether this machine has the founding key, and so can invite others."""
+        """Whether this machine has the root CA key, and so can invite others."""
         return is_there(self._directory / "authority" / "key.msgpack")
 
     def rulings(self) -> Rulings:
@@ -205,7 +205,7 @@ class Keystore:
         return self._mesh().authority_public == mesh.authority_public
 
     def authority(self) -> Authority:
-        """The mesh authority. Raises ``KeystoreError`` if this machine has neither the founding key nor a share."""
+        """The mesh authority. Raises ``KeystoreError`` if this machine has no root CA key or delegation."""
         mesh = self._mesh()
         directory = self._directory / "authority"
         key = load(directory / "key.msgpack", AuthorityFile)
@@ -224,7 +224,7 @@ class Keystore:
         return Authority(directory, mesh, key)
 
     def recovery_code(self) -> str:
-        """The founding key as text, to be written down and kept offline. Raises ``KeystoreError`` if it is not here."""
+        """The root CA key as text, to be written down and kept offline. Raises ``KeystoreError`` if it is not here."""
         key = load(self._directory / "authority" / "key.msgpack", AuthorityFile)
         if key is None:
             raise KeystoreError(
@@ -234,9 +234,9 @@ class Keystore:
         return recovery_code_of(key.signing_seed)
 
     def restore_authority(self, code: str, now_ms: int, *, new_strong_store: bool) -> None:
-        """Restore the founding key on this machine, a member of the mesh. Raises ``KeystoreError``, ``UsageError``.
+        """Restore the root CA key on this machine, a member of the mesh. Raises ``KeystoreError``, ``UsageError``.
 
-        The lost machine may also have created the mesh's strong store. With ``new_strong_store``, this machine creates
+        The lost machine may also have created the mesh's Raft store. With ``new_strong_store``, this machine creates
         a new one. Do that only if no node has the old one any more. It can also be done in a later call.
         """
         mesh = self._mesh()
@@ -304,7 +304,7 @@ class Keystore:
         return read_addresses(newest) if newest is not None else ()
 
     def remembered_voters(self) -> tuple[str, ...]:
-        """The voters of the strong store, as a node of this machine has last known them. Raises ``KeystoreError``."""
+        """The voters of the Raft store, as a node of this machine has last known them. Raises ``KeystoreError``."""
         names = (read_private(self._directory / VOTERS) or b"").decode(errors="replace").split()
         return tuple(names) if all(map(NAME_PATTERN.fullmatch, names)) else ()
 
@@ -349,7 +349,7 @@ class Keystore:
         path = self._directory / MACHINE
         name = (read_private(path) or b"").decode(errors="replace").strip()
         if name and ("/" in name or not NAME_PATTERN.fullmatch(name)):
-            raise KeystoreError(f"the file {path} is damaged: write this machine's name into it, or remove it")
+            raise KeystoreError(f"the file {path} is corrupt: write this machine's name into it, or remove it")
         return name
 
     def is_disk_full(self) -> bool:
@@ -412,7 +412,7 @@ class Keystore:
         """The keys and certificate of this machine, if a holder of the authority should renew the certificate now.
 
         That is due once half of its life is over. A certificate that a share has signed is replaced as soon as the
-        founding key can be reached: the new one stays valid if the share is taken back, and earlier versions of zmesh
+        root CA key can be reached: the new one stays valid if the delegation ends, and earlier versions of zmesh
         accept it. So is one whose roles the authority has changed, because earlier versions go by the certificate.
         """
         machine = self._nodes.load(node_id.partition("/")[0])
@@ -511,7 +511,7 @@ class Keystore:
         return {name: StateFiles.of(self._nodes.path(name)) for name in self.names()}
 
     def is_alone(self) -> bool:
-        """Whether the mesh was founded on this machine, and no other machine has ever joined it."""
+        """Whether the mesh was created on this machine, and no other machine has ever joined it."""
         return self.has_authority() and self.authority().names() <= set(self._nodes.names())
 
     def is_member_by(self, invitation: Invitation, now_ms: int) -> bool:
@@ -633,7 +633,7 @@ class RunningNode(Struct, frozen=True):
     node_id: str  # the node's name
     pid: int  # the id of its process
     addresses: tuple[str, ...]  # "tcp://HOST:PORT" of its introduction port, best first
-    relays: tuple[str, ...] = ()  # the members that forward to it, because some nodes cannot dial it
+    relays: tuple[str, ...] = ()  # its relays, for nodes that cannot connect to it directly
     no_way: str = ""  # cause and remedy, while its connections with a peer work in only one direction
 
 

@@ -314,7 +314,7 @@ class Rulings:
         )
 
     def is_authority(self, signer: KeyNames | None) -> bool:
-        """Whether what this signer signs counts now. None is the founding key."""
+        """Whether what this signer signs counts now. None is the root CA key."""
         with self._lock:
             return signer is None or self._book.is_authority(signer)
 

@@ -66,7 +66,7 @@ def back_up_state(path: Path | str, copy: Path | str) -> list[JournalLoss]:
 
 @exported_from("zmesh")
 def back_up_strong_state(path: Path | str, copy: Path | str) -> list[JournalLoss]:
-    """Copy the strong store of a stopped node, ``HOME/MESH/nodes/NAME/strong.sqlite``. Every voter has all keys.
+    """Copy the Raft store of a stopped node, ``HOME/MESH/nodes/NAME/strong.sqlite``. Every voter has all keys.
 
     Returns and raises the same as ``back_up_state``.
     """
@@ -100,7 +100,7 @@ def restore_state(copy: Path | str, path: Path | str) -> Path | None:
 
 @exported_from("zmesh")
 def restore_strong_state(copy: Path | str, path: Path | str, node_id: str) -> Path | None:
-    """Restart the strong store from a copy. This stopped node is its only voter, until others join.
+    """Restart the Raft store from a copy. This stopped node is its only voter, until others join.
 
     Use this only if most voters are lost for good: all writes since the backup are lost. Delete ``strong.sqlite`` on
     the other nodes before they start. Returns and raises the same as ``restore_state``. If it fails after the old file

@@ -61,7 +61,7 @@ class GroupsSnapshot(Struct, frozen=True, kw_only=True):
 
 @exported_from("zmesh.testing")
 class StateSnapshot(Struct, frozen=True, kw_only=True):
-    """Shared state, except for the strong store."""
+    """Shared state, except for the Raft store."""
 
     shards: tuple[int, ...]
     """The shards of which this node has a copy."""
@@ -107,7 +107,7 @@ class NodeSnapshot(Struct, frozen=True, kw_only=True):
     open_streams: int = 0
     """Streams, and requests with ``on_progress`` or ``idle_timeout_s``, that this node's agents have open."""
 
-    groups: GroupsSnapshot | None = None  # what it keeps and hears of groups
+    groups: GroupsSnapshot | None = None  # what it retains and receives of groups
 
     state: StateSnapshot | None = None  # shared state
 

@@ -102,7 +102,7 @@ class Settings(Struct, frozen=True):
     max_duplicate: float = 0.0  # of each message
     max_reorder: float = 0.0  # of each message
     max_skew_s: float = 2.0  # of wall clocks
-    max_drift: float = 0.001  # of all clocks, as a share
+    max_drift: float = 0.001  # of all clocks, as a fraction
 
 
 @exported_from("zmesh.testing")

@@ -250,6 +250,6 @@ def test_a_check_that_cannot_work_is_refused(make: Callable[[], object]) -> None
 async def test_what_is_no_health_check_is_refused_and_leaves_nothing_behind(home: Path) -> None:
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
-        with pytest.raises(zmesh.ConfigurationError, match=r"health is a zmesh\.HealthCheck"):
+        with pytest.raises(zmesh.ConfigurationError, match=r"health must be a zmesh\.HealthCheck"):
             await a.register_agent(1, health=lambda: True)
         assert a.registry.agents() == []

@@ -84,7 +84,7 @@ async def test_an_ephemeral_machine_gets_neither_the_authority_nor_rights_by_its
         assert [(each.roles, each.is_ephemeral) for each in listing.invitations] == [(("ci",), True)]
         with pytest.raises(zmesh.UsageError, match="is an ephemeral machine"):
             await server.give_authority("worker")
-        with pytest.raises(PolicyError, match="name a role instead"):
+        with pytest.raises(PolicyError, match="use a role instead"):
             await server.apply_policy(b'[all]\nnodes = ["server", "worker"]\nmay.do = "everything"\n')
 
 
@@ -155,7 +155,7 @@ async def test_a_forgotten_machine_frees_its_name_and_keeps_its_invitation(tmp_p
 
 @pytest.mark.parametrize(
     ("name", "reason"),
-    [("server", "cannot forget itself"), ("lamp/2", "only a whole machine"), ("lamp", "holds the authority")],
+    [("server", "cannot forget itself"), ("lamp/2", "only a whole machine"), ("lamp", "is a CA machine")],
 )
 @in_loop
 async def test_what_cannot_be_forgotten(tmp_path: Path, name: str, reason: str) -> None:

@@ -109,10 +109,10 @@ def test_what_cannot_be_done_is_reported(
 def test_the_authority_is_shared_listed_and_restored(nodes: dict[str, NodeHere], tmp_path: Path) -> None:
     desk, laptop = tmp_path / "desk", tmp_path / "laptop"
     assert b"laptop holds the authority too" in zmesh(desk, "authority", "give", "laptop").stdout
-    soon(lambda: re.search(r"laptop +has a share", authorities(laptop)), "the share does not arrive")
+    soon(lambda: re.search(r"laptop +delegated CA", authorities(laptop)), "the share does not arrive")
     listed = zmesh(laptop, "authority", "list").stdout.decode()
-    assert re.search(r"desk +has the founding key", listed)
-    assert "not there" not in listed
+    assert re.search(r"desk +root CA", listed)
+    assert "offline" not in listed
     assert zmesh(laptop, "invite").stdout.startswith(b"zmesh1.")
     assert b"has no share in the authority any more" in zmesh(desk, "authority", "take", "laptop").stdout
 
@@ -130,7 +130,7 @@ def test_who_has_the_founding_key_is_not_said_to_have_lost_the_authority(
     assert zmesh(desk, "authority", "give", "laptop").returncode == 0
     code = zmesh(desk, "authority", "recovery").stdout.decode().splitlines()[0]
     assert zmesh(laptop, "authority", "restore", code).returncode == 0
-    soon(lambda: re.search(r"laptop +has the founding key", authorities(desk)), "desk does not hear of it")
+    soon(lambda: re.search(r"laptop +root CA", authorities(desk)), "desk does not hear of it")
     assert b"which cannot be taken back" in zmesh(desk, "authority", "take", "laptop").stdout
 
 

@@ -26,5 +26,5 @@ def text_of(error: BaseException) -> str:
     try:
         text = str(error)
     except Exception as broken:  # noqa: BLE001  # a user's exception may do anything when asked for its text
-        return f"(its text cannot be had: {type(broken).__name__})"
+        return f"(str() of the exception raised {type(broken).__name__})"
     return text.encode("utf-8", "replace").decode()  # a file name may have half of a surrogate pair

@@ -128,7 +128,7 @@ class KeyedAgents:
         The request waits while the agent moves to another node. If the agent's node is lost before it answers, this
         raises ``PeerLost``, since the agent may have acted on the request. ``idempotent`` requests are sent again
         instead. If agents wait for each other in a deadlock, one of their requests raises ``RequestTimeout`` at once.
-        Without the strong store it raises ``MinorityPartition``. Apart from that, it is like ``Agent.request``.
+        Without the Raft store it raises ``MinorityPartition``. Apart from that, it is like ``Agent.request``.
         """
         data = _encoded(key)
         if timeout_s is None:

@@ -30,7 +30,7 @@ MIN_READ_TIMEOUT_S: Final = 1.0  # for the first read of ``result``, however sho
 class Job(Generic[R]):
     """A job of the mesh, from ``Remote.spawn`` or ``Remote.job``. It continues without this object and its process.
 
-    All methods raise ``UnknownJob``, ``Refused`` and ``NotJoined``. While the strong store cannot be used, ``watch``
+    All methods raise ``UnknownJob``, ``Refused`` and ``NotJoined``. While the Raft store cannot be used, ``watch``
     and ``result`` wait, and the others raise ``MinorityPartition``.
     """
 

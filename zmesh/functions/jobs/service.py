@@ -38,7 +38,7 @@ MAX_TAG_CHARS: Final = 4096  # of all tags of a job together
 class Jobs:
     """``network.jobs``: the jobs of the mesh by their names, for programs that do not import the functions.
 
-    Methods raise ``MinorityPartition`` while the strong store cannot be used, and ``Refused`` if the policy lets this
+    Methods raise ``MinorityPartition`` while the Raft store cannot be used, and ``Refused`` if the policy lets this
     node neither ask nor offer the function.
     """
 

@@ -20,7 +20,7 @@ MAX_ASKED: Final = 3  # machines
 class DialCheck(Struct, frozen=True, kw_only=True):
     """The result of ``AgentNetwork.check_dialling``."""
 
-    reached_by: tuple[str, ...]  # the members that have dialled this node directly, at all its four ports
+    reached_by: tuple[str, ...]  # the members that have connected to this node directly, at all its four ports
     failures: dict[str, str]  # by member that could not: what it has found at this node's addresses
     unanswered: tuple[str, ...]  # the members that were asked, and have not tried it in time
     outdated: tuple[str, ...]  # all members of other machines whose version can neither be asked nor use a relay

@@ -68,7 +68,7 @@ class AuditEvent(enum.StrEnum):
     MEMBER_RESTARTED = "member.restarted"
     MEMBER_LEFT = "member.left"
     MEMBER_LOST = "member.lost"  # the node fell silent
-    MEMBER_RETURNED = "member.returned"  # the node was heard again
+    MEMBER_RETURNED = "member.returned"  # the node responded again
     MEMBER_REVOKED = "member.revoked"
     MEMBER_REINSTATED = "member.reinstated"
     MEMBER_FORGOTTEN = "member.forgotten"  # by ``zmesh forget``, or because another machine has got its name

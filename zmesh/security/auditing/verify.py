@@ -110,8 +110,8 @@ class AuditProblem(Struct, frozen=True):
 class AuditVerdict(Struct, frozen=True):
     """The result of a check. All entries before the problem are sound."""
 
-    first: int  # the first entry that is there; 0 in an empty log
-    last: int  # the last entry that is there
+    first: int  # the first entry that is present; 0 in an empty log
+    last: int  # the last entry that is present
     signed: int  # the last entry that a signature of another node covers; 0 for none
     signers: tuple[str, ...]  # the nodes that have signed up to there
     problem: AuditProblem | None = None  # None if all is sound

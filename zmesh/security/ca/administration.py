@@ -188,7 +188,7 @@ class Administration:
         if name in [own.partition("/")[0] for own in self._own]:
             raise UsageError(f"{name} is this machine, and a machine cannot forget itself")
         if name in [each.name for each in holders(self._rulings)]:
-            raise UsageError(f"{name} holds the authority: run `zmesh authority take {name}` first, or revoke it")
+            raise UsageError(f"{name} is a CA machine: run `zmesh authority take {name}` first, or revoke it")
         entries = [each for each in self._records(now_ms).machines if each.name == name]
         if entries and all(is_revoked(each, self._rulings) for each in entries):
             raise UsageError(
@@ -319,7 +319,7 @@ class Administration:
     # -- sharing the authority -----------------------------------------------------------------------------------------
 
     def give_authority(self, name: str, certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
-        """Give a member a share in the authority, so that it can certify, invite and revoke others too."""
+        """Make a member a delegated CA, so that it can certify, invite and revoke others too."""
         if self._authority.share is not None:
             raise UsageError(FOUNDING_ONLY)
         members = self._read(certificates)
@@ -334,7 +334,7 @@ class Administration:
             raise UsageError(f"{name} is this machine, which has the root CA key and needs no delegation")
         verified = member.verified
         if EPHEMERAL_MARK in verified.roles:
-            raise UsageError(f"{name} is an ephemeral machine: give the authority to a machine that stays")
+            raise UsageError(f"{name} is an ephemeral machine: delegate the CA to a permanent machine")
         roles = self._rulings.role_changes().given.get(member.machine.holder)
         certificate = self._authority.give_share(
             name, verified.curve_public, verified.signing_public, now_ms, verified.roles if roles is None else roles
@@ -357,7 +357,7 @@ class Administration:
         ]
 
     def take_authority(self, name: str, certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
-        """Take back a member's share in the authority. It stays a member."""
+        """Withdraw a member's CA delegation. It stays a member."""
         if self._authority.share is not None:
             raise UsageError(FOUNDING_ONLY)
         if name in self._own:
@@ -456,8 +456,8 @@ class Administration:
         problems = [
             PolicyProblem(
                 party.line,
-                f"[{party.name}] names the ephemeral machine {node!r}, whose name any machine can take after it has "
-                "gone: name a role instead",
+                f"[{party.name}] refers to the ephemeral machine {node!r}, whose name any machine can take after it "
+                "has gone: use a role instead",
             )
             for party in policy.parties.values()
             for node in party.nodes

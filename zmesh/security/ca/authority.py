@@ -553,7 +553,7 @@ class Share(HoldsSecrets, Struct, frozen=True):
 class Authority(HoldsSecrets):
     """Issues certificates and invitations. Each invitation is for a number of machines.
 
-    An authority has the founding key or a share. With a share, the certificate that grants it accompanies everything
+    A CA has the root CA key or a delegation. With a delegation, the certificate that grants it accompanies everything
     that the authority signs. A name belongs to the keys for which it was first certified, so no invitation can take a
     member's name. Every call blocks on the disk for some milliseconds, and raises ``KeystoreError`` if the disk fails.
     Several threads and processes may use an authority.
@@ -583,7 +583,7 @@ class Authority(HoldsSecrets):
             return self._sign(records, name, curve_public, signing_public, now_ms, is_first=True)
 
     def web_authority(self) -> WebAuthority:
-        """The authority that certifies gateways for browsers. Raises ``KeystoreError`` without the founding key."""
+        """The authority that certifies gateways for browsers. Raises ``KeystoreError`` without the root CA key."""
         if self.share is not None:
             raise KeystoreError(
                 f"only the machine that created the mesh {self._mesh.name!r} can issue browser certificates: run "
@@ -653,7 +653,7 @@ class Authority(HoldsSecrets):
     def give_share(
         self, name: str, curve_public: bytes, signing_public: bytes, now_ms: int, roles: Sequence[str] = ()
     ) -> bytes:
-        """Issue a certificate that gives a node a share in the authority, for five years. Needs the founding key.
+        """Issue a certificate that makes a node a delegated CA, for five years. Needs the root CA key.
 
         ``roles`` are the node's present roles, which it keeps.
         """
@@ -692,7 +692,7 @@ class Authority(HoldsSecrets):
             roles = with_mark(roles)
         max_machines = MAX_EPHEMERAL_MACHINES if ephemeral else MAX_MACHINES
         if not 1 <= machines <= max_machines:
-            raise UsageError(f"an invitation is for 1 to {max_machines} machines, not {machines}")
+            raise UsageError(f"an invitation can admit 1 to {max_machines} machines, not {machines}")
         invitation = Invitation(
             addresses=tuple(addresses),
             gate_public=curve_public_of(self._mesh.gate_secret),
@@ -761,9 +761,9 @@ class Authority(HoldsSecrets):
             name = _free_name(records, request.name, holder, is_taken, names)
             if name != request.name and needs_name and EPHEMERAL_MARK not in invitation.roles:
                 raise InvitationError(
-                    f"another machine of the mesh is called {request.name!r}: choose another name with --name, or "
-                    f"leave that option out. If that machine is gone, run `zmesh forget {request.name}` on a machine "
-                    "that holds the authority. The join string is still valid"
+                    f"another machine in the mesh is named {request.name!r}: choose another name with --name, or omit "
+                    f"that option. If that machine is gone, run `zmesh forget {request.name}` on a CA machine. The "
+                    "join string is still valid"
                 )
             names.assign(name, holder, now_ms)
             certificate = self._sign(
@@ -780,7 +780,7 @@ class Authority(HoldsSecrets):
             return seal_answer(certificate, self._mesh.gate_secret, request.curve_public)
 
     def strong_founder(self, node_id: str, now_ms: int) -> tuple[bytes, str]:
-        """The id of the Raft group of the mesh's strong store, and the node of this machine that founds it.
+        """The id of the Raft group of the mesh's Raft store, and the node of this machine that founds it.
 
         The first node that asks becomes the founder, so that two nodes cannot found two groups.
         """
@@ -843,7 +843,7 @@ def _check_name(name: str) -> None:
 
 def _check_validity_and_addresses(valid_ms: int, max_valid_ms: int, addresses: Sequence[str]) -> None:
     if not 0 < valid_ms <= max_valid_ms:
-        raise UsageError(f"an invitation must be valid for some time, and for {max_valid_ms // DAY_MS} days at most")
+        raise UsageError(f"an invitation's lifetime must be positive, and at most {max_valid_ms // DAY_MS} days")
     if not 1 <= len(addresses) <= MAX_ADDRESSES:
         raise UsageError(
             f"an invitation needs 1 to {MAX_ADDRESSES} addresses at which this machine can be reached, "
@@ -869,7 +869,7 @@ def check_roles(roles: Sequence[str]) -> None:
 def with_mark(roles: Sequence[str]) -> tuple[str, ...]:
     """The roles for the certificate of an ephemeral machine. Raises ``UsageError``."""
     if len(roles) >= MAX_ROLES:
-        raise UsageError(f"an ephemeral machine has at most {MAX_ROLES - 1} roles")
+        raise UsageError(f"an ephemeral machine can have at most {MAX_ROLES - 1} roles")
     return (*roles, EPHEMERAL_MARK)
 
 

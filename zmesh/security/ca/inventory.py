@@ -49,7 +49,7 @@ class Machine(Struct, frozen=True, kw_only=True):
     last_contact_ms: int = 0  # with this machine, or with a holder of the authority
     expires_ms: int = 0  # the end of its certificate
     admitted_ms: int = 0  # when it got its first certificate
-    certified_by: str = ""  # the holder of a share that has signed its certificate; "" for the founding key
+    certified_by: str = ""  # the delegated CA that signed its certificate; "" for the root CA key
     invitations: tuple[str, ...] = ()  # the ids of those that it has used
     is_revoked: bool = False  # it was revoked, or admitted by a share that was taken back
     is_there: bool = False  # one of its nodes is running, and in contact

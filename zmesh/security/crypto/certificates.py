@@ -189,7 +189,7 @@ class VerifiedCertificate(Struct, frozen=True):
     signing_public: bytes  # Ed25519, 32 bytes
     issuer: str  # "" for the mesh authority, otherwise the node that has signed the certificate
     serial: int  # unique for each issuer
-    roles: tuple[str, ...]  # ``AUTHORITY_ROLE`` for a node with a share in the authority
+    roles: tuple[str, ...]  # ``AUTHORITY_ROLE`` for a delegated CA
     not_before_ms: int  # start of its validity, in ms since the epoch
     not_after_ms: int  # end of its validity
     fingerprint: str  # the fingerprint of the node's key, for people to compare

@@ -94,7 +94,7 @@ def is_local(host: str) -> bool:
 
 @exported_from("zmesh.security")
 class WebAuthority(HoldsSecrets):
-    """The mesh's authority for browsers. Its key is derived from the founding key, so there is nothing to store."""
+    """The mesh's authority for browsers. Its key is derived from the root CA key, so there is nothing to store."""
 
     def __init__(self, founding_seed: bytes, mesh_name: str, mesh_id: str) -> None:
         from cryptography import x509

@@ -29,7 +29,7 @@ ANYTHING: Final = REST
 
 @exported_from("zmesh.security")
 class Act(enum.StrEnum):
-    """The acts that can be granted. Their texts are used in a policy's sentences: ``planner may send to robots``."""
+    """The acts that can be granted. Their values are used in a policy's sentences: ``planner may send to robots``."""
 
     OFFER = "offer"  # have agents with a capability
     ASK = "ask"  # send to agents with a capability

@@ -204,7 +204,7 @@ class ChangesGone(NetworkError):
 
 @exported_from("zmesh")
 class StrongMember(msgspec.Struct, frozen=True, kw_only=True):
-    """A voter or learner of the strong store, as the leader sees it. Without a leader, only its name is known."""
+    """A voter or learner of the Raft store, as the leader sees it. Without a leader, only its name is known."""
 
     node_id: str  # the node's name
     match_index: int = 0  # the last log entry on its disk
@@ -213,9 +213,9 @@ class StrongMember(msgspec.Struct, frozen=True, kw_only=True):
 
 @exported_from("zmesh")
 class StrongStatus(msgspec.Struct, frozen=True, kw_only=True):
-    """The group that holds the strong store, as ``node_id`` sees it: its leader, or another member if there is none.
+    """The group that holds the Raft store, as ``node_id`` sees it: its leader, or another member if there is none.
 
-    If there are no ``voters``, the mesh has no strong store yet. Its first use creates one.
+    If there are no ``voters``, the mesh has no Raft store yet. Its first use creates one.
     """
 
     node_id: str = ""  # the member that reports this
@@ -394,7 +394,7 @@ class Fence(msgspec.Struct, frozen=True):
     """Makes a strong write conditional: it takes effect only while the lock, singleton or keyed agent is still held.
 
     ``Lock.fence`` returns it. It can be sent to another node, which then writes on behalf of the holder. The members of
-    the strong store check it as they write, so a late write of an earlier holder is refused.
+    the Raft store check it as they write, so a late write of an earlier holder is refused.
     """
 
     key: str  # the holder's key
