@@ -47,7 +47,9 @@ async def finish_running_work(network: AgentNetwork, stop: StopRequest) -> None:
     """Give running calls and jobs the grace period, unless a second signal ends it."""
     from zmesh.node.network import node_of  # 'zmesh-node --help' does not import the library
 
-    await stop.unless_hurried(node_of(network).finish_running_work())
+    node = node_of(network)
+    await stop.unless_hurried(node.finish_running_work())
+    await node.hand_over_jobs()
 
 
 def user_traceback(error: BaseException) -> str:

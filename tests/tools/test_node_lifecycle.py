@@ -269,6 +269,40 @@ def test_sigterm_lets_a_running_call_finish_unless_a_second_one_comes(
     assert notes(home) == expected
 
 
+@pytest.mark.slow
+def test_shutdown_code_does_not_fail_a_job_that_outlasts_the_grace_period(home: Path) -> None:
+    source = """
+    models = {"en": "model"}
+
+    @zmesh.lifespan
+    async def lifespan(network):
+        yield
+        models.clear()
+        while "began" in pathlib.Path("notes.txt").read_text()[-7:]:
+            await asyncio.sleep(0.01)
+
+    @zmesh.function(durable=True)
+    def train() -> str:
+        note("began")
+        while models and not os.path.exists("go"):
+            time.sleep(0.01)
+        try:
+            return models["en"]
+        finally:
+            note("ended")
+    """
+    write_app(home, source)
+    with node_here(home, "--name", "desk"):
+        with start_node(home, "--agent", "app", "--no-voter", "--grace-period-s", "0.1") as worker:
+            worker.event("banner")
+            assert run_via_node("call", "--spawn", "train", "--id", "j", "--timeout", "60", home=home).returncode == 0
+            soon(lambda: notes(home), "the job does not start")
+            worker.signal(signal.SIGTERM)
+            assert worker.wait()[0] == 0
+        assert notes(home) == ["began", "ended"]
+        assert b'"state": "queued"' in run_via_node("jobs", "show", "j", "--json", home=home).stdout
+
+
 # -- the log -----------------------------------------------------------------------------------------------------------
 
 LINE = r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3} "

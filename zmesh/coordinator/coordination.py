@@ -419,3 +419,8 @@ def begin_shutdown(coordination: Coordination, grace_s: float) -> None:
     """See ``Drainable.begin_shutdown``."""
     for work in coordination._drainables:
         work.begin_shutdown(grace_s)
+
+
+async def end_shutdown(coordination: Coordination, timeout_s: float) -> None:
+    """Hand over the work that is still running, without leaving yet."""
+    await asyncio.gather(*(work.leave(timeout_s) for work in coordination._drainables if work.unfinished))

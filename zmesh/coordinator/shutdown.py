@@ -65,6 +65,12 @@ class GracePeriod:
                 running,
             )
 
+    async def end(self, coordination: Coordination, timeout_s: float) -> None:
+        """Hand over unfinished jobs, which would otherwise fail when shutdown code closes their resources."""
+        from zmesh.coordinator.coordination import end_shutdown
+
+        await end_shutdown(coordination, timeout_s)
+
     async def _wait_for_callers(self) -> None:
         if all(node.is_self or node.status is NodeStatus.DISCONNECTED for node in self._registry.nodes()):
             return

@@ -429,6 +429,10 @@ class Node:
         """Take no new work, and wait for running calls and jobs, for the configured grace period at most."""
         await self._grace_period.wait(self.coordination, self.config.grace_period_s)
 
+    async def hand_over_jobs(self) -> None:
+        """Call this after ``finish_running_work``, also if that was cancelled, and before the user's shutdown code."""
+        await self._grace_period.end(self.coordination, self.plane.runtime.with_min_wait(DRAIN_TIMEOUT_S))
+
     async def finish(self, leaving: asyncio.Task[Any] | None) -> None:
         """End the work of this node, and deliver pending messages.
 

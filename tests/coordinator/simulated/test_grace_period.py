@@ -19,6 +19,7 @@ async def shut_down(node):
         began = clock()
         await node_of(node.network).finish_running_work()
         waited_s = clock() - began
+        await node_of(node.network).hand_over_jobs()
         await node.network.leave_network()
         return waited_s
 
