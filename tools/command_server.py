@@ -21,7 +21,6 @@ from zmesh.base.config import CLIENT_SETTINGS, LISTEN, user_path
 from zmesh.base.process.private_sockets import OWN_CLEANUP, bind_privately, is_of_this_user
 from zmesh.errors import NetworkError
 from zmesh.gateway.services.authorization import AuthorizedRequest
-from zmesh.node.clients.server import GRACE_S, accepting_clients
 from zmesh.tools.admin.audit import audited_async
 from zmesh.tools.cli import shell_parser
 from zmesh.tools.framework.command_socket import command_socket_path
@@ -42,19 +41,7 @@ JOIN_FLAGS: Final = ("bootstrap", "discover", "mdns", "strong")  # flags about h
 
 @contextlib.asynccontextmanager
 async def serving_commands(
-    network: AgentNetwork, agent: Agent, grace_s: float = GRACE_S, why_not_ready: Callable[[], str] = str
-) -> AsyncIterator[None]:
-    """Serve the commands and the clients of this machine. At the end, the open calls of clients get ``grace_s``.
-
-    ``why_not_ready`` is that of ``CommandContext``.
-    """
-    async with accepting_clients(network, grace_s), _executing_commands(network, agent, why_not_ready):
-        yield
-
-
-@contextlib.asynccontextmanager
-async def _executing_commands(
-    network: AgentNetwork, agent: Agent, why_not_ready: Callable[[], str]
+    network: AgentNetwork, agent: Agent, why_not_ready: Callable[[], str] = str
 ) -> AsyncIterator[None]:
     """Execute the commands of ``zmesh`` on this machine, and send their messages with ``agent``.
 

@@ -80,6 +80,7 @@ from zmesh.tools.workers import reloader
 if TYPE_CHECKING:
     from zmesh import Agent, AgentNetwork, NearbyMesh, RegistryEvent
     from zmesh.gateway.server import ServerSettings
+    from zmesh.node.clients.server import ClientServer
     from zmesh.tools.workers.supervisor import Supervisor
 
 PROMPT = "zmesh> "
@@ -199,10 +200,14 @@ async def _serve(network: AgentNetwork, program: _Program) -> str | None:
 
     Returns a join string if another mesh has admitted this machine.
     """
+    from zmesh.node.clients.server import accepting_clients  # 'zmesh-node --help' does not import the library
+
     log = program.log
     stop = program.stop
     echo = await register(network, echo_definition(MessagePrinter(log).show))
     async with contextlib.AsyncExitStack() as stack:
+        clients = await stack.enter_async_context(accepting_clients(network, is_ready=False))
+        stack.push_async_callback(lambda: stop.unless_hurried(clients.drain()))
         agents = [echo, *await stack.enter_async_context(running(network, program.application, stop))]
         if stop.is_set:
             return None
@@ -214,9 +219,11 @@ async def _serve(network: AgentNetwork, program: _Program) -> str | None:
             stack.push_async_callback(supervisor.close)
         elif program.settings.agent:
             stack.push_async_callback(finish_running_work, network, stop)
+        stack.callback(clients.shut_down)  # first of all, while the functions are still served
 
         takes_codes = network.info().has_authority and _accepts_input(program.console)
         if supervisor is None:
+            clients.mark_ready()
             _report_ready(network, program, agents, url, served_names(agents[1:]))
             notify_systemd("READY=1")
         lines = stack.enter_context(_input(program.console))
@@ -228,7 +235,7 @@ async def _serve(network: AgentNetwork, program: _Program) -> str | None:
             _execute_lines(lines, context),
         ]
         if supervisor is not None:
-            coroutines += [supervisor.run(), _report_workers_ready(network, program, echo, url, supervisor)]
+            coroutines += [supervisor.run(), _report_workers_ready(network, program, echo, url, supervisor, clients)]
         if takes_codes:
             coroutines.append(_announce_join_requests(context, log))
         join = await _run_until_stopped(coroutines, network, program)
@@ -264,9 +271,15 @@ def _supervisor(network: AgentNetwork, program: _Program) -> Supervisor | None:
 
 
 async def _report_workers_ready(
-    network: AgentNetwork, program: _Program, echo: Agent, url: str | None, supervisor: Supervisor
+    network: AgentNetwork,
+    program: _Program,
+    echo: Agent,
+    url: str | None,
+    supervisor: Supervisor,
+    clients: ClientServer,
 ) -> None:
     await supervisor.wait_for_first_round()
+    clients.mark_ready()
     workers = supervisor.serving
     served = dict.fromkeys(name for worker in workers if worker.ready for name in worker.ready.served)
     _report_ready(network, program, [echo], url, list(served), sorted(worker.name for worker in workers))

@@ -22,7 +22,6 @@ class Worker:
     def __init__(self, home: Path, name: str = "worker", *, accepts_clients: bool, **settings: Any) -> None:
         self.home = home
         self.accepts_clients = accepts_clients
-        self.grace_s = 0.0
         self._accepting = contextlib.AsyncExitStack()
         self.loop = asyncio.new_event_loop()
         self.thread = threading.Thread(target=self.loop.run_forever)
@@ -40,8 +39,8 @@ class Worker:
         for function in functions:
             self.do(self.network.serve(function))
 
-    def accept(self) -> None:
-        self.do(self._accepting.enter_async_context(accepting_clients(self.network, self.grace_s)))
+    def accept(self, *, is_ready: bool = True) -> None:
+        self.clients = self.do(self._accepting.enter_async_context(accepting_clients(self.network, is_ready=is_ready)))
 
     def stop_accepting(self) -> None:
         self.do(self._accepting.aclose())

@@ -17,7 +17,7 @@ import pytest
 
 import zmesh
 from tests.client.test_client import Hanging, approve, count, share
-from tests.support.real_meshes import LOOPBACK, PATIENCE_S, config, run
+from tests.support.real_meshes import LOOPBACK, PATIENCE_S, config, run, until
 
 ATTACHED = "<BlockingClient, attached>"
 JOINED = "<BlockingClient, joined>"
@@ -31,10 +31,10 @@ def share(whole: int, parts: int = 2) -> int:
 
 
 @contextlib.contextmanager
-def zmesh_node(home: Path) -> Iterator[subprocess.Popen[str]]:
+def zmesh_node(home: Path, *options: str) -> Iterator[subprocess.Popen[str]]:
     (home.parent / "sharing.py").write_text(MODULE)
     settings = ["--home", str(home), "--listen", LOOPBACK, "--preset", "patient", "--json"]
-    command = [Path(sys.executable).with_name("zmesh-node"), "--agent", "sharing", *settings]
+    command = [Path(sys.executable).with_name("zmesh-node"), "--agent", "sharing", *settings, *options]
     variables = os.environ | {"ZMESH_MDNS": "no"}
     pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE}
     with subprocess.Popen(command, cwd=home.parent, env=variables, text=True, **pipes) as node:
@@ -58,7 +58,7 @@ def stalled(worker) -> Iterator[None]:
 
 
 @pytest.mark.slow
-def test_a_client_of_zmesh_node_survives_its_stop_and_its_death(tmp_path):
+def test_a_client_of_zmesh_node_outlasts_its_stall_and_its_death(tmp_path):
     home = tmp_path / "home"
     with zmesh.connect(config(home, None)) as mesh, ThreadPoolExecutor(1) as threads:
         halve = mesh.remote(share, timeout_s=PATIENCE_S)
@@ -90,6 +90,65 @@ def test_a_call_waits_for_a_node_that_restarts(make_worker):
         assert worker.members() == ["worker"]
 
 
+def test_a_call_waits_for_the_functions_of_a_node_that_is_starting(make_worker):
+    worker = make_worker(accepts_clients=False)
+    worker.serve(share)
+    worker.accept(is_ready=False)
+    with zmesh.connect(config(worker.home, None)) as mesh, ThreadPoolExecutor(2) as threads:
+        early = threads.submit(lambda: list(mesh.remote("count")(2)))
+        unknown = threads.submit(mesh.remote("nothing"))
+        assert mesh.remote(share)(2) == 1
+        with pytest.raises(zmesh.RequestTimeout, match="worker is still starting"):
+            next(mesh.remote(count, timeout_s=0.2)(1))
+        worker.serve(count)
+        assert early.result() == [0, 1]
+        worker.clients.mark_ready()
+        assert isinstance(unknown.exception(), zmesh.UnknownFunction)
+
+
+def test_a_blocking_call_in_the_loop_of_the_accepting_node_does_not_wait_for_that_loop(make_worker):
+    async def handler() -> str:
+        with zmesh.connect(config(worker.home, None)) as mesh:
+            assert mesh.remote(share)(2) == 1
+            return repr(mesh)
+
+    make_worker("other", accepts_clients=False).serve(share)
+    worker = make_worker()
+    worker.serve()
+    assert worker.do(handler()) == JOINED
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [(), ("--workers", "1")])
+def test_no_call_fails_while_zmesh_node_is_stopped_and_started(tmp_path, options):
+    def call_until_stopped() -> None:
+        while not must_stop.is_set():
+            results.append(mesh.remote(share, timeout_s=PATIENCE_S)(2))
+
+    def wait_for_more_results() -> None:
+        wanted = len(results) + 20
+        run(until(lambda: len(results) > wanted or any(each.done() for each in callers), "calls are answered"))
+
+    home = tmp_path / "home"
+    must_stop = threading.Event()
+    results: list[int] = []
+    with zmesh.connect(config(home, None)) as mesh, ThreadPoolExecutor(3) as threads:
+        try:
+            with zmesh_node(home, *options) as node:
+                callers = [threads.submit(call_until_stopped) for _ in range(3)]
+                wait_for_more_results()
+                node.terminate()
+                node.communicate()
+            with zmesh_node(home, *options) as node:
+                wait_for_more_results()
+                must_stop.set()
+                assert [each.result() for each in callers] == [None] * 3
+                node.terminate()
+                node.communicate()
+        finally:
+            must_stop.set()
+
+
 def _outcome(future, timeout_s: float) -> object:
     try:
         return future.result(timeout_s)
@@ -108,8 +167,7 @@ def test_a_node_that_shuts_down_finishes_open_calls_and_hands_over_the_rest(make
 
     worker = make_worker(accepts_clients=False)
     worker.serve(slow, approve)
-    first = make_worker("first", bootstrap=worker.network.info().addresses)
-    first.grace_s = PATIENCE_S
+    first = make_worker("first", bootstrap=worker.network.info().addresses, grace_period_s=PATIENCE_S)
     first.serve()
     with zmesh.connect(config(worker.home, None)) as mesh, ThreadPoolExecutor(3) as threads:
         job = mesh.remote(approve).spawn(7)
@@ -117,7 +175,7 @@ def test_a_node_that_shuts_down_finishes_open_calls_and_hands_over_the_rest(make
         next(status for status in watch if status.question)
         results = threads.submit(list, mesh.remote(slow, ahead=4).map(range(20)))
         worker.until(lambda: len(started) == 4, "the first calls have begun")
-        stopping = threads.submit(first.stop_accepting)
+        stopping = threads.submit(first.do, first.clients.drain())
         worker.until(lambda: not list(worker.home.glob("*/nodes/first/clients")), "the node no longer listens")
         worker.accept()
         worker.loop.call_soon_threadsafe(release.set)

@@ -225,7 +225,7 @@ class BlockingClient:
         own = self._own
         has_own = own is not None and not own.node.is_ended
         # Only a node of this process passes on the cancellation of a served function, and the identity of a job.
-        if portal is None and not (own is not None and has_own and own.is_pinned):
+        if portal is None and not (own is not None and has_own and own.is_pinned) and not _is_in_accepting_loop():
             pool = self._pool
             connection = pool.take()
             if connection is None:
@@ -272,6 +272,15 @@ class BlockingClient:
         with _starting:
             if self._own is not None and (self._own.node.is_ended or not self._own.is_pinned):
                 self._own = None
+
+
+def _is_in_accepting_loop() -> bool:
+    """In a handler of ``zmesh-node``, an attached client would wait for the event loop that it blocks."""
+    if "zmesh.node.clients.server" not in sys.modules:
+        return False
+    from zmesh.node.clients.server import accepts_clients_here
+
+    return accepts_clients_here()
 
 
 def _portal_session(portal: LoopPortal, on_progress: OnProgress | None, owner: object = None) -> Session:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import asdict
 
-from zmesh.errors import NetworkError, UsageError
+from zmesh.errors import NetworkError
 from zmesh.functions.callee import Callee, CallOptions
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.remote import BaseRemote
@@ -93,12 +93,12 @@ class Operations:
             case Op.JOB_ARGUMENTS:
                 return await self._job(request).arguments_json()
             case Op.JOB_ANSWER:
-                return await self._job(request)._answer(request.payload, request.arguments.get("question_id"))
+                await self._job(request)._answer(request.payload, request.arguments.get("question_id"))
             case Op.JOB_CANCEL:
                 return await self._job(request).cancel()
             case Op.JOB_RETRY:
-                return await self._job(request).retry()
-        raise UsageError(f"{request.op} has items, and no result")
+                await self._job(request).retry()
+        return None
 
     async def _of_jobs(self, request: Request) -> object:
         arguments = request.arguments

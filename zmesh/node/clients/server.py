@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import threading
 from collections import deque
 from collections.abc import AsyncIterator
 from functools import partial
@@ -16,11 +17,13 @@ from msgspec.structs import replace
 from zmesh.base.process.forks import direct_descriptors
 from zmesh.base.process.open_files import file_limit
 from zmesh.base.process.private_sockets import OWN_CLEANUP, bind_privately, is_of_this_user
-from zmesh.errors import InternalError, NetworkError, ProtocolViolation
+from zmesh.errors import InternalError, NetworkError, ProtocolViolation, RequestTimeout, UnknownFunction
+from zmesh.functions.catalog import timed_out
 from zmesh.functions.service import FunctionService
 from zmesh.messaging.pending_requests import DEADLINE, OnProgress
 from zmesh.messaging.protocol.progress import Progress
 from zmesh.node.clients.messages import (
+    CALLS,
     HEARTBEAT_S,
     MAX_OPEN_REQUESTS,
     READS,
@@ -55,52 +58,47 @@ HEADER_BYTES: Final = 64 * 1024  # of a hello, or of a request without its paylo
 MAX_UNREAD_REPLIES: Final = 64
 MAX_UNREAD_BYTES: Final = 64 * 1024 * 1024
 REPLY_OVERHEAD_BYTES: Final = 128  # the memory of a waiting reply, beyond its bytes
-GRACE_S: Final = 5.0
+STARTUP_POLL_S: Final = 0.1  # between two checks whether a starting node is ready
+NEED_WORKERS: Final = CALLS | {Op.DESCRIBE, Op.PARAMETERS, Op.FUNCTIONS, Op.SPAWN, Op.JOBS_SPAWN}
 _HELLOS: Final = msgspec.msgpack.Decoder(Hello)
 _MESSAGES: Final = msgspec.msgpack.Decoder(Request | Credit | Cancel)
 
 
 @contextlib.asynccontextmanager
-async def accepting_clients(network: AgentNetwork, grace_s: float = GRACE_S) -> AsyncIterator[None]:
-    """Let the programs of this user attach to a joined network.
+async def accepting_clients(network: AgentNetwork, *, is_ready: bool = True) -> AsyncIterator[ClientServer]:
+    """Let the programs of this user attach to a joined network. At the end, calls that are still open are cancelled.
 
-    At the end, clients are told to make new calls elsewhere, and their open calls get ``grace_s`` to finish. If the
-    socket cannot be opened, each client starts a node of its own.
+    If the socket cannot be opened, each client starts a node of its own.
     """
-    if not network.config.unix_sockets:
-        yield
-        return
-    path = nodes_directory(network.config) / network.node_id.replace("/", "+") / SOCKET_NAME
+    clients = ClientServer(network, is_ready=is_ready)
     try:
-        listener = bind_privately(path)
-    except OSError as error:
-        logger.warning("clients cannot attach to this node, because %s cannot be created: %s", path, error)
-        yield
-        return
-    descriptor = listener.fileno()
-    clients = ClientServer(network)
-    loop = asyncio.get_running_loop()
-    connection = partial(ClientConnection, clients)
-    server = await loop.create_unix_server(connection, sock=listener, backlog=BACKLOG, **OWN_CLEANUP)
-    direct_descriptors.add(descriptor)
-    try:
-        yield
+        if network.config.unix_sockets:
+            await clients.listen()
+        yield clients
     finally:
-        direct_descriptors.discard(descriptor)
-        server.close()
-        path.unlink(missing_ok=True)
-        await clients.close(grace_s)
+        clients.close()
+
+
+def accepts_clients_here() -> bool:
+    """Whether the event loop of this thread accepts clients. A blocking client in it must not wait for that loop."""
+    return any(server.thread is threading.current_thread() for server in list(_listening))
 
 
 class ClientServer:
-    """What the connections of one node share.
+    """The socket for clients, and what its connections share.
+
+    A node listens from its start. Until ``mark_ready``, a call of a function that nobody serves yet waits, because the
+    node's own module or workers may be about to serve it. A graceful stop begins with ``shut_down``, which sends
+    clients elsewhere before the node withdraws its functions, and ends with ``drain`` and ``close``.
 
     All clients call as one agent, which is not the one of the node's own calls. The policy checks that agent as if it
     were on another node of this machine, so a client gains no rights by attaching to the node that serves a function.
     """
 
-    def __init__(self, network: AgentNetwork) -> None:
+    def __init__(self, network: AgentNetwork, *, is_ready: bool) -> None:
         self.network = network
+        self.thread = threading.current_thread()
+        self.is_ready = is_ready
         self.runtime = network._node_on_loop.plane.runtime
         self.is_closing = False
         self._functions = FunctionService(lambda: network._node_on_loop, partial(Context, network), network)
@@ -108,6 +106,46 @@ class ClientServer:
         self._connections: dict[ClientConnection, None] = {}
         self._all_closed = asyncio.Event()
         self._has_warned = False
+        self._listener = contextlib.ExitStack()
+        self._grace_ends = 0.0
+
+    async def listen(self) -> None:
+        path = nodes_directory(self.network.config) / self.network.node_id.replace("/", "+") / SOCKET_NAME
+        try:
+            listener = bind_privately(path)
+        except OSError as error:
+            logger.warning("clients cannot attach to this node, because %s cannot be created: %s", path, error)
+            return
+        descriptor = listener.fileno()
+        self._listener.callback(path.unlink, missing_ok=True)
+        connection = partial(ClientConnection, self)
+        server = await self.runtime.loop.create_unix_server(connection, sock=listener, backlog=BACKLOG, **OWN_CLEANUP)
+        self._listener.callback(server.close)
+        direct_descriptors.add(descriptor)
+        self._listener.callback(direct_descriptors.discard, descriptor)
+        _listening.add(self)
+        self._listener.callback(_listening.discard, self)
+
+    def mark_ready(self) -> None:
+        """The node and its workers serve all that they will."""
+        self.is_ready = True
+
+    async def wait_for_startup(self, request: Request) -> None:
+        """Wait until the request's function is served, or the node is ready. Raises ``RequestTimeout``."""
+        registry = self.network.registry
+        options = request.options
+        timeout_s = options.timeout_s or options.idle_timeout_s or self.network.config.request_timeout_s
+        until = self.runtime.clock() + timeout_s
+
+        def may_start() -> bool:
+            return self.is_ready or self.is_closing or registry.is_offered(request.function)
+
+        while not may_start():
+            if self.runtime.clock() >= until:
+                why = f"{self.network.node_id} is still starting, so the call did not run"
+                raise RequestTimeout(f"{timed_out(request.function or request.op, timeout_s)}: {why}")
+            with contextlib.suppress(RequestTimeout):
+                await registry.table.wait(may_start, STARTUP_POLL_S, "")
 
     def add(self, connection: ClientConnection) -> bool:
         """Returns False if the node takes no further client."""
@@ -147,18 +185,31 @@ class ClientServer:
         self.runtime.access.guests.add(self._functions.caller().agent_id)
         return ""
 
-    async def close(self, grace_s: float) -> None:
+    def shut_down(self) -> None:
+        """Stop listening, and tell clients to send new requests elsewhere. The grace period begins."""
+        if self.is_closing:
+            return
         self.is_closing = True
-        try:
-            for connection in list(self._connections):
-                connection.shut_down()
-            if self._connections:
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._all_closed.wait(), grace_s)
-        finally:
-            for connection in list(self._connections):
-                connection.abort()
-            self._functions.close()
+        self._grace_ends = self.runtime.clock() + self.network.config.grace_period_s
+        self._listener.close()
+        for connection in list(self._connections):
+            connection.shut_down()
+
+    async def drain(self) -> None:
+        """Wait until the open calls have ended, at most for the rest of the grace period."""
+        self.shut_down()
+        if self._connections:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._all_closed.wait(), self._grace_ends - self.runtime.clock())
+
+    def close(self) -> None:
+        self.shut_down()
+        for connection in list(self._connections):
+            connection.abort()
+        self._functions.close()
+
+
+_listening: Final[set[ClientServer]] = set()
 
 
 class StreamWindow:
@@ -307,7 +358,9 @@ class ClientConnection(asyncio.Protocol):
                 with self._server.network.continue_trace(request.trace):
                     data = await self._perform(request)
         except NetworkError as error:
-            kind = ReplyKind.FAILURE
+            # A node that shuts down withdraws its functions. Such a call has not run, and the next node may take it.
+            is_withdrawn = self._server.is_closing and isinstance(error, UnknownFunction)
+            kind = ReplyKind.RESEND if is_withdrawn else ReplyKind.FAILURE
             data = encode(Failure.of(error))
         except Exception:
             logger.exception("a request of a client has failed")
@@ -321,6 +374,8 @@ class ClientConnection(asyncio.Protocol):
         if request.deadline_s is not None:
             DEADLINE.set(self._server.runtime.clock() + request.deadline_s)
         on_progress = partial(self._report, request.id) if request.wants_progress else None
+        if not self._server.is_ready and request.op in NEED_WORKERS:
+            await self._server.wait_for_startup(request)
         if request.op in STREAMS:
             await self._stream(request, on_progress)
             return b""
