@@ -22,7 +22,7 @@ from zmesh.node.clients.messages import MAX_OPEN_REQUESTS, Request
 if TYPE_CHECKING:  # an attached client imports no node
     from zmesh.client.own_node import LocalOperations
 
-CLOSED: Final = "this client is closed: make another one with zmesh.AsyncClient()"
+CLOSED: Final = "this client is closed: create a new one with zmesh.AsyncClient()"
 
 
 class AttachedChannel(asyncio.Protocol):
@@ -264,7 +264,7 @@ class Dispatcher:
             async with asyncio.timeout(None if wait_s == inf else wait_s):
                 await self._choosing.acquire()
         except TimeoutError:
-            raise limits.timeout(request, "the node of this machine does not answer") from None
+            raise limits.timeout(request, "this machine's node is not responding") from None
         try:
             self.channel = await self._choose(request, limits)
         finally:

@@ -58,7 +58,7 @@ class Attachment:
 
     def __init__(self, config: NetworkConfig) -> None:
         self.config = config
-        self.refusal = "no zmesh-node runs on this machine"  # why the last search has found no node
+        self.refusal = "no zmesh-node is running on this machine"  # why the last search has found no node
         self._hello = Hello(
             VERSION,
             float(config.request_timeout_s),
@@ -93,7 +93,7 @@ class Attachment:
             self._missing_since = self._missing_since or now
             if green_library():  # there can be no own node
                 if now >= began + wait_s:
-                    raise limits.timeout(request, "the node of this machine has stopped: start zmesh-node")
+                    raise limits.timeout(request, "this machine's node has stopped: start zmesh-node")
             elif now >= self._missing_since + RESTART_WAIT_S or now >= began + wait_s / 2:
                 break
             yield MAX_DELAY_S / 2
@@ -138,7 +138,7 @@ class Attachment:
                     return connection
                 if (asked or unasked) and time.monotonic() >= until:
                     name = [*asked.values(), *unasked][0].parent.name.replace("+", "/")
-                    raise TimeoutError(f"{name}, the node of this machine, runs but does not answer")
+                    raise TimeoutError(f"this machine's node, {name}, is running but not responding")
         finally:
             for connection in asked:
                 connection.socket.close()
@@ -148,7 +148,7 @@ class Attachment:
             _poll(connection)
             if not connection.is_usable:
                 name = asked.pop(connection).parent.name.replace("+", "/")
-                self.refusal = f"{name} has refused this client: {connection.refusal or 'see its log'}"
+                self.refusal = f"{name} refused this client: {connection.refusal or 'see its log'}"
                 connection.socket.close()
             elif connection.node_id:
                 del asked[connection]

@@ -83,7 +83,9 @@ class BaseBlockingRemote:
 
     def _map(self, columns: tuple[Iterable[Any], ...], fixed: dict[str, Any]) -> Generator[Any]:
         if not columns or not all(isinstance(column, Iterable) for column in columns):
-            raise UsageError("map takes a plain iterable for each parameter, and fixed arguments by name")
+            raise UsageError(
+                "map takes a plain (not async) iterable for each parameter, and fixed arguments by keyword"
+            )
         return self._results(zip(*columns, strict=False), fixed)
 
     def _results(self, rows: Iterator[tuple[Any, ...]], fixed: dict[str, Any]) -> Generator[Any]:
@@ -223,7 +225,7 @@ class BlockingJob(Generic[R]):
         try:
             data = write(value)
         except Mismatch as error:
-            raise InvalidArguments(f"this answer cannot be sent: {error}") from None
+            raise InvalidArguments(f"cannot serialize the answer: {error}") from None
         self._ask(Op.JOB_ANSWER, data, question_id=question_id)
 
     def cancel(self) -> bool:

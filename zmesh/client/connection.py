@@ -49,7 +49,9 @@ MIN_RESULT_WAIT_S: Final = 10.0  # for the node, in ``Job.result``: an ended job
 MAX_REPLY_BYTES: Final = 2**32
 # A request that has been sent again so often, each time within a second, is probably what ends its nodes.
 MAX_QUICK_RESENDS: Final = 8
-FORKED: Final = "this call was begun in the parent process, and cannot continue after a fork: make the call again here"
+FORKED: Final = (
+    "this call was started in the parent process, and cannot continue after a fork: repeat the call in this process"
+)
 _REPLIES: Final = msgspec.msgpack.Decoder(Reply)
 
 
@@ -186,7 +188,8 @@ class Connection:
         """Open a call, and return it with the bytes to send. Raises ``MessageTooLarge``, ``UsageError``."""
         if len(request.payload) > self._hello.max_message_bytes:
             raise MessageTooLarge(
-                f"{len(request.payload)} bytes, and max_message_bytes is {self._hello.max_message_bytes}"
+                f"the payload has {len(request.payload)} bytes, but max_message_bytes is "
+                f"{self._hello.max_message_bytes}"
             )
         self._last_id += 1
         request.id = self._last_id
@@ -283,7 +286,9 @@ def _report(on_progress: OnProgress, data: bytes) -> None:
     except Exception:
         import logging  # slow to import, and needed only here
 
-        logging.getLogger("zmesh.requests").exception("on_progress raised; the request continues")
+        logging.getLogger("zmesh.requests").exception(
+            "the on_progress callback raised an exception; the request continues"
+        )
 
 
 def _deadline_s() -> float | None:

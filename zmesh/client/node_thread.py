@@ -137,7 +137,7 @@ class NodeHandle:
         if is_exiting():
             if threading.current_thread() is not threading.main_thread():
                 raise SystemExit  # ends a daemon thread without a traceback
-            raise NotJoined("the program has ended, and this client has left the mesh: make the call earlier")
+            raise NotJoined("the program is exiting, and this client has already left the mesh: make the call earlier")
         self.is_pinned = False  # ``run`` has used the node, which may now hold the program's agents and locks
         node = NodeThread(client_network(config))
         node.start()

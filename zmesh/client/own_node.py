@@ -77,6 +77,6 @@ def no_node_found(network: AgentNetwork, what: str) -> UnknownFunction:
     reasons = [incident.reason for incident in network.past_incidents() if incident.kind in EXPLANATIONS]
     return UnknownFunction(
         f"{what}: no other node of the mesh {network.info().mesh!r} in {network.config.home} was found. Start "
-        "'zmesh-node --agent MODULE', or give the address of a node that runs with ZMESH_BOOTSTRAP=tcp://HOST:PORT"
+        "'zmesh-node --agent MODULE', or set ZMESH_BOOTSTRAP=tcp://HOST:PORT to the address of a running node"
         + "".join(f" ({reason})" for reason in reasons[-1:])
     )

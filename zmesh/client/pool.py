@@ -20,7 +20,7 @@ from zmesh.functions.callee import OnProgress
 from zmesh.node.clients.messages import Request
 
 MAX_IDLE_CONNECTIONS: Final = 32  # each costs the node a file descriptor
-CLOSED: Final = "this client is closed: make another one with zmesh.connect()"
+CLOSED: Final = "this client is closed: create a new one with zmesh.connect()"
 
 
 class ConnectionPool:

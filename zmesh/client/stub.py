@@ -34,7 +34,10 @@ class Stub:
         """With the durable function at hand, the arguments are checked here, and no worker is needed."""
         check_durable_name(self.name)
         if self.options.to not in (None, Capability(self.name, Choice.LEAST_OUTSTANDING)):
-            raise UsageError("a job goes to whoever is free: leave out to=, or serve the function under another name")
+            raise UsageError(
+                "to= cannot be used with jobs, which go to any free worker: omit it, or serve the function under "
+                "another name"
+            )
         signature = self.callee.signature
         if signature is None or not self.callee.marks.durable:
             return self.request(Op.SPAWN, payload, job_id)
@@ -77,7 +80,7 @@ def _plain_options(given: dict[str, Any]) -> Options:
     """The options in types that the node's decoder takes: it closes a connection for any other."""
     priority = given.get("priority", MessagePriority.NORMAL)
     if type(priority) is not MessagePriority:
-        raise UsageError(f"priority={priority!r} is not a zmesh.MessagePriority")
+        raise UsageError(f"priority={priority!r} must be a zmesh.MessagePriority")
     to = given.get("to")
     if isinstance(to, Capability) and not (type(to.choice) is Choice and type(to.key) is str):
         raise UsageError(f"a Capability takes a zmesh.Choice and a string as its key, unlike {to!r:.200}")

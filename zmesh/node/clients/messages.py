@@ -196,7 +196,9 @@ class FrameReader:
         while len(buffer) >= _LENGTH.size:
             (size,) = _LENGTH.unpack_from(buffer)
             if size > self.max_bytes:
-                raise ProtocolViolation("oversized_frame", f"{size:,} bytes, and the limit is {self.max_bytes:,}")
+                raise ProtocolViolation(
+                    "oversized_frame", f"the message has {size:,} bytes, but the limit is {self.max_bytes:,}"
+                )
             end = _LENGTH.size + size
             if len(buffer) < end:
                 return

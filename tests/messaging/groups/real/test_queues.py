@@ -285,7 +285,7 @@ async def test_invalid_queues_are_refused(home: Path) -> None:
                 await agent.join_group(GROUP, queue=queue)
         with pytest.raises(zmesh.UsageError):
             await agent.join_group("a..b", queue=QUEUE)
-        with pytest.raises(zmesh.UsageError, match="no retained messages"):
+        with pytest.raises(zmesh.UsageError, match="does not receive retained messages"):
             await agent.join_group(GROUP, queue=QUEUE, last=1)
 
 
