@@ -1,4 +1,4 @@
-"""Typed remote procedure calls: Python functions that any program of the mesh can call (docs/functions.md).
+"""Typed remote procedure calls: Python functions that any program in the mesh can call (docs/reference/functions.md).
 
 This is a thin layer on requests. A served function is an agent whose capability is the function's name, and a call is
 a request to that capability, so routing, deadlines, cancellation and the policy all come from ``zmesh.messaging``. This
