@@ -721,7 +721,7 @@ def _enrol(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is
     is_member = keystore.is_member_by(invitation, now_ms())
     if is_member and _ephemeral_machine(keystore) is not None:
         if not keystore.running() and _was_forgotten(keystore, invitation, is_abandoned):
-            _ask(keystore, invitation, config, is_abandoned)
+            _ask(keystore, invitation, config, is_abandoned, has_lost_name=True)
         return
     if is_member and config.node_id in (None, *keystore.names()):
         if keystore.may_enrol_again(now_ms()):
@@ -775,8 +775,17 @@ def _renew(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is
         logger.warning("this machine's certificate was not renewed: %s", error)
 
 
-def _ask(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is_abandoned: Callable[[], bool]) -> None:
+def _ask(
+    keystore: Keystore,
+    invitation: Invitation,
+    config: NetworkConfig,
+    is_abandoned: Callable[[], bool],
+    *,
+    has_lost_name: bool = False,
+) -> None:
     name, keys = keystore.to_enrol(config.node_id)
+    if has_lost_name:
+        keys = NodeKeys.generate()
     logger.info("asking %s to admit this machine to the mesh %r", ", ".join(invitation.addresses), invitation.mesh)
     ask = partial(
         enrol,
