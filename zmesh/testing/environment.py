@@ -439,7 +439,8 @@ class ControlProcess(MachineProcess):
     ) -> None:
         self.node_id = host.identity
         self.rulings = rulings
-        self.record = replace(make_record(self.node_id, incarnation, host.address), client=client, zone=zone)
+        record = make_record(self.node_id, incarnation, host.address)
+        self.record = replace(record, client=client, zone=zone, sparse_heartbeats=True)
         own = Alive(contact_of(self.record), 0, self.record.version, b"", b"")
         signer = SimulatedSigner(SimulatedSignatures(), self.node_id)
         rng = host.random("membership")
@@ -478,7 +479,7 @@ class ControlProcess(MachineProcess):
             self.received += 1
             self.heard_ms[sender] = self.host.wall_ms
             decoded = decode_membership(message.data)
-            if isinstance(decoded, Heartbeat):
+            if isinstance(decoded, Heartbeat) and not decoded.wants_answer:
                 self.loads[sender] = decoded.loads
             super().receive(now, sender, decoded)
 
@@ -633,14 +634,23 @@ class SimulatedControl:
         self._process.disconnected(self._process.host.now, node_id)
 
     def report_loads(self, loads: Loads) -> None:
-        self._process.machine.report(loads)
+        process = self._process
+        process.machine.report(loads)
+        process.host.call(lambda now: process.perform_all(process.machine.hurry(now)))
 
     def loads_of(self, node_id: str) -> Loads:
         """The loads in that node's last heartbeat."""
         return self._process.loads.get(node_id, ())
 
     def last_heard_ms(self, node_id: str) -> int | None:
-        return self._process.heard_ms.get(node_id)
+        process = self._process
+        heard_ms = process.heard_ms.get(node_id)
+        if node_id not in process.machine.view.members:
+            return heard_ms
+        since = process.machine.silent_since(node_id)
+        if since is None:  # other observers vouch for it
+            return max(process.heard_ms.values(), default=None)
+        return heard_ms and max(heard_ms, process.host.wall_ms - round(1000 * (process.host.now - since)))
 
     def awaited(self) -> set[str]:
         return self._process.awaited()
