@@ -67,7 +67,7 @@ def test_a_client_of_zmesh_node_outlasts_its_stall_and_its_death(tmp_path):
             assert repr(mesh) == ATTACHED
             node.send_signal(signal.SIGSTOP)
             with zmesh.connect(config(home, None)) as late:
-                with pytest.raises(zmesh.RequestTimeout, match=r"after 0\.2 s: .* runs but does not answer"):
+                with pytest.raises(zmesh.RequestTimeout, match=r"after 0\.2 s: .* is running but not responding"):
                     late.remote("share", timeout_s=0.2)(2)
                 call = threads.submit(late.remote(share, timeout_s=PATIENCE_S), 4)
                 node.send_signal(signal.SIGCONT)
@@ -236,7 +236,7 @@ def test_a_stalled_node_is_waited_for_until_the_timeout_of_the_call(make_worker)
         with stalled(worker):
             with pytest.raises(zmesh.RequestTimeout, match=r"share timed out after 0.1 s: no answer from worker"):
                 next(mesh.remote(share, timeout_s=0.1).map([2]))
-            with pytest.raises(zmesh.RequestTimeout, match="runs but does not answer"):
+            with pytest.raises(zmesh.RequestTimeout, match="is running but not responding"):
                 mesh.remote("share", timeout_s=0.1)(2)
         assert mesh.remote(share)(2) == 1
     assert worker.members() == ["worker"]

@@ -77,10 +77,10 @@ def test_init_makes_a_mesh_once(tmp_path: Path) -> None:
     assert (first.returncode, first.stderr) == (0, b"")
     assert b"created the mesh 'lab'" in first.stdout
     assert (second.returncode, second.stdout) == (2, b"")
-    assert second.stderr.startswith(b"zmesh: the mesh 'lab' exists already")
+    assert second.stderr.startswith(b"zmesh: the mesh 'lab' already exists")
     assert second.stderr.count(b"\n") == 1
     (mesh_id,) = re.findall(rb"\(id ([0-9a-f]{32})\)", first.stdout)
-    assert b"(id " + mesh_id + b", founded on this machine)" in second.stderr
+    assert b"(id " + mesh_id + b", created on this machine)" in second.stderr
     with node_here(tmp_path, "--mesh", "lab") as started:
         assert started.event("banner")["mesh"] == "lab"
 
@@ -98,7 +98,7 @@ def test_init_on_a_machine_that_joined_says_that_it_did(node: NodeHere, tmp_path
         other.event("banner")
     ended = run_here("zmesh", "init", home=joined)
     assert ended.returncode == 2
-    assert b"founded on another machine" in ended.stderr
+    assert b"created on another machine" in ended.stderr
 
 
 @pytest.mark.parametrize(
@@ -108,16 +108,16 @@ def test_init_on_a_machine_that_joined_says_that_it_did(node: NodeHere, tmp_path
         ("listen --count -3", b"'-3' is not a positive integer"),
         ("listen --count 1.5", b"'1.5' is not a positive integer"),
         ("listen --count 99999999999999999999999", b"is not a positive integer"),
-        ("listen --id 18446744073709551616", b"ids go from 0 to 2**64 - 1"),
+        ("listen --id 18446744073709551616", b"ids range from 0 to 2**64 - 1"),
         ("listen --id echo", b"'echo' is not a whole number from 0 to 2**64 - 1"),
-        ("send 18446744073709551616 hi", b"ids go from 0 to 2**64 - 1"),
+        ("send 18446744073709551616 hi", b"ids range from 0 to 2**64 - 1"),
         ("send  hi", b"must not be empty"),
         ("invite --valid 0", b"'0' is not a positive number of seconds"),
         ("invite --valid nan", b"'nan' is not a positive number of seconds"),
-        ("invite --valid 9999999 --address tcp://desk:7650", b"30 days at most"),
-        ("invite --valid 0.0001 --address tcp://desk:7650", b"valid for some time"),
+        ("invite --valid 9999999 --address tcp://desk:7650", b"at most 30 days"),
+        ("invite --valid 0.0001 --address tcp://desk:7650", b"lifetime must be positive"),
         ("invite --address foo", b"write tcp://foo:7650"),
-        ("invite --address tcp://*:7650", b"but not dialled"),
+        ("invite --address tcp://*:7650", b"but not connected to"),
         ("members --timeout -1", b"must be a positive number of seconds"),
         ("memebrs", b"invalid choice: 'memebrs'; did you mean 'members'?"),
         ("nodes", b"'zmesh members' does that"),
@@ -125,14 +125,14 @@ def test_init_on_a_machine_that_joined_says_that_it_did(node: NodeHere, tmp_path
         ("--verison", b"unknown argument '--verison'; did you mean '--version'?"),
         ("members lab", b"'zmesh members' takes only options"),
         ("members --name lab", b"unknown argument '--name'; it is an option of 'zmesh-node'"),
-        ("send echo -x", b"unknown argument '-x': write -- before a text that begins with -"),
+        ("send echo -x", b"unknown argument '-x': put -- before an argument that starts with -"),
         ("publish lab hi --key -k", b"expected one argument; write a value that begins with - as --key=-k"),
         ("admit 123456", b"it is typed at the prompt of 'zmesh-node'"),
         ("send echo --durabel", b"unknown argument '--durabel'; did you mean '--durable'?"),
-        ("request echo hello world", b"unknown argument 'world'; put a text with blanks in quotes"),
+        ("request echo hello world", b"unknown argument 'world'; quote arguments that contain spaces"),
         ("listen lab", b"options are --group, --last-values, "),
-        ("send caf\udce9 hi", b"is not UTF-8"),
-        ("state get caf\udce9", b"is not UTF-8"),
+        ("send caf\udce9 hi", b"is not valid UTF-8"),
+        ("state get caf\udce9", b"is not valid UTF-8"),
         ("members --bootstrap tcp://desk:70000", b"the port must be at most 65532"),
     ],
 )
@@ -199,12 +199,12 @@ def test_a_stalled_node_is_not_shown_as_active(watchful: NodeHere, tmp_path: Pat
         lines = run_here("zmesh", "members", "--preset", "lan", home=tmp_path).stdout.decode().splitlines()
         assert [line for line in lines if line.startswith("second ") and " active  " in line] == []
         watchful.event("node_died")
-        assert b"Not reached: second (off or cut off)" in run_via_node("losses", "--all", home=tmp_path).stderr
-        assert b"Not reached: second (off or cut off" in run_via_node("policy", "remove", home=tmp_path).stderr
+        assert b"Not reached: second (offline or unreachable)" in run_via_node("losses", "--all", home=tmp_path).stderr
+        assert b"Not reached: second (offline or unreachable" in run_via_node("policy", "remove", home=tmp_path).stderr
         (policy := tmp_path / "all.toml").write_text('[everyone]\nmay.do = "everything"\n')
         for words in (("observe", str(policy)), ("observe",)):
             counted = run_via_node("policy", *words, home=tmp_path)
-            assert (counted.returncode, b"Not reached: second (off or cut off" in counted.stderr) == (5, True)
+            assert (counted.returncode, b"Not reached: second (offline or unreachable" in counted.stderr) == (5, True)
         second.signal(signal.SIGCONT)
 
 
@@ -263,7 +263,7 @@ def test_a_pattern_is_listened_to_and_published_to_by_names(node: NodeHere, tmp_
     assert heard == {"from the prompt": ("rooms.hall", "", False), "from the shell": ("rooms.roof", "x", False)}
     refused = run_here("zmesh", "publish", "rooms.*", "x", home=tmp_path)
     assert refused.returncode != 0
-    assert b"stands for many groups" in refused.stderr
+    assert b"cannot publish to the wildcard" in refused.stderr
 
 
 @pytest.mark.parametrize("signum", [*slow(signal.SIGINT), signal.SIGTERM])
@@ -285,7 +285,7 @@ def test_nobody_there_is_code_4(tmp_path: Path) -> None:
     run_here("zmesh", "init", home=tmp_path)
     ended = run_here("zmesh", "members", "--timeout", "0.5", home=tmp_path)
     assert (ended.returncode, ended.stdout) == (4, b"")
-    assert b"no node of the mesh 'default' answered within 0.5 s" in ended.stderr
+    assert b"no node of the mesh 'default' responded within 0.5 s" in ended.stderr
     assert ended.stderr.count(b"\n") == 1
 
 
@@ -303,7 +303,7 @@ def test_a_client_whose_clock_is_wrong_learns_that(node: NodeHere, tmp_path: Pat
         timeout=60,
     )
     assert (ended.returncode, ended.stdout) == (3, b"")
-    assert b"set the clock of whichever machine is wrong" in ended.stderr
+    assert b"correct the clock of whichever machine is wrong" in ended.stderr
     assert ended.stderr.count(b"\n") == 1
 
 
@@ -369,7 +369,7 @@ def test_an_interrupt_while_the_payload_is_typed_ends_it(tmp_path: Path) -> None
 def test_a_durable_message_without_a_node_to_keep_it_says_to_start_one(running: Path, words: str) -> None:
     ended = run_here("zmesh", *words.split(), "--durable", home=running)  # it joins as a client
     assert ended.returncode != 0
-    assert b"--durable needs a running node of this machine to keep the message: start 'zmesh-node'" in ended.stderr
+    assert b"--durable needs a running node on this machine to store the message: start 'zmesh-node'" in ended.stderr
 
 
 def test_a_sent_message_has_an_id_for_why(running: Path) -> None:
@@ -409,7 +409,7 @@ def test_a_message_for_a_dead_node_fails_as_soon_as_a_request(watchful: NodeHere
         for act in ("send", "request"):
             ended = run_via_node(act, agent_id, "hi", home=tmp_path)
             assert (ended.returncode, ended.stdout) == (1, b"")
-            assert b"node dies is silent and presumed dead" in ended.stderr
+            assert b"node dies stopped responding and is presumed dead" in ended.stderr
 
 
 @pytest.mark.parametrize("to", ["4", *slow("fly")])

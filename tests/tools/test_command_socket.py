@@ -119,7 +119,7 @@ def test_a_durable_message_waits_for_nobody(home: Path) -> None:
     assert re.fullmatch(r"stored 2 bytes for 4711, as message \S+:\S+\n", sent.stdout.decode())
     published = run_via_node("publish", "empty", "hi", "--durable", home=home)
     assert (published.returncode, published.stdout) == (4, b"")
-    assert b"nobody else is in group 'empty'" in published.stderr
+    assert b"group 'empty': it has no other authorized subscriber" in published.stderr
 
 
 def test_a_command_whose_reader_has_gone_is_not_carried_out_again(home: Path) -> None:
@@ -177,8 +177,8 @@ def test_a_node_that_does_not_react_is_not_waited_for(tmp_path: Path) -> None:
         try:
             ended = run_via_node("members", "--timeout", "0.5", home=tmp_path)
             assert (ended.returncode, ended.stdout) == (4, b"")
-            assert b"the node 'desk' of this machine" in ended.stderr
-            assert b"does not answer" in ended.stderr
+            assert b"the node 'desk' on this machine" in ended.stderr
+            assert b"not responding" in ended.stderr
         finally:
             node.signal(signal.SIGCONT)
 

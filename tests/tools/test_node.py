@@ -124,8 +124,11 @@ def test_an_empty_line_is_none(line: str) -> None:
         ("say", "usage: say TEXT"),
         ("say #lab", "usage: say TEXT"),
         ("members now", "usage: members ("),
-        ("publish --key door lab hello", "--key is for 'zmesh publish' in a shell; usage: publish GROUP TEXT ("),
-        ("revoked", "'revoked' is not a command of this prompt: run 'zmesh revoked' in a shell"),
+        (
+            "publish --key door lab hello",
+            "--key only works with 'zmesh publish' in a shell; usage: publish GROUP TEXT (",
+        ),
+        ("revoked", "'revoked' is not available at this prompt: run 'zmesh revoked' in a shell"),
         ("doctor 1 2", "usage: doctor [tcp://HOST:PORT...] ("),
         ("policy check", "run 'zmesh policy check' in a shell"),
         ("state put place caf\udce9", r"character 20 of 'state put place caf\\xe9' is not valid UTF-8"),
@@ -464,7 +467,7 @@ def test_a_join_string_is_good_once(alpha: NodeHere, beta: NodeHere, tmp_path: P
     assert used.returncode == 3
     assert used.stdout.startswith(b"asking to be let into the mesh 'default'")
     assert used.stderr.count(b"\n") == 1
-    assert b"used already by another machine: make a new one with `zmesh invite`" in used.stderr
+    assert b"already used by another machine: create a new one with `zmesh invite`" in used.stderr
     again = alpha.type("invite")["join"]
     with node_here(home, "--name", "gamma", "--join", again) as gamma:
         assert gamma.event("banner")["node_id"] == "gamma"
@@ -587,7 +590,7 @@ def test_two_agents_of_one_id_are_one_sentence(tmp_path: Path) -> None:
     twice = ("--agent", "users_agents:Plain", "--agent", "users_agents:Plain")
     ended = run_here("zmesh-node", *twice, "--listen", listen, home=tmp_path)
     assert ended.returncode == 2
-    told = b"zmesh-node: --agent users_agents:Plain: agent 12 is registered on this node already\n"
+    told = b"zmesh-node: --agent users_agents:Plain: agent 12 is already registered on this node\n"
     assert ended.stderr == told
 
 
@@ -630,7 +633,7 @@ def test_a_name_that_another_machine_has_is_refused_before_the_join_string_is_us
     join = alpha.event("banner")["join"]
     ended = run_here("zmesh-node", "--name", "alpha", "--join", join, "--listen", f"127.0.0.1:{node_port()}", home=home)
     assert ended.returncode == 2
-    assert b"another machine of the mesh is called 'alpha': choose another name with --name" in ended.stderr
+    assert b"another machine in the mesh is named 'alpha': choose another name with --name" in ended.stderr
     assert ended.stderr.count(b"\n") == 1
     with node_here(home, "--name", "gamma", "--join", join) as gamma:
         assert gamma.event("banner")["node_id"] == "gamma"

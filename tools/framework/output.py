@@ -117,7 +117,7 @@ class RegistryReports:
         sign, phrase = _NODE_PHRASES[event.kind.name]
         if event.kind is zmesh.RegistryEventKind.NODE_JOINED and node.node_id in self._known:
             self._known.discard(node.node_id)
-            phrase = "is there, {way}"
+            phrase = "is online, {way}"
         is_out = ", in maintenance" if node.status is NodeStatus.MAINTENANCE else ""
         return [f"{sign} {what} {phrase.format(way=node_route(node))}{is_out}{because}"]
 

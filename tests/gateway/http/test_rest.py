@@ -160,10 +160,10 @@ async def test_every_operation_answers_as_it_is_described(tmp_path: Path) -> Non
     ("parameters", "complaint"),
     [
         ("request/7?timeout=3", "unknown parameter 'timeout'; did you mean 'timeout_s'?"),
-        ("request/7?timeout_s=0", "timeout_s is a number above 0, not '0'"),
+        ("request/7?timeout_s=0", "timeout_s must be a number above 0, not '0'"),
         ("request/7?choice=best", "choice must be one of least-outstanding, nearest, power-of-two"),
-        ("send/7?until=never", "until is one of delivered, handled, sent, not 'never'"),
-        ("send/7?durable=maybe", "durable is true or false, not 'maybe'"),
+        ("send/7?until=never", "until must be one of delivered, handled, sent, not 'never'"),
+        ("send/7?durable=maybe", "durable must be true or false, not 'maybe'"),
     ],
 )
 @in_loop

@@ -76,7 +76,7 @@ async def test_the_official_client_is_satisfied(tmp_path: Path, mode: str) -> No
         ("ask", {"to": "7", "text": "hi", "timeout_s": "5"}, '"result": "hi"'),
         ("read", {"wait_s": None, "seen": None}, '"result": []'),
         ("read", {"wait_s": -1}, "'wait_s' of read must be a non-negative number, not -1"),
-        ("ask", {"to": "7", "text": 5}, "'text' of ask is a text, not 5"),
+        ("ask", {"to": "7", "text": 5}, "'text' of ask must be a string, not 5"),
         ("ask", {"to": "7", "text": None}, "ask needs 'text'; it takes to, text, timeout_s"),
         ("ask", {"to": "7", "text": "", "timeout": 5}, "ask has no 'timeout'"),
         ("send", {"to": "8", "text": "hi"}, "for the agent 8, which is offline"),

@@ -35,7 +35,7 @@ def test_a_machine_that_is_alone_resets_its_log_and_keeps_the_evidence(tmp_path,
         return ended.returncode, ended.stdout + ended.stderr
 
     run_here("zmesh", "init", home=tmp_path)
-    assert b"is sound: only a damaged one" in audit("accept", "why not")[1]
+    assert b"is intact: only a corrupt log" in audit("accept", "why not")[1]
     (tmp_path / FIRST).write_bytes(evidence := (tmp_path / FIRST).read_bytes().replace(damage, b"edited", 1))
     assert b"'zmesh audit accept'" in audit("verify")[1]
     assert audit("accept", "the disk was bad")[0] == 0

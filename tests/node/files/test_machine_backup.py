@@ -70,7 +70,7 @@ def test_a_backup_may_have_any_name_but_that_of_a_pipe(tmp_path):
     founded(tmp_path / "old")
     name = str(tmp_path / os.fsdecode(b"caf\xe9 1"))
     assert run_here("zmesh", "backup", name, "--json", home=tmp_path / "old").returncode == 0
-    assert b"cannot go through a pipe" in run_here("zmesh", "backup", "-", home=tmp_path / "old").stderr
+    assert b"cannot be a pipe" in run_here("zmesh", "backup", "-", home=tmp_path / "old").stderr
 
 
 def test_a_damaged_or_cut_backup_is_refused_and_nothing_is_made(tmp_path):
@@ -225,7 +225,7 @@ async def test_a_running_machine_comes_back_from_nothing_under_another_host_name
     monkeypatch.setattr("socket.gethostname", lambda: "spare")
     said = await asyncio.to_thread(run_here, "zmesh", "restore", str(tmp_path / "b"), "--json", home=tmp_path)
     assert json.loads(said.stdout).items() >= {"withdrawn": 1, "tokens": ["robot"]}.items()
-    assert b"even if they were revoked since: robot" in said.stdout
+    assert b"even if they were revoked after the backup: robot" in said.stdout
     assert Keystore(tmp_path, "default").rulings().away_s() > 60
     async with zmesh.AgentNetwork(config(tmp_path, None)) as desk:
         assert (desk.node_id, (await desk.state.get("plan")).data) == ("desk", b"go home")

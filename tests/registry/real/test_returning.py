@@ -89,7 +89,7 @@ async def test_a_node_that_cannot_store_its_incarnation_stays_out_and_reports_it
         b = zmesh.AgentNetwork(config(home, "b"))
         async with b:
             await until(lambda: _incidents(b, "renumbering_failed"), "it says so")
-            assert "free some space" in _incidents(b, "renumbering_failed")[0]
+            assert "the disk is full; make room" in _incidents(b, "renumbering_failed")[0]
             assert [info.node_id for info in b.registry.nodes()] == ["b"]
 
 

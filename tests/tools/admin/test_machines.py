@@ -16,7 +16,7 @@ def test_a_machine_that_is_off_is_named_however_the_command_runs(tmp_path: Path)
     with node_here(home, "--name", "desk") as desk:
         desk.event("banner")
         made = run_via_node("invite", "--machines", "3", "--role", "guest", home=home)
-        assert b"the role 'guest' limits nothing" in made.stderr
+        assert b"the role 'guest' has no effect" in made.stderr
         join = made.stdout.decode().strip()
         for name in ("laptop", "server"):
             with node_here(tmp_path / name, "--name", name, "--join", join) as node:
@@ -51,5 +51,8 @@ def test_a_command_that_is_missing_in_the_audit_log_says_what_became_of_it(tmp_p
     audit.rename(tmp_path / "elsewhere")
     audit.touch(0o600)
     done, failed = (run_here("zmesh", "revoke-token", "website", home=tmp_path) for _ in range(2))
-    assert (done.returncode, b"'revoke-token' was done, but is missing in the audit log" in done.stderr) == (5, True)
+    assert (done.returncode, b"'revoke-token' succeeded, but was not recorded in the audit log" in done.stderr) == (
+        5,
+        True,
+    )
     assert (failed.returncode, b"website" in failed.stderr) == (2, True)

@@ -99,5 +99,5 @@ def test_a_role_that_the_policy_does_not_name_is_warned_of(tmp_path: Path) -> No
         assert applied.returncode == 0, applied.stderr
         slip = run_via_node("token", "--role", "geust", home=tmp_path)
     assert (slip.returncode, slip.stdout[:4]) == (0, b"zmt_")
-    assert b"no rights to the role 'geust'; did you mean 'guest'?" in slip.stderr
+    assert b"grants nothing to the role 'geust'; did you mean 'guest'?" in slip.stderr
     assert run_here("zmesh", "token", "--role", "guest", home=tmp_path).stderr == b""

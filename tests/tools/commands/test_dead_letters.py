@@ -130,7 +130,7 @@ def test_those_of_a_running_node_are_at_its_prompt_and_its_command_socket(tmp_pa
         assert node.type("replay 4711")["error"] == "UsageError"
         (tmp_path / "well").touch()
         asked = run_via_node("dead-letters", "replay", str(first["letter"]), "--node", "desk", home=tmp_path)
-        assert asked.stdout == b"1 handed out again\n"
+        assert asked.stdout == b"1 redelivered\n"
         node.wait_until((tmp_path / "did one").exists, "the letter is not handed out")
         assert (
             node.type(f"purge {first['letter']}")["text"]
@@ -182,9 +182,9 @@ def test_the_advice_about_waiting_messages_ends_the_doctor_s_complaint(tmp_path:
         reason = node.event("incident", kind="messages_elsewhere")["reason"]
         purge = "dead-letters purge --waiting --node desk --to"
         assert f"'zmesh {purge} ID'" in reason
-        assert b"durable messages wait" in run_via_node("doctor", home=tmp_path).stdout
+        assert b"has unsent durable messages" in run_via_node("doctor", home=tmp_path).stdout
         assert run_via_node(*purge.split(), "12345", home=tmp_path).stdout == b"1 purged\n"
-        assert b"durable messages wait" not in run_via_node("doctor", home=tmp_path).stdout
+        assert b"has unsent durable messages" not in run_via_node("doctor", home=tmp_path).stdout
         with node_here(tmp_path, "--name", "desk"):
             refused = run_via_node(*purge.split(), "12345", home=tmp_path)
         assert (refused.returncode, b"--waiting needs a stopped one" in refused.stderr) == (2, True)
@@ -208,7 +208,7 @@ def test_a_running_node_finds_who_has_a_capability(filled: Path) -> None:
     assert "cannot choose an agent with the capability echo: start it first" in refusal(filled, *replay[1:], "echo")
     with node_here(filled, "--name", "desk"):
         assert b"no active agent has the capability 'ehco'" in run_via_node(*replay, "ehco", home=filled).stderr
-        assert run_via_node(*replay, "echo", home=filled).stdout == b"1 sent to an agent that can echo\n"
+        assert run_via_node(*replay, "echo", home=filled).stdout == b"1 sent to an agent with the capability echo\n"
 
 
 def test_an_id_that_nobody_has_is_reported(filled: Path) -> None:
@@ -362,13 +362,13 @@ def test_a_node_that_does_not_exist_or_has_nothing_is_reported(filled: Path) -> 
     message_id = letter_id(filled)
     ended = run_here("zmesh", "why", message_id, "--node", "dsek", home=filled)
     assert ended.returncode == 2
-    assert b"no node 'dsek' here has stored messages (there are: desk" in ended.stderr
+    assert b"no node 'dsek' with stored messages on this machine (known: desk" in ended.stderr
     ended = run_here("zmesh", "why", message_id + "f", "--node", "desk", home=filled)
     assert (ended.returncode, ended.stdout) == (4, b"")
     assert b"not in its journal, or no longer there" in ended.stderr
     with node_here(filled, "--name", "desk"):
         ended = run_here("zmesh", "why", message_id, "--node", "desk", home=filled)
         assert ended.returncode == 2
-        assert b"the node 'desk' is running: leave --node out" in ended.stderr
+        assert b"the node 'desk' is running: omit --node" in ended.stderr
         text = run_here("zmesh", "why", message_id, home=filled).stdout.decode()
         assert text.startswith("failed: dead letter\n  node desk")

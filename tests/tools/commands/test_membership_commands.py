@@ -48,18 +48,18 @@ def test_a_machine_is_revoked_listed_and_reinstated(nodes: dict[str, NodeHere], 
 
     again = zmesh(desk, "revoke", "laptop")
     assert again.returncode == 2
-    assert b"laptop is revoked already" in again.stderr
+    assert b"laptop is already revoked" in again.stderr
     nodes["desk"].event("incident", kind="revoked", source="laptop")
-    assert b"laptop was taken out of the mesh" in run_via_node("doctor", home=desk).stdout
+    assert b"laptop was revoked" in run_via_node("doctor", home=desk).stdout
     assert b"laptop is reinstated" in zmesh(desk, "reinstate", "laptop").stdout
     assert zmesh(desk, "revoked").stdout == b"nobody\n"
     nodes["desk"].event("incident", kind="reinstated", source="laptop")
     nodes["laptop"].event("incident", kind="reinstated", source="laptop")
     for home in (desk, tmp_path / "laptop"):
-        assert b"taken out of the mesh" not in run_via_node("doctor", home=home).stdout
+        assert b"was revoked" not in run_via_node("doctor", home=home).stdout
     zmesh(desk, "revoke", "laptop")
     nodes["desk"].event("incident", kind="revoked", source="laptop", count=2)
-    assert b"laptop was taken out of the mesh" in run_via_node("doctor", home=desk).stdout
+    assert b"laptop was revoked" in run_via_node("doctor", home=desk).stdout
 
 
 @pytest.mark.slow
@@ -79,7 +79,7 @@ def test_a_machine_that_was_off_when_it_was_reinstated_comes_back(nodes: dict[st
     nodes["laptop"].event("incident", kind="revoked")
     assert nodes["laptop"].stop() == (0, "")
     refused = zmesh(laptop, "members", "--bootstrap", nodes["desk"].event("banner")["addresses"][0])
-    assert (refused.returncode, b"taken out by `zmesh revoke`" in refused.stderr) == (3, True)
+    assert (refused.returncode, b"revoked by `zmesh revoke`" in refused.stderr) == (3, True)
     assert zmesh(desk, "reinstate", "laptop").returncode == 0
     with node_here(laptop) as again:
         assert again.event("node_joined")["node"]["node_id"] == "desk"
@@ -89,13 +89,13 @@ def test_a_machine_that_was_off_when_it_was_reinstated_comes_back(nodes: dict[st
 @pytest.mark.parametrize(
     ("home", "arguments", "code", "told"),
     [
-        ("desk", "revoke nobody", 2, b"no node is called 'nobody' (there are: desk, laptop)"),
+        ("desk", "revoke nobody", 2, b"no node named 'nobody' (known: desk, laptop)"),
         ("desk", "revoke desk", 2, b"desk is this machine"),
         ("desk", "reinstate laptop", 2, b"'laptop' is not revoked"),
-        ("laptop", "revoke desk", 2, b"this machine has no authority over the mesh"),
-        ("desk", "authority take laptop", 2, b"'laptop' has no share in the authority"),
-        ("laptop", "authority recovery", 2, b"run this on the machine that founded it"),
-        ("laptop", "authority restore ABCD", 2, b"the recovery code has a typing error"),
+        ("laptop", "revoke desk", 2, b"this machine is not a CA of the mesh"),
+        ("desk", "authority take laptop", 2, b"'laptop' is not a delegated CA"),
+        ("laptop", "authority recovery", 2, b"run this on the machine that created the mesh"),
+        ("laptop", "authority restore ABCD", 2, b"the recovery code has a typo"),
     ],
 )
 def test_what_cannot_be_done_is_reported(
@@ -108,17 +108,17 @@ def test_what_cannot_be_done_is_reported(
 
 def test_the_authority_is_shared_listed_and_restored(nodes: dict[str, NodeHere], tmp_path: Path) -> None:
     desk, laptop = tmp_path / "desk", tmp_path / "laptop"
-    assert b"laptop holds the authority too" in zmesh(desk, "authority", "give", "laptop").stdout
+    assert b"laptop is now a delegated CA" in zmesh(desk, "authority", "give", "laptop").stdout
     soon(lambda: re.search(r"laptop +delegated CA", authorities(laptop)), "the share does not arrive")
     listed = zmesh(laptop, "authority", "list").stdout.decode()
     assert re.search(r"desk +root CA", listed)
     assert "offline" not in listed
     assert zmesh(laptop, "invite").stdout.startswith(b"zmesh1.")
-    assert b"has no share in the authority any more" in zmesh(desk, "authority", "take", "laptop").stdout
+    assert b"is no longer a delegated CA" in zmesh(desk, "authority", "take", "laptop").stdout
 
     code = zmesh(desk, "authority", "recovery").stdout.decode().splitlines()[0]
     nodes["desk"].stop()
-    assert b"has the founding key now" in zmesh(laptop, "authority", "restore", code).stdout
+    assert b"now has the root CA key" in zmesh(laptop, "authority", "restore", code).stdout
     assert zmesh(laptop, "revoke", "desk").returncode == 0
 
 
@@ -131,7 +131,7 @@ def test_who_has_the_founding_key_is_not_said_to_have_lost_the_authority(
     code = zmesh(desk, "authority", "recovery").stdout.decode().splitlines()[0]
     assert zmesh(laptop, "authority", "restore", code).returncode == 0
     soon(lambda: re.search(r"laptop +root CA", authorities(desk)), "desk does not hear of it")
-    assert b"which cannot be taken back" in zmesh(desk, "authority", "take", "laptop").stdout
+    assert b"which cannot be withdrawn" in zmesh(desk, "authority", "take", "laptop").stdout
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ def test_a_probe_asks_the_node_of_this_machine_and_nobody_else(home: Path, tmp_p
     found = json.loads(run_via_node("ready", "--json", home=home).stdout)
     assert (found["node_id"], found["mesh"], found["others"]) == ("desk", "default", 1)
     nobody = run_via_node("ready", home=tmp_path)
-    assert (nobody.returncode, b"no node of this mesh runs here" in nobody.stderr) == (4, True)
+    assert (nobody.returncode, b"no node of this mesh is running on this machine" in nobody.stderr) == (4, True)
 
 
 def test_a_ping_goes_to_a_node_and_back(home: Path) -> None:
@@ -68,13 +68,13 @@ def test_rates_fit_a_terminal(home: Path) -> None:
 def test_a_node_that_nobody_knows_is_wrong_usage(home: Path) -> None:
     for act in ("top", "ping"):
         ended = run_via_node(act, "desk/3", home=home)
-        assert (ended.returncode, b"no node 'desk/3' is in the mesh" in ended.stderr) == (2, True)
+        assert (ended.returncode, b"no node 'desk/3' in the mesh" in ended.stderr) == (2, True)
 
 
 def test_nodes_that_were_there_before_are_not_called_new(home: Path) -> None:
     said = run_via_node("events", "--count", "1", home=home).stdout
     assert b"+ node desk" in said
-    assert b" is there, at tcp://" in said
+    assert b" is online, at tcp://" in said
 
 
 def test_events_are_printed_as_they_come(home: Path) -> None:
@@ -95,4 +95,4 @@ def test_a_report_says_much_and_no_secret(home: Path) -> None:
 
 def test_without_a_running_node_there_is_nothing_to_watch(home: Path) -> None:
     ended = run_via_node("top", "--log-level", "info", home=home)  # this joins by itself
-    assert (ended.returncode, b"no node of the mesh runs on this machine" in ended.stderr) == (2, True)
+    assert (ended.returncode, b"no node of the mesh is running on this machine" in ended.stderr) == (2, True)

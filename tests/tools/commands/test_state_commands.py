@@ -58,7 +58,7 @@ def test_what_is_put_is_there_for_the_next_command_byte_for_byte(home: Path, zme
     (value,) = events(zmesh_run("state", "get", "photo", "--json"))
     assert value == {"event": "value", "key": "photo", "kind": "versioned", "payload": "/woA", "encoding": "base64"}
     assert zmesh_run("state", "delete", "photo") == (0, b"deleted\n", "")
-    assert zmesh_run("state", "delete", "photo") == (0, b"nothing was there\n", "")
+    assert zmesh_run("state", "delete", "photo") == (0, b"the key did not exist\n", "")
     code, output, told = zmesh_run("state", "get", "photo")
     assert (code, output) == (4, b"")
     assert told == "zmesh: the key 'photo' does not exist (the weak store; --strong reads from the Raft store)\n"
@@ -179,7 +179,7 @@ def test_a_stopped_node_is_copied_and_restored(tmp_path: Path, zmesh_run: Run) -
     Journal(messages, MESSAGES_FILE).close()
     told = zmesh_run("state", "restore", str(messages), home=tmp_path)[2]
     assert "(it contains a journal of messages): use another backup" in told
-    assert "cannot be restored (Is a directory)" in zmesh_run("state", "restore", ".", home=tmp_path)[2]
+    assert "cannot restore . (Is a directory)" in zmesh_run("state", "restore", ".", home=tmp_path)[2]
     strong = tmp_path / "strong copy.sqlite"
     events(zmesh_run("state", "backup", str(strong), "--strong", "--json", home=tmp_path))
     state.with_name("strong.sqlite").unlink()

@@ -58,7 +58,7 @@ def _valid_values(schema: Mapping[str, Any], components: Mapping[str, Any]) -> s
     limits = {"exclusiveMinimum": "above", "minimum": "from", "maximum": "to"}
     return " ".join(
         [
-            words.get(schema["type"], "a text"),
+            words.get(schema["type"], "a string"),
             *(f"{word} {schema[limit]:g}" for limit, word in limits.items() if limit in schema),
         ]
     )

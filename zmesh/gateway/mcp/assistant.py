@@ -256,8 +256,8 @@ TOOLS: Final[dict[str, tuple[str, ToolMethod]]] = {}
 _FROM_0: Final = msgspec.Meta(ge=0)
 # By annotation: the schema for 'tools/list', the type for validation, and its name for people.
 _KINDS: Final[dict[str, tuple[dict[str, object], Any, str]]] = {
-    "str": ({"type": "string"}, str, "a text"),
-    "str | None": ({"type": "string"}, str, "a text"),
+    "str": ({"type": "string"}, str, "a string"),
+    "str | None": ({"type": "string"}, str, "a string"),
     "bool": ({"type": "boolean"}, bool, "true or false"),
     "float": ({"type": "number", "minimum": 0}, Annotated[float, _FROM_0], "a non-negative number"),
     "int": ({"type": "integer"}, Annotated[int, _FROM_0], "a non-negative integer"),

@@ -365,7 +365,7 @@ class ClientConnection(asyncio.Protocol):
         except Exception:
             logger.exception("a request of a client has failed")
             kind = ReplyKind.FAILURE
-            data = encode(Failure.of(InternalError("the node of this machine has failed: its log has the traceback")))
+            data = encode(Failure.of(InternalError("internal error in this machine's node: its log has the traceback")))
         if self._open.pop(request.id, None) is not None:
             self._send(kind, request.id, data)
             self._close_if_done()
