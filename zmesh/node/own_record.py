@@ -62,6 +62,7 @@ class OwnRecord:
             strong=strong,
             voter_preference=_voter_preference_of(self._config, self.current),
             voter_count=self._config.voter_count or 0,
+            replicas=(),
         )
         self.current = replace(record, supports_rulings=True, max_unicast_bytes=self._config.max_message_bytes)
         host = self.current.hosts[0] if self.current.hosts else ""

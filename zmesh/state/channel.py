@@ -32,6 +32,7 @@ class Service(enum.IntEnum):
     CAUSES = 1  # the causal history of the sender's agents
     RAFT = 2
     STRONG = 3  # commands to the strong store, and their results
+    MEMBERS = 4  # a ``MemberMessage``: for or from a replica that runs on another node than its owner
 
 
 class _StateQueue:
@@ -80,14 +81,15 @@ class Channel:
         """
         queue = self._queue_to(node_id)
         data = bytes((service,)) + payload
-        is_stale = service is Service.RAFT and queue.link.is_seeking
+        is_raft = service is Service.RAFT or service is Service.MEMBERS
+        is_stale = is_raft and queue.link.is_seeking
         if queue.link.closed is not None or self._is_leaving or is_stale:
             return
         has_room = not queue.is_busy and len(data) <= INLINE_BYTES and queue.link.budget > 0
         is_next = queue.last_of.get(stream, 0) <= queue.finished
         if has_room or (is_urgent and is_next and len(data) <= FRAME_BYTES):
             queue.link.append(queue.route, data)
-            if service is Service.RAFT:  # it has gathered its entries, and the other disk must not wait for this one
+            if is_raft:  # it has gathered its entries, and the other disk must not wait for this one
                 queue.link.flush_soonest()
         else:
             self._enqueue(node_id, queue, data)

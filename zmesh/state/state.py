@@ -26,6 +26,7 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import Link
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
+from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.security.crypto.sealing import FOR_DATA, Sealer, purpose_of_value, sealed_purpose
 from zmesh.security.policy.rules import Act
 from zmesh.state.channel import Channel, Service
@@ -43,7 +44,8 @@ from zmesh.state.consistency import (
 from zmesh.state.protocol.crdt import ItemKind, VectorClock
 from zmesh.state.protocol.raft import RaftSettings
 from zmesh.state.storage import StateHome
-from zmesh.state.strong.service import Announce, ReplicaSettings, StrongService
+from zmesh.state.strong.replica_lifecycle import ReplicaSettings
+from zmesh.state.strong.service import Announce, StrongService
 from zmesh.state.strong.store import (
     TIMEOUT_S,
     Fence,
@@ -521,7 +523,8 @@ class StateHost:
             mesh_id = credentials.identity.mesh_id
             clock = runtime.transports.lease_clock
             return EtcdService(config.strong, mesh_id, self.channel, clock, runtime.incidents, runtime.least_wait_s)
-        storage = credentials.state
+        # An ephemeral machine takes no replica, even from a leader of an earlier version: it would be lost with it.
+        storage = None if is_ephemeral(credentials.identity.certificate) else credentials.state
         own = runtime.node_id
         settings = ReplicaSettings(
             own,
@@ -571,9 +574,11 @@ class StateHost:
             self.channel.send(node_id, Service.CAUSES, part, is_urgent=True)
 
     def strong_membership(self) -> tuple[bool, str]:
-        """Whether this node is a member of the strong store, and the name of the leader, or "" if it is not known."""
+        """Whether this node is a member of the strong store, and the node that leads it, or "" if that is not known."""
         replica = self.strong.replica if isinstance(self.strong, StrongService) else None
-        return replica is not None, replica.status().leader if replica is not None else ""
+        if replica is None:
+            return False, ""
+        return True, self._runtime.node_id if replica.is_leader else replica.status().leader
 
     def has_majority(self) -> bool | None:
         """See ``MeshStatus``."""

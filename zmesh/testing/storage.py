@@ -18,6 +18,7 @@ from zmesh.base.sqlite.files import JOURNAL_ID_BYTES, JournalLoss
 from zmesh.base.sqlite.journal import IDLE_S, Done, JournalTask, Row, Sink
 from zmesh.errors import JournalError, KeystoreError, check
 from zmesh.messaging.durable.tables import MESSAGES_FILE
+from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.protocol.anti_entropy_codec import encode_context
 from zmesh.state.protocol.crdt import CausalContext, Commit, Shard
 from zmesh.state.protocol.kv_codec import decode_piece, encode_piece
@@ -79,18 +80,20 @@ class CommitLog:
 
     syncs_when_opened: ClassVar[bool] = True
 
-    def __init__(self, host: Host, name: str) -> None:
+    def __init__(self, host: Host, name: str, owner: Host | None = None) -> None:
+        """``host`` runs the log, which is on the disk of ``owner``, or on its own."""
+        disk = (owner or host).disk
         self.crash: Crash | None = None
         self._host = host
         self._queue: list[Work] = []
         self._group: list[Work] = []  # being committed
         self._is_written = False  # and not synced yet
         self._rng = host.random(name)
-        is_new = name not in host.disk.names()
-        self._file = host.disk.open(name, create=True)
+        is_new = name not in disk.names()
+        self._file = disk.open(name, create=True)
         try:
             if is_new:
-                host.disk.sync_directory()
+                disk.sync_directory()
             self.records = self._load()
         except OSError as error:
             raise JournalError(f"{error.strerror}: {name} on {host.name}") from error
@@ -203,7 +206,9 @@ FULL: Final = "the simulated disk is full"
 class SimulatedMemberDisk:
     """A ``ReplicaDisk`` on the simulated disk. It fails on a gap in the log, as the SQLite file does."""
 
-    def __init__(self, host: Host, node_id: str, call: Callable[..., object], on_done: OnWritten) -> None:
+    def __init__(
+        self, host: Host, node_id: str, call: Callable[..., object], on_done: OnWritten, owner: Host | None = None
+    ) -> None:
         self.damage = ""
         self.group_id = b""
         self.node_id = node_id
@@ -213,7 +218,7 @@ class SimulatedMemberDisk:
         self._entries: dict[int, tuple[int, int, bytes]] = {}
         self._snapshot: tuple[SnapshotPoint, list[bytes]] = LOG_START, []
         self._incoming: list[bytes] = []
-        self._log = CommitLog(host, NAME)
+        self._log = CommitLog(host, NAME, owner)
         for record in self._log.records:
             self._apply(record)
         self.store = self._restored()
@@ -370,40 +375,62 @@ class SimulatedMemberDisk:
 
 
 class SimulatedReplicaStorage:
-    """The ``ReplicaStorage`` of a host."""
+    """The ``ReplicaStorage`` on the disk of ``owner``, as the process on ``host`` uses it.
 
-    def __init__(self, host: Host) -> None:
+    Hosts named like the nodes of one machine, "desk" and "desk/2", share a home directory.
+    """
+
+    def __init__(self, host: Host, owner: Host | None = None) -> None:
         self._host = host
+        self._owner = owner or host
+        self._holder = host, host.run
 
     def __str__(self) -> str:
-        return f"the simulated disk of {self._host.name}"
+        return f"the simulated disk of {self._owner.name}"
 
     def exists(self) -> bool:
-        return NAME in self._host.disk.names()
+        return NAME in self._owner.disk.names()
+
+    def of_all_nodes(self) -> dict[str, SimulatedReplicaStorage]:
+        machine = machine_of(self._host.identity)
+        owners = [each for each in self._host.world.hosts.values() if machine_of(each.identity) == machine]
+        return {owner.identity: SimulatedReplicaStorage(self._host, owner) for owner in owners}
+
+    def try_lock(self) -> bool:
+        if self._owner.replica_lock is not None:
+            holder, run = self._owner.replica_lock
+            if holder.is_up and holder.run == run:
+                return False
+        self._owner.replica_lock = self._holder
+        return True
+
+    def unlock(self) -> None:
+        if self._owner.replica_lock == self._holder:
+            self._owner.replica_lock = None
 
     def open(
         self, node_id: str, call: Callable[..., object], on_done: OnWritten, on_loss: Callable[[JournalLoss], None]
     ) -> SimulatedMemberDisk:
-        return SimulatedMemberDisk(self._host, node_id, call, on_done)
+        return SimulatedMemberDisk(self._host, node_id, call, on_done, self._owner)
 
     def erase(self) -> None:
-        disk = self._host.disk
+        disk = self._owner.disk
         try:
             for name in [name for name in (HISTORIES_NAME, NAME) if name in disk.names()]:
                 disk.remove(name)
             disk.sync_directory()
         except OSError as error:
-            raise KeystoreError(f"{error.strerror}: {NAME} on {self._host.name}") from error
+            raise KeystoreError(f"{error.strerror}: {NAME} on {self._owner.name}") from error
 
     def read_histories(self) -> bytes | None:
-        disk = self._host.disk
+        disk = self._owner.disk
         try:
             return disk.open(HISTORIES_NAME).read() if HISTORIES_NAME in disk.names() else None
         except OSError as error:
-            raise KeystoreError(f"{error.strerror}: {HISTORIES_NAME} on {self._host.name}") from error
+            raise KeystoreError(f"{error.strerror}: {HISTORIES_NAME} on {self._owner.name}") from error
 
     def write_histories(self, data: bytes) -> None:
-        disk = self._host.disk
+        disk = self._owner.disk
         try:
             file = disk.open(f"{HISTORIES_NAME}.new", create=True)
             file.truncate(0)
@@ -412,15 +439,15 @@ class SimulatedReplicaStorage:
             disk.rename(file.name, HISTORIES_NAME)
             disk.sync_directory()
         except OSError as error:
-            raise KeystoreError(f"{error.strerror}: {HISTORIES_NAME} on {self._host.name}") from error
+            raise KeystoreError(f"{error.strerror}: {HISTORIES_NAME} on {self._owner.name}") from error
 
     founder_marker_path = "the host's founded_group"
 
     def read_founder_marker(self) -> bytes:
-        return self._host.founded_group
+        return self._owner.founded_group
 
     def write_founder_marker(self, group_id: bytes) -> None:
-        self._host.founded_group = group_id
+        self._owner.founded_group = group_id
 
 
 def _to_record(point: SnapshotPoint) -> list[Any]:

@@ -328,6 +328,7 @@ class Host:
         "process",
         "program",
         "received",
+        "replica_lock",
         "rulings",
         "run",
         "sent",
@@ -356,6 +357,7 @@ class Host:
         self.newer: Callable[[Host], Process] | None = None  # the next version of it, for the fault `upgrade`
         self.rulings: Any = None  # of the mesh's authority, that it has stored: see ``testing.authority``
         self.founded_group = b""  # the strong store that it has begun; it stays, like the keys
+        self.replica_lock: tuple[Host, int] | None = None  # the host and run that have locked its Raft replica
         self.run = 0  # how many processes have been started here
         self.armed = NEVER  # the deadline for which the earliest timer stands in the queue
         self.inbox: deque[Waiting] | None = None  # inputs that wait, while the process is paused or busy
@@ -441,6 +443,7 @@ class Host:
         if self.run:
             self.changed_at = self.world.now
         self.run += 1
+        self.busy_s = 0.0  # another host may have used this one's disk
         self.is_open = self.has_power = True
         self.process = process = self.program(self)
         take_input(self, process.start, ())

@@ -12,7 +12,6 @@ from tests.support.directed import DirectedMesh, directed
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import PATIENCE_S, until
 from zmesh import IncidentKind
-from zmesh.state.strong.availability import explain_missing
 from zmesh.state.strong.store import TIMEOUT_S
 from zmesh.testing.conditions import between
 from zmesh.tools.commands import doctor
@@ -90,11 +89,6 @@ async def test_a_node_whose_work_is_still_ending_gets_the_vote_for_its_last_writ
     await asyncio.sleep(3.0)
     await asyncio.gather(voter.leave(), learner.leave())
     assert written
-
-
-def test_a_missing_voter_with_a_number_is_named_with_the_command_to_start_it() -> None:
-    assert "'zmesh-node --name desk/2'" in explain_missing(["shed", "desk/2", "desk/3"])
-    assert "--name" not in explain_missing(["shed"])
 
 
 @pytest.mark.sweep

@@ -35,6 +35,7 @@ from zmesh.state.protocol.kv_store import (
     Txn,
 )
 from zmesh.state.protocol.raft import Append, Configuration, EntryKind, RaftMessage
+from zmesh.state.protocol.raft.messages import NodeName
 from zmesh.state.protocol.raft.rollback_detection import History, HistoryTable
 
 T = TypeVar("T")
@@ -357,6 +358,27 @@ def encode_strong(message: StrongMessage) -> bytes:
 def decode_strong(data: bytes) -> StrongMessage:
     """Decode a message between a node and the group. Raises only ``ProtocolViolation``."""
     return _decoded(_strong_decoder.decode, data)
+
+
+class MemberMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A message between two members, of which at least one runs on a node with another name."""
+
+    sender: NodeName
+    receiver: NodeName
+    service: Annotated[int, Meta(ge=2, le=3)]  # of the channel: a message of Raft, or of the strong store
+    payload: bytes
+
+
+_member_decoder: Final = LateDecoder(MemberMessage)
+
+
+def encode_member_message(message: MemberMessage) -> bytes:
+    return _encode(message)
+
+
+def decode_member_message(data: bytes) -> MemberMessage:
+    """Raises only ``ProtocolViolation``."""
+    return _decoded(_member_decoder.decode, data)
 
 
 def encode_result(result: Result) -> bytes:

@@ -15,6 +15,7 @@ from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.state.protocol.raft import RaftStatus
 from zmesh.state.storage import VoterMemory
+from zmesh.state.strong.placement import PlacementCache
 
 GONE_S: Final = 1.0  # how long a voter must be gone before requests fail because of it
 KNOWN_S: Final = 3600.0  # errors no longer name a member that has been gone for so long, if others are up
@@ -27,16 +28,9 @@ USUAL_VOTERS: Final = 3  # the maximum that a leader of an earlier version choos
 
 def explain_missing(missing: Sequence[str]) -> str:
     """The error text for a store that lacks a majority because these voters are down."""
-    further = next((name for name in missing if "/" in name), "")
-    how = ""
-    if further:
-        how = (
-            f" ({further} was an additional process on {further.partition('/')[0]}: start as many processes there as "
-            f"before, or run 'zmesh-node --name {further}' there until the store is available)"
-        )
     return (
         "the Raft store is unavailable: a majority of its voters is unreachable. If they have stopped, restart "
-        f"{', '.join(missing)}{how}. If the network is partitioned, wait for it to heal. Only if they are permanently "
+        f"{', '.join(missing)}. If the network is partitioned, wait for it to heal. Only if they are permanently "
         "lost, restore a backup with 'zmesh state restore FILE --strong': while they are still running elsewhere, "
         "that would create a second store"
     )
@@ -53,6 +47,7 @@ class QuorumMonitor:
         self,
         own: str,
         registry: Registry,
+        placement: PlacementCache,
         peers: InitialSync,
         clock: Callable[[], float],
         memory: VoterMemory,
@@ -64,6 +59,7 @@ class QuorumMonitor:
         self.voters: Sequence[str] = ()
         self._own = own
         self._registry = registry
+        self._placement = placement
         self._peers = peers
         self._clock = clock
         self._memory = memory
@@ -101,10 +97,13 @@ class QuorumMonitor:
         return not self.known and StrongPart.FOUNDER in parts and StrongPart.MEMBER not in parts
 
     def members_up(self) -> list[str]:
-        return [record.node_id for record in self._registry.records_up() if record.strong is StrongPart.MEMBER]
+        """The names of the members whose replicas run."""
+        return [record.node_id for record in self._placement.current.member_records()]
 
     def is_up(self, node_id: str) -> bool:
-        return any(record.node_id == node_id for record in self._registry.records_up())
+        """Whether a node is up, or another one runs the replica with its name."""
+        placement = self._placement.current
+        return node_id in placement.hosts or any(record.node_id == node_id for record in placement.records)
 
     def informants(self) -> list[str]:
         """The nodes that may remember a store of which this one knows nothing, the oldest first."""
@@ -130,7 +129,7 @@ class QuorumMonitor:
         return was_seen or node_id in self._members_before or self._may_be_up(node_id)
 
     def _may_be_up(self, node_id: str) -> bool:
-        return self.is_up(node_id) or self._peers.is_connecting(node_id)
+        return self.is_up(node_id) or self._peers.is_connecting(node_id) or self._placement.current.has_heir(node_id)
 
     def relay_setup_s(self) -> float:
         """See ``InitialSync.relay_setup_s``."""
@@ -206,12 +205,12 @@ class QuorumMonitor:
         """Record that the leader has answered a request."""
         self._has_failed = False
 
-    def reconcile(self, now: float, status: RaftStatus | None) -> bool:
-        """Call this after changes, with this node's status if it is a member.
+    def reconcile(self, now: float, status: RaftStatus | None, member: str) -> bool:
+        """Call this after changes, with the status and name of the member that this node runs, if any.
 
         Returns whether the store is in doubt. Then time alone may change what is known, so call this every 250 ms.
         """
-        records = [record for record in self._registry.records_up() if record.strong is StrongPart.MEMBER]
+        records = self._placement.current.member_records()
         members = [record.node_id for record in records]
         before = self._members_before
         self._members_before = members
@@ -220,7 +219,7 @@ class QuorumMonitor:
             lately = {name: at for name, at in self._seen_at.items() if now - at < KNOWN_S}
             self._seen_at = lately | dict.fromkeys(members, now)
         voters = self.voters
-        is_led = self._update_voters(records, status)
+        is_led = self._update_voters(records, status, member)
         if members != before or voters != self.voters:
             self._changed_at = now
         self._save_voters_soon()
@@ -241,7 +240,7 @@ class QuorumMonitor:
         )
         return is_missed or self._is_checking or self._is_leaderless() or not (is_led and is_settled)
 
-    def _update_voters(self, members: Sequence[NodeRecord], status: RaftStatus | None) -> bool:
+    def _update_voters(self, members: Sequence[NodeRecord], status: RaftStatus | None, member: str) -> bool:
         """Returns whether the store seems to have a leader."""
         if status is not None and status.leader and status.configuration.voters:
             self.voters = status.configuration.electorate
@@ -252,8 +251,8 @@ class QuorumMonitor:
             self.voters = leaders[0].voters
             self._is_hearsay = False
         elif status is not None:
-            self.hear(self._own, status.configuration.electorate)
-        if status is not None and self._own in self.voters:
+            self.hear(member, status.configuration.electorate)
+        if status is not None and member in self.voters:
             return False
         # a leader of an earlier version names no voters
         return bool(leaders) or any(record.voter_preference == VoterPreference.UNKNOWN for record in members)

@@ -99,12 +99,17 @@ class StrongClient(StrongStore):
         check: Check = nothing_refused,
         least_wait_s: float = 0.0,
         incidents: IncidentLog | None = None,
+        host_of: Callable[[str], str] = str,
     ) -> None:
-        """``check`` raises ``Refused`` if the mesh's policy does not allow this node the transaction."""
+        """``check`` raises ``Refused`` if the mesh's policy does not allow this node the transaction.
+
+        ``host_of`` returns the node that runs a member's replica.
+        """
         super().__init__(clock, incidents)
         self._check = check
         self._new_rights = asyncio.Event()  # set and replaced when a policy or a role changes
         self._exists = exists
+        self._host_of = host_of
         self._quorum_monitor = quorum_monitor
         self._candidates = candidates
         self._least_wait_s = least_wait_s
@@ -333,10 +338,12 @@ class StrongClient(StrongStore):
         pending = dict.fromkeys(names)
 
         async def poll() -> bool:
-            for status in await asyncio.gather(*map(self._status_of, pending)):
+            answers = await asyncio.gather(*(self._status_of(self._host_of(name)) for name in pending))
+            for name, status in zip(list(pending), answers, strict=True):
                 if status is not None and status.snapshot_index >= before.commit_index:
-                    del pending[status.node_id]
-            questions = [self._ask(name, lambda ticket: ManageGroup(ticket, GroupAction.SNAPSHOT)) for name in pending]
+                    del pending[name]
+            hosts = map(self._host_of, pending)
+            questions = [self._ask(host, lambda ticket: ManageGroup(ticket, GroupAction.SNAPSHOT)) for host in hosts]
             await asyncio.gather(*questions)  # a member that is writing a snapshot already continues it
             return not pending
 
@@ -363,7 +370,8 @@ class StrongClient(StrongStore):
             return now.leader == successor
 
         if successor != before.leader:
-            await self._ask(before.leader, lambda ticket: ManageGroup(ticket, GroupAction.TRANSFER, successor))
+            host = self._host_of(before.leader)
+            await self._ask(host, lambda ticket: ManageGroup(ticket, GroupAction.TRANSFER, successor))
         if not await _until(has_taken_over, min(timeout_s, max(ELECTION_S, self._least_wait_s))):
             raise NetworkError(
                 f"{successor} did not become the leader (leader: {now.leader or 'none'}): check {successor}, and try "
@@ -440,13 +448,13 @@ def _status(node_id: str, description: GroupDescription) -> StrongStatus:
     members = {
         each.name: StrongMember(
             node_id=each.name,
-            match_index=description.last_index if leads and each.name == node_id else each.match,
+            match_index=description.last_index if leads and each.name == description.leader else each.match,
             silent_s=each.heard_s,
         )
         for each in description.members
     }
     return StrongStatus(
-        node_id=node_id,
+        node_id=description.leader if leads else node_id,
         role=description.role,
         term=description.term,
         leader=description.leader,

@@ -6,7 +6,7 @@ the small files beside it from which a node notices that it has lost its log. ``
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -17,7 +17,8 @@ from zmesh.base.process.threads import in_thread
 from zmesh.base.sqlite.files import JournalLoss, delete_file
 from zmesh.base.sqlite.journal import Journal
 from zmesh.errors import JournalError, check
-from zmesh.security.crypto.keys import explained, is_there, read_private, sync_directory, write_private
+from zmesh.security.crypto.keys import FileLock, explained, is_there, read_private, sync_directory, write_private
+from zmesh.security.keystore import NodeStore, StateFiles
 from zmesh.state.protocol.kv_codec import decode_piece, encode_piece
 from zmesh.state.protocol.kv_store import KeyValueStore, StoreSnapshot, load_snapshot
 from zmesh.state.protocol.raft import (
@@ -91,6 +92,15 @@ class ReplicaStorage(Protocol):
 
     def exists(self) -> bool:
         """Whether this node was a member before."""
+
+    def of_all_nodes(self) -> Mapping[str, ReplicaStorage]:
+        """The storage of each node of this home directory, by name. Raises ``KeystoreError``."""
+
+    def try_lock(self) -> bool:
+        """Take the lock that a process must hold to use this storage, if it is free. Raises ``KeystoreError``."""
+
+    def unlock(self) -> None:
+        """Free the lock, as the end of the process does too."""
 
     def open(
         self, node_id: str, call: Callable[..., object], on_done: OnWritten, on_loss: Callable[[JournalLoss], None]
@@ -287,6 +297,7 @@ class ReplicaFileStorage:
         """``path`` is ``MESH/nodes/NAME/strong.sqlite``."""
         self._path = path
         self._histories = path.with_name("strong.histories")
+        self._lock = FileLock(path.with_name("strong.lock"))
         self._founder_marker = path.parent.parent.parent / "strong.founded"
 
     def __str__(self) -> str:
@@ -294,6 +305,16 @@ class ReplicaFileStorage:
 
     def exists(self) -> bool:
         return self._path.exists() or is_there(member_marker_path(self._path))
+
+    def of_all_nodes(self) -> dict[str, ReplicaFileStorage]:
+        nodes = NodeStore(self._path.parent.parent)
+        return {name: ReplicaFileStorage(StateFiles.of(nodes.path(name)).strong) for name in nodes.names()}
+
+    def try_lock(self) -> bool:
+        return self._lock.try_acquire()
+
+    def unlock(self) -> None:
+        self._lock.release()
 
     def open(
         self, node_id: str, call: Callable[..., object], on_done: OnWritten, on_loss: Callable[[JournalLoss], None]

@@ -1,4 +1,4 @@
-"""The life cycle of this node's Raft replica: it opens the file, and decides whether the file may vote.
+"""The life cycle of a Raft replica: it opens the file, and decides whether the file may vote.
 
 A voter is its log, not its name. A node without a file never votes. A node whose file is damaged, or older than other
 members remember it (``state/protocol/raft/rollback_detection.py``), has the leader remove it, and begins again with an
@@ -12,7 +12,7 @@ import logging
 import random
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -22,7 +22,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.errors import JournalError, KeystoreError
-from zmesh.state.channel import Channel, Service
+from zmesh.state.channel import Service
 from zmesh.state.protocol.kv_codec import (
     MemberDamaged,
     decode_raft,
@@ -42,6 +42,7 @@ from zmesh.state.protocol.raft import (
     VoteRequest,
 )
 from zmesh.state.protocol.raft.rollback_detection import History, HistoryTable, RollbackDetector
+from zmesh.state.storage import VoterMemory
 from zmesh.state.strong.disk import ReplicaDisk, ReplicaStorage
 from zmesh.state.strong.replica import RaftReplica, StrongServer
 
@@ -59,21 +60,17 @@ NO_VOTE: Final = RaftLogEnd(UNKNOWN, UNKNOWN)
 NO_FLOOR: Final = RaftLogEnd(0, 0)
 
 
-class LifecycleSettings(Protocol):
-    """The part of the node's ``ReplicaSettings`` that ``ReplicaLifecycle`` needs."""
+class ReplicaSettings(Struct, frozen=True):
+    """The settings of a node that can be a member of the group."""
 
-    @property
-    def own(self) -> str: ...
-    @property
-    def storage(self) -> ReplicaStorage | None: ...
-    @property
-    def founder(self) -> Callable[[], tuple[bytes, str]] | None: ...
-    @property
-    def raft(self) -> RaftSettings: ...
-    @property
-    def rng(self) -> random.Random: ...
-    @property
-    def incarnation(self) -> int: ...
+    own: str  # the member's name: that of the node whose directory has ``storage``
+    storage: ReplicaStorage | None  # None if the node can store no file: it never becomes a member then
+    # returns the group's id and its founder's name, and blocks; None on a machine without the mesh's authority
+    founder: Callable[[], tuple[bytes, str]] | None
+    raft: RaftSettings
+    rng: random.Random  # draws the election timeouts
+    incarnation: int
+    memory: VoterMemory
 
 
 class StoredHistories(Struct, frozen=True):
@@ -91,7 +88,7 @@ class _TableVersion(NamedTuple):
 
 
 class ReplicaLifecycle:
-    """Creates and removes this node's ``RaftReplica``. ``replica`` is None while this node is not in the group.
+    """Creates and removes one member's ``RaftReplica``. ``replica`` is None while the member is not in the group.
 
     A replica starts in one of four ways: from its file after a restart (``start``), as the first member of a new group
     (``bootstrap``), when a leader first sends its log (``receive``), or with an emptied file (``readmit``). All Raft
@@ -100,22 +97,24 @@ class ReplicaLifecycle:
 
     def __init__(
         self,
-        settings: LifecycleSettings,
-        channel: Channel,
+        settings: ReplicaSettings,
+        send: Callable[[str, Service, bytes], None],
         server: StrongServer,
         clock: Callable[[], float],
         incidents: IncidentLog,
         *,
+        source: str,
         is_up: Callable[[str], bool],
         has_met: Callable[[], bool],
         members_up: Callable[[], Sequence[str]],
         changed: Callable[[], None],
     ) -> None:
-        """``changed`` is called when ``replica`` has changed."""
+        """``changed`` is called when ``replica`` has changed. ``source`` is that of this member's incidents."""
         self.replica: RaftReplica | None = None
         self._settings = settings
         self._own = settings.own
-        self._channel = channel
+        self._send_to_member = send
+        self._source = source
         self._server = server
         self._clock = clock
         self._incidents = incidents
@@ -384,7 +383,7 @@ class ReplicaLifecycle:
             self._save_soon()
 
     def _receive_outside(self, node_id: str, message: RaftMessage, table: Mapping[str, History]) -> None:
-        if self._settings.storage is None:
+        if self._settings.storage is None or self._is_leaving:  # a member that has stopped has not lost its log
             return
         if self._damage:
             if isinstance(message, Append | SnapshotPiece):
@@ -397,7 +396,7 @@ class ReplicaLifecycle:
             self._missed_until = self._clock() + MISSED_S
 
     def _ask_for_readmission(self, node_id: str, group_id: bytes) -> None:
-        self._channel.send(node_id, Service.STRONG, encode_strong(MemberDamaged(group_id)), is_urgent=True)
+        self._send_to_member(node_id, Service.STRONG, encode_strong(MemberDamaged(group_id)))
 
     def _send(self, node_id: str, data: bytes, *, is_election: bool) -> None:
         """Send a message, with the histories if they are due. No vote is asked for or given without them."""
@@ -414,7 +413,7 @@ class ReplicaLifecycle:
             if is_election or sent is None or sent.version != version or now - sent.at >= REPEAT_S:
                 self._sent_tables[node_id] = _TableVersion(version, now)
                 data = with_histories(data, self._detector.table(with_own=self._is_start_saved))
-        self._channel.send(node_id, Service.RAFT, data, is_urgent=True)
+        self._send_to_member(node_id, Service.RAFT, data)
 
     def peer_changed(self, node_id: str) -> None:
         """Send the histories with the next message to a node, which may be a new process."""
@@ -485,9 +484,14 @@ class ReplicaLifecycle:
         elif is_missed and self._is_readmitted:
             reason = "this node has lost its replica of the Raft store, and will not vote until it has a new one"
         else:
-            self._incidents.end(IncidentKind.STRONG_DAMAGED, source="")
+            self._incidents.end(IncidentKind.STRONG_DAMAGED, source=self._source)
             return
-        self._incidents.begin(IncidentKind.STRONG_DAMAGED, source="", reason=reason)
+        self._incidents.begin(IncidentKind.STRONG_DAMAGED, source=self._source, reason=reason)
+
+    def end_incidents(self) -> None:
+        """Leave the reports on this member to its next host."""
+        self._incidents.end(IncidentKind.STRONG_DAMAGED, source=self._source)
+        self._incidents.end(IncidentKind.STRONG_FAILED, source=str(self._storage))
 
     # -- the file of histories -----------------------------------------------------------------------------------------
 
@@ -516,7 +520,7 @@ class ReplicaLifecycle:
     # -- the end -------------------------------------------------------------------------------------------------------
 
     def refuse_work(self) -> None:
-        """Start no replica from now on, because the node leaves."""
+        """Start no replica from now on, because the node leaves or releases this member."""
         self._is_leaving = True
 
     async def leave(self) -> None:

@@ -1,30 +1,30 @@
-"""The mesh's own strong store on one node: this node's membership in the Raft group, and its client."""
+"""The mesh's own strong store on one node: the replica that it runs, if any, and its client."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from math import inf
 from typing import Final, Protocol, Unpack
 
-from msgspec import Struct
+from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
 from zmesh.base.process.timers import Timers
-from zmesh.base.records import RecordChanges, StrongPart, VoterPreference
-from zmesh.errors import NetworkError
+from zmesh.base.records import NodeRecord, RecordChanges, StrongPart, VoterPreference
+from zmesh.errors import KeystoreError, NetworkError
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import AccessControl, PausedWatches
 from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.kv_codec import (
     WRITE_FAILED,
+    CancelWatch,
     CommandResults,
     DescribeGroup,
     GroupAction,
@@ -33,6 +33,7 @@ from zmesh.state.protocol.kv_codec import (
     LeasesRenewed,
     ManageGroup,
     MemberDamaged,
+    MemberMessage,
     NotLeader,
     Readmit,
     RenewLeases,
@@ -47,14 +48,14 @@ from zmesh.state.protocol.kv_codec import (
     encode_strong,
 )
 from zmesh.state.protocol.kv_store import Put, Range, ReadResult, Txn
-from zmesh.state.protocol.raft import ChangeResult, Configuration, RaftSettings, RaftStatus
-from zmesh.state.storage import VoterMemory
+from zmesh.state.protocol.raft import ChangeResult, Configuration, RaftStatus
 from zmesh.state.strong.access_check import PLACING, StrongAccessCheck, needs_of
 from zmesh.state.strong.availability import MEETING_S, QuorumMonitor
 from zmesh.state.strong.client import GroupRequests, StrongClient, WatchClient
-from zmesh.state.strong.disk import ReplicaStorage
-from zmesh.state.strong.replica import RaftReplica, StrongServer
-from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle
+from zmesh.state.strong.hosting import HostedReplica, ReplicaHost
+from zmesh.state.strong.placement import PlacementCache
+from zmesh.state.strong.replica import RaftReplica
+from zmesh.state.strong.replica_lifecycle import ReplicaSettings
 from zmesh.state.strong.store import TIMEOUT_S, StrongValue
 from zmesh.state.strong.voters import (
     PAST_VOTERS_KEY,
@@ -73,7 +74,6 @@ RECONCILE_S: Final = 0.25  # between two calls of ``_reconcile``, and so the lon
 IDLE_RECONCILE_S: Final = 0.01  # the same for each node of the mesh, on a node without a part in the store
 BOOTSTRAP_TICKET: Final = 0  # the ticket of a request to create the store
 SEEK_S: Final = 0.5  # between two requests to create the store
-HAND_OVER_S: Final = 0.5  # how long a leaving leader waits for another member to take over
 GIVE_UP_VOTE_S: Final = 3.0  # how long a leaving voter tries to give up its vote, if the others need that
 GIVE_UP_STEP_S: Final = 0.02
 HESITATION_S: Final = 0.5  # before that: two heartbeats, in which nodes that are stopped with it decline the vote
@@ -83,19 +83,6 @@ STRONG_STORE: Final = "strong store"  # the source of that incident
 LEAVING_PREFIX: Final = "~leaving-store/"  # then comes the name of a voter that leaves
 LEAVING_S: Final = 10.0  # by then the other nodes have noticed that it is gone
 ANSWERS: Final = (CommandResults, WatchBroken, GroupDescription, NotLeader, KeyEvents, LeasesRenewed, StrongRefused)
-
-
-class ReplicaSettings(Struct, frozen=True):
-    """The settings of a node that can be a member of the group."""
-
-    own: str  # this node's name
-    storage: ReplicaStorage | None  # None if the node can store no file: it never becomes a member then
-    # returns the group's id and its founder's name, and blocks; None on a machine without the mesh's authority
-    founder: Callable[[], tuple[bytes, str]] | None
-    raft: RaftSettings
-    rng: random.Random  # draws the election timeouts
-    incarnation: int
-    memory: VoterMemory
 
 
 class Announce(Protocol):
@@ -111,8 +98,8 @@ class StrongService:
     also carries out the changes of members that the ``VoterPlanner`` proposes.
 
     The node where the mesh was founded creates the group when the store is first used. From then on, the leader adds
-    members, and each opens its file when the group first writes to it. ``replica`` is None while this node is not in
-    the group.
+    members, and each opens its file when the group first writes to it. ``ReplicaHost`` decides which process of a
+    machine runs its member. Clients address nodes, while Raft and the planner use the names of members.
     """
 
     def __init__(
@@ -151,15 +138,18 @@ class StrongService:
         self._reconcile_at = 0.0
         self._seek_at = 0.0
         self._sought = 0
-        self._damaged: dict[str, None] = {}  # members with damaged files, to be removed from the group
+        self._voter_plan = VoterPlan()  # as this node has last read it
+        self._placement = PlacementCache(registry)
+        self._announced_replicas: tuple[tuple[str, ...], StrongPart] = (), self.part
         self._access = access
         self._access_check = StrongAccessCheck(self._own, access, self._keys_of)
-        self._server = StrongServer(clock)
         self._tasks = Tasks(incidents)
+        self._founding: asyncio.Task[None] | None = None
         self._erasing: asyncio.Task[None] | None = None
         quorum_monitor = QuorumMonitor(
             self._own,
             registry,
+            self._placement,
             peers,
             clock,
             settings.memory,
@@ -168,16 +158,16 @@ class StrongService:
             lambda: self._requests.is_leaderless,
         )
         self._quorum_monitor = quorum_monitor
-        self._lifecycle = ReplicaLifecycle(
+        self._host = ReplicaHost(
             settings,
             channel,
-            self._server,
+            self._placement,
             clock,
             incidents,
-            is_up=quorum_monitor.is_up,
-            has_met=self._has_met,
-            members_up=lambda: [name for name in quorum_monitor.members_up() if name != self._own],
-            changed=self._replica_changed,
+            access,
+            quorum_monitor,
+            self._has_met,
+            self._replica_changed,
         )
         self._requests: GroupRequests = GroupRequests(
             self._loop, clock, self._send, self.members, quorum_monitor.missing, lambda: quorum_monitor.absence
@@ -195,8 +185,8 @@ class StrongService:
             self._check,
             least_wait_s,
             incidents,
+            self._host_of,
         )
-        channel.listen(Service.RAFT, self._receive_raft)
         channel.listen(Service.STRONG, self._receive_from)
         channel.on_lost.append(self._session_lost)
         access.on_policy.append(self._policy_changed)
@@ -205,15 +195,40 @@ class StrongService:
 
     @property
     def replica(self) -> RaftReplica | None:
-        return self._lifecycle.replica
+        """The replica that answers clients on this node, or None if it runs none."""
+        primary = self._host.primary
+        return primary.lifecycle.replica if primary is not None else None
+
+    @property
+    def member(self) -> str:
+        """The name of ``replica`` in the group, or else this node's."""
+        primary = self._host.primary
+        return primary.name if primary is not None else self._own
+
+    @property
+    def _group_id(self) -> bytes:
+        primary = self._host.primary
+        return primary.lifecycle.group_id if primary is not None else b""
 
     def _replica_changed(self) -> None:
         self._timers.wake()
-        self._announce(strong=self.part if self.replica is None else StrongPart.MEMBER)
+        self._reconcile_at = 0.0
+        self._announce_replicas()
+
+    def _announce_replicas(self) -> None:
+        replicas = self._host.names
+        part = self.part if self.replica is None else StrongPart.MEMBER
+        if (replicas, part) != self._announced_replicas:
+            self._announced_replicas = replicas, part
+            self._announce(replicas=replicas, strong=part)
+
+    def _host_of(self, member: str) -> str:
+        return self._own if member in self._host.names else self._placement.current.host_of(member)
 
     def members(self) -> list[str]:
         """The nodes that may know the leader. If there are none, ask a node to create the store."""
-        found = [name for name in self._quorum_monitor.members_up() if name != self._own]
+        hosts = dict.fromkeys(map(self._host_of, self._quorum_monitor.members_up()))
+        found = [name for name in hosts if name != self._own]
         if self.replica is not None:
             return [self._own, *found]
         if not found:
@@ -226,18 +241,31 @@ class StrongService:
     def _exists(self) -> bool:
         return self.replica is not None or bool(self._quorum_monitor.members_up())
 
+    def _may_hold(self, member: str) -> bool:
+        return self._access.may_replicate_state(self._host_of(member))
+
     def _candidates(self) -> list[AvailableNode]:
-        """The nodes that are up, and may hold the store."""
-        return [node for node in self._available() if self._access.may_replicate_state(node.name)]
+        """The members and nodes that are up, and to which an operator may give a vote."""
+        nodes = self._available_of(self._placement.current.possible_members())
+        return [node for node in nodes if self._may_hold(node.name)]
 
     def _available(self) -> list[AvailableNode]:
-        return available_nodes(self._registry.records_up(), self._quorum_monitor.voters, self._is_direct)
+        """Those from which the leader chooses: one for each machine."""
+        replica = self.replica
+        members = replica.status().configuration.members if replica is not None else ()
+        voters = self._quorum_monitor.voters
+        may_hold = self._access.may_replicate_state
+        return self._available_of(self._placement.current.candidates(voters, members, self._voter_plan, may_hold))
 
-    def _is_direct(self, node_id: str) -> bool:
+    def _available_of(self, records: Sequence[NodeRecord]) -> list[AvailableNode]:
+        return available_nodes(records, self._quorum_monitor.voters, self._is_direct)
+
+    def _is_direct(self, member: str) -> bool:
+        node_id = self._host_of(member)
         return node_id == self._own or bool(self._registry.table.direct_address_of(node_id))
 
-    def _is_relayed(self, node_id: str) -> bool:
-        return bool(self._registry.table.address_of(node_id)) and not self._is_direct(node_id)
+    def _is_relayed(self, member: str) -> bool:
+        return bool(self._registry.table.address_of(self._host_of(member))) and not self._is_direct(member)
 
     # -- the store's absence -------------------------------------------------------------------------------------------
 
@@ -295,23 +323,33 @@ class StrongService:
     def _receive(self, node_id: str, message: StrongMessage) -> None:
         if isinstance(message, ANSWERS):
             self._receive_answer(node_id, message)
-        elif isinstance(message, MemberDamaged):
-            if self.replica is not None and self.replica.is_leader:
-                self._damaged[node_id] = None
-                self._reconcile_at = 0.0
-        elif isinstance(message, Readmit):
-            self._lifecycle.readmit(message.group_id, message.term, node_id)
-        elif self.replica is not None:
-            if isinstance(message, RenewLeases):
-                message = self._access_check.renewable(node_id, message)
-            self._server.receive(node_id, message, partial(self._answer, node_id))
+        elif isinstance(message, MemberDamaged | Readmit):
+            self._host.receive(node_id, MemberMessage(node_id, self._own, Service.STRONG, encode_strong(message)))
+        elif (primary := self._host.primary) is not None:
+            self._serve(node_id, message, primary)
         else:
             self._answer_as_non_member(node_id, message)
 
+    def _serve(self, node_id: str, message: StrongMessage, primary: HostedReplica) -> None:
+        reply = partial(self._answer, node_id)
+        if isinstance(message, RenewLeases):
+            message = self._access_check.renewable(node_id, message)
+        for other in self._host.hosted.values():
+            if other is primary or other.lifecycle.replica is None:
+                continue
+            if isinstance(message, WatchKeys | CancelWatch):  # the other may have been the primary before
+                other.server.receive(node_id, CancelWatch(message.watch), reply)
+            elif isinstance(message, ManageGroup) and message.action is GroupAction.SNAPSHOT:
+                other.lifecycle.replica.store_snapshot()
+        primary.server.receive(node_id, message, reply)
+
     def _answer(self, node_id: str, message: StrongMessage) -> None:
-        failure = self.replica.failure if isinstance(message, NotLeader) and self.replica is not None else ""
-        if failure and self._knows_refusals(node_id):
-            self._send(node_id, StrongRefused(WRITE_FAILED, failure))
+        if isinstance(message, NotLeader):
+            failure = self.replica.failure if self.replica is not None else ""
+            if failure and self._knows_refusals(node_id):
+                self._send(node_id, StrongRefused(WRITE_FAILED, failure))
+            if message.leader:  # the client needs a node to ask
+                message = replace(message, leader=self._host_of(message.leader))
         self._send(node_id, message)
 
     def _knows_refusals(self, node_id: str) -> bool:
@@ -339,34 +377,37 @@ class StrongService:
 
     def _policy_changed(self) -> None:
         """End all watches, because some nodes may no longer read the keys. They ask again, and are refused."""
-        for node_id in self._server.watchers:
-            self._server.node_lost(node_id, partial(self._send, node_id))
+        for hosted in self._host.hosted.values():
+            for node_id in hosted.server.watchers:
+                hosted.server.node_lost(node_id, partial(self._send, node_id))
         self.client.rights_changed()
         if self.replica is not None:
             self._access.count_replica_refusal()
 
     def _reconcile_own_copy(self) -> None:
-        if self._lifecycle.has_file and not self._is_leaving and not self._access.may_replicate_state(self._own):
+        names = self._host.names
+        if names and not self._is_leaving and not self._access.may_replicate_state(self._own):
             if self._erasing is None or self._erasing.done():
-                self._erasing = self._tasks.spawn(self._erase_when_removed(), "leaving the Raft group")
+                erasing = self._erase_when_removed(self._host.hosted[names[0]])
+                self._erasing = self._tasks.spawn(erasing, "leaving the Raft group")
         else:
             self._incidents.end(IncidentKind.FORBIDDEN_STATE_KEPT, source=STRONG_STORE)
 
-    async def _erase_when_removed(self) -> None:
+    async def _erase_when_removed(self, hosted: HostedReplica) -> None:
         """Delete this node's copy, which the policy forbids, once another leader has committed a group without it."""
         late_at = self._clock() + ERASE_LATE_S
         removed_at = None
-        while self._lifecycle.has_file and not self._access.may_replicate_state(self._own):
+        while hosted.name in self._host.names and not self._access.may_replicate_state(self._own):
             with suppress(NetworkError):
                 status = await self.client.status(max(TIMEOUT_S, self._least_wait_s))
                 members = [each.node_id for each in (*status.voters, *status.learners)]
-                if status.role != "leader" or self._own in (status.node_id, *members):
+                if status.role != "leader" or hosted.name in (status.leader, *members):
                     removed_at = None
                 else:
                     if removed_at is None or removed_at[0] != status.term:
                         removed_at = status.term, status.last_index
                     if status.commit_index >= removed_at[1] and not self._access.may_replicate_state(self._own):
-                        await self._lifecycle.erase()
+                        await hosted.lifecycle.erase()
                         late_at = self._clock() + ERASE_S  # if that has failed
             if self._clock() >= late_at:
                 reason = (
@@ -379,58 +420,35 @@ class StrongService:
 
     def _receive_answer(self, node_id: str, message: StrongMessage) -> None:
         if isinstance(message, NotLeader) and not message.leader:
-            self._quorum_monitor.hear(node_id, message.voters)
+            for member in self._placement.current.members_on(node_id):
+                self._quorum_monitor.hear(member, message.voters)
         elif isinstance(message, CommandResults):
             self._quorum_monitor.answered()
         self._requests.receive(node_id, message)
         self._watches.receive(node_id, message)
 
-    def _receive_raft(self, node_id: str, payload: bytes) -> None:
-        may_listen = self._lifecycle.has_file or self._access.may_replicate_state(self._own)
-        if self._may_speak(node_id) and may_listen and not self._lifecycle.receive(node_id, payload):
-            self._report_other_store(node_id)
-
-    def _may_speak(self, node_id: str) -> bool:
-        """A member that may no longer hold the store still takes part, also to hand it to one that has no log yet."""
-        if self.replica is None or self._access.may_replicate_state(node_id):
-            return True
-        status = self.replica.status()
-        return node_id in (status.leader, *status.configuration.members) or not status.configuration.members
-
-    def _report_other_store(self, node_id: str) -> None:
-        reason = (
-            f"split brain: {node_id} and this node belong to two different Raft stores, so keys differ, and a lock "
-            "can have two holders. Choose the store to keep. Stop the nodes of the other one, remove strong.sqlite "
-            "from their directories, and restart them"
-        )
-        self._incidents.begin(IncidentKind.STRONG_STORE_DIFFERS, source=node_id, reason=reason)
-
     def _session_lost(self, node_id: str) -> None:
         """Handle the end of a session with a node, which normally means that the node has restarted."""
         self._incidents.end(IncidentKind.STRONG_STORE_DIFFERS, source=node_id)
-        self._lifecycle.peer_changed(node_id)
+        self._host.node_changed(node_id)
         self._requests.node_restarted(node_id)
         self._watches.node_lost(node_id)
-        is_up = self._quorum_monitor.is_up(node_id)
-        self._server.node_lost(node_id, partial(self._send, node_id) if is_up else lambda message: None)
+        is_up = any(record.node_id == node_id for record in self._registry.records_up())
+        for hosted in self._host.hosted.values():
+            hosted.server.node_lost(node_id, partial(self._send, node_id) if is_up else lambda message: None)
 
     def disconnected(self, node_id: str) -> None:
         """Handle a broken connection to a node, whose process may have ended."""
-        self._lifecycle.peer_changed(node_id)
         self._requests.node_lost(node_id)
         self._watches.node_lost(node_id)
-        if self.replica is not None:
-            self.replica.peer_lost(node_id)
+        self._host.node_lost(node_id)
 
     def session_began(self, node_id: str) -> None:
         """Forget how far a member's log was: its new process may have an older disk.
 
         ``disconnected`` is not enough, because a goodbye can end a link before its connection breaks.
         """
-        self._lifecycle.peer_changed(node_id)
-        replica = self.replica
-        if replica is not None and any(peer.name == node_id and peer.match for peer in replica.status().peers):
-            replica.peer_lost(node_id)
+        self._host.node_lost(node_id, only_if_matched=True)
 
     # -- becoming a member ---------------------------------------------------------------------------------------------
 
@@ -443,25 +461,30 @@ class StrongService:
     def start(self) -> None:
         """Continue as a member if this node was one before."""
         self._quorum_monitor.start()
-        self._lifecycle.start()
+        self._host.start()
 
     def _asked_to_bootstrap(self, node_id: str) -> None:
         """Create the group if this node can. Otherwise answer with the known members, if there are any."""
         if self._settings.founder is not None:
-            if self._has_met():  # the others may have the store
-                self._lifecycle.begin(self._bootstrap_group(self._settings.founder, node_id))
+            is_busy = self._founding is not None and not self._founding.done()
+            if self._has_met() and not is_busy and not self._is_leaving:  # the others may have the store
+                founding = self._bootstrap_group(self._settings.founder, node_id)
+                self._founding = self._tasks.spawn(founding, "creating the Raft store")
         elif known := self._quorum_monitor.known:
             self._send(node_id, NotLeader(BOOTSTRAP_TICKET, "", list(known)))
 
     async def _bootstrap_group(self, founder: Callable[[], tuple[bytes, str]], asked_by: str) -> None:
         """Create the group if this node is its founder. If the founder is gone, answer with its name."""
-        group_id, name = await in_thread(founder)
-        if name == self._own:
-            is_member = await self._lifecycle.bootstrap(group_id)
-            known = self._quorum_monitor.known
-            if not is_member and known:
-                self._send(asked_by, NotLeader(BOOTSTRAP_TICKET, "", list(known)))
-        elif not self._quorum_monitor.is_up(name) and self._clock() - self._began_at > MEETING_S:
+        try:
+            group_id, name = await in_thread(founder)
+            hosted = self._host.take_to_found(name)
+        except KeystoreError as error:
+            reason = f"this node cannot hold the Raft store: {error}"
+            self._incidents.begin(IncidentKind.STRONG_FAILED, source=str(self._settings.storage), reason=reason)
+            return
+        if hosted is not None:
+            hosted.lifecycle.begin(self._bootstrap_member(hosted, group_id, asked_by))
+        elif not self._may_return(name) and self._clock() - self._began_at > MEETING_S:
             if not self._quorum_monitor.known:  # else the store's absence is reported, with the present voters
                 reason = f"no node with a replica of the Raft store is reachable: start {name}, which created the store"
                 reason = f"{reason}, or another node that has a replica"
@@ -469,12 +492,21 @@ class StrongService:
                 self._absent_founder = name
             self._send(asked_by, NotLeader(BOOTSTRAP_TICKET, "", list(self._quorum_monitor.known or [name])))
 
+    def _may_return(self, founder: str) -> bool:
+        return self._quorum_monitor.is_up(founder) or self._host.is_stored(founder)
+
+    async def _bootstrap_member(self, hosted: HostedReplica, group_id: bytes, asked_by: str) -> None:
+        is_member = await hosted.lifecycle.bootstrap(group_id)
+        known = self._quorum_monitor.known
+        if not is_member and known:
+            self._send(asked_by, NotLeader(BOOTSTRAP_TICKET, "", list(known)))
+
     # -- choosing the members ------------------------------------------------------------------------------------------
 
     def handle_timeout(self, now: float) -> float:
         """Returns when to call this again."""
         has_requests = self._requests.handle_timeout(now)
-        is_idle = not (has_requests or self._is_used or self.replica is not None or self._lifecycle.has_file)
+        is_idle = not (has_requests or self._is_used or self._host.hosted or self._host.is_waiting)
         later_s = max(0.0, IDLE_RECONCILE_S * self._registry.table.count() - RECONCILE_S) if is_idle else 0.0
         if now >= self._reconcile_at + later_s:
             self._reconcile_at = now + RECONCILE_S
@@ -484,11 +516,14 @@ class StrongService:
 
     def _reconcile(self, now: float) -> bool:
         """Returns whether the next call is needed even if nothing happens until then."""
-        self._lifecycle.reconcile(now)
+        available = self._available()
+        self._host.reconcile(now, [node.name for node in available])
+        if not self._is_leaving:
+            self._announce_replicas()
         self._reconcile_own_copy()
         replica = self.replica
         status = replica.status() if replica is not None else None
-        if self._quorum_monitor.reconcile(now, status):
+        if self._quorum_monitor.reconcile(now, status, self.member):
             self._timers.wake()  # others ask whether there is a majority
         self.client.report_absence(self._incidents, is_quiet=not self._is_used and replica is None)
         if self._absent_founder and (self._exists() or self._quorum_monitor.is_up(self._absent_founder)):
@@ -496,18 +531,20 @@ class StrongService:
             self._absent_founder = ""
         self._requests.reconcile()
         has_unconfirmed = self._watches.reconcile()
-        available = self._available()
         self._planner.see(now, available, status.configuration.voters if status is not None else ())
-        self._report_differing_counts(available)
-        self._announce_voters(status.configuration if status is not None and status.leader == self._own else None)
+        self._report_differing_counts()
+        self._announce_voters(status.configuration if status is not None and status.leader == self.member else None)
         self._announce_relayed_members()
         if replica is None:
             return (
                 has_unconfirmed
-                or self._lifecycle.has_file
+                or self._host.is_waiting
+                or bool(self._host.names)
                 or bool(self._incidents.sources(IncidentKind.STRONG_DAMAGED))
             )
-        self._server.handle_timeout(now)
+        for hosted in self._host.hosted.values():
+            if hosted.lifecycle.replica is not None:
+                hosted.server.handle_timeout(now)
         if replica.is_leader:
             self._reconcile_members(now, replica)
         return True
@@ -515,20 +552,24 @@ class StrongService:
     def _announce_voters(self, led: Configuration | None) -> None:
         """The leader names the voters in its record, so that all nodes know whom to miss."""
         voters = (led.outgoing or led.voters) if led is not None else ()
+        if self._placement.current.has_earlier_versions:  # they would miss a voter that has no node of its name
+            voters = tuple(map(self._host_of, voters))
         if voters != self._announced and not self._is_leaving:
             self._announced = voters
             self._announce(voters=voters)
 
     def _announce_relayed_members(self) -> None:
         """Tell the leader which members this one cannot dial, so that it knows which voters are behind a NAT."""
-        relayed = relayed_members(self._registry.records_up(), self._is_relayed) if self.replica is not None else ()
+        members = self._placement.current.member_records()
+        relayed = relayed_members(members, self._is_relayed) if self.replica is not None else ()
         if relayed != self._announced_relayed and not self._is_leaving:
             self._announced_relayed = relayed
             self._announce(relayed_members=relayed)
 
-    def _report_differing_counts(self, available: Sequence[AvailableNode]) -> None:
+    def _report_differing_counts(self) -> None:
         count, name = self._planner.requested_count
-        own = next((node.voter_count for node in available if node.name == self._own), 0)
+        record = self._placement.current.nodes.get(self._own)
+        own = record.voter_count if record is not None else 0
         if own in (0, count) or not self._quorum_monitor.is_up(name):
             self._incidents.end(IncidentKind.STRONG_VOTERS_DIFFER, source="")
         else:
@@ -544,11 +585,12 @@ class StrongService:
             return
         status = replica.status()
         voter_plan = _voter_plan_in(replica)
+        self._voter_plan = voter_plan
         if not status.configuration.is_joint:
             self._readmit(status)
         available = self._available()
         is_ready = {peer.name: peer.is_ready_to_vote for peer in status.peers}
-        unfit = [*self._damaged, *(node.name for node in available if not self._access.may_replicate_state(node.name))]
+        unfit = [*self._host.damaged, *(node.name for node in available if not self._may_hold(node.name))]
         plan = self._planner.plan_next(now, status.configuration, available, is_ready, unfit, voter_plan, successors)
         if (past_voters := self._planner.past_voters(voter_plan.past_voters)) != voter_plan.past_voters:
             command = encode_command(Txn((), (Put(PAST_VOTERS_KEY, " ".join(past_voters).encode()),)))
@@ -562,62 +604,60 @@ class StrongService:
 
     def _readmit(self, status: RaftStatus) -> None:
         """Notify nodes with damaged files that they are out of the group, so that they start with empty ones."""
-        for name in [name for name in self._damaged if name not in status.configuration.members]:
-            del self._damaged[name]
-            self._send(name, Readmit(self._lifecycle.group_id, status.term))
+        for name in [name for name in self._host.damaged if name not in status.configuration.members]:
+            del self._host.damaged[name]
+            self._host.send(status.leader, name, Service.STRONG, encode_strong(Readmit(self._group_id, status.term)))
 
     # -- leaving -------------------------------------------------------------------------------------------------------
 
     async def leave(self) -> bool:
-        """Leave the group. A leader first transfers its leadership, so that the others need not detect its absence.
+        """Stop running replicas. Returns whether other machines have votes.
 
-        If the remaining voters would be no majority without this node, it gives up its vote before that. Returns
-        whether other nodes have votes.
+        If no other node of this machine takes over, and the remaining voters would be no majority, the member first
+        gives up its vote.
         """
-        if self.replica is not None and self._own not in self.replica.status().configuration.electorate:
-            self._announce(voter_preference=VoterPreference.NO_VOTE)  # a vote that it gets now would be lost with it
-        elif self.replica is not None:
+        replica = self.replica
+        member = self.member
+        if replica is not None and member in replica.status().configuration.electorate:
             wait_s = max(GIVE_UP_VOTE_S, self._least_wait_s)
             with suppress(NetworkError, TimeoutError):
                 async with asyncio.timeout(wait_s):
-                    await self._give_up_vote(self.replica, wait_s)
-        is_sole_voter = self.replica is not None and self.replica.status().configuration.voters == (self._own,)
-        await self._leave_group()
+                    if not await self._has_heir(member):
+                        await self._give_up_vote(replica, member, wait_s)
+        elif replica is not None or self._host.has_siblings:
+            self._announce(voter_preference=VoterPreference.NO_VOTE)  # a vote that it gets now would be lost with it
+        is_sole_voter = replica is not None and replica.status().configuration.voters == (member,)
+        self._is_leaving = True
+        await self._host.leave()
         return not is_sole_voter
 
-    async def _leave_group(self) -> None:
-        self._is_leaving = True
-        self._lifecycle.refuse_work()
-        replica = self.replica
-        deadline = self._clock() + HAND_OVER_S
-        if replica is None:
-            return
-        if replica.is_leader and replica.status().configuration.voters != (self._own,):
-            replica.perform(replica.machine.transfer(self._clock()))
-            await self._server.wait_until_led_by_another(deadline)
-        await self._lifecycle.leave()
+    async def _has_heir(self, member: str) -> bool:
+        if self._host.has_heir(member) and self.successors():
+            await asyncio.sleep(HESITATION_S)  # the whole machine may be shutting down
+        return self._host.has_heir(member)
 
-    async def _give_up_vote(self, replica: RaftReplica, wait_s: float) -> None:
+    async def _give_up_vote(self, replica: RaftReplica, member: str, wait_s: float) -> None:
         """Leave the voters if the others need that: if they would be no majority, counting without those that leave."""
         voters = list(replica.status().configuration.electorate)
         if not self.successors():
             return
         if len(voters) > 1:
-            await StrongValue(self.client, f"{LEAVING_PREFIX}{self._own}", wait_s).put(b"", ttl_s=LEAVING_S)
+            await StrongValue(self.client, f"{LEAVING_PREFIX}{member}", wait_s).put(b"", ttl_s=LEAVING_S)
         hesitates_until = self._clock() + HESITATION_S
-        while self._own in voters:
+        while member in voters:
             announced, _ = await self.client.items(LEAVING_PREFIX, wait_s)
-            leaving = [self._own, *(item.key.removeprefix(LEAVING_PREFIX) for item in announced)]
+            leaving = [member, *(item.key.removeprefix(LEAVING_PREFIX) for item in announced)]
             staying = [name for name in self._trusted_successors(replica, voters) if name not in leaving]
             if not staying or sum(name in voters for name in staying) > len(voters) // 2:
                 return
             if not set(staying).issubset(voters) and self._clock() < hesitates_until:
                 await asyncio.sleep(hesitates_until - self._clock())
             elif replica.is_leader:
-                self._damaged |= dict.fromkeys(leaving)  # so that they are removed as soon as the others can vote
+                self._host.damaged.update(dict.fromkeys(leaving))  # they are removed as soon as the others can vote
                 self._reconcile_members(self._clock(), replica, staying)
             elif leader := replica.status().leader:
-                self._send(leader, MemberDamaged(self._lifecycle.group_id))  # the leader removes such a member at once
+                notice = MemberDamaged(self._group_id)  # the leader removes such a member at once
+                self._host.send(member, leader, Service.STRONG, encode_strong(notice))
             await asyncio.sleep(GIVE_UP_STEP_S)
             voters = [voter.node_id for voter in (await self.client.status(wait_s)).voters]
 
@@ -625,21 +665,21 @@ class StrongService:
         available = self._available()
         successors = self.successors()
         own = next(AvailableNode.of(each) for each in self._registry.records_up() if each.node_id == self._own)
-        own = next((node for node in available if node.name == self._own), own)
+        own = next((node for node in available if node.name == self.member), own._replace(name=self.member))
         others = [node for node in available if node.name in successors]
         return self._planner.trusted_successors(self._clock(), own, others, voters, _voter_plan_in(replica))
 
     def successors(self) -> list[str]:
         """The nodes that could hold the store without this one."""
-        return [node.name for node in self._available() if node.name != self._own]
+        return [node.name for node in self._available() if self._host_of(node.name) != self._own]
 
     async def close(self, error: NetworkError) -> None:
         """Leave the group, and close the file for the next start."""
         await self._tasks.close()
         await self.client.close(error)
         await self._quorum_monitor.close()
-        await self._leave_group()
-        await self._lifecycle.close()
+        self._is_leaving = True
+        await self._host.close()
 
 
 def _voter_plan_in(replica: RaftReplica) -> VoterPlan:

@@ -1,0 +1,247 @@
+"""A machine's Raft replica runs in whichever of its nodes is up. Hosts "desk" and "desk/2" share a home directory."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+
+import pytest
+
+import zmesh
+from tests.support.directed import DirectedMesh, DirectedNode, directed
+
+TAKEOVER_S = 2.0  # docs/concepts/machines.md
+
+
+def put(node: DirectedNode, value: bytes) -> asyncio.Future[object]:
+    return node.call(node.network.state.strong("plan").put, value)
+
+
+def get(node: DirectedNode) -> asyncio.Future[bytes]:
+    return node.call(node.network.state.strong("plan").get)
+
+
+def replicas_on(node: DirectedNode) -> tuple[str, ...]:
+    return next(each.replicas for each in node.network.registry.records_up() if each.node_id == node.name)
+
+
+async def members(node: DirectedNode) -> tuple[list[str], list[str]]:
+    status = await node.call(node.network.state.strong_status)
+    return sorted(each.node_id for each in status.voters), sorted(each.node_id for each in status.learners)
+
+
+async def voters_become(node: DirectedNode, *names: str) -> None:
+    while (await members(node))[0] != list(names):  # noqa: ASYNC110 - the clock is virtual
+        await asyncio.sleep(0.5)
+
+
+async def stop(node: DirectedNode, how: str) -> None:
+    if how == "leaves":
+        await node.leave()
+    node.host.kill()
+
+
+async def three_machines(mesh: DirectedMesh) -> list[DirectedNode]:
+    nodes = [await mesh.node(name, voter=True) for name in ("a", "b", "c", "a/2")]
+    await put(nodes[0], b"go")
+    await voters_become(nodes[1], "a", "b", "c")
+    return nodes
+
+
+async def three_replicas_on_one_machine(mesh: DirectedMesh) -> list[DirectedNode]:
+    """The files that earlier versions have left after three nodes ran on one machine."""
+    nodes = [await mesh.node(name) for name in ("desk", "desk/2", "desk/3")]
+    await put(nodes[0], b"go")
+    for node in nodes:
+        await nodes[0].call(nodes[0].network.state.strong_set_voter, node.name, True) if node is nodes[0] else None
+    await asyncio.gather(*(nodes[0].call(nodes[0].network.state.strong_set_voter, each.name, True) for each in nodes))
+    await voters_become(nodes[0], "desk", "desk/2", "desk/3")
+    for node in nodes:
+        await nodes[0].call(nodes[0].network.state.strong_set_voter, node.name, None)
+    return nodes
+
+
+@directed
+async def test_a_machine_has_one_replica_however_many_nodes_it_runs(mesh: DirectedMesh) -> None:
+    nodes = [await mesh.node(name, voter=True) for name in ("desk", "desk/2", "desk/3")]
+    await put(nodes[2], b"go")
+    await asyncio.sleep(10.0)
+    assert await members(nodes[1]) == (["desk"], [])
+    assert [replicas_on(node) for node in nodes] == [("desk",), (), ()]
+
+
+@pytest.mark.parametrize("how", ["is killed", "leaves"])
+@directed
+async def test_another_node_of_the_machine_takes_over_the_replica(mesh: DirectedMesh, how: str) -> None:
+    first = await mesh.node("desk")
+    second = await mesh.node("desk/2")
+    laptop = await mesh.node("laptop", voter=False)
+    await put(first, b"go")
+    await asyncio.sleep(5.0)
+    changed = laptop.call(lambda: anext(aiter(laptop.network.state.strong("later").watch())))
+    began = mesh.now
+    await stop(first, how)
+    assert await asyncio.gather(get(second), get(laptop)) == [b"go", b"go"]
+    assert mesh.now - began < TAKEOVER_S
+    await second.call(second.network.state.strong("later").put, b"seen")
+    await changed
+    assert await members(laptop) == (["desk"], ["laptop"])
+    assert laptop.coordinator.status().has_majority
+
+
+@directed
+async def test_the_store_is_found_after_an_overlapping_deploy_and_a_reboot(mesh: DirectedMesh) -> None:
+    old = await mesh.node("desk", voter=True)
+    await put(old, b"go")
+    new = await mesh.node("desk/2", voter=True)
+    await stop(old, "leaves")
+    await put(new, b"deployed")
+    old.host.power_off()
+    new.host.power_off()
+    await old.start()
+    assert await get(old) == b"deployed"
+
+
+@directed
+async def test_a_replica_stays_where_it_is_when_its_owner_returns(mesh: DirectedMesh) -> None:
+    first = await mesh.node("desk")
+    second = await mesh.node("desk/2")
+    await put(first, b"go")
+    await stop(first, "is killed")
+    await put(second, b"again")
+    await first.start()
+    await asyncio.sleep(5.0)
+    assert await get(first) == b"again"
+    assert (replicas_on(first), replicas_on(second)) == ((), ("desk",))
+    assert not first.network.problems()
+
+
+@directed
+async def test_a_node_without_a_vote_never_takes_over(mesh: DirectedMesh) -> None:
+    supervisor = await mesh.node("desk", voter=True)
+    worker = await mesh.node("desk/worker-1", voter=False)
+    await put(worker, b"go")
+    await stop(supervisor, "is killed")
+    await asyncio.sleep(10.0)
+    assert replicas_on(worker) == ()
+    with pytest.raises(zmesh.MinorityPartition, match="desk"):
+        await get(worker)
+
+
+@pytest.mark.parametrize(("name", "voter"), [("desk/store", None), ("desk/2", True)])
+@directed
+async def test_a_better_host_gets_the_replica_and_a_blocked_program_cannot_stall_it(
+    mesh: DirectedMesh, name: str, voter: bool | None
+) -> None:
+    program = await mesh.node("desk")
+    await put(program, b"go")
+    better = await mesh.node(name, voter=voter)
+    await mesh.until(lambda: replicas_on(better) == ("desk",), 3.0, "the replica has moved")
+    program.host.pause()
+    assert await get(better) == b"go"
+
+
+@pytest.mark.parametrize("how", ["is killed", "leaves"])
+@directed
+async def test_one_of_three_machines_keeps_its_vote_when_its_first_node_ends(mesh: DirectedMesh, how: str) -> None:
+    a, b, c, second = await three_machines(mesh)
+    await stop(a, how)
+    await asyncio.sleep(TAKEOVER_S)
+    c.host.power_off()  # so that the vote of a is needed
+    await put(b, b"again")
+    assert await get(second) == b"again"
+    assert await members(b) == (["a", "b", "c"], [])
+    status = await b.call(b.network.state.strong_transfer, "a")
+    assert (status.leader, status.node_id) == ("a", "a")
+    assert await get(b) == b"again"
+
+
+@directed
+async def test_a_damaged_replica_is_readmitted_through_its_host(mesh: DirectedMesh) -> None:
+    a, b, c, second = await three_machines(mesh)
+    older = a.host.disk.snapshot()
+    await put(b, b"later")
+    await asyncio.sleep(3.0)
+    a.host.restore_disk(older)
+    await mesh.until(lambda: second.incidents("strong_damaged"), 10.0, "the rollback is noticed")
+    await mesh.until(lambda: not second.network.problems(), 20.0, "the replica is readmitted")
+    await voters_become(b, "a", "b", "c")
+    c.host.power_off()
+    assert await get(second) == b"later"
+
+
+@directed
+async def test_one_node_runs_all_voters_of_an_older_home_until_one_is_left(mesh: DirectedMesh) -> None:
+    nodes = await three_replicas_on_one_machine(mesh)
+    assert await members(nodes[0]) == (["desk", "desk/2", "desk/3"], [])
+    for node in nodes:
+        node.host.power_off()
+    survivor = nodes[2]
+    await survivor.start()
+    assert await get(survivor) == b"go"
+    while replicas_on(survivor) != ("desk/3",):
+        await put(survivor, b"on")
+        await asyncio.sleep(2.0)
+    assert (await members(survivor))[0] == ["desk/3"]
+    survivor.host.kill()
+    await nodes[0].start()  # its own files are outdated now
+    assert await get(nodes[0]) == b"on"
+
+
+@directed
+async def test_a_voter_that_is_asked_for_its_vote_while_it_shuts_down_is_not_damaged(mesh: DirectedMesh) -> None:
+    a, b, c = [await mesh.node(name, voter=True) for name in "abc"]
+    await put(a, b"go")
+    await voters_become(a, "a", "b", "c")
+    await a.call(a.network.state.strong_transfer, "a")
+
+    async def end_slowly(_message: zmesh.AgentMessage) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(4.0)
+
+    agent = await c.agent(7, handler=end_slowly)
+    await c.call(agent.send, 7, b"")
+    reported = []
+    await c.call(c.network.on_incident, reported.append)
+    leaving = c.leave()
+    await asyncio.sleep(1.0)
+    a.host.kill()
+    await leaving
+    assert b.host.is_up
+    assert [each.reason for each in reported if each.kind == "strong_damaged"] == []
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", range(4))
+@directed
+async def test_no_acknowledged_write_is_lost_while_replicas_change_their_hosts(mesh: DirectedMesh, seed: int) -> None:
+    rng = random.Random(seed)
+    nodes = [await mesh.node(name, voter=True) for name in ("a", "b", "c", "a/2", "b/2", "c/store")]
+    writer = await mesh.node("writer", voter=False)
+    await put(writer, b"go")
+    await voters_become(writer, "a", "b", "c")
+    acknowledged = []
+
+    async def write() -> None:
+        for number in range(10_000):
+            with contextlib.suppress(zmesh.MinorityPartition):
+                await writer.network.state.strong(f"key/{number}").put(b"")
+                acknowledged.append(f"key/{number}")
+            await asyncio.sleep(0.1)
+
+    writing = await writer.call(lambda: [asyncio.create_task(write())])
+    for _ in range(10):
+        victim = rng.choice(nodes)
+        await stop(victim, rng.choice(["is killed", "is killed", "leaves"]))
+        await asyncio.sleep(rng.uniform(0.0, 1.5))
+        await victim.start()
+        await asyncio.sleep(rng.uniform(0.0, 1.0))
+    await writer.call(writing[0].cancel)
+    await asyncio.sleep(5.0)
+    assert len(acknowledged) > 50
+    assert set(acknowledged) <= set(await writer.call(writer.network.state.strong_items, "key/"))
+    assert await members(writer) == (["a", "b", "c"], [])
+    assert [reason for node in nodes for reason in node.incidents("strong_damaged")] == []

@@ -1,0 +1,476 @@
+"""``ReplicaHost``: runs the replicas of this home directory whose locks this node holds, and routes their messages."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Container, Mapping
+from contextlib import suppress
+from math import inf
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.records import MAX_VOTERS, NodeRecord
+from zmesh.errors import KeystoreError, ProtocolViolation
+from zmesh.security.policy.enforcer import AccessControl, machine_of
+from zmesh.state.channel import Channel, Service
+from zmesh.state.protocol.kv_codec import (
+    MemberDamaged,
+    MemberMessage,
+    Readmit,
+    decode_member_message,
+    decode_strong,
+    encode_member_message,
+)
+from zmesh.state.strong.availability import QuorumMonitor
+from zmesh.state.strong.disk import ReplicaStorage
+from zmesh.state.strong.placement import Placement, PlacementCache, may_stand_in
+from zmesh.state.strong.replica import StrongServer
+from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
+
+logger = logging.getLogger("zmesh.strong")
+
+PRECEDENCE_S: Final = 1.0  # how long a free replica is left to a better host
+OFFER_AGAIN_S: Final = 60.0  # before a replica is released again for a better host that has not taken it
+LEADERLESS_S: Final = 3.0  # then all replicas of the home are started, because the known voters may be outdated
+REOPEN_S: Final = 2.0  # between two attempts to open another node's file
+HAND_OVER_S: Final = 0.5  # how long a leader that stops waits for another member to take over
+
+
+class HostedReplica:
+    """A member whose lock this node holds. Its file may not exist yet."""
+
+    def __init__(self, name: str, storage: ReplicaStorage, server: StrongServer, lifecycle: ReplicaLifecycle) -> None:
+        self.name = name
+        self.storage = storage
+        self.server = server
+        self.lifecycle = lifecycle
+
+    @property
+    def standing(self) -> tuple[bool, bool, int]:
+        """The greater, the better this replica can answer clients."""
+        replica = self.lifecycle.replica
+        if replica is None:
+            return False, False, -1
+        status = replica.status()
+        return replica.is_leader, bool(status.leader), status.term
+
+
+class ReplicaHost:
+    """Keeps the machine's replica running in one of its processes. Used on the event loop's thread.
+
+    A replica's files are opened only under its lock, which ends with the process. So one process at most runs a member,
+    and a change of host is an ordinary restart to Raft: the member continues from what is on its disk, and late
+    messages of its last host are like any others that the network has delayed.
+
+    A node takes a replica that is needed and that no node runs, and releases one when a better host is up
+    (``Placement.rank``). Normally a machine has one replica. Homes of earlier versions may have several voters, which
+    one node then runs together until the leader has removed all but one.
+    """
+
+    def __init__(
+        self,
+        settings: ReplicaSettings,
+        channel: Channel,
+        placement: PlacementCache,
+        clock: Callable[[], float],
+        incidents: IncidentLog,
+        access: AccessControl,
+        quorum_monitor: QuorumMonitor,
+        has_met: Callable[[], bool],
+        changed: Callable[[], None],
+    ) -> None:
+        """``changed`` is called when a replica has started or stopped."""
+        self.hosted: dict[str, HostedReplica] = {}
+        self.is_waiting = False  # for a lock, a file, or the time to start further replicas
+        self.damaged: dict[str, None] = {}  # as the leader: members that have asked to be removed from the group
+        self._settings = settings
+        self._own = settings.own
+        self._channel = channel
+        self._placement = placement
+        self._clock = clock
+        self._incidents = incidents
+        self._access = access
+        self._quorum_monitor = quorum_monitor
+        self._has_met = has_met
+        self._changed = changed
+        self._loop = asyncio.get_running_loop()
+        self._tasks = Tasks(incidents)
+        self._hosts: Mapping[str, tuple[str, ...]] = {}  # of the placement that the replicas were last told of
+        self._home: Mapping[str, ReplicaStorage] = {}  # by node of this home directory
+        self._stored: list[str] = []  # those of them that have a replica
+        self._scanned_for: object = None  # the nodes and hosts at the last scan of the directory
+        self._free_since: dict[str, float] = {}  # by member that should run here, and that no node runs
+        self._offered_at: dict[tuple[str, str], float] = {}  # by member and better host
+        self._releasing: dict[str, asyncio.Task[None]] = {}
+        self._foreign: dict[str, None] = {}  # members of another group, which are left alone
+        self._leaderless_since = inf
+        self._reopen_at = 0.0
+        self._is_leaving = False
+        channel.listen(Service.RAFT, self._receive_raft)
+        channel.listen(Service.MEMBERS, self._receive_addressed)
+
+    @property
+    def placement(self) -> Placement:
+        return self._placement.current
+
+    @property
+    def primary(self) -> HostedReplica | None:
+        """The running replica that answers clients, if there is one."""
+        running = [each for each in self.hosted.values() if each.lifecycle.replica is not None]
+        if len(running) > 1:
+            return max(running, key=lambda each: each.standing)
+        return running[0] if running else None
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The value of ``NodeRecord.replicas``. A damaged replica is listed too, so that the leader can readmit it."""
+        return tuple(name for name, each in self.hosted.items() if each.lifecycle.has_file)
+
+    # -- taking replicas -----------------------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Continue this node's own replica, unless another process runs it."""
+        if self._settings.storage is not None and self._settings.storage.exists():
+            self._resume(self._own)
+
+    def take(self, name: str) -> HostedReplica | None:
+        """Lock a member of this home directory, without opening its file. None if this node cannot have it."""
+        if name in self.hosted:
+            return self.hosted[name]
+        storage = self._settings.storage if name == self._own else self._home.get(name)
+        if storage is None or self._is_leaving or len(self.hosted) >= MAX_VOTERS:
+            return None
+        try:
+            if not storage.try_lock():
+                return None
+        except KeystoreError as error:
+            reason = f"this node cannot run the Raft replica: {error}"
+            self._incidents.begin(IncidentKind.STRONG_FAILED, source=str(storage), reason=reason)
+            return None
+        server = StrongServer(self._clock)
+        lifecycle = ReplicaLifecycle(
+            replace(self._settings, own=name, storage=storage),
+            lambda receiver, service, payload: self.send(name, receiver, service, payload),
+            server,
+            self._clock,
+            self._incidents,
+            source="" if name == self._own else name,
+            is_up=self._quorum_monitor.is_up,
+            has_met=self._has_met,
+            members_up=lambda: [member for member in self._quorum_monitor.members_up() if member != name],
+            changed=self._changed,
+        )
+        self.hosted[name] = HostedReplica(name, storage, server, lifecycle)
+        return self.hosted[name]
+
+    def take_to_found(self, name: str) -> HostedReplica | None:
+        """The member that creates the group. If that node has ended before it did, this node does it in its name."""
+        if name == self._own or name in self.hosted:
+            return self.take(name)
+        storage = self._home.get(name)
+        placement = self.placement
+        if storage is None or name in placement.nodes or not self._may_host(placement.nodes[self._own], name):
+            return None
+        return None if storage.exists() or storage.read_founder_marker() else self.take(name)
+
+    def _resume(self, name: str) -> None:
+        hosted = self.take(name)
+        if hosted is not None:
+            hosted.lifecycle.start()
+            if name != self._own:
+                logger.info("this node takes over the Raft replica %s", name)
+
+    def reconcile(self, now: float, candidates: Container[str]) -> None:
+        """Take and release replicas. Call this after changes, and about every 250 ms while ``is_waiting``.
+
+        ``candidates`` are the names that the leader may keep in the group: one for each machine.
+        """
+        placement = self.placement
+        self._notify_of_moves(placement)
+        for hosted in list(self.hosted.values()):
+            hosted.lifecycle.reconcile(now)
+        own = placement.nodes.get(self._own)
+        if own is None or self._settings.storage is None or self._is_leaving:
+            self.is_waiting = False
+            return
+        if not self._has_met():
+            self.is_waiting = True
+            return
+        self._scan(placement, own, self._settings.storage)
+        primary = self.primary
+        is_led = any(record.voters for record in placement.nodes.values()) or bool(primary and primary.standing[1])
+        self._leaderless_since = inf if is_led else min(self._leaderless_since, now)
+        for hosted in list(self.hosted.values()):
+            if hosted.name not in self._releasing and self._should_release(now, hosted, own, candidates):
+                self._releasing[hosted.name] = self._tasks.spawn(self._release(hosted), "releasing a Raft replica")
+        self._reopen(now)
+        free = [name for name in self._stored if self._is_free(name) and self._may_host(own, name)]
+        self._free_since = {name: self._free_since.get(name, now) for name in self._needed(now, free)}
+        for name, since in self._free_since.items():
+            if now - since >= PRECEDENCE_S or not self._better_hosts(own, name):
+                self._resume(name)
+        is_opening = len(self.names) < len(self.hosted) and any(name in self._stored for name in self.hosted)
+        self.is_waiting = bool(self._free_since) or is_opening or (bool(free) and not is_led)
+
+    def _scan(self, placement: Placement, own: NodeRecord, storage: ReplicaStorage) -> None:
+        """Read the home directory again if a node of this machine has come or gone, or a replica has."""
+        if not may_stand_in(own, self._own) and not self.names:  # a server may have many workers without a vote
+            self._stored = [self._own] if storage.exists() else []
+            return
+        near = [
+            (name, record.incarnation)
+            for name, record in placement.nodes.items()
+            if record.machine == own.machine or machine_of(name) == machine_of(self._own)
+        ]
+        if (near, placement.hosts) != self._scanned_for:
+            with suppress(KeystoreError):  # the directory is gone, which those who write to it report
+                self._home = storage.of_all_nodes()
+                self._stored = [name for name, each in self._home.items() if each.exists()]
+                self._scanned_for = near, placement.hosts
+
+    def is_stored(self, name: str) -> bool:
+        """Whether this home directory has a member's files, and this node would run them if no other did."""
+        own = self.placement.nodes.get(self._own)
+        return own is not None and name in self._stored and self._may_host(own, name)
+
+    def _is_free(self, name: str) -> bool:
+        return name not in self.hosted and name not in self._foreign and name not in self.placement.hosts
+
+    def _needed(self, now: float, free: list[str]) -> list[str]:
+        """The voters and, if this machine runs no replica, one other. The rest are left over from earlier versions."""
+        if now - self._leaderless_since >= LEADERLESS_S:
+            return free
+        voters = [name for name in free if name in self._quorum_monitor.known]
+        machine = machine_of(self._own)
+        if voters or any(machine_of(name) == machine for name in (*self.placement.hosts, *self.hosted)):
+            return voters
+        return [name for name in free if machine_of(name) == machine][:1]
+
+    def _may_host(self, record: NodeRecord, name: str) -> bool:
+        if record.node_id == name:
+            return True
+        if not may_stand_in(record, name) or not self._access.may_replicate_state(record.node_id):
+            return False
+        if name in self.placement.nodes and not self.placement.supports_hosting(name):
+            return False  # its owner is of an earlier version, and opens the file without the lock
+        # A policy gives its rights to machine names, so no node may act under another one.
+        return self._access.enforced is None or machine_of(record.node_id) == machine_of(name)
+
+    def _other_hosts(self, name: str) -> list[NodeRecord]:
+        """The other nodes of this home directory that are up, and would run a member's replica."""
+        nodes = self.placement.nodes
+        others = [nodes[node_id] for node_id in self._home if node_id in nodes and node_id != self._own]
+        return [record for record in others if self._may_host(record, name)]
+
+    def _better_hosts(self, own: NodeRecord, name: str) -> list[str]:
+        placement = self.placement
+        rank = placement.rank(own, name)
+        return [record.node_id for record in self._other_hosts(name) if placement.rank(record, name) < rank]
+
+    def _reopen(self, now: float) -> None:
+        """Try again to open the files that a command, or a node of an earlier version, may have had open."""
+        if now >= self._reopen_at:
+            self._reopen_at = now + REOPEN_S
+            for name, hosted in self.hosted.items():
+                if name in self._stored and not hosted.lifecycle.has_file:
+                    hosted.lifecycle.start()
+
+    # -- releasing replicas --------------------------------------------------------------------------------------------
+
+    def _should_release(self, now: float, hosted: HostedReplica, own: NodeRecord, candidates: Container[str]) -> bool:
+        name = hosted.name
+        is_needed = name in candidates or name in self._quorum_monitor.known
+        if name != self._own:
+            if self._is_of_another_group(hosted):
+                self._foreign[name] = None
+                return True
+            is_surplus = self._leaderless_since == inf and not is_needed and name in self.placement.hosts
+            # A machine that has lost the right to hold the store keeps running it, to hand it over.
+            is_forbidden = not self._access.may_replicate_state(self._own) and machine_of(name) == machine_of(self._own)
+            if is_surplus or not (is_forbidden or self._may_host(own, name)):
+                return True
+        if not is_needed or not hosted.lifecycle.has_file:
+            return False
+        self._offered_at = {offer: at for offer, at in self._offered_at.items() if now - at < OFFER_AGAIN_S}
+        offers = [(name, host) for host in self._better_hosts(own, name) if (name, host) not in self._offered_at]
+        self._offered_at |= dict.fromkeys(offers, now)
+        return bool(offers)
+
+    def _is_of_another_group(self, hosted: HostedReplica) -> bool:
+        """Whether a replica is left over from before a restore. The one that this node has run first stays."""
+        groups = [each.lifecycle.group_id for each in self.hosted.values() if each.lifecycle.replica is not None]
+        return hosted.lifecycle.replica is not None and hosted.lifecycle.group_id != groups[0]
+
+    async def _release(self, hosted: HostedReplica) -> None:
+        try:
+            await self._stop(hosted)
+            await hosted.lifecycle.close()
+        finally:
+            del self.hosted[hosted.name]
+            del self._releasing[hosted.name]
+            hosted.storage.unlock()
+        hosted.lifecycle.end_incidents()
+        self._changed()
+
+    async def _stop(self, hosted: HostedReplica) -> None:
+        """A leader first transfers its leadership, so that the others need not detect its absence."""
+        hosted.lifecycle.refuse_work()
+        replica = hosted.lifecycle.replica
+        if replica is not None and replica.is_leader and replica.status().configuration.voters != (hosted.name,):
+            replica.perform(replica.machine.transfer(self._clock()))
+            await hosted.server.wait_until_led_by_another(self._clock() + HAND_OVER_S)
+        await hosted.lifecycle.leave()
+        if replica is not None and (not self._is_leaving or self._other_hosts(hosted.name)):
+            hosted.server.stop()  # its watchers move to the next host
+
+    def has_heir(self, name: str) -> bool:
+        """Whether another node will run this replica when this node has left, and is as likely to stay."""
+        own = self.placement.nodes.get(self._own)
+        return own is not None and any(
+            each.voter_preference <= own.voter_preference for each in self._other_hosts(name)
+        )
+
+    @property
+    def has_siblings(self) -> bool:
+        """Whether other nodes of this home directory are up."""
+        return any(node_id != self._own and node_id in self.placement.nodes for node_id in self._home)
+
+    async def leave(self) -> None:
+        """Stop all replicas. Those that another node can run are released at once."""
+        self._is_leaving = True
+        for hosted in list(self.hosted.values()):
+            hosted.lifecycle.refuse_work()
+        for hosted in list(self.hosted.values()):
+            if hosted.name not in self.hosted or hosted.name in self._releasing:
+                continue
+            if self._other_hosts(hosted.name):
+                self._releasing[hosted.name] = self._tasks.spawn(self._release(hosted), "releasing a Raft replica")
+            else:
+                await self._stop(hosted)
+        if self._releasing:
+            await asyncio.wait(self._releasing.values())
+
+    async def close(self) -> None:
+        """Close the files for the next start. A file that fails to close stays locked until the process ends."""
+        await self.leave()
+        for hosted in list(self.hosted.values()):
+            await hosted.lifecycle.close()
+            hosted.storage.unlock()
+
+    # -- messages between members --------------------------------------------------------------------------------------
+
+    def send(self, sender: str, receiver: str, service: Service, payload: bytes) -> None:
+        """Send a message from a member that runs here to another member. It may be lost.
+
+        Between two owners it has the form of earlier versions. Any other message names both members, and is not sent
+        to an earlier version, which would attribute it to this node.
+        """
+        if receiver in self.hosted:
+            self._loop.call_soon(self._deliver, self._own, MemberMessage(sender, receiver, service, payload))
+            return
+        placement = self.placement
+        for host in placement.hosts_of(receiver):
+            if host == self._own:
+                continue
+            if sender == self._own and host == receiver:
+                self._channel.send(host, service, payload, is_urgent=True)
+            elif placement.supports_hosting(host):
+                data = encode_member_message(MemberMessage(sender, receiver, service, payload))
+                self._channel.send(host, Service.MEMBERS, data, is_urgent=True)
+
+    def _receive_raft(self, node_id: str, payload: bytes) -> None:
+        self.receive(node_id, MemberMessage(node_id, self._own, Service.RAFT, payload))
+
+    def _receive_addressed(self, node_id: str, payload: bytes) -> None:
+        self.receive(node_id, decode_member_message(payload))
+
+    def receive(self, node_id: str, message: MemberMessage) -> None:
+        """Handle a message, unless its member no longer runs on the node that sent it. Raises ``ProtocolViolation``."""
+        if (message.sender not in self.hosted and node_id in self.placement.hosts_of(message.sender)) or (
+            message.sender == node_id and node_id not in self.placement.hosts
+        ):
+            self._deliver(node_id, message)
+
+    def _deliver(self, node_id: str, message: MemberMessage) -> None:
+        hosted = self.hosted.get(message.receiver)
+        if message.service != Service.RAFT:
+            self._deliver_notice(node_id, message, hosted)
+            return
+        may_join = self._access.may_replicate_state(self._own)
+        storage = self._settings.storage
+        if hosted is None and message.receiver == self._own and may_join and storage and not storage.exists():
+            hosted = self.take(self._own)  # the leader adds this node, which has no file yet
+        if hosted is None or not (may_join or hosted.lifecycle.has_file):
+            return
+        if not self._may_speak(node_id, message.sender, hosted):
+            return
+        if not hosted.lifecycle.receive(message.sender, message.payload):
+            self._report_other_store(node_id)
+
+    def _deliver_notice(self, node_id: str, message: MemberMessage, hosted: HostedReplica | None) -> None:
+        notice = decode_strong(message.payload)
+        if not isinstance(notice, MemberDamaged | Readmit):
+            raise ProtocolViolation("malformed_strong", "a message between members that is neither Raft's nor a notice")
+        if hosted is None or not self._may_speak(node_id, message.sender, hosted):
+            return
+        replica = hosted.lifecycle.replica
+        if isinstance(notice, Readmit):
+            if self._access.may_replicate_state(node_id):
+                hosted.lifecycle.readmit(notice.group_id, notice.term, message.sender)
+        elif replica is not None and replica.is_leader:
+            self.damaged[message.sender] = None
+            self._changed()
+
+    def _may_speak(self, node_id: str, member: str, hosted: HostedReplica) -> bool:
+        """A member that may no longer hold the store still takes part, also to hand it to one that has no log yet."""
+        replica = hosted.lifecycle.replica
+        if self._access.may_replicate_state(node_id):
+            return True
+        if machine_of(node_id) != machine_of(member):
+            return False
+        if replica is None:
+            return True
+        status = replica.status()
+        return member in (status.leader, *status.configuration.members) or not status.configuration.members
+
+    def _report_other_store(self, node_id: str) -> None:
+        reason = (
+            f"split brain: {node_id} and this node belong to two different Raft stores, so keys differ, and a lock "
+            "can have two holders. Choose the store to keep. Stop the nodes of the other one, remove strong.sqlite "
+            "from their directories, and restart them"
+        )
+        self._incidents.begin(IncidentKind.STRONG_STORE_DIFFERS, source=node_id, reason=reason)
+
+    # -- other members' processes --------------------------------------------------------------------------------------
+
+    def node_changed(self, node_id: str) -> None:
+        """Handle the end of a session with a node, which may be a new process."""
+        for member in self.placement.members_on(node_id) if self.hosted else ():
+            for hosted in self.hosted.values():
+                hosted.lifecycle.peer_changed(member)
+
+    def node_lost(self, node_id: str, *, only_if_matched: bool = False) -> None:
+        """Forget how far the logs on a node were, because its process may have ended."""
+        for member in self.placement.members_on(node_id) if self.hosted else ():
+            self._member_lost(member, only_if_matched=only_if_matched)
+
+    def _member_lost(self, member: str, *, only_if_matched: bool) -> None:
+        for hosted in self.hosted.values():
+            hosted.lifecycle.peer_changed(member)
+            replica = hosted.lifecycle.replica
+            if replica is None or hosted.name == member:
+                continue
+            if not only_if_matched or any(peer.name == member and peer.match for peer in replica.status().peers):
+                replica.peer_lost(member)
+
+    def _notify_of_moves(self, placement: Placement) -> None:
+        """A member that another node runs has restarted, although no connection may have broken."""
+        before = self._hosts
+        self._hosts = placement.hosts
+        for member, hosts in placement.hosts.items():
+            if hosts != before.get(member, (member,)):
+                self._member_lost(member, only_if_matched=True)

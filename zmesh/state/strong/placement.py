@@ -1,0 +1,151 @@
+"""Which node runs which replica, and which should (docs/design/10-shared-state.md).
+
+A member of the Raft group is a set of files, named after the node in whose directory they were created: its *owner*.
+Any node of that home directory can be its *host*, and lists the member in its record while it runs the replica.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.base.records import NodeRecord, StrongPart, VoterPreference
+from zmesh.registry.registry import Registry
+from zmesh.security.policy.enforcer import machine_of
+from zmesh.state.strong.voters import VoterPlan
+
+STORE_NODE: Final = "store"  # below the machine's name: a node that runs no user code, and so is the best host
+
+
+class Placement:
+    """The hosts of all replicas, according to the records of the nodes that are up."""
+
+    def __init__(self, records: list[NodeRecord]) -> None:
+        self.records = records
+        self.nodes = {record.node_id: record for record in records if not record.client}
+        self.has_earlier_versions = any(record.replicas is None for record in self.nodes.values())
+        self.hosts: dict[str, tuple[str, ...]] = {}  # by member; two while the record of its last host is outdated
+        for record in self.nodes.values():
+            for member in _replicas_of(record):
+                self.hosts[member] = (*self.hosts.get(member, ()), record.node_id)
+
+    def hosts_of(self, member: str) -> tuple[str, ...]:
+        """Where to send messages for a member. If no node lists it, that is its owner."""
+        return self.hosts.get(member) or (member,)
+
+    def host_of(self, member: str) -> str:
+        return self.hosts_of(member)[-1]
+
+    def members_on(self, node_id: str) -> list[str]:
+        """The members that a node may speak for."""
+        listed = [member for member, hosts in self.hosts.items() if node_id in hosts]
+        return listed if node_id in self.hosts else [*listed, node_id]
+
+    def supports_hosting(self, node_id: str) -> bool:
+        return node_id in self.nodes and self.nodes[node_id].replicas is not None
+
+    def member_records(self) -> list[NodeRecord]:
+        """For each running replica, the record of its host under the member's name."""
+        records = (self._record_as(member) for member in self.hosts)
+        return [record for record in records if record.strong is StrongPart.MEMBER]
+
+    def _record_as(self, member: str) -> NodeRecord:
+        record = self.nodes[self.host_of(member)]
+        return record if record.node_id == member else replace(record, node_id=member)
+
+    def has_heir(self, member: str) -> bool:
+        """Whether a node is up that will take over this member's replica, if nobody runs it."""
+        machine = machine_of(member)
+        return any(machine_of(name) == machine and may_stand_in(record, member) for name, record in self.nodes.items())
+
+    def rank(self, record: NodeRecord, member: str) -> tuple[int, ...]:
+        """The lower, the better a host for this member the node is. Nodes of equal rank leave it where it is."""
+        is_dedicated = record.node_id.partition("/")[2] == STORE_NODE
+        return (
+            self.has_earlier_versions and record.node_id != member,  # those exchange Raft messages only with owners
+            machine_of(record.node_id) != machine_of(member),
+            is_dedicated and bool(record.via),  # a firewall may be open only for the other node
+            not is_dedicated,
+            record.voter_preference,
+        )
+
+    def possible_members(self) -> list[NodeRecord]:
+        """The records of all replicas and of all other nodes, each under the name that it has or gets as a member."""
+        return [
+            *map(self._record_as, self.hosts),
+            *(each for name, each in self.nodes.items() if name not in self.hosts),
+        ]
+
+    def candidates(
+        self, voters: Container[str], members: Container[str], voter_plan: VoterPlan, may_hold: Callable[[str], bool]
+    ) -> list[NodeRecord]:
+        """One of the ``possible_members`` for each machine: a second replica on the same disk protects nothing.
+
+        Nodes of earlier versions cannot take over replicas, so all of them count, and so do those that an operator has
+        added. ``may_hold`` says whether the policy lets a node hold the store.
+        """
+
+        def order(record: NodeRecord) -> tuple[bool | int | str, ...]:
+            name = record.node_id
+            return (
+                not may_hold(self.host_of(name)),
+                voter_plan.is_removed(name),
+                name not in self.hosts,
+                name not in voters,
+                name not in members,
+                name not in self.nodes,
+                record.voter_preference,
+                record.incarnation,
+                name,
+            )
+
+        chosen = []
+        machines: dict[str, list[NodeRecord]] = {}
+        for record in self.possible_members():
+            if record.replicas is None or voter_plan.is_added(record.node_id):
+                chosen.append(record)
+            if record.replicas is not None:
+                machines.setdefault(machine_of(self.host_of(record.node_id)), []).append(record)
+        for records in machines.values():
+            if not any(voter_plan.is_added(record.node_id) for record in records):
+                chosen.append(_with_count_of(min(records, key=order), records))
+        return chosen
+
+
+class PlacementCache:
+    """Keeps the ``Placement`` until a record changes, because it is needed for every message."""
+
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self._placement = Placement([])
+
+    @property
+    def current(self) -> Placement:
+        records = self._registry.records_up()
+        if records != self._placement.records:
+            self._placement = Placement(records)
+        return self._placement
+
+
+def _replicas_of(record: NodeRecord) -> tuple[str, ...]:
+    if record.replicas is not None:
+        return record.replicas
+    return (record.node_id,) if record.strong is StrongPart.MEMBER else ()
+
+
+def _with_count_of(record: NodeRecord, machine: Sequence[NodeRecord]) -> NodeRecord:
+    """The number of voters that any node of a machine asks for counts, whichever of them runs the replica."""
+    count = max(each.voter_count for each in machine)
+    return record if count == record.voter_count else replace(record, voter_count=count)
+
+
+def may_stand_in(record: NodeRecord, member: str) -> bool:
+    """Whether a node takes over the replica of another node of its home directory.
+
+    The founder's home can have several certified names. A program that has chosen one keeps to that name's replicas.
+    """
+    if record.replicas is None or record.voter_preference == VoterPreference.NO_VOTE:
+        return False
+    return machine_of(record.node_id) == machine_of(member) or record.voter_preference != VoterPreference.NAMED
