@@ -109,14 +109,14 @@ def knows(node, other):
     return any(record.node_id == other.name for record in node.network.registry.records_up())
 
 
-def directed(test):
+def directed(test, longest_s=LONGEST_S):
     """Make a test of a coroutine function whose first argument is a ``DirectedMesh``."""
 
     @functools.wraps(test)
     def runs(**arguments):
         mesh = DirectedMesh()
         try:
-            direct(mesh.world, asyncio.wait_for(test(mesh, **arguments), LONGEST_S))
+            direct(mesh.world, asyncio.wait_for(test(mesh, **arguments), longest_s))
             assert [reason for node in mesh.nodes for reason in node.incidents("internal_error")] == []
         finally:
             mesh.close()

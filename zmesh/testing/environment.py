@@ -812,8 +812,9 @@ class SimulatedDiscovery:
     async def _search(self) -> None:
         while True:
             known = self._control.view()
-            for address in dict.fromkeys((*self._seeds, *(self._host.world.hosts if self._everybody else ()))):
-                if address != self._host.address and address not in known:
+            for name in dict.fromkeys((*self._seeds, *(self._host.world.hosts if self._everybody else ()))):
+                address = name.replace("/", ".")
+                if address != self._host.address and name not in known:
                     self._control.dial((address,))
             await asyncio.sleep(SEARCH_INTERVAL_S)
 

@@ -236,9 +236,12 @@ class Simulation:
         self.faults: tuple[Fault, ...] = ()  # that ``chaos`` has drawn
 
     def start(self, name: str, main: Main | None = None) -> Host:
-        """Add a host that runs a coroutine function, and start it. Without ``main``, start that host again."""
+        """Add a host that runs a coroutine function, and start it. Without ``main``, start that host again.
+
+        Hosts named like the nodes of one machine, "desk" and "desk/2", take over each other's Raft replica.
+        """
         if main is not None:
-            self.world.add(name, program(main))
+            self.world.add(name, program(main), address=name.replace("/", "."))
         host = self.host(name)
         host.start()
         return host

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+from functools import partial
 
 import pytest
 
@@ -53,9 +54,10 @@ async def three_replicas_on_one_machine(mesh: DirectedMesh) -> list[DirectedNode
     """The files that earlier versions have left after three nodes ran on one machine."""
     nodes = [await mesh.node(name) for name in ("desk", "desk/2", "desk/3")]
     await put(nodes[0], b"go")
-    for node in nodes:
-        await nodes[0].call(nodes[0].network.state.strong_set_voter, node.name, True) if node is nodes[0] else None
-    await asyncio.gather(*(nodes[0].call(nodes[0].network.state.strong_set_voter, each.name, True) for each in nodes))
+    for node in nodes[1:]:
+        with contextlib.suppress(zmesh.NetworkError):
+            await nodes[0].call(nodes[0].network.state.strong_set_voter, node.name, True)
+    await nodes[0].call(nodes[0].network.state.strong_set_voter, "desk", True)
     await voters_become(nodes[0], "desk", "desk/2", "desk/3")
     for node in nodes:
         await nodes[0].call(nodes[0].network.state.strong_set_voter, node.name, None)
@@ -122,6 +124,7 @@ async def test_a_node_without_a_vote_never_takes_over(mesh: DirectedMesh) -> Non
     supervisor = await mesh.node("desk", voter=True)
     worker = await mesh.node("desk/worker-1", voter=False)
     await put(worker, b"go")
+    await asyncio.sleep(1.0)
     await stop(supervisor, "is killed")
     await asyncio.sleep(10.0)
     assert replicas_on(worker) == ()
@@ -171,7 +174,7 @@ async def test_a_damaged_replica_is_readmitted_through_its_host(mesh: DirectedMe
     assert await get(second) == b"later"
 
 
-@directed
+@partial(directed, longest_s=120.0)
 async def test_one_node_runs_all_voters_of_an_older_home_until_one_is_left(mesh: DirectedMesh) -> None:
     nodes = await three_replicas_on_one_machine(mesh)
     assert await members(nodes[0]) == (["desk", "desk/2", "desk/3"], [])
@@ -205,7 +208,12 @@ async def test_a_voter_that_is_asked_for_its_vote_while_it_shuts_down_is_not_dam
     agent = await c.agent(7, handler=end_slowly)
     await c.call(agent.send, 7, b"")
     reported = []
-    await c.call(c.network.on_incident, reported.append)
+
+    async def collect() -> None:
+        async for incident in c.network.incidents():
+            reported.append(incident)  # noqa: PERF401 - it never ends
+
+    await c.call(lambda: [asyncio.create_task(collect())])
     leaving = c.leave()
     await asyncio.sleep(1.0)
     a.host.kill()

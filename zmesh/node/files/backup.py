@@ -32,7 +32,7 @@ from zmesh.node.files.file_service import COPY_PREFIX, BeginCopy, FileClient, Fi
 from zmesh.security.auditing.log import DIRECTORY as AUDIT
 from zmesh.security.backup_file import MAX_DEPTH, BackupEntry, BackupHeader, BackupReader, BackupWriter
 from zmesh.security.crypto.keys import OTHERS, FileLock, sync_directory
-from zmesh.security.keystore import RESTORED_ON, Keystore, default_node_name
+from zmesh.security.keystore import RESTORED_ON, Keystore, StateFiles, default_node_name
 
 # The names of all that is left out. Any other file is stored, so a new kind of file needs no change here.
 TRANSIENT: Final = (
@@ -210,9 +210,7 @@ def _copy_journals(
     copies: dict[Path, Path] = {}
     unchanged: dict[Path, object] = {}
     for number, path in enumerate(journals):
-        request = BeginCopy(path.name, os.fsencode(work.absolute()))
-        asked = clients.get(path.parent)
-        name = asked.ask(request, str, waits_forever=True) if asked is not None else ""
+        name = _begin_copy(path, clients, work)
         if name:
             copies[path] = work / name if (work / name).exists() else path.with_name(name)
             continue
@@ -233,6 +231,18 @@ def _copy_journals(
     if journals != sorted(directory.glob(JOURNALS)):
         raise _Disturbed("nodes keep creating new files: try again")
     return copies
+
+
+def _begin_copy(path: Path, clients: dict[Path, FileClient], work: Path) -> str:
+    """Ask the node that has a journal open to copy it. Returns the copy's name, or "" if no node has it open."""
+    is_replica = path == StateFiles.of(path.parent).strong  # any node of the machine may run it
+    for folder, client in clients.items():
+        if folder == path.parent or is_replica:
+            request = BeginCopy(os.path.relpath(path, folder), os.fsencode(work.absolute()))
+            name = client.ask(request, str, waits_forever=True)
+            if name:
+                return name
+    return ""
 
 
 def _connect(

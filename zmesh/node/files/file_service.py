@@ -55,7 +55,8 @@ class BeginCopy(Struct, tag="begin"):
     """Copy a journal into a new file in ``directory``, or beside the journal if the node cannot write there.
 
     The answer comes when the copy is ready for ``FinishCopies``. It is the new file's name, or "" if the node does not
-    have the journal open. The node deletes the file when the connection ends.
+    have the journal open. The node deletes the file when the connection ends. ``name`` is relative to the node's
+    directory, because it may run the Raft replica of another node.
     """
 
     name: str
@@ -262,7 +263,10 @@ class FileService:
             self._auditor.record(event, acting_user(), count=count, outcome="done", rule="the user of the node")
 
     async def _begin_copy(self, request: BeginCopy, copies: list[_OpenCopy]) -> str:
-        journal = Journal.open_at(self._directory / request.name) if self._directory is not None else None
+        if self._directory is None:
+            return ""
+        name = request.name.removeprefix("../")
+        journal = Journal.open_at((self._directory if name == request.name else self._directory.parent) / name)
         if journal is None:
             return ""
         copies.append(_OpenCopy(journal, Path(os.fsdecode(request.directory))))

@@ -88,7 +88,7 @@ class StoppedFiles:
             if not is_locked or self._describe(node.name) != node:
                 return None
             if erases_strong:
-                ReplicaFileStorage(files.strong).erase()
+                _erase_unless_running(ReplicaFileStorage(files.strong))
             left = Forbidden(has_strong=files.strong.exists())
             if files.weak.exists():
                 with closing(Journal(files.weak, SHARDS_FILE, on_loss=partial(self._on_loss, files.weak))) as journal:
@@ -125,6 +125,15 @@ class StoppedFiles:
         machine = self._nodes.load(machine_of(name))
         incarnation = read_private(self._nodes.path(name) / "incarnation")
         return StoppedNode(name, machine.certificate if machine else b"", incarnation, self._inodes(name))
+
+
+def _erase_unless_running(storage: ReplicaFileStorage) -> None:
+    """A replica that another node runs is erased by that node."""
+    if storage.try_lock():
+        try:
+            storage.erase()
+        finally:
+            storage.unlock()
 
 
 def _inode(path: Path) -> int:
