@@ -9,7 +9,7 @@ import msgspec
 
 import zmesh
 from zmesh.base.config import user_path
-from zmesh.base.model import show_count
+from zmesh.base.model import is_store_node, show_count
 from zmesh.errors import UsageError
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.options import SWITCH, Argument, ClientSettings, disk_command, keystore_of
@@ -32,7 +32,7 @@ OF_COPY = (
 
 @disk_command("state backup", "back up a stopped node's shared state to a new file", *OF_COPY)
 def back_up(settings: ClientSettings, file: Path, node: str | None, is_strong: bool) -> list[Report]:
-    name, files = _files_of(settings, node)
+    name, files = _files_of(settings, node, is_strong=is_strong)
     if is_strong:
         path = files.strong
         what = "Raft store"
@@ -47,7 +47,7 @@ def back_up(settings: ClientSettings, file: Path, node: str | None, is_strong: b
 
 @disk_command("state restore", "restore a stopped node's shared state from a backup", *OF_COPY)
 def restore(settings: ClientSettings, file: Path, node: str | None, is_strong: bool) -> list[Report]:
-    name, files = _files_of(settings, node)
+    name, files = _files_of(settings, node, is_strong=is_strong)
     if is_strong:
         replaced = zmesh.restore_strong_state(file, files.strong, name)
         lines = [f"{name} will start the Raft store from {file}: first remove strong.sqlite on all other nodes"]
@@ -60,20 +60,26 @@ def restore(settings: ClientSettings, file: Path, node: str | None, is_strong: b
     return [Report("restored", lines, fields)]
 
 
-def _files_of(settings: ClientSettings, name: str | None) -> tuple[str, StateFiles]:
+def _files_of(settings: ClientSettings, name: str | None, *, is_strong: bool) -> tuple[str, StateFiles]:
     """The stopped node that the user means, and its files. Raises ``UsageError``."""
     config = settings.network_config()
     keystore = keystore_of(config)
     files = keystore.state_files()
+    if name is None:
+        files = {each: paths for each, paths in files.items() if not is_store_node(each) or paths.strong.exists()}
     if name is None and len(files) > 1:
         raise UsageError(f"there are several nodes on this machine: choose one with --node, {' or '.join(files)}")
     name = next(iter(files), "") if name is None else name
     if name not in files:
         raise UsageError(f"there is no node {name!r} on this machine (--node; known: {', '.join(files) or 'none'})")
     for node in keystore.running():
-        if node.node_id == name:
-            raise UsageError(f"the node {name!r} is running (process {node.pid}) and uses its files: stop it first")
+        if node.node_id == name or (is_strong and _may_run_replica(node.node_id, name)):
+            raise UsageError(f"the node {node.node_id!r} is running (process {node.pid}): stop it first")
     return name, files[name]
+
+
+def _may_run_replica(node_id: str, owner: str) -> bool:
+    return node_id.partition("/")[0] == owner.partition("/")[0]
 
 
 @disk_command("encrypt", "turn on encryption at rest for this machine; its nodes must be stopped")

@@ -40,6 +40,7 @@ _MAX_U64 = (1 << 64) - 1
 _MAX_ID_DIGITS = len(str(_MAX_U64))
 _STATE_KEY_BYTES = 500  # the strong store allows 512, and zmesh puts a prefix before some keys
 RESERVED_KEYS = "~"  # the prefix of zmesh's own keys in the shared state
+STORE_NODE = "store"  # MACHINE/store runs no user code, so the machine's other nodes leave the Raft replica to it
 
 
 def now_ms() -> int:
@@ -373,6 +374,10 @@ def payload_fields(payload: bytes) -> dict[str, object]:
         return {"payload": payload.decode(), "encoding": "utf-8"}
     except UnicodeDecodeError:
         return {"payload": base64.b64encode(payload).decode(), "encoding": "base64"}
+
+
+def is_store_node(node_id: str) -> bool:
+    return node_id.partition("/")[2] == STORE_NODE
 
 
 def is_agent_id(value: object) -> bool:

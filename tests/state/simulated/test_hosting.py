@@ -211,7 +211,7 @@ async def test_a_voter_that_is_asked_for_its_vote_while_it_shuts_down_is_not_dam
 
     async def collect() -> None:
         async for incident in c.network.incidents():
-            reported.append(incident)  # noqa: PERF401 - it never ends
+            reported.append(incident)
 
     await c.call(lambda: [asyncio.create_task(collect())])
     leaving = c.leave()

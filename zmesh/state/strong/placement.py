@@ -7,16 +7,14 @@ Any node of that home directory can be its *host*, and lists the member in its r
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Sequence
-from typing import Final
 
 from msgspec.structs import replace
 
+from zmesh.base.model import is_store_node
 from zmesh.base.records import NodeRecord, StrongPart, VoterPreference
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.strong.voters import VoterPlan
-
-STORE_NODE: Final = "store"  # below the machine's name: a node that runs no user code, and so is the best host
 
 
 class Placement:
@@ -62,7 +60,7 @@ class Placement:
 
     def rank(self, record: NodeRecord, member: str) -> tuple[int, ...]:
         """The lower, the better a host for this member the node is. Nodes of equal rank leave it where it is."""
-        is_dedicated = record.node_id.partition("/")[2] == STORE_NODE
+        is_dedicated = is_store_node(record.node_id)
         return (
             self.has_earlier_versions and record.node_id != member,  # those exchange Raft messages only with owners
             machine_of(record.node_id) != machine_of(member),

@@ -1,0 +1,97 @@
+"""The Raft replicas of the last release's homes, and its nodes beside a replica that another node has taken over."""
+
+import asyncio
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.released.surface import RELEASES
+from tests.state.real.test_hosting import plan, replicas_on
+from tests.support.processes import start
+from tests.support.real_fixtures import source_of
+from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, until
+
+HEAD = """
+import asyncio, sys, zmesh
+
+def network(name, **more):
+    settings = {"listen": "tcp://127.0.0.1:0", "mdns": False, "preset": "patient"}
+    return zmesh.AgentNetwork(zmesh.NetworkConfig(home=sys.argv[1], mesh=sys.argv[2], node_id=name, **settings, **more))
+"""
+THREE_VOTERS = """
+async def main():
+    async with network("desk") as first, network("desk/2") as second, network("desk/3") as third:
+        await first.state.strong("plan", timeout_s=60).put(b"go")
+        while len((await first.state.strong_status(timeout_s=60)).voters) < 3:
+            await asyncio.sleep(0.1)
+        await first.state.strong("plan", timeout_s=60).put(b"by three")
+        print(flush=True)
+        await asyncio.to_thread(sys.stdin.read)
+
+asyncio.run(main())
+"""
+READER = """
+async def main():
+    async with network("old", join=sys.argv[3], voter=False) as old:
+        while await asyncio.to_thread(sys.stdin.readline):
+            while True:
+                try:
+                    print((await old.state.strong("plan", timeout_s=60).get()).decode(), flush=True)
+                    break
+                except zmesh.MinorityPartition:
+                    await asyncio.sleep(0.1)
+
+asyncio.run(main())
+"""
+
+pytestmark = pytest.mark.slow
+
+
+@in_loop
+async def test_one_node_opens_a_home_that_had_three_voters(tmp_path: Path):
+    home = tmp_path / "home"
+    command = [sys.executable, "-P", "-c", HEAD + THREE_VOTERS, str(home), config(home, None).mesh_name]
+    old = start(command, source_of(RELEASES[-1].name, tmp_path))
+    try:
+        assert await asyncio.to_thread(old.stdout.readline)
+    finally:
+        old.kill()
+        await asyncio.to_thread(old.communicate)
+    assert len(list(home.glob("*/nodes/*/strong.sqlite"))) == 3
+    async with Mesh(home) as mesh:
+        node = await mesh.node("desk/4")
+        await until(lambda: len(replicas_on(node)) == 3, "the node runs all voters")
+        assert await plan(node).get() == b"by three"
+        await plan(node).put(b"by one")
+
+
+@in_loop
+async def test_a_node_of_the_last_release_uses_a_replica_that_was_taken_over(tmp_path: Path):
+    source = source_of(RELEASES[-1].name, tmp_path)
+    async with Mesh(tmp_path / "new") as mesh, asyncio.timeout(2 * PATIENCE_S):
+        owner = await mesh.node("desk")
+        second = await mesh.node("desk/2")
+        await plan(owner).put(b"first")
+        arguments = (str(tmp_path / "old"), owner.config.mesh_name, owner.invite())
+        old = start([sys.executable, "-P", "-c", HEAD + READER, *arguments], source)
+
+        async def read_there() -> bytes:
+            old.stdin.write(b"\n")
+            old.stdin.flush()
+            return (await asyncio.to_thread(old.stdout.readline)).strip()
+
+        try:
+            assert await read_there() == b"first"
+            await second.registry.wait_for_nodes(3, PATIENCE_S)
+            await owner.leave_network()
+            await plan(second).put(b"second")
+            assert replicas_on(second) == ("desk",)
+            assert await read_there() == b"second"
+            owner = await mesh.node("desk")
+            await until(lambda: replicas_on(owner) == ("desk",), "the replica is back where the old node reaches it")
+            await plan(owner).put(b"third")
+            assert await read_there() == b"third"
+        finally:
+            old.kill()
+            await asyncio.to_thread(old.communicate)
