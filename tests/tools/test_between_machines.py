@@ -190,7 +190,7 @@ def test_a_partition_is_reported_on_both_sides_and_its_end_too(namespaces: Machi
         assert [node["node_id"] for node in cut["missing"]] == ["n0", "n1"]
         members = nodes[2].type("members")["nodes"]
         assert [node["status"] for node in members] == ["disconnected", "disconnected", "active"]
-        assert run_via_node("members", home=tmp_path / "n2").stdout.count(b"  cut off  ") == 2
+        assert run_via_node("members", home=tmp_path / "n2").stdout.count(b"  unreachable  ") == 2
         push(nodes[2], echo_agent(nodes[0]), "late")
         machines[2].reconnect()
         nodes[2].expect(lambda event: event["event"] == "mesh_status" and event["is_whole"])

@@ -61,7 +61,7 @@ async def raft_auto(context: CommandContext, node: str) -> Reports:
 def _raft_report(status: StrongStatus) -> Report:
     fields = msgspec.to_builtins(status)
     if not status.voters:
-        line = "there is no strong store yet: the first strong key, lock or election creates it"
+        line = "there is no Raft store yet: the first strong key, lock or election creates it"
         return Report("raft", [line], fields)
     head = f"led by {status.leader}" if status.leader else "no leader"
     rows = [_raft_row(member, "voter", status) for member in status.voters]

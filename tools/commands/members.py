@@ -51,7 +51,7 @@ CONNECTIONS = {"unix": ", by Unix socket", "tls": ", by TLS", "tcp": ", by TCP",
 def node_row(node: NodeInfo, *, is_cut_off: bool = False) -> list[str]:
     """The columns of ``members``."""
     if is_cut_off:
-        status_text = "cut off"
+        status_text = "unreachable"
     elif node.has_left:
         status_text = "left"
     else:

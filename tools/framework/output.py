@@ -160,7 +160,9 @@ def partition_line(status: MeshStatus) -> str:
     """Which nodes are cut off, and since when."""
     names = [node.node_id for node in status.missing]
     more = f" and {len(names) - SHOWN_MISSING} more" if len(names) > SHOWN_MISSING else ""
-    return f"cut off from {', '.join(names[:SHOWN_MISSING])}{more} since {clock_time(status.since_ms)}"
+    return (
+        f"network partition: cannot reach {', '.join(names[:SHOWN_MISSING])}{more} since {clock_time(status.since_ms)}"
+    )
 
 
 def message_report(message: AgentMessage) -> Report:

@@ -194,7 +194,7 @@ class NodeInfo(msgspec.Struct, kw_only=True, frozen=True):
     # for none.
     connection: str = ""
     has_left: bool = False  # whether it left the mesh itself, if ``status`` is DISCONNECTED
-    relays: tuple[str, ...] = ()  # the members that forward to it, because some nodes cannot dial it
+    relays: tuple[str, ...] = ()  # its relays, for nodes that cannot connect to it directly
     relay: str = ""  # the one of them through which this node reaches it, which may be this node; "" for a direct path
     is_ephemeral: bool = False  # its machine was admitted with ``zmesh invite --ephemeral``, and is expected to vanish
 

@@ -570,7 +570,7 @@ class Host:
             self.world.push_after(busy_s, work_off, self, self.inbox, None)
 
     def count_spin(self, now: float) -> None:
-        """Fail on a machine that is due again at once for ever: it would stop the world's clock."""
+        """Fail on a machine that is due again immediately, forever: it would stop the world's clock."""
         if now != self._timed_out_at:
             self._timed_out_at = now
             self._spins = 0

@@ -271,7 +271,7 @@ def test_numeric_addresses_are_found_before_start_returns() -> None:
             DiscoveredNode(("10.0.0.5",), 7650, "bootstrap: tcp://10.0.0.5"),
             DiscoveredNode(("fd00::2",), 7700, "bootstrap: tcp://[fd00::2]:7700"),
         ]
-        assert discovery.state == "dialling tcp://10.0.0.5, tcp://[fd00::2]:7700"
+        assert discovery.state == "connecting to tcp://10.0.0.5, tcp://[fd00::2]:7700"
 
     _run(["tcp://10.0.0.5", "tcp://[fd00::2]:7700"], scenario)
 

@@ -401,7 +401,7 @@ class BootstrapDiscovery:
             return "stopped"
         if not self._addresses:
             return "no addresses given"
-        text = f"dialling {', '.join(self._addresses)}"
+        text = f"connecting to {', '.join(self._addresses)}"
         return f"{text} (cannot resolve {', '.join(sorted(self._unresolved))})" if self._unresolved else text
 
     async def start(self) -> None:
