@@ -1,4 +1,4 @@
-"""``network.state``: the shared state of a mesh, with a consistency level for each key (docs/state.md)."""
+"""``network.state``: the shared state of a mesh, with a consistency level for each key (docs/reference/state.md)."""
 
 from __future__ import annotations
 
