@@ -288,23 +288,23 @@ class State:
         return {item.key: item.value for item in items if not item.key.startswith(RESERVED_KEYS)}
 
     async def strong_status(self, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
-        """The state of the group of nodes that holds the strong store. Raises ``MinorityPartition`` if none answers."""
+        """The state of the group of nodes that holds the Raft store. Raises ``MinorityPartition`` if none answers."""
         check_timeout(timeout_s, is_optional=False)
         # a node that has just joined does not know the members yet, and would report that there is no store
         await self._peers.wait_until_complete()
         return await self._strong.report(timeout_s)
 
     async def strong_snapshot(self, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
-        """Make all members of the strong store write a snapshot and truncate their logs now. Raises ``NetworkError``.
+        """Make all members of the Raft store write a snapshot and truncate their logs now. Raises ``NetworkError``.
 
-        Raises ``UsageError`` if there is no strong store yet.
+        Raises ``UsageError`` if there is no Raft store yet.
         """
         check_timeout(timeout_s, is_optional=False)
         await self._peers.wait_until_complete()
         return await self._strong.snapshot(timeout_s)
 
     async def strong_transfer(self, to: str = "", *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
-        """Make another voter the leader of the strong store: ``to``, or the one that has most of the log.
+        """Make another voter the leader of the Raft store: ``to``, or the one that has most of the log.
 
         A leader whose node leaves the mesh does this by itself. Raises ``UsageError`` if ``to`` has no vote, and
         ``NetworkError`` if it has not taken over.
@@ -314,7 +314,7 @@ class State:
         return await self._strong.transfer(to, timeout_s)
 
     async def strong_set_voter(self, node_id: str, vote: bool | None, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:
-        """Give a node a vote in the strong store (True), keep it from voting (False), or let the mesh decide (None).
+        """Give a node a vote in the Raft store (True), keep it from voting (False), or let the mesh decide (None).
 
         The choice is stored, and lasts until the next one for this node. The number of voters stays odd, so another
         node may gain or lose a vote. Raises ``UsageError`` if the node cannot vote or the store needs it, and
