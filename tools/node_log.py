@@ -52,6 +52,7 @@ class NodeLog:
             handler.addFilter(_is_no_incident)
             if not self._level:  # the application may choose a lower level for its own loggers
                 handler.setLevel(logging.NOTSET)
+                handler.addFilter(_is_no_mdns_warning)
             yield
 
     def event(self, report: Report, level: int = logging.INFO, source: str = NODE, *, always: bool = False) -> None:
@@ -78,3 +79,8 @@ class NodeLog:
 def _is_no_incident(record: logging.LogRecord) -> bool:
     """The library logs each incident too, which would repeat the event."""
     return not hasattr(record, "zmesh_incident")
+
+
+def _is_no_mdns_warning(record: logging.LogRecord) -> bool:
+    """zeroconf warns of each interface without multicast. If mDNS does not work at all, that is an incident."""
+    return record.name != "zeroconf" or record.levelno > logging.WARNING

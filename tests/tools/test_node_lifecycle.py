@@ -254,7 +254,7 @@ def test_sigterm_lets_a_running_call_finish_unless_a_second_one_comes(
     ):
         desk.expect(lambda event: event["event"] == "agent_added" and event["agent"]["capabilities"] == ["held"])
         with Program(
-            command("zmesh", "call", "held", "--node", "desk", "--json", "--timeout", "80"), home=home
+            command("zmesh", "call", "held", "--json", "--timeout", "80"), home=home
         ) as caller:
             soon(lambda: notes(home), "the call does not start")
             worker.signal(signal.SIGTERM)
@@ -358,7 +358,7 @@ def test_agents_that_join_are_only_logged_on_request(
     home: Path, options: tuple[str, ...], shows_nodes: bool, shows_agents: bool
 ) -> None:
     with node_here(home, "--name", "alpha"), NodeHere(["--name", "beta", *options], home=home) as beta:
-        soon(lambda: run_via_node("agents", "--node", "beta", home=home).stdout.count(b"echo") == 2, "no agent joins")
+        soon(lambda: run_via_node("agents", home=home).stdout.count(b"echo") == 2, "no agent joins")
     log = "\n".join(event["text"] for event in beta.events)
     assert ("INFO zmesh.node: node alpha" in log) is shows_nodes
     assert ("(echo) on alpha" in log) is shows_agents
