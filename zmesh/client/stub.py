@@ -83,7 +83,7 @@ def _plain_options(given: dict[str, Any]) -> Options:
         raise UsageError(f"priority={priority!r} must be a zmesh.MessagePriority")
     to = given.get("to")
     if isinstance(to, Capability) and not (type(to.choice) is Choice and type(to.key) is str):
-        raise UsageError(f"a Capability takes a zmesh.Choice and a string as its key, unlike {to!r:.200}")
+        raise UsageError(f"a Capability's choice must be a zmesh.Choice, and its key must be a string, not {to!r:.200}")
     converted: dict[str, Any] = {name: float(given[name]) for name in _SECONDS if name in given}
     if "resume" in given:
         converted["resume"] = bool(given["resume"])

@@ -95,7 +95,7 @@ async def test_the_writer_of_a_stream_waits_for_its_reader() -> None:
     assert not third.done()  # an item of 2 MB goes alone
     window.taken(2)
     await third
-    with pytest.raises(UsageError, match="cannot take 4 items of the stream"):
+    with pytest.raises(UsageError, match="cannot acknowledge 4 stream items"):
         window.taken(4)
 
 

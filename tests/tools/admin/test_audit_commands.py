@@ -66,7 +66,9 @@ def test_a_command_leaves_its_user_and_its_outcome(home: Path) -> None:
     assert run_here("zmesh", "state", "restore", "gone.sqlite", "--node", "hub", home=home).returncode == 2
     found = lines(home, "search", "command")
     assert re.search(r"command  user \w+  init  -- done$", found[0])
-    assert re.search(r"command  user \w+  state restore gone.sqlite hub  -- failed: no node 'hub' here", found[1])
+    assert re.search(
+        r"command  user \w+  state restore gone.sqlite hub  -- failed: there is no node 'hub' on this machine", found[1]
+    )
 
 
 def test_switches_and_roles_are_written_down(home: Path) -> None:

@@ -134,7 +134,7 @@ def test_those_of_a_running_node_are_at_its_prompt_and_its_command_socket(tmp_pa
         node.wait_until((tmp_path / "did one").exists, "the letter is not handed out")
         assert (
             node.type(f"purge {first['letter']}")["text"]
-            == f"no dead letter 1 on this node (existing: {second['letter']})"
+            == f"there is no dead letter 1 on this node (existing: {second['letter']})"
         )
         assert node.type(f"replay {second['letter']} 12")["replayed"] == 1
         assert node.type("replay 1 2 3")["error"] == "UsageError"
@@ -215,7 +215,7 @@ def test_an_id_that_nobody_has_is_reported(filled: Path) -> None:
     with node_here(filled, "--name", "desk"):
         said = run_via_node("dead-letters", "replay", "1", "--to", "999888", "--node", "desk", home=filled)
         assert said.stdout == b"1 sent to agent 999888\n"
-        assert b"no agent has the id 999888 now" in said.stderr
+        assert b"no agent has the id 999888 right now" in said.stderr
 
 
 def test_those_of_a_users_own_program_are_handled_while_it_runs_and_that_is_logged(filled: Path) -> None:
@@ -225,7 +225,9 @@ def test_those_of_a_users_own_program_are_handled_while_it_runs_and_that_is_logg
         async with zmesh.AgentNetwork(config_of(filled, node_id="desk")) as network:
             agent = await network.register_agent(12)
             assert len(await asyncio.to_thread(letters, filled, "list")) == 1
-            assert "no dead letter 7 here" in await asyncio.to_thread(refusal, filled, "purge", "7", "--node", "desk")
+            assert "no dead letter 7 on this node" in await asyncio.to_thread(
+                refusal, filled, "purge", "7", "--node", "desk"
+            )
             done = await asyncio.to_thread(letters, filled, *words)
             assert await network.dead_letters() == []
             assert words[0] == "purge" or (await anext(aiter(agent))).payload == b"one"

@@ -102,7 +102,7 @@ def test_functions_are_served_beside_the_running_node_and_called_without_its_com
 def test_function_with_the_name_of_the_nodes_own_agent_is_refused(tmp_path):
     (tmp_path / "users_echo.py").write_text("import zmesh\n@zmesh.function\ndef echo(text: str): ...")
     done = run_here("zmesh-node", "--agent", "users_echo", home=tmp_path)
-    assert (done.returncode, b"its own agent 'echo'" in done.stderr) == (2, True)
+    assert (done.returncode, b"'echo' is taken by the built-in agent" in done.stderr) == (2, True)
 
 
 # -- what a module offers ----------------------------------------------------------------------------------------------
@@ -151,7 +151,7 @@ def test_module_offers_its_own_marked_functions_and_not_those_that_it_calls(tmp_
         ("users_a.py", "def shout(m): ...", "users_a:shuot", "did you mean 'shout'"),
         ("users_a.py", "\n1 / 0", "users_a.py", r"ZeroDivisionError.*users_a.py, line 2\)"),
         ("users_a.py", "", "users_b.py", "there is no file"),
-        ("queue.py", "", "queue", "another module with the name 'queue': rename"),
+        ("queue.py", "", "queue", "another module named 'queue' hides .*: rename"),
     ],
 )
 @pytest.mark.usefixtures("forgetting_imports")

@@ -151,7 +151,7 @@ def test_the_prompt_has_the_same_commands(node: tuple[Path, NodeHere]) -> None:
         "state": "usage: state COMMAND (",
         "state gt": "argument get|put|delete|list|watch|siblings|counter: invalid choice: 'gt'",
         "state get": "the following arguments are required: KEY",
-        "state put note it's": "a quotation mark is not closed",
+        "state put note it's": "unclosed quotation mark",
         "state watch": "run 'zmesh state watch' in a shell",
         "state list --help": "unknown argument '--help'",
     }.items():

@@ -230,7 +230,9 @@ class StreamWindow:
         """Record how many items the reader has used since the start. Raises ``UsageError`` if impossible."""
         new = count - self._taken
         if not 0 <= new <= len(self._sizes):
-            raise UsageError(f"cannot take {count} items of the stream: {self._taken + len(self._sizes)} were sent")
+            raise UsageError(
+                f"cannot acknowledge {count} stream items: only {self._taken + len(self._sizes)} were sent"
+            )
         self._size -= sum(self._sizes.popleft() for _ in range(new))
         self._taken = count
         self._changed.set()

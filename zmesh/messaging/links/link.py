@@ -836,7 +836,7 @@ class InboundSession:
         """Move the payloads from the attachment to their records. Raises ``ProtocolViolation``."""
         sizes = frame.bundle
         if not sizes:
-            raise ProtocolViolation("malformed_frame", "an attachment that belongs to no record group")
+            raise ProtocolViolation("malformed_frame", "invalid frame: an attachment belongs to no message")
         if sum(sizes) != len(attachment):
             raise ProtocolViolation("malformed_frame", "a bundle whose size differs from that of its attachment")
         self.reassembly.check_total(max(sizes))

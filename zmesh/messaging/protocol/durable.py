@@ -617,7 +617,8 @@ class DurableSender:
             return None
         if last > sequence.max_sent:
             raise ProtocolViolation(
-                "impossible_kept", f"the receiver has stored up to {last}, but only up to {sequence.max_sent} was sent"
+                "impossible_kept",
+                f"the receiver acknowledged durable message {last}, but the last one sent is {sequence.max_sent}",
             )
         return sequence
 

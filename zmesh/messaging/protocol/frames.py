@@ -349,17 +349,17 @@ def _check_header(frame: ReceivedFrame) -> None:
             : len(frame.bundle)
         ]
         if len(placeholders) < len(frame.bundle) or any(placeholders) or not placeholders:
-            raise ProtocolViolation("malformed_frame", "a bundle that does not match the records of its frame")
+            raise ProtocolViolation("malformed_frame", "invalid frame: its attached payloads do not match its messages")
 
 
 def _check_columns(record_group: MultiTraceRecordGroup, record_groups: int) -> None:
     if record_group.part is not None:
         _check_part(record_group, record_groups)
     elif not record_group.payloads:
-        raise ProtocolViolation("malformed_frame", "empty record group")
+        raise ProtocolViolation("malformed_frame", "invalid frame: it contains an empty batch of messages")
     for column in (record_group.ids, record_group.timestamps, record_group.parents):
         if column is not None and len(column) != record_count(record_group):
-            raise ProtocolViolation("malformed_frame", "columns of unequal length")
+            raise ProtocolViolation("malformed_frame", "invalid frame: the columns of a batch have different lengths")
 
 
 def _check_correlations(record_group: RecordGroup) -> None:
@@ -369,7 +369,7 @@ def _check_correlations(record_group: RecordGroup) -> None:
             "malformed_frame", "correlation ids must be present in request-related records, and only in those"
         )
     if len(correlations) != (len(record_group.payloads) or 1):  # a record group without payloads has a part
-        raise ProtocolViolation("malformed_frame", "columns of unequal length")
+        raise ProtocolViolation("malformed_frame", "invalid frame: the columns of a batch have different lengths")
     if record_group.kind is _STREAM and min(correlations) < 0:
         raise ProtocolViolation("malformed_frame", "stream request has a negative offset")
 
@@ -377,10 +377,12 @@ def _check_correlations(record_group: RecordGroup) -> None:
 def _check_part(record_group: RecordGroup, record_groups: int) -> None:
     total, offset = record_group.part or (0, 0)
     if record_group.payloads or offset >= total:
-        raise ProtocolViolation("malformed_frame", "attachment outside of its message")
+        raise ProtocolViolation("malformed_frame", "invalid frame: an attachment lies outside its message")
     if record_groups > 1:
         # Each record group would get the attachment, so that a small frame could fill the memory.
-        raise ProtocolViolation("malformed_frame", "an attachment's record group shares its frame")
+        raise ProtocolViolation(
+            "malformed_frame", "invalid frame: a message with an attachment must be alone in its frame"
+        )
 
 
 def decode_topic_frame(data: bytes | memoryview) -> ReceivedTopicFrame:
@@ -394,12 +396,12 @@ def decode_topic_frame(data: bytes | memoryview) -> ReceivedTopicFrame:
     count = 0
     for record_group in frame.record_groups:
         if not record_group.payloads:
-            raise ProtocolViolation("malformed_frame", "topic frame without messages")
+            raise ProtocolViolation("malformed_frame", "invalid frame: a publish frame contains no messages")
         if record_group.keys is not None and len(record_group.keys) != len(record_group.payloads):
-            raise ProtocolViolation("malformed_frame", "columns of unequal length")
+            raise ProtocolViolation("malformed_frame", "invalid frame: the columns of a batch have different lengths")
         count += len(record_group.payloads)
     if not count:
-        raise ProtocolViolation("malformed_frame", "topic frame without messages")
+        raise ProtocolViolation("malformed_frame", "invalid frame: a publish frame contains no messages")
     if frame.options is not None and count != 1:
         raise ProtocolViolation("malformed_frame", "broadcast options in a frame with several messages")
     return frame
@@ -1011,7 +1013,7 @@ def decode_retained(data: bytes | memoryview) -> RetainedPage:
         raise ProtocolViolation("wrong_version", f"retained page of version {page.version}")
     numbers = [page.first - 1, *(record.number for record in page.records), page.until]
     if any(after <= before for before, after in pairwise(numbers)):
-        raise ProtocolViolation("malformed_frame", "retained records out of order")
+        raise ProtocolViolation("malformed_frame", "retained messages arrived out of order")
     return page
 
 

@@ -62,7 +62,10 @@ class Reassembly:
         buffer = self._buffer
         if total != self._total or offset != buffer.tell() or offset + len(chunk) > total or not len(chunk):
             self._buffer = BytesIO()
-            raise ProtocolViolation("chunk_out_of_order", f"chunk at {offset}+{len(chunk)} of {total}")
+            raise ProtocolViolation(
+                "chunk_out_of_order",
+                f"a chunk at offset {offset} with {len(chunk)} bytes does not fit a message of {total} bytes",
+            )
         buffer.write(chunk)  # grown as chunks come, so that an announced size alone costs no memory
         if buffer.tell() < total:
             return None
@@ -132,7 +135,10 @@ class ReceiveSession:
             self._ask_rewind(now)
             return Verdict.GAP
         if first + count > self.expected:
-            raise ProtocolViolation("overlapping_frame", f"records {first}+{count}, expected {self.expected}")
+            raise ProtocolViolation(
+                "overlapping_frame",
+                f"received {count} records starting at {first}, but expected record {self.expected} next",
+            )
         self.ack_at = now
         return Verdict.DUPLICATE
 

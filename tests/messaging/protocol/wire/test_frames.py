@@ -137,7 +137,7 @@ def test_an_attachment_is_alone_in_its_frame() -> None:
     chunk = plain_run(part=(10, 0))
     assert frame_as_sent(decode_frame(frame_of(chunk))).record_groups == [chunk]
     for neighbours in ([chunk, chunk], [chunk, plain_run(b"a")], [plain_run(b"a"), chunk]):
-        with pytest.raises(ProtocolViolation, match="shares its frame"):
+        with pytest.raises(ProtocolViolation, match="must be alone in its frame"):
             decode_frame(frame_of(*neighbours))
 
 
