@@ -81,7 +81,7 @@ def test_two_machines_need_one_command_each_and_one_code(two_machines: tuple[Mac
             lamp.type("no code\n")
             lamp.expect("! unknown command 'no'")
             lamp.type(f"{code}\n")
-            lamp.expect("desk is let in")
+            lamp.expect("desk was admitted")
             lamp.expect(r"node desk joined")
             desk.expect(r"node lamp joined")
         with on_a_terminal(right, tmp_path / "desk") as desk:  # after a restart it is in the same mesh

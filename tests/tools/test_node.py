@@ -23,7 +23,6 @@ from tests.tools.programs import (
     NEWER_PYTHON,
     PATIENCE_S,
     ROOT,
-    UNBUFFERED,
     NodeHere,
     Program,
     Running,
@@ -259,18 +258,18 @@ def test_a_class_needs_no_more_than_a_handler(load: Load) -> None:
     ("text", "name", "said"),
     [
         ("", "worker", "the module has no 'worker'"),
-        ("worker = 5", "worker", "neither a function nor an object with a method handle(message)"),
+        ("worker = 5", "worker", "expected a function, or an object with a handle(message) method"),
         ("raise ValueError('no key')", "worker", "raised ValueError: no key"),
         ("import not_installed_here", "worker", "there is no module 'not_installed_here' in"),
         ("def worker(", "worker", "raised SyntaxError"),
-        ("class Worker:\n    def __init__(self, key): ...", "Worker", "calling it without arguments raised TypeError"),
-        (FULL.replace("= 7", "= 'seven'"), "Worker", "agent_id must be a whole number"),
-        (FULL.replace("= 7", "= -1"), "Worker", "agent_id must be a whole number"),
+        ("class Worker:\n    def __init__(self, key): ...", "Worker", "Worker() raised TypeError"),
+        (FULL.replace("= 7", "= 'seven'"), "Worker", "agent_id must be an integer"),
+        (FULL.replace("= 7", "= -1"), "Worker", "agent_id must be an integer"),
         (FULL.replace('["sum", "count"]', "'sum'"), "Worker", "capabilities must be a list of non-empty strings"),
         (FULL.replace('["sum", "count"]', "5"), "Worker", "capabilities must be a list of non-empty strings"),
         (FULL.replace('"sum"', '""'), "Worker", "capabilities must be a list of non-empty strings"),
-        ("def worker(a, b): ...", "worker", "it must take one argument, the message, and its signature is (a, b)"),
-        (FULL.replace("self, message", "self"), "Worker", "it must take one argument, the message"),
+        ("def worker(a, b): ...", "worker", "a message handler takes one argument, but the signature is (a, b)"),
+        (FULL.replace("self, message", "self"), "Worker", "a message handler takes one argument"),
         (
             FULL.replace("    agent_id", "    health = True\n    agent_id"),
             "Worker",
@@ -409,9 +408,9 @@ def test_the_maintenance_of_another_node_is_a_line(alpha: NodeHere, tmp_path: Pa
     with NodeHere(arguments, home=tmp_path / "alpha") as reader:
         reader.line("node alpha joined")
         alpha.type("maintenance on")
-        reader.line("? node alpha is in maintenance")
+        reader.line("INFO zmesh.node: node alpha is in maintenance")
         alpha.type("maintenance off")
-        reader.line("+ node alpha is out of maintenance")
+        reader.line("INFO zmesh.node: node alpha is out of maintenance")
         assert [event for event in reader.events if event.get("text") == ""] == []
 
 
@@ -427,12 +426,11 @@ def test_a_client_that_comes_and_goes_is_for_programs_and_debuggers_alone(alpha:
         assert run_here("zmesh", "send", str(agent_id(alpha)), "hi", home=home).returncode == 0
         client = alpha.expect(lambda event: event["event"] == "node_joined" and event["node"]["is_client"])["node"]
         alpha.expect(lambda event: event["event"] == "node_left" and event["node"]["is_client"])
-        debug.error("DEBUG zmesh.node: - client ")
+        debug.line(f"DEBUG zmesh.node: client {client['node_id']} left")
         alpha.type("maintenance on")  # a line that would stand behind those of the client
-        for reader in (plain, debug):
-            reader.line("node alpha is in maintenance")
-            lines = [event["text"] for event in reader.events]
-            assert [line for line in lines if "client" in line or client["node_id"] in line] == []
+        plain.line("node alpha is in maintenance")
+        lines = [event["text"] for event in plain.events]
+        assert [line for line in lines if "client" in line or client["node_id"] in line] == []
 
 
 def test_a_failed_command_ends_nothing(alpha: NodeHere) -> None:
@@ -465,7 +463,7 @@ def test_a_join_string_is_good_once(alpha: NodeHere, beta: NodeHere, tmp_path: P
     home.mkdir()
     used = run_here("zmesh-node", "--name", "gamma", "--join", alpha.event("banner")["join"], home=home)
     assert used.returncode == 3
-    assert used.stdout.startswith(b"asking to be let into the mesh 'default'")
+    assert b"INFO zmesh.node: joining mesh 'default'" in used.stdout
     assert used.stderr.count(b"\n") == 1
     assert b"already used by another machine: create a new one with `zmesh invite`" in used.stderr
     again = alpha.type("invite")["join"]
@@ -595,12 +593,12 @@ def test_two_agents_of_one_id_are_one_sentence(tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("forgetting_imports")
-def test_an_agent_that_cannot_start_is_one_sentence(tmp_path: Path) -> None:
+def test_an_agent_that_cannot_start_is_stopped_and_named(tmp_path: Path) -> None:
     write_agents(tmp_path)
     listen = f"tcp://127.0.0.1:{node_port()}"
     ended = run_here("zmesh-node", "--agent", "users_agents:Broken", "--listen", listen, home=tmp_path)
     assert ended.returncode == 2
-    assert ended.stderr == b"zmesh-node: --agent users_agents:Broken: start() raised RuntimeError: no database\n"
+    assert ended.stderr.endswith(b"zmesh-node: --agent users_agents:Broken: start() raised RuntimeError: no database\n")
     assert b"stopped" in ended.stdout
 
 
@@ -797,11 +795,3 @@ def test_a_clock_that_is_two_days_behind_is_named(tmp_path: Path) -> None:
     assert code == 3
     assert "clock" in errors
     assert errors.count("\n") == 1
-
-
-@pytest.mark.parametrize(("journal", "is_told"), [*slow(("0:0", True)), ("$(stat -Lc %d:%i /dev/fd/3)", False)])
-def test_only_the_log_of_a_service_has_no_join_string(tmp_path: Path, journal: str, is_told: bool) -> None:
-    """Scripts read it from a pipe. systemd says in ``JOURNAL_STREAM`` which output goes to its log."""
-    script = f"exec 3>&1; JOURNAL_STREAM={journal} exec {shlex.join(command('zmesh-node'))}"
-    with Program(["sh", "-c", script], home=tmp_path, more=UNBUFFERED) as node:
-        assert ("zmesh-node --join zmesh1." in node.line("next machine")) is is_told

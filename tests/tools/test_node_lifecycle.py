@@ -40,6 +40,8 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 MODEL = """
 @zmesh.lifespan
 async def lifespan(network):
+    global NETWORK
+    NETWORK = network
     note(f"startup on {network.node_id}")
     yield
     note(f"shutdown on {network.node_id}")
@@ -48,6 +50,7 @@ class Model:
     async def start(self, agent):
         note(f"start of {agent.capabilities[0]}")
         await agent.request(zmesh.Capability("echo"), b"it can send")
+        assert NETWORK.registry.agent(agent.agent_id) is not None
         await until("go")
         self.weight = 2
 
@@ -67,7 +70,8 @@ predict = model.predict
 def test_startup_and_shutdown_code_runs_once_however_an_object_is_named(home: Path, specs: str) -> None:
     write_app(home, MODEL)
     (home / "go").touch()
-    with node_here(home, "--name", "desk", "--agent", specs):
+    with node_here(home, "--name", "desk", "--agent", specs) as node:
+        node.event("banner")
         assert call(home, "predict", "3") == 6
     assert notes(home) == ["startup on desk", "start of predict", "stop", "shutdown on desk"]
 
@@ -89,12 +93,6 @@ def test_nothing_is_announced_until_all_startup_code_has_finished(home: Path) ->
 
 # An announcement lists all agents of a node. So one that has the marker shows what else was announced by then.
 MARKER = """
-@zmesh.lifespan
-async def keep_network(network):
-    global NETWORK
-    NETWORK = network
-    yield
-
 async def mark_and_wait():
     await NETWORK.register_agent(capabilities=["marker"], handler=lambda message: None)
     await until("go")
@@ -253,9 +251,7 @@ def test_sigterm_lets_a_running_call_finish_unless_a_second_one_comes(
         Program(SERVERS[server], home=home, more={"ZMESH_GRACE_PERIOD_S": "600"}) as worker,
     ):
         desk.expect(lambda event: event["event"] == "agent_added" and event["agent"]["capabilities"] == ["held"])
-        with Program(
-            command("zmesh", "call", "held", "--json", "--timeout", "80"), home=home
-        ) as caller:
+        with Program(command("zmesh", "call", "held", "--json", "--timeout", "80"), home=home) as caller:
             soon(lambda: notes(home), "the call does not start")
             worker.signal(signal.SIGTERM)
             desk.expect(lambda event: event["event"] == "node_changed" and event["node"]["status"] == "maintenance")

@@ -37,6 +37,8 @@ EXAMPLES: dict[str, tuple[str, str, object]] = {
     "bootstrap": ("tcp://a:1", '["tcp://a:1"]', ("tcp://a:1",)),
     "advertise": ("example.org", '["example.org"]', ("example.org",)),
     "agent": ("mod:obj", '["mod:obj"]', ("mod:obj",)),
+    "workers": ("4", "4", 4),
+    "grace_period_s": ("50", "50", 50.0),
     "preset": ("wan", '"wan"', "wan"),
     "log_level": ("debug", '"debug"', "debug"),
     "durable_limit_bytes": ("1000000", "1000000", 1_000_000),
@@ -54,7 +56,7 @@ EXAMPLES: dict[str, tuple[str, str, object]] = {
     "discover": ("etcd://a:1,b:2", '["etcd://a:1,b:2"]', ("etcd://a:1,b:2",)),
     "strong": ("etcd://a:1,b:2", '"etcd://a:1,b:2"', "etcd://a:1,b:2"),
 }
-SWITCHES = ("mdns", "unix_sockets", "tls", "json", "voter", "relay")
+SWITCHES = ("mdns", "unix_sockets", "tls", "json", "voter", "relay", "reload")
 
 
 def test_the_examples_cover_every_setting() -> None:

@@ -763,9 +763,7 @@ class AgentManager:
 
     def records(self) -> tuple[AgentRecord, ...]:
         """The records of this node's agents as announced to the mesh, sorted by id."""
-        return tuple(
-            self._records[agent_id] for agent_id in sorted(self._records) if not self.health.is_starting(agent_id)
-        )
+        return tuple(self._records[agent_id] for agent_id in sorted(self._records))
 
     def _announce_health(self) -> None:
         for agent_id in list(self._agents):

@@ -172,6 +172,7 @@ class Node:
             auditor=self.auditor,
             one_way_diagnosis=self.one_way_diagnosis,
             agent_records=lambda: self.agent_manager.records(),  # the agent manager is created later
+            is_starting=lambda agent_id: self.agent_manager.health.is_starting(agent_id),
         )
         self.peer_finder = PeerFinder(
             self.config,

@@ -44,8 +44,12 @@ class OwnRecord:
         auditor: Auditor,
         one_way_diagnosis: OneWayDiagnosis,
         agent_records: Callable[[], tuple[AgentRecord, ...]],
+        is_starting: Callable[[int], bool],
     ) -> None:
-        """``agent_records`` returns the agents that are registered on this node now."""
+        """``agent_records`` returns the agents that are registered on this node now.
+
+        Other nodes are not told of an agent while ``is_starting`` is true for its id.
+        """
         self.current = record
         self._config = config
         self._home = home
@@ -55,6 +59,7 @@ class OwnRecord:
         self._auditor = auditor
         self._one_way_diagnosis = one_way_diagnosis
         self._agent_records = agent_records
+        self._is_starting = is_starting
 
     def register(self, strong: StrongPart) -> None:
         """Complete the first version of the record, and add this node to its own registry."""
@@ -73,7 +78,9 @@ class OwnRecord:
     def change(self, **changes: Unpack[RecordChanges]) -> None:
         """Change fields of the record, and announce the new version."""
         changes.setdefault("agents", self._agent_records())  # a change of the agents may be waiting to be announced
-        self._environment.control.update_record(**changes)
+        announced = changes.copy()
+        announced["agents"] = tuple(agent for agent in changes["agents"] if not self._is_starting(agent.agent_id))
+        self._environment.control.update_record(**announced)
         self._plane.runtime.timers.wake()
         before = self.current
         self.current = before.changed(**changes)
