@@ -12,6 +12,7 @@ it execute the command itself.
 - ``node_agents.py``: the agents of ``zmesh-node``, including those that ``--agent`` loads.
 - ``node_lifecycle.py``: the startup and shutdown of that code.
 - ``node_log.py``: the log of ``zmesh-node``.
+- ``store_process.py``: the child process that runs the Raft replica beside ``--agent``.
 - ``workers/``: the supervisor and the worker processes of ``--workers``.
 - ``command_server.py``: the node's side of the command socket.
 - ``framework/``: what all commands share: declaration, arguments, output, exit codes, the terminal.

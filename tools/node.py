@@ -27,7 +27,7 @@ import zmesh.gateway
 import zmesh.security
 import zmesh.tools.admin.policy  # imported for its commands
 from zmesh.base.config import NODE_SETTINGS, NetworkConfig, nearest, parse_http_address, user_path
-from zmesh.base.model import AgentMessage, MeshStatus, now_ms
+from zmesh.base.model import AgentMessage, MeshStatus, is_store_node, now_ms
 from zmesh.base.process.portability import abstract_address, is_output_of_container
 from zmesh.base.process.startup_watchdog import starting
 from zmesh.errors import ConfigurationError, InvitationError, NetworkError, UsageError
@@ -75,6 +75,7 @@ from zmesh.tools.framework.terminal import Lines, StopRequest, is_interactive, p
 from zmesh.tools.node_agents import Application, echo_definition, load_application
 from zmesh.tools.node_lifecycle import finish_running_work, register, running, served_names, user_traceback
 from zmesh.tools.node_log import NodeLog
+from zmesh.tools.store_process import StoreProcess
 from zmesh.tools.workers import reloader
 
 if TYPE_CHECKING:
@@ -181,6 +182,7 @@ async def _run_in_mesh(config: NetworkConfig, program: _Program) -> str | None:
     """
     stop = program.stop
     network = zmesh.AgentNetwork(config)
+    store = StoreProcess(network, program.log.incident)
     join = None
     try:
         with starting():
@@ -188,14 +190,17 @@ async def _run_in_mesh(config: NetworkConfig, program: _Program) -> str | None:
                 program.log.event(report)
             await stop.unless_set(network.join_network(local_addresses(config), allow_other_mesh=True))
         if not stop.is_set:
-            join = await _serve(network, program)
+            join = await _serve(network, program, store)
     finally:
-        await network.leave_network()
+        try:
+            await network.leave_network()
+        finally:
+            await store.close()
     program.log.event(Report("left", ["left the mesh"]))
     return join
 
 
-async def _serve(network: AgentNetwork, program: _Program) -> str | None:
+async def _serve(network: AgentNetwork, program: _Program, store: StoreProcess) -> str | None:
     """Run the agents, log events, and execute typed commands. The first ``NetworkError`` ends this, and is raised.
 
     Returns a join string if another mesh has admitted this machine.
@@ -212,7 +217,8 @@ async def _serve(network: AgentNetwork, program: _Program) -> str | None:
         if stop.is_set:
             return None
         supervisor = _supervisor(network, program)
-        await stack.enter_async_context(serving_commands(network, echo))
+        why_not_ready = supervisor.why_not_ready if supervisor is not None else str
+        await stack.enter_async_context(serving_commands(network, echo, why_not_ready=why_not_ready))
         url = await stack.enter_async_context(_gateway(network, program.http)) if program.http is not None else None
         # Running work finishes first, while its answers can still pass the gateway and the command socket.
         if supervisor is not None:
@@ -236,6 +242,8 @@ async def _serve(network: AgentNetwork, program: _Program) -> str | None:
         ]
         if supervisor is not None:
             coroutines += [supervisor.run(), _report_workers_ready(network, program, echo, url, supervisor, clients)]
+        elif program.settings.agent:
+            coroutines.append(store.run(has_jobs=program.application.has_jobs))
         if takes_codes:
             coroutines.append(_announce_join_requests(context, log))
         join = await _run_until_stopped(coroutines, network, program)
@@ -464,6 +472,8 @@ async def _report_changes(network: AgentNetwork, log: NodeLog, supervisor: Super
 
 def _level_of(event: RegistryEvent, *, shows_agents: bool) -> int:
     if event.node.is_client:  # every command in a shell may join as a client for a moment
+        return logging.DEBUG
+    if is_store_node(event.node.node_id):  # its parent reports its failures
         return logging.DEBUG
     if event.agent is not None:
         return logging.INFO if shows_agents else logging.DEBUG

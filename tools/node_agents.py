@@ -58,6 +58,14 @@ class Application(msgspec.Struct, frozen=True):
     definitions: tuple[AgentDefinition, ...] = ()
     lifespans: tuple[Lifespan, ...] = ()
 
+    @property
+    def has_jobs(self) -> bool:
+        """Whether it has a durable function."""
+        from zmesh.functions.decorator import function_options_of  # 'zmesh-node --help' does not import the library
+
+        options = (function_options_of(each.handler) for each in self.definitions if each.is_function)
+        return any(each is not None and each.durable for each in options)
+
 
 class UserCodeFailed(ConfigurationError):
     """The user's code has raised an exception during startup. That exception is the cause of this one."""

@@ -106,6 +106,23 @@ async def test_the_store_is_found_after_an_overlapping_deploy_and_a_reboot(mesh:
 
 
 @directed
+async def test_a_job_is_found_while_the_replica_is_still_being_taken_over(mesh: DirectedMesh) -> None:
+    @zmesh.function(durable=True)
+    async def report() -> str:
+        return "tides"
+
+    first = await mesh.node("desk")
+    second = await mesh.node("desk/2")
+    await first.call(first.network.serve, report)
+    await second.call(second.network.remote(report).spawn_as, "monday")
+    await asyncio.sleep(5.0)
+    first.host.kill()
+    await second.start()
+    finding = second.call(lambda: second.network.jobs.find("monday"))
+    assert await second.call((await finding).result) == "tides"
+
+
+@directed
 async def test_a_replica_stays_where_it_is_when_its_owner_returns(mesh: DirectedMesh) -> None:
     first = await mesh.node("desk")
     second = await mesh.node("desk/2")

@@ -239,7 +239,7 @@ def _begin_copy(path: Path, clients: dict[Path, FileClient], work: Path) -> str:
     for folder, client in clients.items():
         if folder == path.parent or is_replica:
             request = BeginCopy(os.path.relpath(path, folder), os.fsencode(work.absolute()))
-            name = client.ask(request, str, waits_forever=True)
+            name: str = client.ask(request, str, waits_forever=True)
             if name:
                 return name
     return ""

@@ -96,6 +96,11 @@ class QuorumMonitor:
         parts = [record.strong for record in self._registry.records_up()]
         return not self.known and StrongPart.FOUNDER in parts and StrongPart.MEMBER not in parts
 
+    @property
+    def is_starting(self) -> bool:
+        """Whether a node is up that runs a known voter, or will as soon as it has opened the file."""
+        return any(map(self._placement.current.has_heir, self.known))
+
     def members_up(self) -> list[str]:
         """The names of the members whose replicas run."""
         return [record.node_id for record in self._placement.current.member_records()]

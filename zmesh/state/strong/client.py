@@ -121,7 +121,7 @@ class StrongClient(StrongStore):
 
     @property
     def exists(self) -> bool:
-        return self._exists()
+        return self._exists() or self._quorum_monitor.is_starting
 
     @property
     def absence(self) -> str:

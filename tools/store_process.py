@@ -1,0 +1,206 @@
+"""The *store node* ``MACHINE/store``: a child process of ``zmesh-node --agent`` that runs the machine's Raft replica.
+
+Threads that compute, a C call that holds the GIL, and a handler that blocks the event loop all stall a replica in the
+same process, and with it every job and lock of the machine. The store node runs no user code, and the other nodes
+leave the replica to it because of its name (``zmesh/state/strong/placement.py``). A supervisor of ``--workers`` needs
+none, because it runs no user code itself.
+
+The child reads its settings from standard input, and writes its incidents to standard output.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import pickle
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+import zmesh
+from zmesh.base.config import NetworkConfig, parse_listen
+from zmesh.base.incidents import Incident
+from zmesh.base.model import STORE_NODE
+from zmesh.errors import NetworkError
+from zmesh.tools.framework.options import keystore_of, local_addresses
+
+if TYPE_CHECKING:
+    from zmesh import AgentNetwork
+
+_log = logging.getLogger("zmesh.node")
+
+# The child gets this process's import path, so that both use the same zmesh.
+PROGRAM: Final = "import sys; sys.path[:] = sys.argv[1:]; from zmesh.tools.store_process import main; sys.exit(main())"
+CHECK_S: Final = 1.0  # between two checks whether a store node is needed
+MAX_BACKOFF_S: Final = 60.0  # between two starts of a store node that keeps failing
+STOP_S: Final = 8.0  # to hand over a vote and leave; then it is killed
+STOP: Final = b"stop"  # without this, the end of standard input means that the parent has crashed
+FORWARDED: Final = ("strong_", "corrupt_", "repaired_", "internal_")  # the parent notices other incidents itself
+
+
+class StoreProcess:
+    """Starts the store node when this node runs a replica, and restarts it with backoff.
+
+    Until it is up, and whenever it is down, this node runs the replica itself.
+    """
+
+    def __init__(self, network: AgentNetwork, report: Callable[[Incident], None]) -> None:
+        self._network = network
+        self._report = report
+        self._process: subprocess.Popen[bytes] | None = None
+
+    async def run(self, *, has_jobs: bool) -> None:
+        """Run until cancelled. On the founder, ``has_jobs`` starts the store node before a job can block this one."""
+        if not await asyncio.to_thread(self._is_reachable):
+            return
+        is_expected = has_jobs and self._network.info().has_authority
+        backoff_s = CHECK_S
+        loop = asyncio.get_running_loop()
+        while True:
+            if self._is_needed(is_expected=is_expected):
+                began = loop.time()
+                await self._run_child()
+                backoff_s = CHECK_S if loop.time() - began > MAX_BACKOFF_S else min(2 * backoff_s, MAX_BACKOFF_S)
+                await asyncio.sleep(backoff_s)
+            is_expected = False
+            await asyncio.sleep(CHECK_S)
+
+    def _is_reachable(self) -> bool:
+        """Whether other machines can dial a further node. A fixed port or a mapping suggests a firewall or a NAT."""
+        config = self._network.config
+        is_fixed = bool(parse_listen(config.listen)[1] or config.advertise)
+        return not is_fixed or keystore_of(config.with_changes(mesh=self._network.info().mesh)).is_alone()
+
+    def _is_needed(self, *, is_expected: bool) -> bool:
+        config = self._network.config
+        if config.strong is not None or config.voter is False:
+            return False
+        records = {record.node_id: record for record in self._network.registry.records_up() if not record.client}
+        if self._name in records or any(record.replicas is None for record in records.values()):
+            return False  # beside earlier versions, a replica stays with the node that it is named after
+        return is_expected or bool(records[self._network.node_id].replicas)
+
+    @property
+    def _name(self) -> str:
+        return f"{self._network.node_id.partition('/')[0]}/{STORE_NODE}"
+
+    def _child_config(self) -> NetworkConfig:
+        config = self._network.config
+        host, port = parse_listen(config.listen)
+        any_port = f"tcp://[{host}]:0" if ":" in host else f"tcp://{host}:0"
+        return config.with_changes(
+            node_id=self._name,
+            home=config.home.absolute(),
+            mesh=self._network.info().mesh,
+            join=None,
+            listen=config.listen if port is None else any_port,
+            advertise=(),
+            discover=(),
+            mdns=False,
+            relay=False,
+        )
+
+    async def _run_child(self) -> None:
+        environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
+        command = [sys.executable, "-c", PROGRAM, *sys.path]
+        try:
+            process = subprocess.Popen(  # noqa: ASYNC220 - asyncio's own would end the child with the event loop
+                command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment
+            )
+        except OSError as error:
+            _log.warning("cannot start %s, so this process keeps running the Raft replica: %s", self._name, error)
+            return
+        self._process = process
+        self._write(pickle.dumps(self._child_config()))
+        reader = asyncio.StreamReader()
+        loop = asyncio.get_running_loop()
+        transport, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), process.stdout)
+        try:
+            async for line in reader:
+                self._report(msgspec.json.decode(line, type=Incident))
+        finally:
+            transport.close()
+        if code := await self.close():
+            _log.warning("%s exited with code %d; this process runs the Raft replica meanwhile", self._name, code)
+
+    def _write(self, data: bytes) -> None:
+        if self._process is not None and self._process.stdin is not None:
+            with contextlib.suppress(OSError):  # it has exited
+                self._process.stdin.write(data)
+
+    async def close(self) -> int:
+        """Stop the store node, and return its exit code. Call this last: a node that leaves still uses the store."""
+        process = self._process
+        if process is None:
+            return 0
+        self._write(STOP)
+        code = await asyncio.to_thread(_wait_or_kill, process)
+        self._process = None
+        return code
+
+
+def _wait_or_kill(process: subprocess.Popen[bytes]) -> int:
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        process.wait(STOP_S)
+    process.kill()
+    for pipe in filter(None, (process.stdin, process.stdout)):
+        with contextlib.suppress(OSError):
+            pipe.close()
+    return process.wait()
+
+
+# -- the child ---------------------------------------------------------------------------------------------------------
+
+
+def main() -> int:
+    """The program of the store node."""
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # the parent gets them too, and decides
+        signal.signal(number, signal.SIG_IGN)
+    logging.getLogger().addHandler(logging.NullHandler())
+    try:
+        with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as parent:  # a buffer might swallow ``STOP``
+            config = pickle.load(parent)  # noqa: S301 - it comes from the parent
+    except (EOFError, pickle.UnpicklingError):  # the parent has crashed
+        return 1
+    return zmesh.run(_serve(config))
+
+
+async def _serve(config: NetworkConfig) -> int:
+    stop = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    threading.Thread(target=_wait_for_parent, args=(lambda: loop.call_soon_threadsafe(stop.set),), daemon=True).start()
+    network = zmesh.AgentNetwork(config)
+    try:
+        await network.join_network(local_addresses(config), allow_other_mesh=True)
+    except NetworkError as error:
+        if any(node.node_id == config.node_id for node in keystore_of(config).running()):
+            return 0  # another process of this machine was quicker
+        sys.stderr.write(f"{config.node_id}: {error}\n")
+        return 1
+    forwarding = asyncio.ensure_future(_forward_incidents(network))
+    await stop.wait()
+    forwarding.cancel()
+    with contextlib.suppress(asyncio.CancelledError):
+        await forwarding
+    await network.leave_network()
+    return 0
+
+
+def _wait_for_parent(stop: Callable[[], object]) -> None:
+    if os.read(sys.stdin.fileno(), len(STOP)) != STOP:
+        os._exit(1)  # as the parent did: the next process of this machine takes the replica at once
+    stop()
+
+
+async def _forward_incidents(network: AgentNetwork) -> None:
+    async for incident in network.incidents():
+        if incident.kind.startswith(FORWARDED) and incident.kind != zmesh.IncidentKind.STRONG_STORE_ABSENT:
+            with contextlib.suppress(OSError):  # the parent is shutting down
+                os.write(sys.stdout.fileno(), msgspec.json.encode(incident) + b"\n")
