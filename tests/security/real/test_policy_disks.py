@@ -111,7 +111,7 @@ async def test_the_strong_store_of_a_stopped_node_is_deleted_only_once_it_is_no_
         await until(lambda: stored(home, "phone", b"SECRET"), "the phone is a member")
         await phone.leave_network()
         await hub.apply_policy(GUEST)
-        await until(lambda: "strong store" in kept(hub).get("phone", ""), "it is reported")
+        await until(lambda: "Raft store" in kept(hub).get("phone", ""), "it is reported")
         assert stored(home, "phone", b"SECRET")
         await hub.state.strong_set_voter("phone", False)
         await hub.apply_policy(HUB)  # it looks at once

@@ -222,9 +222,9 @@ async def test_if_all_voters_are_gone_the_error_names_them_at_once(home: Path, m
         stranger = await mesh.node("stranger")  # it has never met a voter
         async with asyncio.timeout(PATIENCE_S):
             for node in (client, stranger):
-                with pytest.raises(zmesh.MinorityPartition, match="start a again"):
+                with pytest.raises(zmesh.MinorityPartition, match="restart a"):
                     await node.state.strong("plan", timeout_s=3600.0).get()
-                with pytest.raises(zmesh.MinorityPartition, match="start a again"):
+                with pytest.raises(zmesh.MinorityPartition, match="restart a"):
                     await node.state.strong_status(timeout_s=3600.0)
             await a.join_network(client.info().addresses or stranger.info().addresses)
             await again_until(lambda: client.state.strong("plan").put(b"2"))

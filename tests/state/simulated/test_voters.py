@@ -126,7 +126,7 @@ async def test_a_node_that_starts_while_the_voters_are_off_names_them(mesh: Simu
     began = mesh.now
     quorum = partial(laptop.state.get, "plan", consistency=zmesh.ConsistencyLevel.QUORUM)
     for call in (laptop.state.strong("plan").get, laptop.coordinator.lock("door").acquire, quorum):
-        with pytest.raises(zmesh.MinorityPartition, match="start a again"):
+        with pytest.raises(zmesh.MinorityPartition, match="restart a"):
             await call()
     assert mesh.now - began < 0.1
     await until(lambda: was_reported(laptop), "it is reported, now that it hinders a program")
