@@ -56,3 +56,175 @@ plugins:
             show_symbol_type_heading: true
             signature_crossrefs: true
             line_length: 88
+
+nav:
+  - Home: index.md
+  - Tutorial:
+      - Install: tutorial/install.md
+      - Your first function: tutorial/first-function.md
+      - Two machines: tutorial/two-machines.md
+      - Streams and parallel calls: tutorial/streams-and-map.md
+      - Background jobs: tutorial/jobs.md
+      - A FastAPI application: tutorial/fastapi.md
+      - Publish and subscribe: tutorial/messages.md
+      - Shared state: tutorial/shared-state.md
+  - How-to guides:
+      - Coming from another tool:
+          - Coming from Celery: guides/from-celery.md
+          - Coming from NATS: guides/from-nats.md
+          - Coming from pyzmq: guides/from-pyzmq.md
+      - Functions and jobs:
+          - Run workers: guides/workers.md
+          - Serve the methods of a class: guides/serve-a-class.md
+          - Handle errors, timeouts and cancellation: guides/errors-and-timeouts.md
+          - Write jobs that resume safely: guides/job-steps.md
+          - Run periodic and singleton tasks: guides/periodic-tasks.md
+          - Test your application: guides/testing.md
+      - Messages and state:
+          - Send messages between agents: guides/agents.md
+          - Use topics and queue groups: guides/publish-subscribe.md
+          - Send messages that survive a crash: guides/durable-messages.md
+          - Use locks, transactions and leader election: guides/locks.md
+          - Run one actor per key: guides/virtual-actors.md
+          - Choosing a pattern: guides/choosing-a-pattern.md
+      - Integrations:
+          - HTTP gateway: guides/http-gateway.md
+          - Browsers and JavaScript: guides/javascript.md
+          - AI assistants (MCP): guides/mcp.md
+          - A2A agents: guides/a2a.md
+          - Using etcd: guides/etcd.md
+      - Machines and networks:
+          - Add machines to a mesh: guides/join-machines.md
+          - Machines and invitations: guides/machines.md
+          - guides/ephemeral-machines.md
+          - Networks and firewalls: guides/networking.md
+          - Connect from behind a NAT or a firewall: guides/nat.md
+      - Operations:
+          - Deployment: guides/deployment.md
+          - guides/logging.md
+          - Monitoring: guides/monitoring.md
+          - Tracing: guides/tracing.md
+          - Backup and restore: guides/backup.md
+          - Troubleshooting: guides/troubleshooting.md
+          - Upgrading: upgrading.md
+      - Security:
+          - Access policy: guides/access-policy.md
+          - Encryption: guides/encryption.md
+          - Audit log: guides/audit-log.md
+  - Concepts:
+      - How zmesh works: concepts/overview.md
+      - concepts/machines.md
+      - Guarantees: concepts/guarantees.md
+      - "Guarantees: calls and jobs": concepts/call-guarantees.md
+      - "Guarantees: messaging": concepts/messaging-guarantees.md
+      - "Guarantees: state and coordination": concepts/state-guarantees.md
+      - "Guarantees: membership and security": concepts/mesh-guarantees.md
+      - Security model: concepts/security.md
+      - Threat model: concepts/threat-model.md
+      - When to use another tool: concepts/alternatives.md
+      - Glossary: concepts/glossary.md
+  - Reference:
+      - Behaviour and limits:
+          - Functions: reference/functions.md
+          - Jobs: reference/jobs.md
+          - reference/workers.md
+          - Agents and messages: reference/agents.md
+          - Shared state: reference/state.md
+          - Coordinator: reference/coordinator.md
+          - Testing and the simulator: reference/testing.md
+          - Platforms: reference/platforms.md
+          - Benchmarks: reference/benchmarks.md
+      - Command line:
+          - reference/commands.md
+          - reference/settings.md
+          - Command-line usage: reference/command-line.md
+          - JSON output: reference/json-output.md
+      - Gateway:
+          - HTTP API: reference/http.md
+          - WebSocket API: reference/websocket.md
+          - MCP server: reference/mcp.md
+          - A2A server: reference/a2a.md
+      - Operations:
+          - Networking: reference/networking.md
+          - Machine administration: reference/administration.md
+          - Policy files: reference/policy.md
+          - Files and backups: reference/files.md
+          - Incidents: reference/incidents.md
+          - Metrics, spans and the dashboard: reference/metrics.md
+      - Python API:
+          - Overview: reference/api/README.md
+          - reference/api/functions.md
+          - reference/api/jobs.md
+          - reference/api/clients.md
+          - reference/api/network.md
+          - reference/api/agents.md
+          - reference/api/state.md
+          - reference/api/coordinator.md
+          - reference/api/files.md
+          - reference/api/errors.md
+          - reference/api/gateway.md
+          - reference/api/patterns.md
+          - reference/api/testing.md
+          - reference/api/security.md
+  - Socket patterns:
+      - Overview: patterns/README.md
+      - patterns/lazy-pirate.md
+      - patterns/shared-client.md
+      - patterns/freelance.md
+      - patterns/paranoid-pirate.md
+      - patterns/majordomo.md
+      - patterns/titanic.md
+      - patterns/binary-star.md
+      - patterns/pipeline.md
+      - patterns/gap-detection.md
+      - patterns/last-value.md
+      - patterns/clone.md
+      - patterns/suicidal-snail.md
+      - patterns/black-box.md
+      - patterns/espresso.md
+      - patterns/transfer.md
+      - patterns/proxy.md
+      - patterns/peers.md
+      - patterns/ironhouse.md
+  - Internals:
+      - Design:
+          - Overview: design/README.md
+          - design/01-foundation.md
+          - design/02-simulator.md
+          - design/03-membership.md
+          - design/04-durable-messages.md
+          - design/05-routing.md
+          - design/06-the-life-of-a-message.md
+          - design/07-requests-and-streams.md
+          - design/08-broadcast-trees.md
+          - design/09-groups.md
+          - design/10-shared-state.md
+          - design/11-state-files.md
+          - design/12-etcd.md
+          - design/13-the-package.md
+          - design/14-trust.md
+          - design/15-work-done-once.md
+          - design/16-problems.md
+          - design/17-functions.md
+          - design/18-blocking-client.md
+          - design/19-jobs.md
+          - design/20-a-node-at-rest.md
+          - design/21-relays.md
+          - design/24-workers.md
+      - Wire protocol:
+          - spec/01-overview.md
+          - spec/02-control-plane.md
+          - spec/03-data-plane.md
+          - spec/04-trust.md
+          - spec/05-broadcast.md
+          - spec/06-membership.md
+          - spec/07-durable.md
+          - spec/08-broadcast-trees.md
+          - spec/09-raft.md
+          - spec/10-anti-entropy.md
+          - spec/11-strong-store.md
+          - spec/12-shared-state.md
+          - spec/13-tls.md
+          - spec/14-functions.md
+          - spec/15-jobs.md
+          - spec/16-relays.md

@@ -17,7 +17,7 @@ import pycrdt
 import pytest
 
 import zmesh
-from docs.reference import INTERNAL
+from docs.api_extension import INTERNAL
 from tests.released.surface import PUBLIC, public_names
 
 pytestmark = pytest.mark.computes

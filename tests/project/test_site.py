@@ -1,4 +1,4 @@
-"""The API reference lists and documents every public name. ``make site`` checks the links."""
+"""The site has every page, and documents every public name. ``make site`` checks the links."""
 
 import enum
 import importlib
@@ -44,3 +44,9 @@ def is_its_own_text(name, path):
     """Whether this is the member of an enum whose value is a string that explains it."""
     member = getattr(object_at(path), name.removeprefix(f"{path}."), None)
     return isinstance(member, enum.Enum) and isinstance(member.value, str)
+
+
+def test_every_page_is_in_the_navigation_of_the_site():
+    navigation = (ROOT / "mkdocs.yml").read_text("utf-8").partition("\nnav:")[2]
+    pages = [page.relative_to(ROOT / "docs").as_posix() for page in (ROOT / "docs").rglob("*.md")]
+    assert sorted(re.findall(r"\S+\.md$", navigation, re.MULTILINE)) == sorted(pages)
