@@ -749,6 +749,10 @@ class StrongServer:
         if self._watches is not None:
             self._watches.restored(self._open_replica.store)
 
+    def next_expiry(self) -> float | None:
+        """The earliest time at which ``handle_timeout`` may expire a lease."""
+        return self._leases.next_deadline() if self._leases is not None else None
+
     def handle_timeout(self, now: float) -> None:
         """Expire leases that were not renewed, and end all watches if there is no leader. Call this about every 250 ms.
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
-from zmesh.base.process.timers import Timers
+from zmesh.base.process.timers import Timers, earliest
 from zmesh.base.records import NodeRecord, RecordChanges, StrongPart, VoterPreference
 from zmesh.errors import KeystoreError, NetworkError
 from zmesh.registry.initial_sync import InitialSync
@@ -71,6 +71,8 @@ from zmesh.state.strong.voters import (
 logger = logging.getLogger("zmesh.strong")
 
 RECONCILE_S: Final = 0.25  # between two calls of ``_reconcile``, and so the longest delay before an expired lease ends
+REST_AFTER_S: Final = 3.0  # after a write, until all that follows it is done, such as saving the histories
+RESTING_INTERVALS: Final = 5  # idle intervals between two calls of ``_reconcile`` from then on
 IDLE_RECONCILE_S: Final = 0.01  # the same for each node of the mesh, on a node without a part in the store
 BOOTSTRAP_TICKET: Final = 0  # the ticket of a request to create the store
 SEEK_S: Final = 0.5  # between two requests to create the store
@@ -118,6 +120,8 @@ class StrongService:
         timers: Timers,
     ) -> None:
         self._timers = timers
+        self._resting_from = inf
+        self._resting_index = 0
         self._channel = channel
         self._registry = registry
         self._clock = clock
@@ -512,6 +516,9 @@ class StrongService:
             self._reconcile_at = now + RECONCILE_S
             if not self._reconcile(now) and not has_requests:
                 return inf
+            if now >= self._resting_from and not has_requests:
+                expiries = (hosted.server.next_expiry() for hosted in self._host.hosted.values())
+                return earliest(self._timers.next_idle_check(now, RESTING_INTERVALS), *expiries)
         return now if has_requests else self._reconcile_at + later_s
 
     def _reconcile(self, now: float) -> bool:
@@ -535,6 +542,8 @@ class StrongService:
         self._report_differing_counts()
         self._announce_voters(status.configuration if status is not None and status.leader == self.member else None)
         self._announce_relayed_members()
+        is_pending = has_unconfirmed or self._host.is_waiting or len(self._host.hosted) > 1
+        self._plan_rest(now, None if is_pending or len(available) > 1 else status)
         if replica is None:
             return (
                 has_unconfirmed
@@ -548,6 +557,14 @@ class StrongService:
         if replica.is_leader:
             self._reconcile_members(now, replica)
         return True
+
+    def _plan_rest(self, now: float, status: RaftStatus | None) -> None:
+        """A leader that has no other member, and no recent write, needs no timer except for its leases."""
+        if status is None or status.leader != self.member or status.peers:
+            self._resting_from = inf
+        elif self._resting_from == inf or status.last_index != self._resting_index:
+            self._resting_from = now + REST_AFTER_S
+            self._resting_index = status.last_index
 
     def _announce_voters(self, led: Configuration | None) -> None:
         """The leader names the voters in its record, so that all nodes know whom to miss."""

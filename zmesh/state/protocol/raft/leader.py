@@ -22,6 +22,7 @@ from zmesh.state.protocol.raft.messages import (
     TimeoutNow,
 )
 
+LONE_INTERVALS: Final = 50  # between the timeouts of a leader that has nobody to send heartbeats to
 NEVER: Final = float("-inf")  # a time for events that have not happened
 
 
@@ -53,9 +54,9 @@ class Leader:
         # with the end of its entries, and the log's end at that time
         self._last_append: tuple[Append, int, int] | None = None
         self._uncommitted_bytes = 0
+        self._heartbeat_at = now + state.settings.heartbeat_s
         self._update_peers(now)
         self.first_index = state.log.last_index + 1  # of this term
-        self._heartbeat_at = now + state.settings.heartbeat_s
         self._catch_up_at: float | None = None  # when to send all peers the entries and the commit index that they lack
         self._released = 0  # spare peers get the log up to here
         self._successor = ""  # the next leader,
@@ -75,7 +76,7 @@ class Leader:
             self._send_commit()
         if now < self._heartbeat_at:
             return
-        self._heartbeat_at = now + self.state.settings.heartbeat_s
+        self._heartbeat_at = now + self.state.settings.heartbeat_s * (1 if self.peers else LONE_INTERVALS)
         if self._successor and now >= self._successor_until:
             self._successor = ""
         self.send_heartbeats(now)
@@ -370,6 +371,7 @@ class Leader:
             if name != state.name and (peer is None or peer.leaves_at is not None):
                 self.round += 1
                 self.peers[name] = Peer(name, now, state.log.last_index + 1, self.round)
+                self._heartbeat_at = min(self._heartbeat_at, now + state.settings.heartbeat_s)
         for peer in self.peers.values():
             if peer.name not in members and peer.leaves_at is None:
                 peer.leaves_at = now + state.settings.election_timeout_s[1]
