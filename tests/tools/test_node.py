@@ -63,7 +63,7 @@ from zmesh.tools.node_agents import AgentDefinition, echo_definition, load_defin
         (
             "invite --role guest",
             "invite",
-            {"valid": 3600, "machines": 1, "role": ["guest"], "is_list": False}
+            {"valid": 3600, "machines": 1, "role": ["guest"], "ephemeral": False, "is_list": False}
             | dict.fromkeys(("address", "name", "withdraw")),
         ),
         ("maintenance on", "maintenance", {"is_on": True}),

@@ -73,7 +73,7 @@ from zmesh.security import (
     make_request,
     open_answer,
 )
-from zmesh.security.ca.authority import seal_answer
+from zmesh.security.ca.authority import NameTaken, seal_answer
 from zmesh.security.ca.inventory import is_withdrawn
 from zmesh.security.ca.name_reuse import NameReuse
 from zmesh.security.crypto.certificates import is_ephemeral, prove
@@ -288,6 +288,8 @@ class HandshakeServer:
             answer = self._enrol_once(enrol, request, authority)
         except InvitationError as error:
             return self._reject("invitation", str(error), source)
+        except NameTaken as error:
+            return self._reject("name_taken", str(error), source)
         except KeystoreError as error:
             reason = f"could not admit a machine with a join string: {error}"
             self._incidents.report(IncidentKind.ENROLMENT_FAILED, source=source, reason=reason)
@@ -1015,6 +1017,8 @@ class _EnrolmentAttempt:
             return answer
         if isinstance(answer, Rejection) and answer.code == "revoked":
             raise RevokedKeys(answer.detail)
+        if isinstance(answer, Rejection) and answer.code == "name_taken":
+            raise NameTaken(answer.detail)
         if isinstance(answer, Rejection) and answer.code not in TRY_ELSEWHERE and address in self._invitation.addresses:
             raise InvitationError(answer.detail)
         if isinstance(answer, Rejection):

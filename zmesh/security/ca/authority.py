@@ -741,7 +741,7 @@ class Authority(HoldsSecrets):
         ``is_withdrawn(label)`` whether rulings forbid the invitation.
 
         If another machine has the requested name, the new one gets a numbered form of it. With ``needs_name`` it is
-        refused instead, unless it is ephemeral, and the invitation stays unused.
+        refused with ``NameTaken`` instead, unless it is ephemeral, and the invitation stays unused.
         """
         holder = _check_request(request)
         names = names or NameRules()
@@ -760,7 +760,7 @@ class Authority(HoldsSecrets):
             invitation.used_by = holder
             name = _free_name(records, request.name, holder, is_taken, names)
             if name != request.name and needs_name and EPHEMERAL_MARK not in invitation.roles:
-                raise InvitationError(
+                raise NameTaken(
                     f"another machine in the mesh is named {request.name!r}: choose another name with --name, or omit "
                     f"that option. If that machine is gone, run `zmesh forget {request.name}` on a CA machine. The "
                     "join string is still valid"
