@@ -82,6 +82,7 @@ from zmesh.messaging.rpc.requester import RequestOptions
 from zmesh.messaging.rpc.streams import Stream
 from zmesh.node.admin.connectivity import DialCheck
 from zmesh.node.admin.pairing import JoinRequest, NearbyMesh
+from zmesh.node.admin.recovery import StoreRecovery
 from zmesh.node.administrator import AuthorityMember
 from zmesh.node.assembly import NetworkInfo
 from zmesh.node.context import Context
@@ -244,6 +245,7 @@ __all__ = [
     "Singleton",
     "State",
     "Statistics",
+    "StoreRecovery",
     "StoredDeadLetters",
     "Stream",
     "StrongMember",

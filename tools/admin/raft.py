@@ -9,7 +9,7 @@ import msgspec
 from zmesh.base.model import show_count
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
-from zmesh.tools.framework.options import Argument, Reports, network_command
+from zmesh.tools.framework.options import SWITCH, Argument, Reports, network_command
 from zmesh.tools.framework.output import table
 
 if TYPE_CHECKING:
@@ -56,6 +56,33 @@ async def raft_remove(context: CommandContext, node: str) -> Reports:
 )
 async def raft_auto(context: CommandContext, node: str) -> Reports:
     yield _raft_report(await context.network.state.strong_set_voter(node, None, timeout_s=context.timeout_s))
+
+
+@network_command(
+    "raft recover",
+    "restart the Raft store from the most up-to-date surviving replica, if most voters are lost for good",
+    Argument("--dry-run", "only show which replica would be used, and what may be lost", options=SWITCH),
+    has_prompt_options=True,
+)
+async def raft_recover(context: CommandContext, dry_run: bool) -> Reports:
+    found = await context.network.recover_store(dry_run=dry_run, timeout_s=context.timeout_s)
+    verb = "recovered" if found.is_done else "would recover"
+    keys = "key" if found.keys == 1 else "keys"
+    lines = [
+        f"{verb} the store from the replica on {found.source}: {found.keys:,} {keys} at revision {found.revision}",
+        f"surviving replicas: {', '.join(found.survivors)}",
+        f"lost voters: {', '.join(found.lost_voters)}",
+        (
+            f"may be lost: writes after revision {found.revision} that only the lost voters had. Jobs may repeat steps "
+            "that were recorded in them"
+        ),
+    ]
+    if found.is_done:
+        lines.append(
+            "next: run 'zmesh forget MACHINE' for each lost machine, and add machines until 'zmesh raft status' shows "
+            "three voters"
+        )
+    yield Report("store_recovery", lines, msgspec.to_builtins(found))
 
 
 def _raft_report(status: StrongStatus) -> Report:

@@ -38,6 +38,7 @@ from zmesh.node.admin.one_way import HALF_CONNECTED, OneWayDiagnosis
 from zmesh.node.admin.pairing import Pairing, PairingHello
 from zmesh.node.admin.policy import MeshPolicy
 from zmesh.node.admin.propagation import PropagationCheck
+from zmesh.node.admin.recovery import RecoveryService
 from zmesh.node.admin.stall_detection import StallDetector
 from zmesh.node.administrator import Administrator
 from zmesh.node.environment import Environment, NodeHome
@@ -206,6 +207,7 @@ class Node:
         )
         self.audit_search = AuditSearch(plane, registry, self.home.audit, self.rpc, self.propagation)
         self.activity = MeshActivity(plane, registry, self.rpc, self.statistics, self.problems, self.propagation)
+        self.recovery = RecoveryService(plane, registry, self.rpc, self.auditor, lambda: self.state_host)
         self.inventory = MeshInventory(plane, registry, self.home, self.rpc)
         self._stall_detector = StallDetector(
             plane, registry, self.agent_manager.groups.subscriptions, self.peer_finder.discovery_states

@@ -59,6 +59,7 @@ from zmesh.messaging.routes.router import RouteInfo
 from zmesh.messaging.validation import check_seconds
 from zmesh.node.admin.connectivity import DialCheck, check_dialling
 from zmesh.node.admin.pairing import JoinRequest, NearbyMesh
+from zmesh.node.admin.recovery import StoreRecovery
 from zmesh.node.admin.refusals import FrontendRefusal
 from zmesh.node.administrator import AuthorityMember
 from zmesh.node.assembly import NetworkInfo, Node
@@ -673,6 +674,19 @@ class AgentNetwork:
         return await self._node_on_loop.administrator.administer(
             lambda authority, members, now_ms: authority.forget(node, members, now_ms), timeout_s
         )
+
+    async def recover_store(self, *, dry_run: bool = False, timeout_s: float = 30.0) -> StoreRecovery:
+        """Restart the Raft store from its most up-to-date surviving replica, after most voters are lost for good.
+
+        Writes that only the lost voters had are lost. Revisions and fencing tokens continue above all earlier ones.
+        With ``dry_run``, only the result is computed. Raises ``UsageError`` if a majority of the voters is reachable or
+        no replica survives, ``Refused`` without the right to administer, ``RequestTimeout``, ``NotJoined``.
+        """
+        node = self._node_on_loop
+        if self.config.strong is not None:
+            raise UsageError("this node keeps strong keys in an etcd: recover that with its own tools")
+        await node.initial_sync.wait_until_complete()
+        return await node.recovery.recover(dry_run=dry_run, timeout_s=timeout_s)
 
     async def reinstate(self, node: str, *, timeout_s: float = 5.0) -> Outcome:
         """Readmit a machine that was revoked by mistake, with its keys. Returns and raises as ``revoke`` does."""

@@ -15,8 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from msgspec.structs import replace
-
+from zmesh.base.model import now_ms
 from zmesh.base.public import exported_from
 from zmesh.base.sqlite.encryption import KEY_VARIABLE, encrypt_file, find_key, is_plain, looks_encrypted
 from zmesh.base.sqlite.files import (
@@ -42,16 +41,16 @@ from zmesh.base.sqlite.journal import Journal, wait_for
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.tables import MESSAGES_FILE
 from zmesh.security.auditing.log import AuditEvent, record_file_change
-from zmesh.state.protocol.kv_codec import decode_command, encode_piece
+from zmesh.state.protocol.kv_codec import encode_piece
 from zmesh.state.protocol.kv_store import KeyValueStore
 from zmesh.state.protocol.raft import Configuration, EntryKind
+from zmesh.state.protocol.recovery import leaped, replay
 from zmesh.state.strong.disk import load_store
 from zmesh.state.strong.tables import RAFT_FILE, RaftLog, StoredLog
 from zmesh.state.weak.tables import RESTORED, SHARDS_FILE
 
 _KINDS: Final = (MESSAGES_FILE, SHARDS_FILE, RAFT_FILE)
 GROUP_ID_BYTES: Final = 16
-LEAP: Final = 1 << 32  # more revisions and leases than the old group can have issued since the backup
 
 
 @exported_from("zmesh")
@@ -292,16 +291,14 @@ def _replayed(log: RaftLog, found: StoredLog) -> tuple[KeyValueStore, int, int]:
         store = load_store(log, snapshot)
     for batch in found.entries:
         term = batch.term
-        for index, payload in enumerate(batch.payloads, batch.first):
-            if batch.kind == EntryKind.COMMAND:
-                store.apply(index, decode_command(payload))
+        replay(store, batch.first, [(batch.term, batch.kind, batch.payloads)], index)
+        index = batch.end - 1
     return store, index, term
 
 
 def _write_snapshot(log: RaftLog, last: tuple[KeyValueStore, int, int], node_id: str) -> None:
     store, index, term = last
-    present = store.freeze()
-    later = replace(present, revision=present.revision + LEAP, last_lease=present.last_lease + LEAP)
+    later = leaped(store.freeze(), now_ms())
     wait_for(log.snapshots.begin)
     for piece in later.pieces():
         wait_for(partial(log.snapshots.append, encode_piece(piece)))

@@ -44,7 +44,7 @@ from zmesh.state.consistency import (
 from zmesh.state.protocol.crdt import ItemKind, VectorClock
 from zmesh.state.protocol.raft import RaftSettings
 from zmesh.state.storage import StateHome
-from zmesh.state.strong.replica_lifecycle import ReplicaSettings
+from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
 from zmesh.state.strong.service import Announce, StrongService
 from zmesh.state.strong.store import (
     TIMEOUT_S,
@@ -572,6 +572,11 @@ class StateHost:
     def _send_causes(self, node_id: str, parts: Iterable[bytes]) -> None:
         for part in parts:
             self.channel.send(node_id, Service.CAUSES, part, is_urgent=True)
+
+    @property
+    def lifecycles(self) -> dict[str, ReplicaLifecycle]:
+        """The Raft replicas that this node runs, by member. There are none with an etcd."""
+        return self.strong.lifecycles if isinstance(self.strong, StrongService) else {}
 
     def strong_membership(self) -> tuple[bool, str]:
         """Whether this node is a member of the strong store, and the node that leads it, or "" if that is not known."""

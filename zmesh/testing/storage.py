@@ -249,6 +249,9 @@ class SimulatedMemberDisk:
         await self._commit(["reset", group_id, node_id, term, leader])
         self.store = KeyValueStore()
 
+    async def change_group(self, group_id: bytes) -> None:
+        await self.enter(group_id, self.node_id)
+
     async def mark_invalid(self, reason: str) -> None:
         await self._commit(["damage", reason])
 
@@ -421,6 +424,9 @@ class SimulatedReplicaStorage:
             disk.sync_directory()
         except OSError as error:
             raise KeystoreError(f"{error.strerror}: {NAME} on {self._owner.name}") from error
+
+    def set_aside(self) -> None:
+        self.erase()
 
     def read_histories(self) -> bytes | None:
         disk = self._owner.disk

@@ -141,7 +141,7 @@ async def test_a_forgotten_machine_frees_its_name_and_keeps_its_invitation(tmp_p
         join = server.invite(machines=2)
         await run_once(site, server, "old", "laptop", join)
         assert not (await server.reach()).is_complete
-        with pytest.raises(zmesh.InvitationError, match="run `zmesh forget laptop`"):
+        with pytest.raises(zmesh.KeystoreError, match="run `zmesh forget laptop`"):
             await site.start("new", "laptop", join)
         done = await asyncio.to_thread(run, "zmesh", "forget", "laptop", "--json", home=tmp_path / "server")
         assert (done.returncode, json.loads(done.stdout)["node_id"]) == (0, "laptop")
@@ -171,10 +171,11 @@ async def test_what_cannot_be_forgotten(tmp_path: Path, name: str, reason: str) 
 @pytest.mark.parametrize("is_ephemeral", [True, False])
 def test_a_destroyed_machine_fails_no_command_once_it_is_forgotten(tmp_path: Path, is_ephemeral: bool) -> None:
     home = tmp_path / "server"
-    with node_here(home, "--name", "server") as server:
+    with node_here(home, "--name", "server", "--preset", "lan") as server:
         server.event("banner")
         invited = run_here("zmesh", "invite", *(["--ephemeral"] if is_ephemeral else []), home=home)
-        with start_node(tmp_path / "runner", "--name", "runner", "--join", invited.stdout.decode().strip()) as runner:
+        join = invited.stdout.decode().strip()
+        with start_node(tmp_path / "runner", "--name", "runner", "--join", join, "--preset", "lan") as runner:
             server.event("node_joined", node_id="runner")
             runner.signal(signal.SIGKILL)
         server.event("node_died", node_id="runner")

@@ -21,6 +21,7 @@ from zmesh.messaging.protocol.frames import (
     LossReport,
     MessageReport,
     PolicyReport,
+    ReplicaReport,
     RulingsReport,
 )
 from zmesh.registry.registry import Registry
@@ -35,6 +36,7 @@ REPLY_TYPES: Final = (
     LossReport,
     MessageReport,
     PolicyReport,
+    ReplicaReport,
     RulingsReport,
 )
 

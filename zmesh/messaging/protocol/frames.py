@@ -755,6 +755,36 @@ class SlotGrant(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=28):
     to_agent: _AgentId
 
 
+class ReplicaState(msgspec.Struct, array_like=True, frozen=True):
+    """What a replica of the strong store has, and which voters it knows (docs/spec/12-shared-state.md)."""
+
+    name: str
+    group_id: bytes
+    last_term: _Number
+    last_index: _Number
+    commit: _Number
+    revision: _Number
+    keys: _Number
+    voters: tuple[str, ...]
+    outgoing: tuple[str, ...]  # the voters before a change that is not finished
+    has_leader: bool
+
+
+class AskReplicas(msgspec.Struct, array_like=True, frozen=True, tag=29):
+    """Asks a node for the state of its replicas, and first to recover the store from the replica ``recover``."""
+
+    ticket: _Number
+    recover: ReplicaState | None = None
+
+
+class ReplicaReport(msgspec.Struct, array_like=True, frozen=True, tag=30):
+    """The answer to ``AskReplicas``."""
+
+    ticket: _Number
+    replicas: list[ReplicaState] = []
+    refusal: _Detail = ""
+
+
 ControlMessage = (
     AskOutcome
     | OutcomeReport
@@ -785,6 +815,8 @@ ControlMessage = (
     | AskInventory
     | InventoryPage
     | InventoryChanged
+    | AskReplicas
+    | ReplicaReport
 )
 
 

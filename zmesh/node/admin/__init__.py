@@ -11,6 +11,7 @@ one kind of request. Their results name the nodes that did not answer.
 - ``policy``: puts the access policy in force, and reports which nodes have it.
 - ``propagation``: checks which machines have the authority's decisions.
 - ``inventory``: the list of all machines that were ever admitted.
+- ``recovery``: recovers the Raft store from a surviving replica.
 - ``pairing``: admits a nearby machine by a short code.
 - ``auditor``: writes the audit log.
 - ``refusals``: rate-limits the audit entries for refused clients.

@@ -90,6 +90,7 @@ class AuditEvent(enum.StrEnum):
     DEAD_LETTERS_PURGED = "dead_letters.purged"
     BACKUP_MADE = "backup.made"
     BACKUP_RESTORED = "backup.restored"
+    STORE_RECOVERED = "store.recovered"  # by ``zmesh raft recover``; ``target`` is the replica that was used
     COMMAND = "command"  # an administrative command on the files of this machine, such as restoring a backup
     INCIDENT = "incident"  # anything else that the node reports
     NODE_STARTED = "node.started"

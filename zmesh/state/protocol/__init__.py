@@ -16,4 +16,5 @@ For the strong store:
 - ``raft/``: the replicated log
 - ``kv_store``: the key-value store that the log's commands build, with leases and watches
 - ``kv_codec``: the encoding of Raft's messages, of commands, and of client requests
+- ``recovery``: the ids of recovered groups, and the state that such a group starts with
 """

@@ -31,8 +31,7 @@ def explain_missing(missing: Sequence[str]) -> str:
     return (
         "the Raft store is unavailable: a majority of its voters is unreachable. If they have stopped, restart "
         f"{', '.join(missing)}. If the network is partitioned, wait for it to heal. Only if they are permanently "
-        "lost, restore a backup with 'zmesh state restore FILE --strong': while they are still running elsewhere, "
-        "that would create a second store"
+        "lost, run 'zmesh raft recover': while they are still running elsewhere, that would create a second store"
     )
 
 
@@ -162,8 +161,7 @@ class QuorumMonitor:
         if self._clock() - self._memberless_since > OPENING_S and not self.members_up():
             return (
                 f"the Raft store is unavailable: its voters ({', '.join(self.known)}) are running, but none can open "
-                "its replica. Run 'zmesh doctor' on their machines; if the files are lost, restore a backup with "
-                "'zmesh state restore FILE --strong'"
+                "its replica. Run 'zmesh doctor' on their machines; if the files are lost, run 'zmesh raft recover'"
             )
         return ""
 

@@ -14,7 +14,7 @@ from typing import Protocol
 
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.threads import in_thread
-from zmesh.base.sqlite.files import JournalLoss, delete_file
+from zmesh.base.sqlite.files import JournalLoss, delete_file, set_aside
 from zmesh.base.sqlite.journal import Journal
 from zmesh.errors import JournalError, check
 from zmesh.security.crypto.keys import FileLock, explained, is_there, read_private, sync_directory, write_private
@@ -61,6 +61,9 @@ class ReplicaDisk(Protocol):
 
     async def reset(self, group_id: bytes, node_id: str, term: int, leader: str) -> None:
         """Start with an empty log, after the leader removed this member in ``term``. Raises ``JournalError``."""
+
+    async def change_group(self, group_id: bytes) -> None:
+        """Move the stored data to a new group, for a recovery. Open the disk again then. Raises ``JournalError``."""
 
     async def mark_invalid(self, reason: str) -> None:
         """Mark the stored data as not to be used, until ``reset``. Raises ``JournalError``."""
@@ -112,6 +115,9 @@ class ReplicaStorage(Protocol):
 
     def erase(self) -> None:
         """Delete the closed disk and the histories, as if this node had never been a member. Raises as those do."""
+
+    def set_aside(self) -> None:
+        """As ``erase``, but keep the data under another name, where an operator can still find it."""
 
     def read_histories(self) -> bytes | None:
         """What ``write_histories`` has stored. This and the following methods block, and raise ``KeystoreError``."""
@@ -207,6 +213,9 @@ class ReplicaFile:
         self._snapshot = None
         self._entries = []
         self.store = KeyValueStore()
+
+    async def change_group(self, group_id: bytes) -> None:
+        await wait_for_callback(partial(self._log.bootstrap_new_group, group_id, self.node_id))
 
     async def mark_invalid(self, reason: str) -> None:
         await in_thread(self._log.mark_invalid, reason)
@@ -326,6 +335,12 @@ class ReplicaFileStorage:
             self._histories.unlink(missing_ok=True)
             delete_file(self._path)
         sync_directory(self._path.parent)
+
+    def set_aside(self) -> None:
+        with explained("rename", self._path):
+            member_marker_path(self._path).unlink(missing_ok=True)  # first: without the file, it would report a loss
+            set_aside(self._path, "replaced")
+            self._histories.unlink(missing_ok=True)
 
     def read_histories(self) -> bytes | None:
         return read_private(self._histories)

@@ -191,6 +191,7 @@ class ReplicaHost:
         """
         placement = self.placement
         self._notify_of_moves(placement)
+        self._retire_superseded(placement)
         for hosted in list(self.hosted.values()):
             hosted.lifecycle.reconcile(now)
         own = placement.nodes.get(self._own)
@@ -299,6 +300,15 @@ class ReplicaHost:
         offers = [(name, host) for host in self._better_hosts(own, name) if (name, host) not in self._offered_at]
         self._offered_at |= dict.fromkeys(offers, now)
         return bool(offers)
+
+    def _retire_superseded(self, placement: Placement) -> None:
+        """Stop the replicas that a recovery has left behind, before they can elect a leader among themselves."""
+        recovered = [
+            each.strong_group for each in placement.recovered if self._access.may_replicate_state(each.node_id)
+        ]
+        for group_id in recovered:
+            for hosted in list(self.hosted.values()):
+                hosted.lifecycle.retire_if_superseded(group_id)
 
     def _is_of_another_group(self, hosted: HostedReplica) -> bool:
         """Whether a replica is left over from before a restore. The one that this node has run first stays."""

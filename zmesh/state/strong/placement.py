@@ -14,6 +14,7 @@ from zmesh.base.model import is_store_node
 from zmesh.base.records import NodeRecord, StrongPart, VoterPreference
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import machine_of
+from zmesh.state.protocol.recovery import recovered_at_ms
 from zmesh.state.strong.voters import VoterPlan
 
 
@@ -23,6 +24,7 @@ class Placement:
     def __init__(self, records: list[NodeRecord]) -> None:
         self.records = records
         self.nodes = {record.node_id: record for record in records if not record.client}
+        self.recovered = [record for record in self.nodes.values() if record.strong_group]  # members of such groups
         self.has_earlier_versions = any(record.replicas is None for record in self.nodes.values())
         self.hosts: dict[str, tuple[str, ...]] = {}  # by member; two while the record of its last host is outdated
         for record in self.nodes.values():
@@ -45,9 +47,17 @@ class Placement:
         return node_id in self.nodes and self.nodes[node_id].replicas is not None
 
     def member_records(self) -> list[NodeRecord]:
-        """For each running replica, the record of its host under the member's name."""
+        """For each running replica, the record of its host under the member's name.
+
+        After a recovery, these are only the members of the latest group: a former voter that returns has outdated keys.
+        """
         records = (self._record_as(member) for member in self.hosts)
-        return [record for record in records if record.strong is StrongPart.MEMBER]
+        latest_ms = max((recovered_at_ms(record.strong_group) for record in self.recovered), default=0)
+        return [
+            record
+            for record in records
+            if record.strong is StrongPart.MEMBER and recovered_at_ms(record.strong_group) == latest_ms
+        ]
 
     def _record_as(self, member: str) -> NodeRecord:
         record = self.nodes[self.host_of(member)]

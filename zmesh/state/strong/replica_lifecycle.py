@@ -22,6 +22,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.errors import JournalError, KeystoreError
+from zmesh.messaging.protocol.frames import ReplicaState
 from zmesh.state.channel import Service
 from zmesh.state.protocol.kv_codec import (
     MemberDamaged,
@@ -33,15 +34,19 @@ from zmesh.state.protocol.kv_codec import (
 )
 from zmesh.state.protocol.raft import (
     Append,
+    Configuration,
     RaftLogEnd,
     RaftMessage,
     RaftSettings,
     SnapshotPiece,
+    SnapshotPoint,
     TimeoutNow,
     VoteAnswer,
     VoteRequest,
+    count_entries,
 )
 from zmesh.state.protocol.raft.rollback_detection import History, HistoryTable, RollbackDetector
+from zmesh.state.protocol.recovery import leaped, recovered_id, replay, supersedes
 from zmesh.state.storage import VoterMemory
 from zmesh.state.strong.disk import ReplicaDisk, ReplicaStorage
 from zmesh.state.strong.replica import RaftReplica, StrongServer
@@ -128,6 +133,7 @@ class ReplicaLifecycle:
         self._opening: asyncio.Task[None] | None = None
         self._is_leaving = False
         self._damage = ""  # why the file must not be used
+        self._superseded_by = b""  # the recovered group for which the last file was set aside
         self._detector = RollbackDetector(self._own, {}, 0, 0)
         self._last_start = 0  # the latest of this node that any history has
         self._rng = random.Random(f"{self._own} {settings.incarnation} starts")
@@ -288,14 +294,8 @@ class ReplicaLifecycle:
 
     def _mark_invalid(self, reason: str) -> None:
         """Stop voting at once, and mark the file, so that it does not vote after a restart either."""
-        replica = self.replica
-        self.replica = None
-        self._check = None
         self._damage = reason
-        if replica is not None:
-            replica.stop()
-            self._server.stop()
-            self._changed()
+        replica = self._stop_replica()
         self._report()
         self._opening = self._tasks.spawn(
             self._attempt(self._store_invalid_mark(replica, self._opening)), "marking the Raft replica as invalid"
@@ -317,6 +317,12 @@ class ReplicaLifecycle:
         await _ended(self._opening)
         if self._is_leaving or (self._opening is not None and not self._opening.done()):
             return
+        deleting = self._delete(self._stop_replica(), self._storage.erase)
+        self._opening = self._tasks.spawn(self._attempt(deleting), "deleting the Raft replica")
+        await _ended(self._opening)
+
+    def _stop_replica(self) -> RaftReplica | None:
+        """Stop voting and answering at once. The caller must close the replica that is returned."""
         replica = self.replica
         self.replica = None
         self._check = None
@@ -324,10 +330,9 @@ class ReplicaLifecycle:
             replica.stop()
             self._server.stop()
             self._changed()
-        self._opening = self._tasks.spawn(self._attempt(self._delete(replica)), "deleting the Raft replica")
-        await _ended(self._opening)
+        return replica
 
-    async def _delete(self, replica: RaftReplica | None) -> None:
+    async def _delete(self, replica: RaftReplica | None, remove: Callable[[], None]) -> None:
         if replica is not None:
             await replica.close()
         await _ended(self._saving)
@@ -335,17 +340,100 @@ class ReplicaLifecycle:
         self._floor = NO_FLOOR
         if self._file is not None:
             await in_thread(self._file.close)
-        await in_thread(self._storage.erase)
+        await in_thread(remove)
         self._file = None
         self._damage = ""
         self._is_readmitted = False
         self._missed_until = 0.0
+        self._changed()
+
+    # -- recovery ------------------------------------------------------------------------------------------------------
+
+    def describe(self) -> ReplicaState | None:
+        """What a recovery needs to know about this replica; None if it has no usable log."""
+        replica = self.replica
+        status = replica.status() if replica is not None else None
+        if replica is None or status is None or not status.configuration.voters:
+            return None
+        return ReplicaState(
+            name=self._own,
+            group_id=self.group_id,
+            last_term=replica.machine.state.log.last_term,
+            last_index=status.last_index,
+            commit=status.commit,
+            revision=replica.store.revision,
+            keys=len(replica.store),
+            voters=status.configuration.voters,
+            outgoing=status.configuration.outgoing,
+            has_leader=bool(status.leader),
+        )
+
+    async def recover(self, now_ms: int) -> None:
+        """Continue as the only voter of a new group, with everything in the log. Raises ``JournalError``."""
+        if self.replica is None or not self._is_idle:
+            raise JournalError(f"the replica {self._own} is starting or stopping: try again")
+        group_id = recovered_id(self.group_id, now_ms)
+        work = self._recreate(self._stop_replica(), group_id, now_ms)
+        self._opening = self._tasks.spawn(self._attempt(work), "recovering the Raft store")
+        await _ended(self._opening)
+        recovered = self.describe()
+        if recovered is None or (recovered.group_id, recovered.voters) != (group_id, (self._own,)):
+            raise JournalError(f"the replica {self._own} could not be rewritten: 'zmesh doctor' there says why")
+
+    async def _recreate(self, replica: RaftReplica | None, group_id: bytes, now_ms: int) -> None:
+        """The id changes first. After a crash between the two writes, the replica has no leader, and can recover again.
+
+        In the other order it would be a sole voter that the members of the old group take for one of their own.
+        """
+        if replica is not None:
+            await replica.close()
+        await _ended(self._saving)
+        try:
+            await self._close_file()
+            file = await self._open()
+            stored = file.take_stored()
+            await in_thread(replay, file.store, stored.first, stored.batches, stored.point.index)
+            end = stored.first + count_entries(stored.batches)  # beyond the log, so that the snapshot replaces it
+            term = stored.batches[-1].term if stored.batches else stored.point.term
+            await file.change_group(group_id)
+            point = SnapshotPoint(end, term, *Configuration((self._own,)))
+            await file.store_snapshot(point, leaped(file.store.freeze(), now_ms))
+        finally:
+            await self._close_file()
+        self._is_readmitted = False
+        await self._resume()
+
+    async def _close_file(self) -> None:
+        if self._file is not None:
+            await in_thread(self._file.close)
+            self._file = None
+
+    def retire_if_superseded(self, group_id: bytes) -> bool:
+        """Give up the file if that group has superseded this one, whose leader then adds this node as a new member."""
+        if not (self.group_id and supersedes(group_id, self.group_id)):
+            return False
+        self._superseded_by = group_id
+        if self._is_idle:
+            logger.warning("the Raft store was recovered from another replica: %s is set aside", self._storage)
+            retiring = self._delete(self._stop_replica(), self._storage.set_aside)
+            self._opening = self._tasks.spawn(self._attempt(retiring), "setting the Raft replica aside")
+        return True
+
+    def _is_outdated(self, group_id: bytes) -> bool:
+        """Whether a group is known to be superseded. Its members may still send, and this node must not rejoin it."""
+        return supersedes(self.group_id, group_id) or supersedes(self._superseded_by, group_id)
+
+    @property
+    def _is_idle(self) -> bool:
+        return not self._is_leaving and (self._opening is None or self._opening.done())
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
     def receive(self, node_id: str, data: bytes) -> bool:
         """Handle a message of a member. Returns False if it is of another group. Raises ``ProtocolViolation``."""
         message = decode_raft(data)
+        if self.retire_if_superseded(message.group_id) or self._is_outdated(message.group_id):
+            return True
         table = histories_in(data, message)
         if table is not None and self._own in table:
             self._last_start = max(self._last_start, min(table[self._own][-1].start, UNKNOWN))
@@ -433,7 +521,7 @@ class ReplicaLifecycle:
         is_only_voter = configuration.electorate == (self._own,)
         if check.heard or is_only_voter:
             check.until = min(check.until, now + CHECK_S)
-        if now >= check.until or (not unheard and (check.heard or (is_only_voter and self._has_met()))):
+        if now >= check.until or (not unheard and (check.heard or is_only_voter) and self._has_met()):
             self._check = None
             self._set_floor(self._floor)
             for node_id, message in check.heard.items():
@@ -544,8 +632,8 @@ class ReplicaLifecycle:
 
 
 REMEDY: Final = (
-    "It catches up automatically once a majority of the other voters is running. If that is impossible, back up the "
-    "Raft store on the most up-to-date node, and restore that backup"
+    "It catches up automatically once a majority of the other voters is running. If they are lost for good, run "
+    "'zmesh raft recover'"
 )
 
 

@@ -49,13 +49,14 @@ from zmesh.state.protocol.kv_codec import (
 )
 from zmesh.state.protocol.kv_store import Put, Range, ReadResult, Txn
 from zmesh.state.protocol.raft import ChangeResult, Configuration, RaftStatus
+from zmesh.state.protocol.recovery import is_recovered
 from zmesh.state.strong.access_check import PLACING, StrongAccessCheck, needs_of
 from zmesh.state.strong.availability import MEETING_S, QuorumMonitor
 from zmesh.state.strong.client import GroupRequests, StrongClient, WatchClient
 from zmesh.state.strong.hosting import HostedReplica, ReplicaHost
 from zmesh.state.strong.placement import PlacementCache
 from zmesh.state.strong.replica import RaftReplica
-from zmesh.state.strong.replica_lifecycle import ReplicaSettings
+from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
 from zmesh.state.strong.store import TIMEOUT_S, StrongValue
 from zmesh.state.strong.voters import (
     PAST_VOTERS_KEY,
@@ -144,7 +145,7 @@ class StrongService:
         self._sought = 0
         self._voter_plan = VoterPlan()  # as this node has last read it
         self._placement = PlacementCache(registry)
-        self._announced_replicas: tuple[tuple[str, ...], StrongPart] = (), self.part
+        self._announced_replicas: tuple[tuple[str, ...], StrongPart, bytes] = (), self.part, b""
         self._access = access
         self._access_check = StrongAccessCheck(self._own, access, self._keys_of)
         self._tasks = Tasks(incidents)
@@ -214,6 +215,11 @@ class StrongService:
         primary = self._host.primary
         return primary.lifecycle.group_id if primary is not None else b""
 
+    @property
+    def lifecycles(self) -> dict[str, ReplicaLifecycle]:
+        """The replicas that this node runs, by member."""
+        return {name: hosted.lifecycle for name, hosted in self._host.hosted.items()}
+
     def _replica_changed(self) -> None:
         self._timers.wake()
         self._reconcile_at = 0.0
@@ -222,9 +228,10 @@ class StrongService:
     def _announce_replicas(self) -> None:
         replicas = self._host.names
         part = self.part if self.replica is None else StrongPart.MEMBER
-        if (replicas, part) != self._announced_replicas:
-            self._announced_replicas = replicas, part
-            self._announce(replicas=replicas, strong=part)
+        group_id = self._group_id if is_recovered(self._group_id) else b""
+        if (replicas, part, group_id) != self._announced_replicas:
+            self._announced_replicas = replicas, part, group_id
+            self._announce(replicas=replicas, strong=part, strong_group=group_id)
 
     def _host_of(self, member: str) -> str:
         return self._own if member in self._host.names else self._placement.current.host_of(member)

@@ -1,0 +1,224 @@
+"""``RecoveryService``: recovers the Raft store from a surviving replica, after most of its voters are lost."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from msgspec import Struct
+
+from zmesh.base.public import exported_from
+from zmesh.base.records import NodeRecord, StrongPart
+from zmesh.errors import MinorityPartition, NetworkError, PeerLost, RequestTimeout, UsageError
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.node_rpc import NodeRpc
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, AskReplicas, ReplicaReport, ReplicaState
+from zmesh.messaging.validation import check_seconds
+from zmesh.node.admin.auditor import Auditor
+from zmesh.registry.registry import Registry
+from zmesh.security.auditing.log import AuditEvent
+from zmesh.security.policy.rules import ANYTHING, Act
+
+if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
+    from zmesh.state.state import StateHost
+    from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle
+
+POLL_S: Final = 0.25
+DOUBT_S: Final = 5.0  # for voters whose nodes are up to open their files, or to be found dead
+SURVEY_S: Final = 2.0  # for a node to describe its replicas, before the nodes that are up are listed again
+READ_S: Final = 1.0  # for a read that shows whether the store works
+NOTHING_TO_RECOVER: Final = (
+    "no running node has a replica of the Raft store: start a machine that had one. If all replicas are lost, "
+    "restore a backup with 'zmesh state restore FILE --strong'"
+)
+
+
+@exported_from("zmesh")
+class StoreRecovery(Struct, frozen=True, kw_only=True):
+    """The result of ``AgentNetwork.recover_store``."""
+
+    source: str  # the replica with the most recent log, which becomes the only voter
+    survivors: tuple[str, ...]  # all replicas that were compared
+    lost_voters: tuple[str, ...]  # writes that only these had are lost
+    revision: int  # the source has every write up to this revision of the old store
+    keys: int  # the number of keys at that revision
+    unconfirmed: int  # further entries of its log. They are kept, although their writers may have seen a failure
+    is_done: bool  # False for a dry run
+
+
+class RecoveryService:
+    """Carries out ``zmesh raft recover``, and serves its requests. Used on the event loop's thread.
+
+    The calling node asks every node with a replica for the end of its log, and tells the one with the most recent log
+    to continue alone. That node checks again that the caller may administer the mesh, and that most voters are gone.
+    The other replicas need no message: they give up their files when they learn of the new group.
+    """
+
+    def __init__(
+        self, plane: DataPlane, registry: Registry, rpc: NodeRpc, auditor: Auditor, state_host: Callable[[], StateHost]
+    ) -> None:
+        self._runtime = plane.runtime
+        self._registry = registry
+        self._rpc = rpc
+        self._auditor = auditor
+        self._state_host = state_host
+        plane.dispatcher.register_control(AskReplicas, self._handle_request)
+
+    # -- the calling node ----------------------------------------------------------------------------------------------
+
+    async def recover(self, *, dry_run: bool, timeout_s: float) -> StoreRecovery:
+        """See ``AgentNetwork.recover_store``."""
+        check_seconds(timeout_s=timeout_s)
+        self._runtime.access.check(Act.ADMINISTER)
+        try:
+            async with asyncio.timeout(DOUBT_S + timeout_s):
+                return await self._recover(dry_run=dry_run)
+        except TimeoutError:
+            raise RequestTimeout(
+                f"the recovery timed out, because a node with a replica did not respond within {timeout_s:g} s: "
+                "check 'zmesh raft status', and try again with a longer timeout"
+            ) from None
+
+    async def _recover(self, *, dry_run: bool) -> StoreRecovery:
+        host, source, survivors = await self._choose_source()
+        if not dry_run:
+            await self._ask(host, source)
+            while not await self._is_store_usable():  # noqa: ASYNC110 - it asks another node
+                await asyncio.sleep(POLL_S)
+        return StoreRecovery(
+            source=source.name,
+            survivors=tuple(sorted(survivors)),
+            lost_voters=_lost_voters(source, survivors),
+            revision=source.revision,
+            keys=source.keys,
+            unconfirmed=source.last_index - source.commit,
+            is_done=not dry_run,
+        )
+
+    async def _choose_source(self) -> tuple[str, ReplicaState, list[str]]:
+        """The node to recover on, its replica, and the names of all replicas. Raises ``UsageError``."""
+        from zmesh.state.protocol.recovery import recovered_at_ms  # see ``zmesh/state/lazy_start.py``
+
+        doubt_until = self._runtime.clock() + DOUBT_S
+        while True:
+            hosts = [record for record in self._registry.records_up() if record.strong is StrongPart.MEMBER]
+            if not hosts:
+                raise UsageError(NOTHING_TO_RECOVER)
+            if await self._is_store_usable():
+                raise UsageError("the Raft store works, because a majority of its voters is reachable: nothing to do")
+            answers = await asyncio.gather(*map(self._survey, hosts))
+            if None in answers:  # that node may have the best log, or may have died a moment ago
+                await asyncio.sleep(POLL_S)
+                continue
+            found = [each for answer in answers for each in answer or ()]
+            if not found:
+                raise UsageError(NOTHING_TO_RECOVER)
+            host, source = max(
+                found, key=lambda each: (recovered_at_ms(each[1].group_id), each[1].last_term, each[1].last_index)
+            )
+            survivors = [state.name for _, state in found if state.group_id == source.group_id]
+            # A voter whose node is up may be about to open its file, or may have died a moment ago.
+            up = [record.node_id for record in self._registry.table.present_records()]
+            has_leader = any(state.has_leader for _, state in found)
+            if not (has_leader or _has_majority(source, [*survivors, *up])):
+                return host, source, survivors
+            if self._runtime.clock() >= doubt_until:
+                if has_leader or _has_majority(source, survivors):
+                    raise UsageError(_majority_is_up(source, survivors))
+                return host, source, survivors
+            await asyncio.sleep(POLL_S)
+
+    async def _is_store_usable(self) -> bool:
+        with suppress(MinorityPartition):
+            await self._state_host().strong.client.read((), READ_S)
+            return True
+        return False
+
+    async def _survey(self, record: NodeRecord) -> list[tuple[str, ReplicaState]] | None:
+        """The replicas of a node, each with the node's name; None if it does not answer."""
+        if record.replicas is None:
+            raise UsageError(
+                f"{record.node_id} has a replica, and runs an older version of zmesh that cannot take part in a "
+                "recovery: upgrade it, or stop it"
+            )
+        with suppress(TimeoutError, PeerLost):
+            async with asyncio.timeout(SURVEY_S):
+                return [(record.node_id, state) for state in await self._ask(record.node_id, None)]
+        return None
+
+    async def _ask(self, node_id: str, source: ReplicaState | None) -> Sequence[ReplicaState]:
+        if node_id == self._runtime.node_id:
+            return await self._serve(node_id, source)
+        report = await self._rpc.call(node_id, partial(AskReplicas, recover=source), ReplicaReport)
+        if report.refusal:
+            raise NetworkError(f"{node_id} has refused the recovery: {report.refusal}")
+        return report.replicas
+
+    # -- a node with a replica -----------------------------------------------------------------------------------------
+
+    def _handle_request(self, reply_to: Outbox, request: AskReplicas) -> None:
+        self._runtime.tasks.spawn(self._answer(reply_to, request))
+
+    async def _answer(self, reply_to: Outbox, request: AskReplicas) -> None:
+        caller = reply_to.origin.node_id
+        if self._runtime.access.may(caller, Act.ADMINISTER):
+            try:
+                report = ReplicaReport(request.ticket, await self._serve(caller, request.recover))
+            except NetworkError as error:
+                report = ReplicaReport(request.ticket, refusal=str(error)[:MAX_DETAIL_CHARS])
+        else:
+            refusal = self._runtime.access.explain(caller, Act.ADMINISTER, ANYTHING)
+            report = ReplicaReport(request.ticket, refusal=refusal[:MAX_DETAIL_CHARS])
+        if reply_to.closed is None:
+            reply_to.append_control(report)
+
+    async def _serve(self, caller: str, source: ReplicaState | None) -> list[ReplicaState]:
+        """Describe the replicas of this node, or recover from ``source``."""
+        lifecycles = self._state_host().lifecycles
+        if source is not None:
+            await self._recover_from(caller, source, lifecycles)
+        return [state for each in lifecycles.values() if (state := each.describe()) is not None]
+
+    async def _recover_from(
+        self, caller: str, source: ReplicaState, lifecycles: Mapping[str, ReplicaLifecycle]
+    ) -> None:
+        lifecycle = lifecycles.get(source.name)
+        state = lifecycle.describe() if lifecycle is not None else None
+        if lifecycle is None or state is None or state.group_id != source.group_id:
+            raise UsageError(f"the replica {source.name} has moved, or was recovered meanwhile: run the command again")
+        running = [name for record in self._registry.records_up() for name in _running_on(record)]
+        if state.has_leader or _has_majority(state, running):
+            raise UsageError(_majority_is_up(state, running))
+        await lifecycle.recover(self._runtime.wall_ms())
+        lost = ", ".join(_lost_voters(state, running))
+        detail = f"at revision {state.revision}, without the voters {lost}"
+        self._auditor.record(AuditEvent.STORE_RECOVERED, caller, source.name, outcome="done", detail=detail)
+
+
+def _running_on(record: NodeRecord) -> Sequence[str]:
+    """The members whose replicas run on a node."""
+    if record.strong is not StrongPart.MEMBER:
+        return ()
+    return (record.node_id,) if record.replicas is None else record.replicas
+
+
+def _has_majority(state: ReplicaState, up: Sequence[str]) -> bool:
+    """Whether these members can elect a leader. During a change of the voters, that takes both majorities."""
+    electorates = filter(None, (state.voters, state.outgoing))
+    return all(2 * sum(name in up for name in voters) > len(voters) for voters in electorates)
+
+
+def _lost_voters(state: ReplicaState, up: Sequence[str]) -> tuple[str, ...]:
+    return tuple(sorted({*state.voters, *state.outgoing}.difference(up)))
+
+
+def _majority_is_up(state: ReplicaState, up: Sequence[str]) -> str:
+    voters = ", ".join(name for name in state.voters if name in up) or "through another node"
+    return (
+        f"a majority of the voters is reachable ({voters}), so a recovery would lose writes needlessly. If the store "
+        "stays unavailable, run 'zmesh doctor' on their machines"
+    )

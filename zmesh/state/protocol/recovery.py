@@ -1,0 +1,65 @@
+"""The rules for recovering the strong store from one replica, after most voters are lost (docs/spec/12, "Recovery").
+
+A recovery creates a new Raft group, because the lost voters may return, and must not disturb it. The new group's id
+names the original group and the time of the recovery. So any node can tell that it *supersedes* the groups before it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.state.protocol.kv_codec import decode_command
+from zmesh.state.protocol.kv_store import KeyValueStore, StoreSnapshot
+from zmesh.state.protocol.raft import EntryKind
+
+ORIGIN_BYTES: Final = 16  # the id of a group that was founded, or restored from a backup
+TIME_BYTES: Final = 8
+LEAP: Final = 1 << 32  # more revisions and leases than the old group can have issued without this replica
+
+
+def is_recovered(group_id: bytes) -> bool:
+    return len(group_id) == ORIGIN_BYTES + TIME_BYTES
+
+
+def recovered_at_ms(group_id: bytes) -> int:
+    """When a recovery created this group; 0 for any other group."""
+    return int.from_bytes(group_id[ORIGIN_BYTES:]) if is_recovered(group_id) else 0
+
+
+def recovered_id(group_id: bytes, now_ms: int) -> bytes:
+    """The id of the group that supersedes this one."""
+    return _origin(group_id) + max(now_ms, recovered_at_ms(group_id) + 1).to_bytes(TIME_BYTES)
+
+
+def supersedes(group_id: bytes, other: bytes) -> bool:
+    """Whether the first group is a later recovery of the same store."""
+    return _origin(group_id) == _origin(other) and recovered_at_ms(group_id) > recovered_at_ms(other)
+
+
+def _origin(group_id: bytes) -> bytes:
+    return group_id.ljust(ORIGIN_BYTES, b"\0")[:ORIGIN_BYTES]
+
+
+def replay(store: KeyValueStore, first: int, batches: Iterable[tuple[int, int, list[bytes]]], applied: int) -> None:
+    """Apply a log that begins at the index ``first`` to a store that has the entries up to ``applied``.
+
+    That includes entries that are not known to be committed, since their writers may have got an acknowledgement.
+    """
+    for _, kind, payloads in batches:
+        for index, payload in enumerate(payloads, first):
+            if kind == EntryKind.COMMAND and index > applied:
+                store.apply(index, decode_command(payload))
+        first += len(payloads)
+
+
+def leaped(snapshot: StoreSnapshot, now_ms: int) -> StoreSnapshot:
+    """The snapshot with counters above all that the old group has issued, so that no fencing token is repeated.
+
+    They also exceed the time in microseconds, in case an earlier recovery or restore has leaped without this copy.
+    """
+    floor = now_ms * 1000
+    revision = max(snapshot.revision + LEAP, floor)
+    return replace(snapshot, revision=revision, last_lease=max(snapshot.last_lease + LEAP, floor))
