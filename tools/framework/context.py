@@ -137,12 +137,17 @@ class CommandContext:
         """In a client, wait until the registry is quiet and every active node has been heard, or until the timeout."""
         if not self.is_client:
             return
+        from zmesh.node.network import node_of  # commands that a running node executes need not load it
+
+        control = node_of(self.network).control
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self.timeout_s):
                 events = self.network.registry.watch()
                 with contextlib.suppress(TimeoutError):
                     while True:
-                        await asyncio.wait_for(anext(events), QUIET_S)
+                        event = await asyncio.wait_for(anext(events), QUIET_S)
+                        if event.agent is None and not event.node.is_client:  # it gets heartbeats from only one node
+                            control.check(event.node.node_id)
                 while any(is_unheard(node) for node in self.network.registry.nodes()):  # noqa: ASYNC110 -- no event
                     await asyncio.sleep(UNHEARD_POLL_S)
 

@@ -116,6 +116,7 @@ class Supervisor:
                     await asyncio.sleep(0)  # the watch must begin before the first import
                 for number in range(1, self._count + 1):
                     self._keep(self._spawn(number))
+                node_of(self._network).control.expect_joins([worker.name for worker in self._processes])
                 while True:
                     await self._stop.restart.wait()
                     self._stop.restart.clear()

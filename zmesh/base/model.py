@@ -174,9 +174,9 @@ class NodeInfo(msgspec.Struct, kw_only=True, frozen=True):
     """One node, as listed in the registry.
 
     ``last_heartbeat`` is the time at which this node last received anything from it. It is 0 if this node has only
-    heard of it from others; such a node may be listed as ACTIVE for a moment after it has stopped. In a mesh of more
-    than 32 nodes, each node is watched by only some of the others. For a node that this one does not watch, it is the
-    time at which a neighbour last confirmed the node as a member.
+    heard of it from others; such a node may be listed as ACTIVE for a moment after it has stopped. Each node is
+    monitored by only some of the others. For a node that this one does not monitor, it is the time at which a
+    neighbour last confirmed the node as a member.
     """
 
     node_id: str  # its name

@@ -155,6 +155,9 @@ class ControlPlaneApi(Protocol):
     def dial(self, addresses: Sequence[tuple[str, int]], persistent: bool) -> None:
         """Connect to the nodes at these addresses. With ``persistent``, retry until one answers."""
 
+    def expect_joins(self, node_ids: Sequence[str]) -> None:
+        """Admit these nodes, which are about to start and dial this one, in one view if they are many."""
+
     def find(self, node_id: str) -> None:
         """Find a route to a member that a message is waiting for. A notice reports the address at which it answered."""
 
@@ -163,6 +166,9 @@ class ControlPlaneApi(Protocol):
 
     def rulings_digest(self, node_id: str) -> int:
         """The digest of the rulings that are in force on this node, or in a neighbour's last heartbeat; else 0."""
+
+    def check(self, node_id: str) -> None:
+        """Poll a neighbour that sends this node no heartbeats, until it is heard."""
 
     def disconnected(self, node_id: str) -> None:
         """Check whether a node is alive after a data connection to it broke."""

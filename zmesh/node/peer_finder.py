@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
+from zmesh.base.backoff import Backoff
 from zmesh.base.config import NetworkConfig, parse_peer_address
+from zmesh.base.process.tasks import Tasks
 from zmesh.errors import KeystoreError, RequestTimeout
 from zmesh.messaging.context import NodeContext
 from zmesh.node.admin.one_way import OneWayDiagnosis
@@ -19,6 +22,8 @@ from zmesh.registry.registry import Registry
 from zmesh.security import RunningNode
 
 MAX_LOCAL_NODES: Final = 8  # on this machine, dialled at the start. One is enough, but some may be shutting down
+DIAL_OTHERS: Final = Backoff(0.25, 4.0)  # between checks whether the first local node is admitting this one
+ADMISSION_CHECKS: Final = 12  # 36 s, longer than a node holds a request to join back
 LOCAL_NODE_TIMEOUT_S: Final = 1.0  # for a node of this machine to answer
 
 
@@ -53,6 +58,9 @@ class PeerFinder:
         self._one_way_diagnosis = one_way_diagnosis
         self._discovery: DiscoveryService | None = None
         self._peer_cache: PeerCache | None = None
+        self.has_local_seed = False  # whether a seed address belongs to a running node of this machine
+        self._dials_first_only = True  # of the local nodes: until ``_dial_later`` has run
+        self._tasks = Tasks(runtime.incidents)
         self.initial_sync = InitialSync(
             registry,
             self._count_expected,
@@ -72,6 +80,12 @@ class PeerFinder:
             on_other_mesh,
         )
         await self._discovery.start()
+        local_nodes = self._local_peers()
+        seeds = set(self.seed_addresses())
+        self.has_local_seed = any(not seeds.isdisjoint(node.addresses) for node in local_nodes)
+        self._dials_first_only = bool(local_nodes)
+        if local_nodes:
+            self._tasks.spawn(self._dial_later(local_nodes[1:MAX_LOCAL_NODES]), "dialling of local nodes")
         self._dial_local_nodes()
         self._peer_cache = PeerCache(
             self._home,
@@ -88,6 +102,7 @@ class PeerFinder:
         self._peer_cache.start()
 
     async def stop_peer_cache(self) -> None:
+        await self._tasks.close()
         if self._peer_cache is not None:
             await self._peer_cache.stop()
 
@@ -160,7 +175,29 @@ class PeerFinder:
 
     def _dial_local_nodes(self) -> bool:
         """Returns whether there are any."""
-        nodes = self._local_peers()[:MAX_LOCAL_NODES]
+        nodes = self._local_peers()[: 1 if self._dials_first_only else MAX_LOCAL_NODES]
+        self._dial(nodes)
+        return bool(nodes)
+
+    async def _dial_later(self, others: list[RunningNode]) -> None:
+        """Dial the local nodes that the first one has not named: it may be frozen, or may not have met them.
+
+        If nodes that start together dialled each other at once, they would make many small views and merge those.
+        """
+        for attempt in range(1, ADMISSION_CHECKS + 1):
+            await asyncio.sleep(DIAL_OTHERS.pause_s(attempt))
+            if not self._is_being_admitted():
+                break
+        self._dials_first_only = False
+        listed = {record.node_id for record in self._registry.table.present_records()}
+        self._dial([node for node in others if node.node_id not in listed])
+
+    def _is_being_admitted(self) -> bool:
+        """Whether a node has answered or, like a worker's supervisor, is sure to, and the members are not known yet."""
+        if self.has_local_seed and self._registry.is_alone:
+            return True
+        return self._control.statistics().introductions > 0 and bool(self._control.awaited())
+
+    def _dial(self, nodes: list[RunningNode]) -> None:
         for node in nodes:
             self._control.dial([parse_peer_address(address) for address in node.addresses], persistent=False)
-        return bool(nodes)

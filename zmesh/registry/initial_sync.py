@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from math import inf
 from typing import Final
 
 from zmesh.base.model import Capability, NodeStatus
-from zmesh.errors import RequestTimeout
 from zmesh.registry.registry import Registry
 
 MEETING_S: Final = 2.0  # after this node's start; expected nodes that have not even answered by then count as absent
@@ -17,6 +15,8 @@ SLOW_PEER_TIMEOUT_S: Final = 15.0
 GOSSIP_S: Final = 0.1  # for the nodes that were met to name all others
 RECOUNT_S: Final = 0.25  # between two counts of the expected nodes
 POLL_INTERVAL_S: Final = 0.05  # between two checks of who has answered
+POLL_SHARE: Final = 0.1  # of the time since the start, if that is longer: the machine may be starting many nodes
+MAX_POLL_INTERVAL_S: Final = 0.5
 
 
 class InitialSync:
@@ -131,8 +131,8 @@ class InitialSync:
             left_s = ends_at - self._clock()
             if left_s <= 0:
                 return
-            with suppress(RequestTimeout):
-                await self._registry.table.wait(condition, min(POLL_INTERVAL_S, left_s), "no peer was found")
+            poll_s = min(max(POLL_INTERVAL_S, POLL_SHARE * (self._clock() - self._began_at)), MAX_POLL_INTERVAL_S)
+            await self._registry.table.wait_at_most(condition, min(poll_s, left_s), "no peer was found")
 
     def _is_known(self, to: int | Capability) -> bool:
         if isinstance(to, Capability):

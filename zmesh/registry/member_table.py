@@ -437,6 +437,13 @@ class MeshMemberTable:
 
     async def wait(self, condition: Callable[[], bool], timeout_s: float, error_text: str) -> None:
         """Wait until a change makes the condition true. Raises ``RequestTimeout`` or ``NotJoined`` with the text."""
+        if not await self.wait_at_most(condition, timeout_s, error_text):
+            why = self.why_missing()
+            reason = f": {why}" if why else ""
+            raise RequestTimeout(f"{error_text} within {timeout_s:g} s{reason}")
+
+    async def wait_at_most(self, condition: Callable[[], bool], timeout_s: float, error_text: str) -> bool:
+        """As ``wait``, but returns False at the timeout. For polling: finding the reason of a timeout reads files."""
         self.thread.check()
         check_timeout(timeout_s)
         try:
@@ -447,9 +454,8 @@ class MeshMemberTable:
                     self._changed.clear()
                     await self._changed.wait()
         except TimeoutError:
-            why = self.why_missing()
-            reason = f": {why}" if why else ""
-            raise RequestTimeout(f"{error_text} within {timeout_s:g} s{reason}") from None
+            return False
+        return True
 
     def _snapshot(self) -> list[RegistryEvent]:
         events = []

@@ -37,6 +37,7 @@ import logging
 import os
 import re
 import socket
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -784,11 +785,17 @@ class StoredNode(HoldsSecrets, Struct, frozen=True):
         )
 
 
+MANY_RUNNING = 8  # nodes of a machine
+REUSE_EACH_S = 0.1  # for each of them
+
+
 class NodeStore:
     """The directory ``HOME/MESH/nodes``. Its methods block on the disk and raise ``KeystoreError``."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
+        self._many_running: list[RunningNode] = []  # the last result of ``running_at_once``, if it was long
+        self._many_running_until = 0.0
 
     @contextmanager
     def guard(self) -> Iterator[None]:
@@ -870,13 +877,25 @@ class NodeStore:
             return self._announced(filter(self._is_locked, self.names()))
 
     def running_at_once(self) -> list[RunningNode]:
-        """As ``running``. While another process has the guard, no lock can be tried, and all announced nodes count."""
+        """As ``running``. While another process has the guard, no lock can be tried, and all announced nodes count.
+
+        A long list is reused for a while. Each of its nodes may be polling it, which would cost the square of their
+        number.
+        """
+        if time.monotonic() < self._many_running_until:
+            return list(self._many_running)
         names = self.names()
         guard = FileLock(self._directory / GUARD)
         try:
-            return self._announced(filter(self._is_locked, names) if guard.try_acquire() else names)
+            if guard.try_acquire():
+                names = list(filter(self._is_locked, names))
         finally:
             guard.release()
+        running = self._announced(names)
+        if len(running) > MANY_RUNNING:
+            self._many_running = list(running)
+            self._many_running_until = time.monotonic() + REUSE_EACH_S * len(running)
+        return running
 
     def _announced(self, names: Iterable[str]) -> list[RunningNode]:
         return [node for node in map(self.announcement, names) if node is not None]

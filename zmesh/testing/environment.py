@@ -618,6 +618,9 @@ class SimulatedControl:
         """Start a handshake at these addresses. ``SimulatedDiscovery`` repeats it."""
         self._process.dial(address for address, _ in addresses)
 
+    def expect_joins(self, node_ids: Sequence[str]) -> None:
+        """Simulated nodes hold no requests back."""
+
     def find(self, node_id: str) -> None:
         """Report a member's address, which a node in a large mesh asks for when it has something to send."""
         self._process.find(node_id)
@@ -629,6 +632,10 @@ class SimulatedControl:
     def rulings_digest(self, node_id: str) -> int:
         process = self._process
         return process.rulings.known_digest if node_id == process.host.identity else process.machine.rulings_of(node_id)
+
+    def check(self, node_id: str) -> None:
+        process = self._process
+        process.host.call(lambda now: process.perform_all(process.machine.check(now, node_id)))
 
     def disconnected(self, node_id: str) -> None:
         self._process.disconnected(self._process.host.now, node_id)

@@ -373,6 +373,11 @@ class MembershipDriver:
 
     # -- handshakes, and events of this node ---------------------------------------------------------------------------
 
+    def expect_joins(self, node_ids: Sequence[str]) -> None:
+        """See ``ControlPlaneApi.expect_joins``."""
+        for node_id in node_ids:
+            self._join_batcher.introduced(self._clock(), node_id)
+
     def greeted_by(self, contact: Contact) -> None:
         """Handle a node that has introduced itself to us and was accepted."""
         member = self.view.members.get(contact.node_id)
@@ -395,7 +400,7 @@ class MembershipDriver:
         self._routes.met(contact, route)
         self._one_way.answered(contact.node_id, route)
         self._notices.settle(contact.node_id)
-        self._meet(contact)
+        self._meet(contact, is_in_burst=self._join_batcher.is_in_burst(contact.node_id))
 
     def try_relays(self, contact: Contact, paths: Sequence[tuple[str, int, NetworkPath]]) -> None:
         """Route a member that was relayed before through a relay at once: a handshake takes many round trips."""
@@ -463,6 +468,10 @@ class MembershipDriver:
         if member is not None and node_id != self.record.node_id and (is_small or may_have_other_route):
             self._routes.find_again(member.contact)
         self._do(self.machine.disconnected(self._clock(), node_id))
+
+    def check(self, node_id: str) -> None:
+        """See ``ControlPlaneApi.check``."""
+        self._do(self.machine.check(self._clock(), node_id))
 
     def find(self, node_id: str) -> None:
         """Find a route to a member, because a message is waiting for it. A notice reports the route."""

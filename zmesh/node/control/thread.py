@@ -181,9 +181,17 @@ class ControlPlane:
             else membership.machine.rulings_of(node_id)
         )
 
+    def expect_joins(self, node_ids: Sequence[str]) -> None:
+        """See ``zmesh.node.environment.ControlPlaneApi``."""
+        self.call(lambda loop: loop.membership.expect_joins(node_ids))
+
     def find(self, node_id: str) -> None:
         """Find a route to a member. A notice reports the address at which it answered."""
         self.call(lambda loop: loop.membership.find(node_id))
+
+    def check(self, node_id: str) -> None:
+        """See ``zmesh.node.environment.ControlPlaneApi``."""
+        self.call(lambda loop: loop.membership.check(node_id))
 
     def disconnected(self, node_id: str) -> None:
         """Check whether a node is alive after a data connection to it broke."""

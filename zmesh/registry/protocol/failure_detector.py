@@ -508,7 +508,9 @@ class FailureDetector:
     def _check(self, neighbour: Neighbour, factor: float) -> None:
         now = self.state.now
         is_poll_due = neighbour.next_poll_at <= now and not neighbour.has_left
-        if is_poll_due and neighbour.watch in HEARTBEATS and neighbour.has_answered and not neighbour.has_ended:
+        # On one machine a late heartbeat mostly means overload, which more messages would make worse.
+        is_overdue = neighbour.watch is Watch.FAST or (neighbour.watch is Watch.SLOW and neighbour.is_suspect)
+        if is_poll_due and is_overdue and neighbour.has_answered and not neighbour.has_ended:
             self._check_others(neighbour)
         if not neighbour.is_suspect and neighbour.heard_at + neighbour.timings.suspect_after_s <= now:
             self._suspect(neighbour)
@@ -531,14 +533,16 @@ class FailureDetector:
         self.ask(neighbour)
 
     def _alert_others(self, suspect: Neighbour) -> None:
-        """Make the other observers poll a suspect, unless one of them has just done the same."""
+        """Make this node's clients poll a suspect, and the other servers too, unless one has just alerted them."""
         state = self.state
-        is_known = state.now - suspect.alerted_at < suspect.timings.accuse_after_s
-        if is_known or suspect.has_ended or not state.view.is_small_mesh or suspect.kind is not NodeKind.SERVER:
+        if suspect.has_ended or not state.view.is_small_mesh or suspect.kind is not NodeKind.SERVER:
             return
+        is_known = state.now - suspect.alerted_at < suspect.timings.accuse_after_s
         notice = SuspicionNotice(suspect.alive.node_id)
         for each in self:
-            if each is not suspect and each.is_connected and each.kind is NodeKind.SERVER:
+            is_own_client = each.kind is NodeKind.CLIENT and each.watch in HEARTBEATS
+            is_uninformed = each.kind is NodeKind.SERVER and each.is_connected and not is_known
+            if each is not suspect and (is_own_client or is_uninformed):
                 state.send_to(each.alive.contact, notice)
 
     def _report_suspected(self, neighbour: Neighbour) -> None:

@@ -50,6 +50,10 @@ class JoinBatcher:
         """Whether more than a few nodes are joining here."""
         return bool(self._waiting) or len(self._expected) > BURST_SIZE
 
+    def is_in_burst(self, node_id: str) -> bool:
+        """Whether this node is one of the many that are joining here."""
+        return self.is_active and (node_id in self._expected or node_id in self._waiting)
+
     def held(self) -> list[str]:
         """The nodes whose requests wait. Safe on any thread."""
         return list(self._waiting)

@@ -257,6 +257,14 @@ class Membership:
             self._detector.connection_closed(node_id)
         return self._end()
 
+    def check(self, now: float, node_id: str) -> Sequence[MembershipEffect]:
+        """Poll a neighbour that is not monitored, until it is heard."""
+        self.begin(now)
+        neighbour = self._detector.get(node_id)
+        if neighbour is not None and not self.left:
+            self._detector.check(neighbour)
+        return self._end()
+
     def heard(self, now: float, node_ids: Iterable[str]) -> Sequence[MembershipEffect]:
         """Process data-plane traffic from these nodes, which shows that they live."""
         self.begin(now)

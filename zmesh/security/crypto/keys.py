@@ -16,7 +16,7 @@ import re
 import stat
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import ClassVar, NoReturn, TypeVar
@@ -27,6 +27,7 @@ from nacl.exceptions import CryptoError
 from nacl.public import PrivateKey
 from nacl.signing import SigningKey
 
+from zmesh.base.backoff import Backoff
 from zmesh.base.process.forks import locked_descriptors
 from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
 from zmesh.base.process.portability import full_sync
@@ -197,7 +198,7 @@ OTHERS = 0o077
 OTHERS_WRITE = 0o022
 # far more than any of these files has, so that a device or a mistake does not fill the memory
 MAX_FILE_BYTES = 64 * 1024 * 1024
-_POLL_S = 0.01
+_POLL = Backoff(0.01, 0.08)  # for a lock: many waiting processes must not take the CPU from its holder
 _ELSEWHERE = "or choose another directory with ZMESH_HOME"
 
 
@@ -322,16 +323,33 @@ class FileLock:
         return True
 
     def acquire(self, timeout_s: float) -> None:
-        """Take the lock, waiting at most ``timeout_s`` for its holder. Raises ``KeystoreError``."""
+        """Take the lock, waiting about ``timeout_s`` for each holder. Raises ``KeystoreError``.
+
+        Each holder sets the file's modification time, so that a long queue is not taken for a process that hangs.
+        """
         # This polls, because a blocking flock has no deadline, and a suspended holder would block us for ever.
         deadline = time.monotonic() + timeout_s
+        pause_s = 0.0
+        taken_at = None
         while not self.try_acquire():
+            if taken_at is None or time.monotonic() >= deadline:
+                before = taken_at
+                taken_at = self._taken_at()
+                if taken_at != before:
+                    deadline = time.monotonic() + timeout_s
             if time.monotonic() >= deadline:
                 raise KeystoreError(
                     f"another process has held the lock {self._path} for {timeout_s:g} s: stop it if it is hung, and "
                     "try again"
                 )
-            time.sleep(_POLL_S)
+            pause_s = _POLL.longer(pause_s)
+            time.sleep(pause_s)
+        with suppress(OSError):  # the waiting processes then give up sooner
+            os.utime(self._path)
+
+    def _taken_at(self) -> int:
+        with explained("lock", self._path):
+            return self._path.stat().st_mtime_ns
 
     def release(self) -> None:
         """Free the lock. Does nothing if it is not held."""

@@ -132,6 +132,13 @@ def test_frozen_process_is_suspected_by_all(machines: int, each: int, limit_s: f
     assert all(node.machine.suspects() == [] for node in mesh.nodes())
 
 
+def test_client_suspects_a_frozen_server_that_it_does_not_monitor() -> None:
+    mesh = Machines(nodes(1, 6) | nodes(1, 1, NodeKind.CLIENT))
+    frozen = next(name for name in mesh.names if name not in mesh.node("m0/client0").machine.state.beside)
+    mesh.world.hosts[frozen].pause_for(4.0)
+    assert mesh.time_until_all_report(MemberEventKind.SUSPECTED, [frozen]) < 2.6
+
+
 def test_node_that_returns_from_a_partition_removes_nobody_else() -> None:
     mesh = Machines(nodes(12, 1))
     laptop, *others = reversed(mesh.names)

@@ -1,0 +1,148 @@
+"""The CPU time of idle nodes, and how long ``zmesh-node --workers N`` takes until all workers serve.
+
+Each case starts ``zmesh-node`` with a new home, on loopback and without mDNS unless ``--mdns`` is given. It serves a
+plain function, or a durable one too. Linux only: the CPU time is read from /proc.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+from harness.runner import SideFailed, above_zero, at_least, file_to_write, run_script
+
+PLAIN = """
+import zmesh
+
+@zmesh.function
+def shout(text: str) -> str:
+    return text.upper()
+"""
+DURABLE = """
+@zmesh.function(durable=True)
+async def archive(text: str) -> int:
+    return len(text)
+"""
+MODULES = {"plain": PLAIN, "durable": PLAIN + DURABLE}
+LONE_GOAL_MS = 2.0  # per second
+WORKER_GOAL_MS = 4.0
+START_GOAL_S = 30.0
+START_TIMEOUT_S = 180.0
+
+
+class Result(NamedTuple):
+    """One case. The idle values are ms of CPU time per second."""
+
+    functions: str
+    workers: int
+    start_s: float  # until the node, or the last worker, serves
+    start_cpu_s: float  # of all processes until then
+    node_ms: float  # the lone node, or the supervisor
+    worker_ms: float  # the mean of the workers
+    worst_worker_ms: float
+
+
+def _cpu_s(pid: int) -> float:
+    """Of the present threads, with a resolution of nanoseconds: /proc/PID/stat counts in steps of 10 ms."""
+    return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
+
+
+@contextlib.contextmanager
+def _serving(module: str, workers: int, *, mdns: bool) -> Iterator[list[int]]:
+    """Yields the process ids of the node and its workers, once all of them serve."""
+    pids: list[int] = []
+    is_settled = threading.Event()
+
+    def follow(lines: Iterable[str]) -> None:
+        """Reads to the end, since the node would block on a full pipe."""
+        has_banner = False
+        for line in lines:
+            event = json.loads(line)
+            has_banner |= event.get("event") == "banner"
+            if event.get("event") == "worker_started":
+                pids.append(event["pid"])
+            if has_banner and len(pids) == workers:
+                is_settled.set()
+        is_settled.set()
+
+    with tempfile.TemporaryDirectory() as directory:
+        Path(directory, "app.py").write_text(module, encoding="utf-8")
+        command = [sys.executable, "-m", "zmesh.tools.node", "--json", "--agent", "app", "--home", "home"]
+        command += ["--workers", str(workers)] if workers else []
+        command += [] if mdns else ["--no-mdns", "--listen", "tcp://127.0.0.1:0"]
+        paths = [str(Path(__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])]
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
+        with subprocess.Popen(
+            command, cwd=directory, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True
+        ) as node:
+            reader = threading.Thread(target=follow, args=(node.stdout,))
+            reader.start()
+            try:
+                if not is_settled.wait(START_TIMEOUT_S) or not reader.is_alive():
+                    raise SideFailed(f"the node did not start: {len(pids)} of {workers} workers are serving")
+                yield [node.pid, *pids]
+            finally:
+                node.terminate()
+                reader.join()
+
+
+def _measure(functions: str, workers: int, options: argparse.Namespace) -> Result:
+    began = time.perf_counter()
+    with _serving(MODULES[functions], workers, mdns=options.mdns) as pids:
+        start_s = time.perf_counter() - began
+        start_cpu_s = sum(map(_cpu_s, pids))
+        time.sleep(options.settle)
+        before = list(map(_cpu_s, pids))
+        time.sleep(options.seconds)
+        idle = [1000 * (_cpu_s(pid) - used_s) / options.seconds for pid, used_s in zip(pids, before, strict=True)]
+    of_workers = idle[1:] or [0.0]
+    return Result(functions, workers, start_s, start_cpu_s, idle[0], statistics.mean(of_workers), max(of_workers))
+
+
+def _verdict(what: str, value: float, goal: float) -> str:
+    return f"{what} <= {goal:g}: {'met' if value <= goal else 'MISSED'}"
+
+
+def _row(result: Result) -> str:
+    start = f"{result.functions:10}{result.workers:8}{result.start_s:10.1f}{result.start_cpu_s:10.1f}"
+    if not result.workers:
+        return f"{start}{result.node_ms:10.2f}{'':20}  {_verdict('idle', result.node_ms, LONE_GOAL_MS)}"
+    idle = f"{result.node_ms:10.2f}{result.worker_ms:10.2f}{result.worst_worker_ms:10.2f}"
+    goals = _verdict("idle", result.worker_ms, WORKER_GOAL_MS), _verdict("start", result.start_s, START_GOAL_S)
+    return f"{start}{idle}  {', '.join(goals)}"
+
+
+def main(argv: list[str]) -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--workers", type=at_least(0), nargs="+", default=[0, 20, 64], help="default: 0 20 64")
+    parser.add_argument("--functions", choices=list(MODULES), nargs="+", default=list(MODULES), help="default: both")
+    parser.add_argument("--settle", type=above_zero, default=15.0, help="seconds before the measurement (default: 15)")
+    parser.add_argument("--seconds", type=above_zero, default=20.0, help="of the measurement (default: 20)")
+    parser.add_argument("--mdns", action="store_true", help="use the default addresses and mDNS, on the real network")
+    parser.add_argument("--json", type=file_to_write, metavar="FILE", help="write the results to FILE")
+    options = parser.parse_args(argv)
+    print(f"{'':18}{'until all serve, s':>20}{'idle CPU, ms per second':>30}")
+    print(f"{'functions':10}{'workers':>8}{'wall':>10}{'CPU':>10}{'node':>10}{'worker':>10}{'worst':>10}")
+    results = []
+    for workers in options.workers:
+        for functions in options.functions:
+            results.append(_measure(functions, workers, options))
+            print(_row(results[-1]), flush=True)
+    if options.json is not None:
+        options.json.write_text(json.dumps([result._asdict() for result in results], indent=1), encoding="utf-8")
+    return 0
+
+
+if __name__ == "__main__":
+    run_script(main)
