@@ -194,7 +194,7 @@ def commands(name: str) -> list[list[str]]:
     found = []
     for line in "".join(blocks(name, "sh")).replace("\\\n", " ").splitlines():
         words = shlex.split(line, comments=True)
-        for stop in ("|", "<", ">", "&&"):
+        for stop in ("|", "<", ">", "&&", "||"):
             words = words[: words.index(stop)] if stop in words else words
         if words and words[0] in ("zmesh", "zmesh-node"):
             found.append(words)
