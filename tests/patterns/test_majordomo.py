@@ -377,7 +377,7 @@ def test_a_broker_is_asked_for_its_statistics_while_services_come() -> None:
 def test_an_endpoint_that_does_not_exist_is_refused() -> None:
     with (
         ParanoidPirateQueue("tcp://127.0.0.1:*", "tcp://127.0.0.1:*") as queue,
-        pytest.raises(UsageError, match="it has 'clients', 'workers'"),
+        pytest.raises(UsageError, match="the sockets are 'clients', 'workers'"),
     ):
         queue.endpoint("client")
 

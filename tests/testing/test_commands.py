@@ -31,7 +31,7 @@ def run_program(*arguments: str, cwd: Path = ROOT) -> subprocess.CompletedProces
 
 def test_a_seed_that_holds(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["run", FINE, "--seed", "3"]) == 0
-    assert "seed 3 holds" in capsys.readouterr().out
+    assert "seed 3 passed" in capsys.readouterr().out
 
 
 def test_a_failure_says_how_to_see_it_again(capsys: pytest.CaptureFixture[str]) -> None:

@@ -529,7 +529,7 @@ class ControlProcess(MachineProcess):
         contact = handshake.contact
         refusal = self.machine.refuses(contact)
         if refusal not in ("", "self"):
-            reason = f"a second node that calls itself {contact.node_id}"
+            reason = f"a second node named {contact.node_id}"
             self.incidents.report(IncidentKind(refusal), source=contact.node_id, reason=reason)
         if refusal:
             return
@@ -726,7 +726,7 @@ class SimulatedHome:
         return len(self._host.world.hosts) == 1
 
     def authority(self) -> Authority:
-        raise KeystoreError("nobody is invited to a simulated mesh: start another host")
+        raise KeystoreError("a simulated mesh does not use invitations: start another host instead")
 
     def open_rulings(self) -> Rulings:
         return rulings_of(self._host, self.identity.mesh)
@@ -737,7 +737,7 @@ class SimulatedHome:
     def administration(self) -> Administration:
         """For policies. Nobody has a certificate that could be revoked: stop the host."""
         if not self.has_authority():
-            raise KeystoreError(f"the authority of a simulated mesh is on its first host, {self._founder}")
+            raise KeystoreError(f"the CA of a simulated mesh is on its first host, {self._founder}")
         return administration_of(self._host, self.identity.mesh)
 
     async def _remember_voters(self, voters: Sequence[str]) -> None:
@@ -811,7 +811,7 @@ class SimulatedDiscovery:
         return False
 
     async def update_pairing_port(self, port: int) -> None:
-        raise UsageError("a simulated mesh has no pairing port: start another host")
+        raise UsageError("a simulated mesh does not support pairing: start another host instead")
 
     def states(self) -> dict[str, str]:
         return {"simulated": "running"}
@@ -921,7 +921,9 @@ class SimulatedPlanes:
     async def claim_home(self, config: NetworkConfig) -> SimulatedHome:
         """Raises ``UsageError`` if the configuration names the node differently from its host."""
         if config.node_id not in (None, self._host.identity):
-            raise UsageError(f"on the simulated host {self._host.identity} a node has that name, not {config.node_id}")
+            raise UsageError(
+                f"a node on the simulated host {self._host.identity} must have the host's name, not {config.node_id}"
+            )
         return SimulatedHome(self._host, config.mesh_name, is_client=config.client)
 
     def open(
@@ -929,7 +931,7 @@ class SimulatedPlanes:
     ) -> OpenSimulatedEnvironment:
         """Raises ``UsageError`` if this host has joined a network already."""
         if self._open is not None and self._open.is_open:
-            raise UsageError(f"a network is joined on the simulated host {self._host.identity} already")
+            raise UsageError(f"the simulated host {self._host.identity} has already joined a network")
         self._open = OpenSimulatedEnvironment(self._host, self._loop, config, home.incarnation, notify)
         return self._open
 

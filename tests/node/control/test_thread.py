@@ -410,7 +410,7 @@ def test_a_second_node_of_the_same_name_gets_that_reason(pair: tuple[Node, Node]
     with Node(b.identity, incarnation=b.record.incarnation - 1000, timings=EAGER) as older:
         older.dial(a, persistent=False)  # it asks again all the same
         wait_for(lambda: older.incidents("refused_by_peer"), "the older one is refused")
-        assert "later" in older.incidents("refused_by_peer")[0].reason
+        assert "more recently started" in older.incidents("refused_by_peer")[0].reason
         wait_for(lambda: a.incidents("superseded"), "a reports it")
         assert a.kinds("b") == ["joined"]
         assert not [notice for notice in older.notices if isinstance(notice, IncarnationNotice)]  # b lives

@@ -120,7 +120,7 @@ async def test_a_node_that_starts_while_the_voters_are_off_names_them(mesh: Simu
     await server.leave_network()
     await laptop.leave_network()
     await laptop.join_network()
-    await until(lambda: "start a again" in absence_on(laptop), "the laptop misses the server")
+    await until(lambda: "restart a" in absence_on(laptop), "the laptop misses the server")
     assert not was_reported(laptop), "nothing on it needs the store"
 
     began = mesh.now
@@ -134,7 +134,7 @@ async def test_a_node_that_starts_while_the_voters_are_off_names_them(mesh: Simu
     command = mesh.network("c", client=True)
     await command.join_network(laptop.info().addresses)
     finding = await doctor.strong_store(command)
-    assert (finding.is_well, "start a again" in finding.text) == (False, True)
+    assert (finding.is_well, "restart a" in finding.text) == (False, True)
 
     await server.join_network(laptop.info().addresses)
     await until(lambda: not absence_on(laptop), "the problem is over")
