@@ -153,7 +153,7 @@ def _check_workers(settings: NodeSettings) -> None:
         flag = "--workers" if settings.workers else "--reload"
         raise ConfigurationError(f"{flag} has no effect without --agent MODULE, which names the code to run")
     if settings.workers is not None and settings.workers > MAX_WORKERS:
-        raise ConfigurationError(f"--workers is {settings.workers}, and must be at most {MAX_WORKERS}")
+        raise ConfigurationError(f"--workers is {settings.workers}, but must be at most {MAX_WORKERS}")
     if settings.reload:
         reloader.check_installed()
 

@@ -256,9 +256,9 @@ def test_a_frame_that_is_none_is_refused_and_its_connection_cut() -> None:
 def test_a_host_has_one_network_under_its_own_name() -> None:
     async def main(place: Place) -> None:
         async with place.network:
-            with pytest.raises(UsageError, match="joined on the simulated host a already"):
+            with pytest.raises(UsageError, match="the simulated host a has already joined"):
                 await AgentNetwork(NetworkConfig(), place.planes).join_network()
-        with pytest.raises(UsageError, match="has that name, not other"):
+        with pytest.raises(UsageError, match="must have the host's name, not other"):
             await AgentNetwork(NetworkConfig(node_id="other"), place.planes).join_network()
 
     with simulated() as simulation:
