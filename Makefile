@@ -155,6 +155,7 @@ bench: $(VENV)/.installed-dev
 	$(BIN)/python perf/functions.py --rival none --json perf/results/functions.json
 	$(BIN)/python perf/jobs.py --rival none --json perf/results/jobs.json
 	$(BIN)/python perf/memory.py --json perf/results/memory.json
+	$(BIN)/python perf/clients.py --rival none --json perf/results/clients.json
 	$(BIN)/python perf/start.py --json perf/results/start.json
 	$(BIN)/python perf/newest.py --way unix --way tls --json perf/results/newest.json
 	$(BIN)/python perf/names.py --json perf/results/names.json

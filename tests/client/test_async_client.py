@@ -142,13 +142,15 @@ def test_a_call_within_a_handler_inherits_its_deadline(worker):
     assert 0 < worker.do(worker.network.remote(relay, timeout_s=100)()) < 120
 
 
-def test_another_event_loop_is_refused(make_worker):
+def test_a_client_serves_one_event_loop_at_a_time(make_worker):
     async def main() -> None:
-        async with zmesh.AsyncClient(config(worker.home, None)) as mesh:
+        async with mesh:
             await mesh.functions()
             with pytest.raises(zmesh.UsageError, match="another event loop"):
                 await asyncio.to_thread(asyncio.run, mesh.functions())
 
     worker = make_worker()
     worker.serve()
+    mesh = zmesh.AsyncClient(config(worker.home, None))
+    run(main())
     run(main())

@@ -156,6 +156,34 @@ def test_an_attached_async_client_imports_no_zeromq(make_worker):
     assert output_of(make_worker(), program) == ["2", "1", "False"]
 
 
+@pytest.mark.slow
+def test_a_call_has_a_span_in_the_trace_of_its_program(worker):
+    async def trace_id() -> str:
+        from opentelemetry import trace
+
+        return str(trace.get_current_span().get_span_context().trace_id)
+
+    worker.serve(trace_id)
+    program = """
+        from opentelemetry import trace
+        from opentelemetry.sdk.trace import TracerProvider, export
+        from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+        spans = InMemorySpanExporter()
+        provider = TracerProvider()
+        provider.add_span_processor(export.SimpleSpanProcessor(spans))
+        trace.set_tracer_provider(provider)
+
+        def trace_id() -> str: ...
+
+        with trace.get_tracer("test").start_as_current_span("outer") as outer:
+            print(mesh.remote(trace_id)() == str(outer.get_span_context().trace_id))
+        (call,) = [span for span in spans.get_finished_spans() if span.kind.name == "CLIENT" and span.parent]
+        print(call.parent.span_id == outer.get_span_context().span_id, call.kind.name, call.name)
+    """
+    assert output_of(worker, program) == ["True", "True", "CLIENT", "request", "trace_id"]
+
+
 def test_greenlets_of_gevent_wait_for_their_calls_together(make_worker):
     arrived = asyncio.Barrier(50)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import json
@@ -20,7 +21,7 @@ from tests.client.test_client import count, share
 from tests.support.real_meshes import PATIENCE_S, config
 from zmesh.base.process.open_files import raise_file_limit
 from zmesh.base.process.portability import PeerProcess, socket_path
-from zmesh.node.clients import messages
+from zmesh.node.clients import messages, server
 from zmesh.node.clients.messages import FrameReader, Hello, Op, Reply, ReplyKind, Request, frame
 
 HELLO = frame(Hello(1, 30.0, 1024))
@@ -128,6 +129,30 @@ def test_500_clients_that_start_while_the_node_is_busy_are_all_served(worker):
             clients = [stack.enter_context(dial(worker, HELLO + call(1, whole=2 * each))) for each in range(500)]
         results = [zmesh.unpack(list(itertools.islice(replies(client), 2))[1].data) for client in clients]
     assert results == list(range(500))
+
+
+def test_a_node_keeps_file_descriptors_for_itself(worker, monkeypatch, caplog):
+    monkeypatch.setattr(server, "file_limit", lambda: 256 + 300)  # lowering the real limit would affect this test too
+    raise_file_limit()
+    with contextlib.ExitStack() as stack:
+        for _ in range(300):
+            assert next(replies(stack.enter_context(dial(worker, HELLO)))).kind is ReplyKind.WELCOME
+        with zmesh.connect(config(worker.home, None)) as mesh:
+            assert mesh.remote(share)(2) == 1
+            assert repr(mesh) == "<BlockingClient, joined>"
+    assert "300 clients are attached" in caplog.text
+
+
+@pytest.mark.slow
+def test_a_connection_has_at_most_16384_open_requests(make_worker, caplog):
+    async def hang() -> None:
+        await asyncio.Event().wait()
+
+    worker = make_worker()
+    worker.serve(hang)
+    with dial(worker, HELLO + b"".join(call(number, "hang") for number in range(1, 16_386))) as connection:
+        assert len(list(replies(connection))) <= 1
+    assert "16,384 requests are open" in caplog.text
 
 
 def test_the_policy_holds_for_the_functions_of_the_node_itself(worker):

@@ -105,6 +105,15 @@ def test_the_comparison_runs_and_writes_its_page(tmp_path, case, metric):
 
 
 @pytest.mark.slow
+def test_clients(tmp_path: Path) -> None:
+    small = ("--runs", 1, "--scripts", 4, "--calls", 10, "--idle-s", 0.1)
+    run("clients.py", "--rival", "none", *small, "--json", tmp_path / "values")
+    values = json.loads((tmp_path / "values").read_text())
+    assert values["4 scripts at once, succeeded"] == {"zmesh": [4]}
+    assert set(values["call to another node, us"]) == {"attached", "own node"}
+
+
+@pytest.mark.slow
 def test_throughput(rows_of: Any) -> None:
     assert ratios_in(rows_of("throughput.py", "--case", "policy/64", "--scale", 0.001), "messages_per_second")
 

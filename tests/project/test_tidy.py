@@ -34,6 +34,7 @@ PRIVATE_NAMES_IN_TESTS = 11  # lower it when there are fewer, and never raise it
 # Files that start tasks without ``Tasks``, and how many. Somebody awaits each of these, and so gets its failure.
 AWAITED_TASKS = {
     "zmesh/client/portal.py": 1,
+    "zmesh/node/clients/server.py": 1,
     "tools/store_process.py": 1,
     "zmesh/client/async_channels.py": 1,
     "zmesh/node/real_environment.py": 1,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import os
 import time
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress
@@ -220,6 +221,21 @@ class Dispatcher:
         self._channels: list[Channel] = []  # with earlier ones, which finish their calls
         self._loop: asyncio.AbstractEventLoop | None = None
         self._choosing = asyncio.Lock()
+        self._pid = os.getpid()
+
+    def reopen(self) -> None:
+        """Begin again after ``close``, also in another event loop."""
+        if self.is_closed:
+            self.is_closed = False
+            self._attachment = None
+            self._bind(None)
+
+    def _bind(self, loop: asyncio.AbstractEventLoop | None) -> None:
+        self._loop = loop
+        self._pid = os.getpid()
+        self._choosing = asyncio.Lock()
+        self.channel = None
+        self._channels = []
 
     async def perform(self, request: Request, on_progress: OnProgress | None = None) -> bytes:
         limits = TimeLimits.of(request, self._attaching.config.request_timeout_s)
@@ -314,12 +330,14 @@ class Dispatcher:
         if self.is_closed:
             raise NotJoined(CLOSED)
         loop = asyncio.get_running_loop()
-        self._loop = self._loop or loop
-        if loop is not self._loop:
+        if loop is self._loop:
+            return
+        if self._loop is not None and not self._loop.is_closed() and self._pid == os.getpid():
             raise UsageError(
-                "this AsyncClient belongs to another event loop: create one in each loop and in each forked process, "
-                "for example in the lifespan of your application"
+                "this AsyncClient is in use in another event loop: create one for each loop, or use zmesh.connect(), "
+                "which all threads can share"
             )
+        self._bind(loop)
 
 
 def _import_node() -> None:

@@ -115,10 +115,12 @@ class AsyncClient:
         return ClientJobs(self._dispatcher)
 
     async def close(self) -> None:
-        """Detach, or leave the mesh. Open calls are cancelled and raise ``NotJoined``, as all later ones do."""
+        """Detach, or leave the mesh. Open calls are cancelled and raise ``NotJoined``, as later ones do."""
         await self._dispatcher.close()
 
     async def __aenter__(self) -> Self:
+        """A closed client can be entered again, as the lifespan of an application is in its tests."""
+        self._dispatcher.reopen()
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -42,7 +42,7 @@ from zmesh.node.clients.messages import (
 if TYPE_CHECKING:
     from zmesh.messaging.tracing import Tracing
 
-READ_BYTES: Final = 256 * 1024
+READ_BYTES: Final = 64 * 1024  # each read allocates as much, and a larger block costs system calls
 CHECK_S: Final = 0.25  # between two checks of the time limits, while a request is open
 LATE_S: Final = 1.0  # a node reports a timeout itself, with its cause: the client waits so much longer for that
 MIN_RESULT_WAIT_S: Final = 10.0  # for the node, in ``Job.result``: an ended job has a result, however short the timeout

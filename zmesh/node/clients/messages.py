@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 import struct
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -189,26 +189,34 @@ class FrameReader:
         self.max_bytes = max_bytes
         self._buffer = bytearray()
 
-    def feed(self, data: bytes) -> Iterator[Any]:
-        """Yield the messages that are complete now. Raises ``ProtocolViolation``."""
+    def feed(self, data: bytes) -> Iterable[Any]:
+        """The messages that are complete now. Raises ``ProtocolViolation``, perhaps only while they are iterated."""
+        size = len(data) - _LENGTH.size
+        if not self._buffer and 0 < size <= self.max_bytes and _LENGTH.unpack_from(data)[0] == size:
+            return (self._decode(data[_LENGTH.size :]),)  # the usual read, one whole message, needs no buffer
+        self._buffer += data
+        return self._buffered_messages()
+
+    def _buffered_messages(self) -> Iterator[Any]:
+        """One at a time, because a message may make its receiver replace the decoder."""
         buffer = self._buffer
-        buffer += data
         while len(buffer) >= _LENGTH.size:
             (size,) = _LENGTH.unpack_from(buffer)
             if size > self.max_bytes:
-                raise ProtocolViolation(
-                    "oversized_frame", f"the message has {size:,} bytes, but the limit is {self.max_bytes:,}"
-                )
+                raise ProtocolViolation("malformed_frame", f"{size:,} bytes, and the limit is {self.max_bytes:,}")
             end = _LENGTH.size + size
             if len(buffer) < end:
                 return
-            try:
-                with memoryview(buffer)[_LENGTH.size : end] as body:
-                    message = self.decoder.decode(body)
-            except (msgspec.DecodeError, ValueError, RecursionError) as error:
-                raise ProtocolViolation("malformed_frame", f"{error!s:.200}") from None
+            with memoryview(buffer)[_LENGTH.size : end] as body:
+                message = self._decode(body)
             del buffer[:end]
             yield message
+
+    def _decode(self, body: bytes | memoryview) -> Any:
+        try:
+            return self.decoder.decode(body)
+        except (msgspec.DecodeError, ValueError, RecursionError) as error:
+            raise ProtocolViolation("malformed_frame", f"{error!s:.200}") from None
 
 
 def window_of(request: Request) -> int:

@@ -58,6 +58,7 @@ HEADER_BYTES: Final = 64 * 1024  # of a hello, or of a request without its paylo
 MAX_UNREAD_REPLIES: Final = 64
 MAX_UNREAD_BYTES: Final = 64 * 1024 * 1024
 REPLY_OVERHEAD_BYTES: Final = 128  # the memory of a waiting reply, beyond its bytes
+CANCELLED_S: Final = 1.0  # for cancelled requests to end, before the node leaves without them
 STARTUP_POLL_S: Final = 0.1  # between two checks whether a starting node is ready
 NEED_WORKERS: Final = CALLS | {Op.DESCRIBE, Op.PARAMETERS, Op.FUNCTIONS, Op.SPAWN, Op.JOBS_SPAWN}
 _HELLOS: Final = msgspec.msgpack.Decoder(Hello)
@@ -77,6 +78,8 @@ async def accepting_clients(network: AgentNetwork, *, is_ready: bool = True) -> 
         yield clients
     finally:
         clients.close()
+        if clients.cancelled_tasks:
+            await asyncio.wait(clients.cancelled_tasks, timeout=CANCELLED_S)
 
 
 def accepts_clients_here() -> bool:
@@ -101,6 +104,7 @@ class ClientServer:
         self.is_ready = is_ready
         self.runtime = network._node_on_loop.plane.runtime
         self.is_closing = False
+        self.cancelled_tasks: set[asyncio.Task[None]] = set()  # until they have ended
         self._functions = FunctionService(lambda: network._node_on_loop, partial(Context, network), network)
         self.operations = Operations(network, self._functions)
         self._connections: dict[ClientConnection, None] = {}
@@ -327,11 +331,11 @@ class ClientConnection(asyncio.Protocol):
         if self._server.is_closing:  # the client learns from CLOSING that this request has not run
             return
         if request.id <= self._last_id:
-            raise ProtocolViolation("request_id", f"{request.id} follows {self._last_id}")
+            raise ProtocolViolation("malformed_frame", f"request {request.id} follows {self._last_id}")
         if len(self._open) >= MAX_OPEN_REQUESTS:
-            raise ProtocolViolation("too_many_requests", f"{MAX_OPEN_REQUESTS:,} are open")
+            raise ProtocolViolation("malformed_frame", f"{MAX_OPEN_REQUESTS:,} requests are open")
         self._last_id = request.id
-        self._open[request.id] = request.op, self._server.runtime.tasks.spawn(self._serve(request))
+        self._open[request.id] = request.op, self._server.runtime.loop.create_task(self._serve(request))
         if self._heartbeat is None:
             self._heartbeat = self._server.runtime.loop.call_later(HEARTBEAT_S, self._beat)
 
@@ -346,10 +350,13 @@ class ClientConnection(asyncio.Protocol):
         if request_id in self._open:
             _, task = self._open.pop(request_id)
             task.cancel()
+            self._server.cancelled_tasks.add(task)
+            task.add_done_callback(self._server.cancelled_tasks.discard)
 
     # -- one request ---------------------------------------------------------------------------------------------------
 
     async def _serve(self, request: Request) -> None:
+        """Reports every failure itself, which saves the callback of ``Tasks`` and its iteration of the event loop."""
         kind = ReplyKind.RESULT
         try:
             if request.trace is None:
