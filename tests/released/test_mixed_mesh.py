@@ -5,6 +5,8 @@ import json
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.released import peer
 from tests.released.surface import RELEASES
 from tests.support.processes import start
@@ -23,13 +25,15 @@ def expected_from(node_id):
     }
 
 
+@pytest.mark.parametrize("ephemeral", [False, pytest.param(True, marks=pytest.mark.slow)])
 @in_loop
-async def test_a_node_of_the_last_release_works_in_todays_mesh(tmp_path: Path):
+async def test_a_node_of_the_last_release_works_in_todays_mesh(tmp_path: Path, ephemeral):
     source = source_of(RELEASES[-1].name, tmp_path)
     async with Mesh(tmp_path / "new") as mesh, asyncio.timeout(2 * PATIENCE_S):
         new = peer.Peer(await mesh.node("new"), "old")
         await new.offer()
-        old = start([sys.executable, peer.__file__, str(tmp_path / "old"), new.network.invite()], source)
+        join = new.network.invite(ephemeral=ephemeral)
+        old = start([sys.executable, peer.__file__, str(tmp_path / "old"), join], source)
         try:
             imported = await asyncio.to_thread(old.stdout.readline)
             assert imported.decode().startswith(str(source))

@@ -187,3 +187,14 @@ def test_a_destroyed_machine_fails_no_command_once_it_is_forgotten(tmp_path: Pat
             done = run_via_node(*words, home=home)
             assert (done.returncode, words) == (0, words), done.stderr
         assert b"runner" not in run_via_node("doctor", home=home).stdout
+
+
+@in_loop
+async def test_the_peer_cache_has_no_addresses_of_ephemeral_machines(tmp_path: Path) -> None:
+    async with site_in(tmp_path) as (site, server):
+        lamp = await site.start("lamp", "lamp", server.invite())
+        await site.start("worker", "worker", server.invite(ephemeral=True))
+        await until(lambda: sees(server, "lamp") and sees(server, "worker"), "the server sees both")
+        own = server.info().addresses
+        await server.leave_network()
+        assert set(Keystore(tmp_path / "server", "default").remembered()) - set(own) == set(lamp.info().addresses)
