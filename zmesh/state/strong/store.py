@@ -332,7 +332,9 @@ class HeldLeases:
                 )
                 self._drop(over, f"its lease could not be renewed in time: {why}")
             due = [number for number, (lease, _) in self._held.items() if now >= lease.renew_at]
-            if due:
+            if due:  # with those that would become due meanwhile: on a slow link they could not wait for their turn
+                answered_at = now + self._took_s[-1]
+                due = [number for number, (lease, _) in self._held.items() if answered_at >= lease.renew_at]
                 await self._ask(now, due)
             self._has_changed.clear()
             await asyncio.sleep(TICK_S)
