@@ -157,6 +157,7 @@ bench: $(VENV)/.installed-dev
 	$(BIN)/python perf/memory.py --json perf/results/memory.json
 	$(BIN)/python perf/clients.py --rival none --json perf/results/clients.json
 	$(BIN)/python perf/start.py --json perf/results/start.json
+	$(BIN)/python perf/idle.py --json perf/results/idle.json
 	$(BIN)/python perf/newest.py --way unix --way tls --json perf/results/newest.json
 	$(BIN)/python perf/names.py --json perf/results/names.json
 	$(BIN)/python perf/coordinator.py --runs 1 --json perf/results/coordinator.json

@@ -287,3 +287,23 @@ def test_whole_nodes(rows_of: Any) -> None:
 def test_jobs(rows_of, case, metric):
     rows = rows_of("jobs.py", "--case", case, "--rival", "none", "--scale", 0.001)
     assert min(row["value"] for row in rows if row["metric"] == metric) > 0
+
+
+@pytest.mark.slow
+def test_idle(tmp_path: Path) -> None:
+    run(
+        "idle.py",
+        "--workers",
+        2,
+        "--functions",
+        "plain",
+        "--settle",
+        0.1,
+        "--seconds",
+        1.5,
+        "--json",
+        tmp_path / "rows",
+    )
+    (row,) = json.loads((tmp_path / "rows").read_text())
+    assert row["workers"] == 2
+    assert row["start_cpu_s"] > 0

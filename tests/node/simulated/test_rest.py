@@ -50,6 +50,13 @@ async def test_a_node_that_has_worked_returns_to_its_idle_interval(mesh: Simulat
 
 
 @simulated
+async def test_the_only_raft_replica_needs_no_timer_of_its_own(mesh: SimulatedMesh) -> None:
+    a = await mesh.node("a")
+    await a.state.strong("key").put(b"1")
+    assert await wakeups_a_second(a) <= 1 / IDLE_INTERVAL_S
+
+
+@simulated
 async def test_a_node_with_slow_heartbeats_has_a_long_idle_interval(mesh: SimulatedMesh) -> None:
     timings = zmesh.Timings(heartbeat_interval_s=10.0, suspect_after_s=30.0, dead_after_s=60.0)
     assert await wakeups_a_second(await mesh.node("a", timings=timings)) <= 1 / 10

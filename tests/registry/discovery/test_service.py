@@ -23,9 +23,11 @@ class Found:
         self.dialled: set[tuple[str, int]] = set()
         self.members: set[tuple[str, int]] = set()
         self.times = 0
+        self.persistent: set[tuple[str, int]] = set()
         self.candidates = Candidates(self._dial, self.dialled.difference_update, lambda: self.members)
 
-    def _dial(self, addresses: Sequence[tuple[str, int]], _: bool) -> None:
+    def _dial(self, addresses: Sequence[tuple[str, int]], persistent: bool) -> None:
+        self.persistent.update(addresses if persistent else ())
         self.dialled.update(addresses)
         self.times += 1
 
@@ -53,6 +55,20 @@ async def test_of_many_nodes_a_few_are_dialled_and_the_others_if_they_do_not_bec
         found.members = {(node.hosts[0], node.port) for node in LISTED} - set(strangers)
         await until(lambda: found.dialled.issuperset(strangers), "those who are no members are dialled")
         assert len(found.dialled) <= AT_ONCE + 2
+
+
+@on_virtual_clock
+async def test_a_client_is_dialled_only_once_and_only_if_no_server_is_found() -> None:
+    first = DiscoveredNode(("10.0.1.1",), 20000, "test", is_client=True)
+    second = DiscoveredNode(("10.0.1.2",), 20000, "test", is_client=True)
+    async with dialling() as found:
+        found.candidates.add(first)
+        await until(lambda: found.dialled, "the client is dialled")
+        found.candidates.add(second)
+        found.candidates.add(LISTED[0])
+        await until(lambda: found.times > 1, "the server is dialled")
+        assert found.dialled == {("10.0.1.1", 20000), ("10.0.0.1", 7650)}
+        assert found.persistent == {("10.0.0.1", 7650)}
 
 
 @on_virtual_clock

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import zmq
@@ -201,6 +202,27 @@ def test_a_lock_is_held_by_one_and_freed_by_release(tmp_path: Path) -> None:
     first.release()
     second.acquire(0.02)
     second.release()
+
+
+def test_the_timeout_of_a_lock_applies_to_each_holder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Thirty processes hold it for a second each, while one waits with a timeout of five."""
+    holder = FileLock(tmp_path / "lock")
+    waiter = FileLock(tmp_path / "lock")
+    holder.acquire(5.0)
+    seconds = []
+
+    def pass_a_second(_pause_s: float) -> None:
+        seconds.append(1)
+        holder.release()
+        if len(seconds) < 30:
+            holder.acquire(5.0)
+            assert (tmp_path / "lock").stat().st_mtime > 30, "the holder has not marked the file"
+            os.utime(tmp_path / "lock", (len(seconds), len(seconds)))  # real timestamps are too coarse here
+
+    monkeypatch.setattr(keys, "time", SimpleNamespace(monotonic=lambda: len(seconds), sleep=pass_a_second))
+    waiter.acquire(5.0)
+    waiter.release()
+    assert len(seconds) == 30
 
 
 def test_a_lock_is_not_handed_to_programs_that_its_holder_starts(tmp_path: Path) -> None:

@@ -66,6 +66,7 @@ class Neighbour:
         "probe",
         "rulings",
         "timings",
+        "used_until",
         "watch",
     )
 
@@ -77,6 +78,7 @@ class Neighbour:
         self.counts_losses = True  # it sends this node each of its numbered heartbeats
         self.monitored_until = FOREVER  # its silence counts until it has been heard at this time or later
         self.poll_at = now  # the earliest time for the next poll; ``FOREVER`` if it is not polled
+        self.used_until = -FOREVER  # more traffic on the data plane before this time means that it is in use
         self.has_answered = False  # a message of it has arrived, so the connections are up
         self.asked_by: tuple[str, ...] = ()  # leaders that wait to hear whether it answers
         self.alerted_at = -FOREVER  # when another observer last reported it as silent
@@ -332,9 +334,13 @@ class FailureDetector:
         closed = neighbour.is_disconnected, neighbour.ask_at, neighbour.probe
         self.heard(neighbour)
         neighbour.is_disconnected, neighbour.ask_at, neighbour.probe = closed
-        # Two nodes that use each other need a path of their own, which other observers know nothing about.
-        neighbour.monitored_until = max(neighbour.monitored_until, self.state.now + self.timings.accuse_after_s)
-        self.due = min(self.due, neighbour.next_poll_at)
+        # Two nodes that use each other need a path of their own, which other observers know nothing about. Rare
+        # traffic, such as an idle worker's renewal of its lease, does not count: the polls would cost more than it.
+        was_used = neighbour.used_until > self.state.now
+        neighbour.used_until = self.state.now + self.timings.accuse_after_s
+        if was_used:
+            neighbour.monitored_until = max(neighbour.monitored_until, neighbour.used_until)
+            self.due = min(self.due, neighbour.next_poll_at)
 
     def _clear(self, neighbour: Neighbour, member: Alive, reason: str) -> None:
         """Report that the member is no longer suspected, if the suspicion was reported."""

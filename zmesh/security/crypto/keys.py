@@ -330,7 +330,7 @@ class FileLock:
         # This polls, because a blocking flock has no deadline, and a suspended holder would block us for ever.
         deadline = time.monotonic() + timeout_s
         pause_s = 0.0
-        taken_at = None
+        taken_at: int | None = None
         while not self.try_acquire():
             if taken_at is None or time.monotonic() >= deadline:
                 before = taken_at

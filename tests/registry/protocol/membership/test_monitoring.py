@@ -167,7 +167,11 @@ def test_node_suspects_one_that_it_uses_and_can_no_longer_hear() -> None:
     mesh = Machines(nodes(12, 1))
     caller = mesh.node(mesh.names[0])
     worker = next(name for name in mesh.names[1:] if name not in caller.machine.state.beside)
-    caller.host.call(lambda now: caller.perform_all(caller.machine.heard(now, [worker])))
+    for pause_s in (5.0, 0.25, 0.0):
+        mesh.sent.clear()
+        caller.host.call(lambda now: caller.perform_all(caller.machine.heard(now, [worker])))
+        mesh.world.run_for(pause_s)
+        assert not [to for sender, to, _ in mesh.sent if (sender, to) == (caller.node_id, worker)]
     mesh.world.network.apply(Rule((worker,), (caller.node_id,), cut=True))
     mesh.world.run_for(1.1)
     assert caller.machine.suspects() == [worker]
