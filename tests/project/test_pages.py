@@ -155,6 +155,10 @@ def test_every_option_and_variable_exists() -> None:
     assert unknown == []
 
 
+# A file, two attributes of spans, and a logger.
+NOT_PYTHON_NAMES = {"zmesh.env", "zmesh.from_agent", "zmesh.from_node", "zmesh.handlers"}
+
+
 def exists(path: str) -> bool:
     """Whether the dotted name can be imported, or is an attribute of what can."""
     head, *rest = path.split(".")
@@ -175,7 +179,7 @@ def exists(path: str) -> bool:
 def test_every_name_of_zmesh_exists(name: str) -> None:
     """``zmesh.Agent.send`` wherever it stands, and ``NetworkConfig.zone`` as well."""
     text = text_of(name)
-    used = set(re.findall(r"\bzmesh(?:\.\w+)+", text)) - {"zmesh.env", "zmesh.from_agent", "zmesh.from_node"}
+    used = set(re.findall(r"\bzmesh(?:\.\w+)+", text)) - NOT_PYTHON_NAMES
     classes = [each for each in zmesh.__all__ if each[0].isupper()]
     used |= {f"zmesh.{each}" for each in re.findall(rf"(?<![\w.])((?:{'|'.join(classes)})\.\w+)", text)}
     assert [
@@ -194,7 +198,7 @@ def commands(name: str) -> list[list[str]]:
     found = []
     for line in "".join(blocks(name, "sh")).replace("\\\n", " ").splitlines():
         words = shlex.split(line, comments=True)
-        for stop in ("|", "<", ">", "&&", "||"):
+        for stop in ("|", "<", ">", ">>", "&&", "||"):
             words = words[: words.index(stop)] if stop in words else words
         if words and words[0] in ("zmesh", "zmesh-node"):
             found.append(words)
