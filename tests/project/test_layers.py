@@ -71,7 +71,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "client": frozenset({"*", "msgspec"}),
     "gateway": frozenset({"*", "h11", "msgpack", "msgspec", "prometheus_client", "starlette", "uvicorn"}),
     "patterns": frozenset({"*", "zmq"}),
-    "tools": frozenset({"*", "msgpack", "msgspec"}),
+    "tools": frozenset({"*", "msgpack", "msgspec", "watchfiles"}),
     "testing": frozenset({"*", "msgspec", "pytest"}),
 }
 MAX_MODULES_IN_FOLDER = 15

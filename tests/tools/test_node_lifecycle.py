@@ -346,18 +346,20 @@ def test_the_log_has_time_level_source_and_message(home: Path, options: tuple[st
     assert "90 degrees" not in errors
 
 
-@pytest.mark.parametrize(
-    ("options", "shows_nodes", "shows_agents"),
-    [((), True, False), (("--log-level", "info"), True, True), (("--log-level", "warning"), False, False)],
-)
-def test_agents_that_join_are_only_logged_on_request(
-    home: Path, options: tuple[str, ...], shows_nodes: bool, shows_agents: bool
-) -> None:
-    with node_here(home, "--name", "alpha"), NodeHere(["--name", "beta", *options], home=home) as beta:
-        soon(lambda: run_via_node("agents", home=home).stdout.count(b"echo") == 2, "no agent joins")
-    log = "\n".join(event["text"] for event in beta.events)
-    assert ("INFO zmesh.node: node alpha" in log) is shows_nodes
-    assert ("(echo) on alpha" in log) is shows_agents
+@pytest.mark.parametrize(("options", "shows_agents"), [((), False), (("--log-level", "info"), True)])
+def test_agents_that_join_are_only_logged_on_request(home: Path, options: tuple[str, ...], shows_agents: bool) -> None:
+    with node_here(home, "--name", "alpha") as alpha, NodeHere(["--name", "beta", *options], home=home) as beta:
+        beta.line("INFO zmesh.node: node alpha")
+        alpha.type("maintenance on")
+        beta.line("in maintenance")  # this record of alpha has its agent too
+    assert any("(echo) on alpha" in event["text"] for event in beta.events) is shows_agents
+
+
+def test_a_higher_level_hides_the_nodes_own_events(home: Path) -> None:
+    write_app(home)
+    with NodeHere(["--agent", "app", "--log-level", "warning"], home=home) as node:
+        call(home, "whoami")
+    assert [event for event in node.events if " INFO " in event["text"]] == []
 
 
 @pytest.mark.slow

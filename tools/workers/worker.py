@@ -126,8 +126,11 @@ class Worker:
         network = self._network
         with starting():
             await self._stop.unless_set(network.join_network(network.config.bootstrap))
-        if self._stop.is_set:
-            return
+        if not self._stop.is_set:
+            await self._serve(join, writer)
+
+    async def _serve(self, join: Join, writer: asyncio.StreamWriter) -> None:
+        network = self._network
         if join.is_drained:
             network.set_maintenance(True)
         async with _logging_incidents(network, self._log), running(network, self._application, self._stop) as agents:

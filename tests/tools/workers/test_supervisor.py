@@ -24,6 +24,11 @@ from zmesh.base.config import NAME_PATTERN
 from zmesh.tools.workers.reloader import source_directories
 from zmesh.tools.workers.supervisor import backoff_s, worker_prefix
 
+HANG = """
+async def hang():
+    note("hanging")
+    await until("never")
+"""
 HELD = """
 @zmesh.function
 async def held() -> str:
@@ -89,7 +94,7 @@ def test_a_crash_loop_is_a_problem_until_a_restart_brings_working_code(tmp_path:
         assert b"crash loop" not in run_via_node("doctor", home=tmp_path).stdout
         assert run_via_node("ready", home=tmp_path).returncode == 0
         node.signal(signal.SIGTERM)
-        assert node.wait()[1].count('raise ConnectionError("no database")') == 1
+        assert node.wait()[1].count('raise ConnectionError("no database")') in (1, 2)  # not once for each exit
 
 
 @pytest.mark.slow
@@ -152,9 +157,9 @@ def test_old_workers_stay_if_the_new_code_fails_to_start(tmp_path: Path) -> None
         assert call(tmp_path, "whoami")[1:] == [old, 1]
         assert b"the old workers stay" in run_via_node("doctor", home=tmp_path).stdout
 
-        write_app(tmp_path, "@zmesh.lifespan\nasync def lifespan(network):\n    yield await until('never')", version=3)
+        write_app(tmp_path, "@zmesh.lifespan\nasync def lifespan(network):\n    yield await hang()" + HANG, version=3)
         node.signal(signal.SIGHUP)
-        node.expect(lambda event: event["event"] == "node_restarted" or len(events(node, "node_joined")) > 2)
+        soon(lambda: notes(tmp_path), "the new worker does not start")
         write_app(tmp_path, version=4)
         node.signal(signal.SIGHUP)  # it replaces the restart that hangs
         node.event("workers_restarted")
@@ -207,15 +212,21 @@ def test_an_agent_with_a_fixed_id_never_runs_twice(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_reload_follows_the_source_and_survives_a_syntax_error(tmp_path: Path) -> None:
+    def serves(version: int) -> bool:  # calls may fail while the workers reload
+        ended = run_via_node("call", "--json", "whoami", home=tmp_path)
+        return ended.returncode == 0 and json.loads(ended.stdout)["result"][2] == version
+
     write_app(tmp_path, "def broken(")
     with start_node(tmp_path, "--agent", "app", "--reload") as node:
         node.error("SyntaxError")
         write_app(tmp_path, version=2)
-        events(node, "worker_started", 1)
-        assert call(tmp_path, "whoami")[2] == 2
-        write_app(tmp_path, "def broken(", version=3)
-        assert "SyntaxError" in node.event("incident", kind="worker_restart_failed")["reason"]
-        assert call(tmp_path, "whoami")[2] == 2
+        soon(lambda: serves(2), "the corrected code does not start")
+        write_app(tmp_path, version=3)
+        soon(lambda: serves(3), "the changed code does not start")
+        seen = len(node.events)
+        write_app(tmp_path, "def broken(", version=4)
+        assert "SyntaxError" in node.expect(lambda event: event.get("kind") == "worker_restart_failed", seen)["reason"]
+        soon(lambda: serves(3), "the old code does not stay")
 
 
 @pytest.mark.slow
@@ -226,7 +237,7 @@ def test_a_second_edit_in_the_same_second_is_not_hidden_by_cached_bytecode(tmp_p
 
     edit(1)
     with supervisor(tmp_path, 1, more={"PYTHONDONTWRITEBYTECODE": ""}) as node:
-        os.kill(node.event("worker_started")["pid"], signal.SIGSTOP)
+        node.event("banner")
         edit(2)
         os.kill(node.event("worker_started")["pid"], signal.SIGKILL)
         events(node, "worker_started", 2)

@@ -86,7 +86,7 @@ def handler_name(handler: object) -> str:
     """
     while isinstance(handler, partial):
         handler = handler.func
-    owner = getattr(handler, "__self__", None)
+    owner: object = getattr(handler, "__self__", None)
     if type(owner).__module__.startswith("zmesh.") and hasattr(owner, "name"):
         return f"{owner.name}()"
     name = getattr(handler, "__qualname__", type(handler).__qualname__)
