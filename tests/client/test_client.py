@@ -17,7 +17,6 @@ import pytest
 
 import zmesh
 from tests.support.real_meshes import LOOPBACK, PATIENCE_S, config
-from zmesh.functions.remote import BaseRemote
 from zmesh.messaging.rpc.slot_requests import RESTARTS_TIMEOUT
 
 
@@ -123,15 +122,18 @@ def test_iterables_and_progress_stay_in_the_thread_of_the_caller(worker, mesh):
 
 
 def test_the_calls_of_a_map_wait_patiently_for_a_free_worker(worker, mesh, monkeypatch):
-    async def answer(self, to, args, kwargs) -> bytes:
-        return zmesh.pack(RESTARTS_TIMEOUT.get())
+    request = zmesh.Agent.request
+    is_patient = []
 
-    def is_patient(x: int) -> bool: ...
+    def note_patience(*args, **options):
+        is_patient.append(RESTARTS_TIMEOUT.get())
+        return request(*args, **options)
 
-    worker.serve()
-    monkeypatch.setattr(BaseRemote, "_answer", answer)
-    assert next(mesh.remote(is_patient).map([1]))
-    assert not mesh.remote(is_patient)(1)
+    worker.serve(share)
+    assert mesh.remote(share)(2) == 1
+    monkeypatch.setattr(zmesh.Agent, "request", note_patience)
+    assert next(mesh.remote(share).map([2])) == mesh.remote(share)(2) == 1
+    assert is_patient == [True, False]
 
 
 def test_a_timeout_cancels_the_call_at_the_worker(worker):

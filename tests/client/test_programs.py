@@ -37,7 +37,7 @@ def output_of(worker, program: str, before: str = "", mdns: str = "no") -> list[
         text=True,
         timeout=PATIENCE_S,
     )
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
     return done.stdout.split()
 
 
@@ -176,6 +176,7 @@ def test_a_call_has_a_span_in_the_trace_of_its_program(worker):
 
         def trace_id() -> str: ...
 
+        mesh.remote(trace_id)()  # an own node's first call is sent again once it has found the worker
         with trace.get_tracer("test").start_as_current_span("outer") as outer:
             print(mesh.remote(trace_id)() == str(outer.get_span_context().trace_id))
         (call,) = [span for span in spans.get_finished_spans() if span.kind.name == "CLIENT" and span.parent]

@@ -22,9 +22,9 @@ from tests.support.real_meshes import PATIENCE_S, config
 from zmesh.base.process.open_files import raise_file_limit
 from zmesh.base.process.portability import PeerProcess, socket_path
 from zmesh.node.clients import messages, server
-from zmesh.node.clients.messages import FrameReader, Hello, Op, Reply, ReplyKind, Request, frame
+from zmesh.node.clients.messages import ClientHello, FrameReader, NodeReply, Op, ReplyKind, Request, frame
 
-HELLO = frame(Hello(1, 30.0, 1024))
+HELLO = frame(ClientHello(1, 30.0, 1024))
 POLICY = b'[everyone]\nmay.ask = ["share"]\nmay.offer = ["share", "count"]\nmay.administer = true\n'
 MIB = 1024 * 1024
 
@@ -50,9 +50,9 @@ def dial(worker, data: bytes) -> socket.socket:
     return connection
 
 
-def replies(connection: socket.socket) -> Iterator[Reply]:
+def replies(connection: socket.socket) -> Iterator[NodeReply]:
     """All but heartbeats, until the node closes the connection."""
-    frames = FrameReader(msgspec.msgpack.Decoder(Reply), 2**32)
+    frames = FrameReader(msgspec.msgpack.Decoder(NodeReply), 2**32)
     with contextlib.suppress(ConnectionError):
         while data := connection.recv(MIB):
             yield from (reply for reply in frames.feed(data) if reply.kind is not ReplyKind.HEARTBEAT)
@@ -65,7 +65,7 @@ def call(request_id: int, function: str = "share", op: Op = Op.CALL, **arguments
 BAD_INPUT = {
     "text": b"GET / HTTP/1.1\r\n\r\n",
     "no hello": call(1, whole=2),
-    "another version": frame(Hello(2, 30.0, 1024)),
+    "another version": frame(ClientHello(2, 30.0, 1024)),
     "two hellos": HELLO + HELLO,
     "empty frame": HELLO + bytes(4),
     "huge frame": HELLO + b"\xff\xff\xff\xff",
@@ -106,7 +106,7 @@ def test_a_stream_waits_for_a_client_that_gives_credit_without_reading(worker):
     ):
         worker.until(lambda: made, "the stream has begun")
         for _ in range(100):
-            connection.sendall(frame(messages.Credit(1, 1000, 1000 * MIB)))
+            connection.sendall(frame(messages.ClientCredit(1, 1000, 1000 * MIB)))
             assert mesh.remote(share)(2) == 1
         assert len(made) < 10
         assert len(list(itertools.islice(replies(connection), 20))) == 20
@@ -171,7 +171,7 @@ def test_the_policy_holds_for_the_functions_of_the_node_itself(worker):
 
 def test_the_messages_are_those_of_the_specification():
     vectors = json.loads((Path(__file__).parents[2] / "docs/spec/vectors/17-clients.json").read_text())
-    kinds = {"client": Hello | Request | messages.Credit | messages.Cancel, "node": Reply}
+    kinds = {"client": ClientHello | Request | messages.ClientCredit | messages.Cancel, "node": NodeReply}
     for vector in vectors:
         (message,) = FrameReader(msgspec.msgpack.Decoder(kinds[vector["from"]]), MIB).feed(bytes.fromhex(vector["hex"]))
         assert json.loads(msgspec.json.encode(message)) == vector["message"]

@@ -14,7 +14,7 @@ An attached blocking client imports only the modules of the first two lists, whi
 
 - ``blocking``: ``connect`` and ``BlockingClient``, which chooses the node for each call.
 - ``blocking_remotes``: the blocking counterparts of ``Remote``, ``RemoteStream`` and ``Job``.
-- ``caller``: runs the requests of one call, map or stream, and sends them again if their node has gone.
+- ``request_queue``: runs the requests of one call, map or stream, and sends them again if their node has gone.
 - ``pool``: blocking I/O on a pool of connections.
 
 ``zmesh.AsyncClient``:

@@ -110,9 +110,9 @@ class AsyncClient:
     def jobs(self) -> Jobs:
         """As ``AgentNetwork.jobs``."""
         load("zmesh.client.async_jobs")
-        from zmesh.client.async_jobs import ClientJobs
+        from zmesh.client.async_jobs import AsyncClientJobs
 
-        return ClientJobs(self._dispatcher)
+        return AsyncClientJobs(self._dispatcher)
 
     async def close(self) -> None:
         """Detach, or leave the mesh. Open calls are cancelled and raise ``NotJoined``, as later ones do."""
@@ -187,9 +187,9 @@ class BaseClientRemote(BaseRemote):
 
     def _job(self, job_id: str, *, is_new: bool = False) -> Job[Any]:
         load("zmesh.client.async_jobs")
-        from zmesh.client.async_jobs import ClientJob
+        from zmesh.client.async_jobs import AsyncClientJob
 
-        return ClientJob(self._dispatcher, self._stub, job_id, is_new=is_new)
+        return AsyncClientJob(self._dispatcher, self._stub, job_id, is_new=is_new)
 
 
 class ClientRemote(BaseClientRemote, Remote[P, R]):

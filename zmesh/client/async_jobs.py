@@ -20,7 +20,7 @@ from zmesh.node.clients.messages import Op, Request, decode
 R = TypeVar("R")
 
 
-class ClientJob(Job[R]):
+class AsyncClientJob(Job[R]):
     """A ``Job`` of an ``AsyncClient``."""
 
     def __init__(self, dispatcher: Dispatcher, stub: Stub, job_id: str, *, is_new: bool = False) -> None:
@@ -69,10 +69,10 @@ async def spawn_job(dispatcher: Dispatcher, stub: Stub, request: Request) -> Job
     """Send a request that spawns a job. Within another job, the id is derived here, where that job runs."""
     request.job_id = choose_job_id(request.function, request.payload, request.job_id)
     job_id, is_new = decode(await dispatcher.perform(request), type=tuple[str, bool])
-    return ClientJob(dispatcher, stub, job_id, is_new=is_new)
+    return AsyncClientJob(dispatcher, stub, job_id, is_new=is_new)
 
 
-class ClientJobs(Jobs):
+class AsyncClientJobs(Jobs):
     """``AsyncClient.jobs``."""
 
     def __init__(self, dispatcher: Dispatcher) -> None:
@@ -94,7 +94,7 @@ class ClientJobs(Jobs):
         return await spawn_job(self._dispatcher, stub, request)
 
     def get(self, function: str, job_id: str) -> Job[Any]:
-        return ClientJob(self._dispatcher, _stub_of(function), job_id)
+        return AsyncClientJob(self._dispatcher, _stub_of(function), job_id)
 
     async def find(self, job_id: str) -> Job[Any]:
         function = await self._dispatcher.perform(Request(Op.JOBS_FIND, job_id=checked_id(job_id)))

@@ -16,7 +16,7 @@ from zmesh.base.process.portability import socket_path
 from zmesh.base.process.private_sockets import is_of_this_user
 from zmesh.client.connection import READ_BYTES, Connection, TimeLimits
 from zmesh.errors import ConfigurationError, ProtocolViolation
-from zmesh.node.clients.messages import SOCKET_NAME, VERSION, Hello, Request, frame, nodes_directory
+from zmesh.node.clients.messages import SOCKET_NAME, VERSION, ClientHello, Request, frame, nodes_directory
 
 RESTART_WAIT_S: Final = 10.0  # for a client's node to return, before the client starts its own
 NEXT_NODE_S: Final = 0.5  # without a welcome, until the next node of the machine is asked too
@@ -59,7 +59,7 @@ class Attachment:
     def __init__(self, config: NetworkConfig) -> None:
         self.config = config
         self.refusal = "no zmesh-node is running on this machine"  # why the last search has found no node
-        self._hello = Hello(
+        self._hello = ClientHello(
             VERSION,
             float(config.request_timeout_s),
             config.max_message_bytes,

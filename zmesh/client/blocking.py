@@ -23,9 +23,9 @@ from zmesh.client.blocking_remotes import (
     result_of,
     shorten,
 )
-from zmesh.client.caller import Session
 from zmesh.client.connection import TimeLimits
 from zmesh.client.pool import CLOSED, AttachedSession, ConnectionPool
+from zmesh.client.request_queue import NodeSession
 from zmesh.errors import NotJoined, UsageError
 from zmesh.functions.callee import CallOptions, OnProgress
 from zmesh.functions.signatures import FunctionInfo
@@ -217,7 +217,7 @@ class BlockingClient:
     def _limits_of(self, request: Request) -> TimeLimits:
         return TimeLimits.of(request, self._attaching.config.request_timeout_s)
 
-    def _session_for(self, request: Request, limits: TimeLimits, on_progress: OnProgress | None) -> Session:
+    def _session_for(self, request: Request, limits: TimeLimits, on_progress: OnProgress | None) -> NodeSession:
         """Choose the node for the calls of this thread."""
         portal = self._serving_portal()
         if portal is not None and self._config is None:
@@ -283,7 +283,7 @@ def _is_in_accepting_loop() -> bool:
     return accepts_clients_here()
 
 
-def _portal_session(portal: LoopPortal, on_progress: OnProgress | None, owner: object = None) -> Session:
+def _portal_session(portal: LoopPortal, on_progress: OnProgress | None, owner: object = None) -> NodeSession:
     from zmesh.client.portal import PortalSession
 
     return PortalSession(portal, on_progress, owner)

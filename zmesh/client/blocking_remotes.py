@@ -8,7 +8,7 @@ from typing import Any, Final, Generic, ParamSpec, TypeVar
 
 from zmesh.base.process.tracebacks import own_lines
 from zmesh.base.public import exported_from
-from zmesh.client.caller import Caller, SessionSource
+from zmesh.client.request_queue import RequestQueue, SessionSource
 from zmesh.client.stub import Stub, checked_wait
 from zmesh.errors import HandlerFailed, InternalError, InvalidArguments, NetworkError, UnknownFunction, UsageError
 from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions, OnProgress
@@ -62,16 +62,16 @@ class BaseBlockingRemote:
         return self._read_all(self._stub.request(Op.STREAM, payload), self._stub.read)
 
     def _read_all(self, request: Request, read: Callable[[bytes], Any]) -> Generator[Any]:
-        caller = Caller(self._client, self._stub.on_progress)
+        requests = RequestQueue(self._client, self._stub.on_progress)
         try:
-            caller.start(request)
-            while (item := self._wait(caller.next_item)) is not None:
+            requests.start(request)
+            while (item := self._wait(requests.next_item)) is not None:
                 yield read(item)
         except BaseException as error:
             self._failed(error)
             raise
         finally:
-            caller.close()
+            requests.close()
 
     def _wait(self, receive: Callable[..., R], *args: object) -> R:
         """Call ``receive``. An exception that the function lists in ``raises`` is raised as itself."""
@@ -91,7 +91,7 @@ class BaseBlockingRemote:
     def _results(self, rows: Iterator[tuple[Any, ...]], fixed: dict[str, Any]) -> Generator[Any]:
         stub = self._stub
         ahead = min(stub.options.ahead or MAP_AHEAD, MAX_OPEN_REQUESTS)
-        caller = Caller(self._client, stub.on_progress)
+        requests = RequestQueue(self._client, stub.on_progress)
         failure: Exception | None = None  # of an iterable or an argument: it is raised after the results before it
         try:
             while True:
@@ -101,23 +101,23 @@ class BaseBlockingRemote:
                         break
                     payload = self._pack(row, fixed)
                     is_slow = time.monotonic() - asked_at > SLOW_ROW_S
-                    caller.start(stub.request(Op.MAP, payload))
+                    requests.start(stub.request(Op.MAP, payload))
                 except Exception as error:  # noqa: BLE001 - raised below
                     failure = error
                     break
-                while caller.pending and (len(caller.pending) >= ahead or caller.is_first_ready()):
-                    yield stub.read_mapped(self._wait(caller.take_first))
+                while requests.pending and (len(requests.pending) >= ahead or requests.is_first_ready()):
+                    yield stub.read_mapped(self._wait(requests.take_first))
                     if not is_slow:  # a call for each result keeps the workers busy while the reader is
                         break
-            while caller.pending:
-                yield stub.read_mapped(self._wait(caller.take_first))
+            while requests.pending:
+                yield stub.read_mapped(self._wait(requests.take_first))
             if failure is not None:
                 raise failure
         except BaseException as error:
             self._failed(error)
             raise
         finally:
-            caller.close()
+            requests.close()
 
     def _all(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
         return self._stub.read_all(self._result_of(self._stub.request(Op.ALL, self._pack(args, kwargs))))
@@ -296,12 +296,12 @@ def blocking_remote_for(
 
 def result_of(client: SessionSource, request: Request, on_progress: OnProgress | None = None) -> bytes:
     """Make one request. Whatever ends the waiting cancels it."""
-    caller = Caller(client, on_progress)
+    requests = RequestQueue(client, on_progress)
     try:
-        caller.start(request)
-        return caller.take_first()
+        requests.start(request)
+        return requests.take_first()
     finally:
-        caller.close()
+        requests.close()
 
 
 def _read_status(data: bytes) -> JobStatus:

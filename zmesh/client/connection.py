@@ -26,12 +26,12 @@ from zmesh.node.clients.messages import (
     READS,
     WINDOW_BYTES,
     Cancel,
-    Credit,
+    ClientCredit,
+    ClientHello,
     Failure,
     FrameReader,
-    Hello,
+    NodeReply,
     Op,
-    Reply,
     ReplyKind,
     Request,
     decode,
@@ -52,7 +52,7 @@ MAX_QUICK_RESENDS: Final = 8
 FORKED: Final = (
     "this call was started in the parent process, and cannot continue after a fork: repeat the call in this process"
 )
-_REPLIES: Final = msgspec.msgpack.Decoder(Reply)
+_REPLIES: Final = msgspec.msgpack.Decoder(NodeReply)
 
 
 class MustResend(Exception):
@@ -162,7 +162,7 @@ class OpenCall:
         self._taken_bytes += len(item)
         if self.is_done or (2 * self._taken_items < window_of(self.request) and 2 * self._taken_bytes < WINDOW_BYTES):
             return item, b""
-        credit = Credit(self.id, self._taken_items, self._taken_bytes)
+        credit = ClientCredit(self.id, self._taken_items, self._taken_bytes)
         self._taken_items = 0
         self._taken_bytes = 0
         return item, frame(credit)
@@ -171,7 +171,7 @@ class OpenCall:
 class Connection:
     """Matches the node's replies to open calls. Its owner reads and writes ``socket``, and checks the time limits."""
 
-    def __init__(self, connected: socket.socket, hello: Hello) -> None:
+    def __init__(self, connected: socket.socket, hello: ClientHello) -> None:
         self.socket = connected
         self.node_id = ""  # from the node's welcome
         self.refusal = ""  # why the node does not accept this client
@@ -230,7 +230,7 @@ class Connection:
                 self.refusal = reply.data.decode()
                 self.is_usable = False
 
-    def _deliver(self, call: OpenCall, reply: Reply) -> None:
+    def _deliver(self, call: OpenCall, reply: NodeReply) -> None:
         if reply.kind is ReplyKind.RESULT:
             del self.calls[call.id]
             call.end(reply.data)

@@ -203,7 +203,7 @@ def leave(nodes: Iterable[NodeThread], timeout_s: float) -> None:
 # -- the end of the program --------------------------------------------------------------------------------------------
 
 
-class _Program:
+class _NodeThreads:
     """The node threads of this process, which leave when it ends."""
 
     def __init__(self) -> None:
@@ -251,7 +251,7 @@ class _AfterExitFunctions:
     So every exit function can make calls, whenever it was registered, and a node that one of them starts leaves too.
     """
 
-    def __init__(self, program: _Program) -> None:
+    def __init__(self, program: _NodeThreads) -> None:
         self._program = program
         self._pid = os.getpid()
         self._getpid = os.getpid
@@ -264,8 +264,8 @@ class _AfterExitFunctions:
             self._program.end()
 
 
-_program = _Program()
-_inherited: list[_Program] = []  # finalising a parent's sockets and loops would disturb the parent
+_program = _NodeThreads()
+_inherited: list[_NodeThreads] = []  # finalising a parent's sockets and loops would disturb the parent
 
 
 def is_exiting() -> bool:
@@ -279,7 +279,7 @@ def _begin_child() -> None:
     for node in _program.nodes:
         node.disown()
     _inherited.append(_program)
-    _program = _Program()
+    _program = _NodeThreads()
 
 
 os.register_at_fork(after_in_child=_begin_child)

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import msgspec
-from msgspec import Meta
+from msgspec import Meta, Struct
 
 from zmesh.base.limits import MAX_PROGRESS_CHARS
 from zmesh.base.public import exported_from
 
 
 @exported_from("zmesh")
-class Progress(msgspec.Struct, array_like=True, frozen=True):
+class Progress(Struct, array_like=True, frozen=True):
     """A handler's progress: as a ``fraction`` from 0 to 1, or None if it is unknown, and in words."""
 
     fraction: Annotated[float, Meta(ge=0, le=1)] | None  # from 0 to 1, or None

@@ -60,7 +60,7 @@ WRITES: Final = frozenset({Op.SPAWN, Op.JOB_ANSWER, Op.JOB_CANCEL, Op.JOB_RETRY,
 READS: Final = frozenset(Op) - CALLS - WRITES  # they change nothing, so they can always be sent again
 
 
-class Hello(Struct, tag="hello", omit_defaults=True):
+class ClientHello(Struct, tag="hello", omit_defaults=True):
     """A client's first message. The node refuses a client whose settings it cannot honour."""
 
     version: int
@@ -103,7 +103,7 @@ class Request(Struct, tag="request", omit_defaults=True):
     trace: dict[str, str] | None = None
 
 
-class Credit(Struct, tag="credit"):
+class ClientCredit(Struct, tag="credit"):
     """The reader of a stream has taken so many more items and bytes."""
 
     id: int
@@ -131,7 +131,7 @@ class ReplyKind(enum.IntEnum):
     HEARTBEAT = 9
 
 
-class Reply(Struct, array_like=True, gc=False):
+class NodeReply(Struct, array_like=True, gc=False):
     """Any message of the node."""
 
     kind: ReplyKind

@@ -32,12 +32,12 @@ from zmesh.node.clients.messages import (
     VERSION,
     WINDOW_BYTES,
     Cancel,
-    Credit,
+    ClientCredit,
+    ClientHello,
     Failure,
     FrameReader,
-    Hello,
+    NodeReply,
     Op,
-    Reply,
     ReplyKind,
     Request,
     encode,
@@ -61,8 +61,8 @@ REPLY_OVERHEAD_BYTES: Final = 128  # the memory of a waiting reply, beyond its b
 CANCELLED_S: Final = 1.0  # for cancelled requests to end, before the node leaves without them
 STARTUP_POLL_S: Final = 0.1  # between two checks whether a starting node is ready
 NEED_WORKERS: Final = CALLS | {Op.DESCRIBE, Op.PARAMETERS, Op.FUNCTIONS, Op.SPAWN, Op.JOBS_SPAWN}
-_HELLOS: Final = msgspec.msgpack.Decoder(Hello)
-_MESSAGES: Final = msgspec.msgpack.Decoder(Request | Credit | Cancel)
+_HELLOS: Final = msgspec.msgpack.Decoder(ClientHello)
+_MESSAGES: Final = msgspec.msgpack.Decoder(Request | ClientCredit | Cancel)
 
 
 @contextlib.asynccontextmanager
@@ -170,7 +170,7 @@ class ClientServer:
         if self.is_closing and not self._connections:
             self._all_closed.set()
 
-    def admit(self, hello: Hello) -> str:
+    def admit(self, hello: ClientHello) -> str:
         """Why this node cannot act for a client with these settings; "" if it can."""
         config = self.network.config
         known_addresses = {*config.bootstrap, *(self.network.info().addresses if hello.bootstrap else ())}
@@ -216,7 +216,7 @@ class ClientServer:
 _listening: Final[set[ClientServer]] = set()
 
 
-class StreamWindow:
+class ClientWindow:
     """The items of one stream that its reader has not acknowledged."""
 
     __slots__ = ("changed", "items", "size")
@@ -244,7 +244,7 @@ class ClientConnection(asyncio.Protocol):
         self._default_timeout_s: float | None = None  # the client's, if it is not the node's
         self._last_id = 0
         self._open: dict[int, tuple[Op, asyncio.Task[None]]] = {}
-        self._windows: dict[int, StreamWindow] = {}
+        self._windows: dict[int, ClientWindow] = {}
         self._unread: deque[bytes] = deque()  # replies that wait for room in the socket
         self._unread_bytes = 0
         self._writable = asyncio.Event()
@@ -303,7 +303,7 @@ class ClientConnection(asyncio.Protocol):
                     return
                 if type(message) is Request:
                     self._start(message)
-                elif type(message) is Credit:
+                elif type(message) is ClientCredit:
                     self._grant(message)
                 elif type(message) is Cancel:
                     self._cancel(message.id)
@@ -314,7 +314,7 @@ class ClientConnection(asyncio.Protocol):
             logger.warning("closed the connection of a client that sent invalid data: %r", str(error))
             self.abort()
 
-    def _greet(self, hello: Hello) -> None:
+    def _greet(self, hello: ClientHello) -> None:
         reason = self._server.admit(hello)
         if reason:
             self._send(ReplyKind.REFUSED, 0, reason.encode())
@@ -339,7 +339,7 @@ class ClientConnection(asyncio.Protocol):
         if self._heartbeat is None:
             self._heartbeat = self._server.runtime.loop.call_later(HEARTBEAT_S, self._beat)
 
-    def _grant(self, credit: Credit) -> None:
+    def _grant(self, credit: ClientCredit) -> None:
         window = self._windows.get(credit.id)
         if window is not None:
             window.items -= credit.items
@@ -393,7 +393,7 @@ class ClientConnection(asyncio.Protocol):
 
     async def _stream(self, request: Request, on_progress: OnProgress | None) -> None:
         max_items = window_of(request)
-        window = StreamWindow()
+        window = ClientWindow()
         self._windows[request.id] = window
         try:
             async with contextlib.aclosing(self._server.operations.items(request, on_progress)) as items:
@@ -426,7 +426,7 @@ class ClientConnection(asyncio.Protocol):
     def _send(self, kind: ReplyKind, request_id: int, data: bytes = b"") -> None:
         if self._transport.is_closing():
             return
-        reply = frame(Reply(kind, request_id, data))
+        reply = frame(NodeReply(kind, request_id, data))
         if self._writable.is_set():
             self._transport.write(reply)
             return

@@ -1,4 +1,4 @@
-"""``Caller``: runs the requests of one blocking call, map or stream, on whichever node the client has."""
+"""``RequestQueue``: runs the requests of one blocking call, map or stream, on whichever node the client has."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Attempt(Protocol):
         """The next item of a stream; None at its end."""
 
 
-class Session(Protocol):
+class NodeSession(Protocol):
     """One thread's access to one node: a connection to it, or a portal to its event loop."""
 
     @property
@@ -43,7 +43,7 @@ class SessionSource(Protocol):
 
     def _limits_of(self, request: Request) -> TimeLimits: ...
 
-    def _session_for(self, request: Request, limits: TimeLimits, on_progress: OnProgress | None) -> Session: ...
+    def _session_for(self, request: Request, limits: TimeLimits, on_progress: OnProgress | None) -> NodeSession: ...
 
 
 class PendingRequest:
@@ -57,7 +57,7 @@ class PendingRequest:
         self.attempt = attempt
 
 
-class Caller:
+class RequestQueue:
     """A queue of open requests, whose results are taken in order. One thread uses it at a time, and must close it.
 
     If a node shuts down or dies, the requests that can safely be sent again go to the node that the client finds next.
@@ -67,7 +67,7 @@ class Caller:
         self.pending: deque[PendingRequest] = deque()
         self._client = client
         self._on_progress = on_progress
-        self._sessions: list[Session] = []  # earlier ones finish the calls that their nodes have begun
+        self._sessions: list[NodeSession] = []  # earlier ones finish the calls that their nodes have begun
         self._resends: ResendCounter | None = None
 
     def start(self, request: Request) -> None:
