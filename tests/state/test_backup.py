@@ -216,5 +216,5 @@ def test_a_copy_with_a_damaged_row_is_refused(tmp_path: Path) -> None:
         directory.mkdir()
         copy = copied(directory, KINDS[kind])
         raw(copy, f"UPDATE {table} SET {'blob' if kind == 'weak' else 'data'} = x'00'")  # noqa: S608  # names of ours
-        with pytest.raises(JournalError, match=r"fail.* checksum.*use another backup"):
+        with pytest.raises(JournalError, match=r"checksum mismatch.*use another backup"):
             restore(copy, directory / "j")
