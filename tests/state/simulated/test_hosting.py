@@ -162,6 +162,28 @@ async def test_a_better_host_gets_the_replica_and_a_blocked_program_cannot_stall
     assert await get(better) == b"go"
 
 
+@directed
+async def test_a_store_that_is_in_use_moves_to_the_better_host_at_the_first_attempt(mesh: DirectedMesh) -> None:
+    program = await mesh.node("desk")
+    better = await mesh.node("desk/store")
+    for _ in range(100):
+        await put(program, b"go")
+        await asyncio.sleep(0.01)
+    assert replicas_on(better) == ("desk",)
+
+
+@directed
+async def test_a_replica_returns_from_a_better_host_that_is_blocked_and_moves_later(mesh: DirectedMesh) -> None:
+    program = await mesh.node("desk", preset="patient")
+    await put(program, b"go")
+    better = await mesh.node("desk/store", preset="patient")
+    better.host.pause()
+    await mesh.until(lambda: not replicas_on(program), 1.0, "the replica is released")
+    assert await get(program) == b"go"
+    better.host.resume()
+    await mesh.until(lambda: replicas_on(better) == ("desk",), 6.0, "the replica has moved")
+
+
 @pytest.mark.parametrize("how", ["is killed", "leaves"])
 @directed
 async def test_one_of_three_machines_keeps_its_vote_when_its_first_node_ends(mesh: DirectedMesh, how: str) -> None:

@@ -7,10 +7,11 @@ import logging
 from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.records import MAX_VOTERS, NodeRecord
@@ -27,17 +28,25 @@ from zmesh.state.protocol.kv_codec import (
 )
 from zmesh.state.strong.availability import QuorumMonitor
 from zmesh.state.strong.disk import ReplicaStorage
-from zmesh.state.strong.placement import Placement, PlacementCache, may_stand_in
+from zmesh.state.strong.placement import ReplicaPlacement, PlacementCache, may_stand_in
 from zmesh.state.strong.replica import StrongServer
 from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
 
 logger = logging.getLogger("zmesh.strong")
 
 PRECEDENCE_S: Final = 1.0  # how long a free replica is left to a better host
-OFFER_AGAIN_S: Final = 60.0  # before a replica is released again for a better host that has not taken it
+OFFER_AGAIN: Final = Backoff(4.0, 60.0)  # before a replica is released again for a better host that has not taken it
 LEADERLESS_S: Final = 3.0  # then all replicas of the home are started, because the known voters may be outdated
 REOPEN_S: Final = 2.0  # between two attempts to open another node's file
 HAND_OVER_S: Final = 0.5  # how long a leader that stops waits for another member to take over
+
+
+class _Handover(NamedTuple):
+    """The last time that a replica was released for a better host."""
+
+    incarnation: int  # of that host
+    at: float
+    backoff_s: float
 
 
 class HostedReplica:
@@ -67,7 +76,7 @@ class ReplicaHost:
     messages of its last host are like any others that the network has delayed.
 
     A node takes a replica that is needed and that no node runs, and releases one when a better host is up
-    (``Placement.rank``). Normally a machine has one replica. Homes of earlier versions may have several voters, which
+    (``ReplicaPlacement.rank``). Normally a machine has one replica. Homes of earlier versions may have several voters, which
     one node then runs together until the leader has removed all but one.
     """
 
@@ -104,7 +113,7 @@ class ReplicaHost:
         self._stored: list[str] = []  # those of them that have a replica
         self._scanned_for: object = None  # the nodes and hosts at the last scan of the directory
         self._free_since: dict[str, float] = {}  # by member that should run here, and that no node runs
-        self._offered_at: dict[tuple[str, str], float] = {}  # by member and better host
+        self._offers: dict[tuple[str, str], _Handover] = {}  # by member and better host
         self._releasing: dict[str, asyncio.Task[None]] = {}
         self._foreign: dict[str, None] = {}  # members of another group, which are left alone
         self._leaderless_since = inf
@@ -114,7 +123,7 @@ class ReplicaHost:
         channel.listen(Service.MEMBERS, self._receive_addressed)
 
     @property
-    def placement(self) -> Placement:
+    def placement(self) -> ReplicaPlacement:
         return self._placement.current
 
     @property
@@ -169,8 +178,10 @@ class ReplicaHost:
 
     def take_to_found(self, name: str) -> HostedReplica | None:
         """The member that creates the group. If that node has ended before it did, this node does it in its name."""
-        if name == self._own or name in self.hosted:
-            return self.take(name)
+        if name in self.hosted:
+            return self.hosted[name]
+        if name == self._own:  # an existing replica may have been released for a better host
+            return None if self._settings.storage is None or self._settings.storage.exists() else self.take(name)
         storage = self._home.get(name)
         placement = self.placement
         if storage is None or name in placement.nodes or not self._may_host(placement.nodes[self._own], name):
@@ -217,7 +228,7 @@ class ReplicaHost:
         is_opening = len(self.names) < len(self.hosted) and any(name in self._stored for name in self.hosted)
         self.is_waiting = bool(self._free_since) or is_opening or (bool(free) and not is_led)
 
-    def _scan(self, placement: Placement, own: NodeRecord, storage: ReplicaStorage) -> None:
+    def _scan(self, placement: ReplicaPlacement, own: NodeRecord, storage: ReplicaStorage) -> None:
         """Read the home directory again if a node of this machine has come or gone, or a replica has."""
         if not may_stand_in(own, self._own) and not self.names:  # a server may have many workers without a vote
             self._stored = [self._own] if storage.exists() else []
@@ -296,12 +307,22 @@ class ReplicaHost:
                 return True
         if not is_needed or not hosted.lifecycle.has_file:
             return False
-        self._offered_at = {offer: at for offer, at in self._offered_at.items() if now - at < OFFER_AGAIN_S}
-        offers = [(name, host) for host in self._better_hosts(own, name) if (name, host) not in self._offered_at]
-        self._offered_at |= dict.fromkeys(offers, now)
-        return bool(offers)
+        return any([self._offer(now, name, host) for host in self._better_hosts(own, name)])  # noqa: C419 - all get it
 
-    def _retire_superseded(self, placement: Placement) -> None:
+    def _offer(self, now: float, name: str, host: str) -> bool:
+        """Whether to release a replica for a better host now. One that is blocked must not cause constant outages."""
+        incarnation = self.placement.nodes[host].incarnation
+        last = self._offers.get((name, host))
+        if last is None or last.incarnation != incarnation:
+            backoff_s = OFFER_AGAIN.first_s
+        elif now >= last.at + last.backoff_s:
+            backoff_s = OFFER_AGAIN.longer(last.backoff_s)
+        else:
+            return False
+        self._offers[name, host] = _Handover(incarnation, now, backoff_s)
+        return True
+
+    def _retire_superseded(self, placement: ReplicaPlacement) -> None:
         """Stop the replicas that a recovery has left behind, before they can elect a leader among themselves."""
         recovered = [
             each.strong_group for each in placement.recovered if self._access.may_replicate_state(each.node_id)
@@ -477,7 +498,7 @@ class ReplicaHost:
             if not only_if_matched or any(peer.name == member and peer.match for peer in replica.status().peers):
                 replica.peer_lost(member)
 
-    def _notify_of_moves(self, placement: Placement) -> None:
+    def _notify_of_moves(self, placement: ReplicaPlacement) -> None:
         """A member that another node runs has restarted, although no connection may have broken."""
         before = self._hosts
         self._hosts = placement.hosts

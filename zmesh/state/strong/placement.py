@@ -18,7 +18,7 @@ from zmesh.state.protocol.recovery import recovered_at_ms
 from zmesh.state.strong.voters import VoterPlan
 
 
-class Placement:
+class ReplicaPlacement:
     """The hosts of all replicas, according to the records of the nodes that are up."""
 
     def __init__(self, records: list[NodeRecord]) -> None:
@@ -123,17 +123,17 @@ class Placement:
 
 
 class PlacementCache:
-    """Keeps the ``Placement`` until a record changes, because it is needed for every message."""
+    """Keeps the ``ReplicaPlacement`` until a record changes, because it is needed for every message."""
 
     def __init__(self, registry: Registry) -> None:
         self._registry = registry
-        self._placement = Placement([])
+        self._placement = ReplicaPlacement([])
 
     @property
-    def current(self) -> Placement:
+    def current(self) -> ReplicaPlacement:
         records = self._registry.records_up()
         if records != self._placement.records:
-            self._placement = Placement(records)
+            self._placement = ReplicaPlacement(records)
         return self._placement
 
 
