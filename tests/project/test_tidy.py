@@ -35,7 +35,6 @@ PRIVATE_NAMES_IN_TESTS = 11  # lower it when there are fewer, and never raise it
 AWAITED_TASKS = {
     "zmesh/client/portal.py": 1,
     "zmesh/node/clients/server.py": 1,
-    "tools/store_process.py": 1,
     "zmesh/client/async_channels.py": 1,
     "zmesh/node/real_environment.py": 1,
     "zmesh/node/admin/pairing.py": 2,

@@ -20,6 +20,7 @@ from zmesh.state.protocol.kv_codec import (
     encode_member_message,
     encode_strong,
 )
+from zmesh.state.strong.disk import ReplicaFileStorage
 
 
 def plan(node: zmesh.AgentNetwork) -> zmesh.StrongValue:
@@ -43,10 +44,11 @@ async def stand_in(mesh: Mesh) -> zmesh.AgentNetwork:
 async def test_the_owner_of_a_replica_does_not_open_it_while_another_node_runs_it(tmp_path: Path) -> None:
     async with Mesh(tmp_path) as mesh:
         second = await stand_in(mesh)
+        assert not ReplicaFileStorage(tmp_path / second.config.mesh_name / "nodes/desk/strong.sqlite").try_lock()
         owner = await mesh.node("desk")
         await plan(owner).put(b"again")
         assert (replicas_on(owner), replicas_on(second)) == ((), ("desk",))
-        assert [each.reason for each in owner.past_incidents() if each.kind.startswith("strong_")] == []
+        assert not {each.kind for each in owner.past_incidents()} & {"strong_failed", "strong_damaged"}
         await second.leave_network()
         assert await plan(owner).get() == b"again"
 

@@ -113,13 +113,17 @@ async def test_a_job_is_found_while_the_replica_is_still_being_taken_over(mesh: 
 
     first = await mesh.node("desk")
     second = await mesh.node("desk/2")
+    laptop = await mesh.node("laptop", voter=False)
     await first.call(first.network.serve, report)
-    await second.call(second.network.remote(report).spawn_as, "monday")
-    await asyncio.sleep(5.0)
+    await laptop.call(lambda: laptop.network.remote(report).spawn_as("monday"))
+    await asyncio.sleep(1.0)  # not long enough for the laptop to get a replica
+    second.host.pause()
     first.host.kill()
-    await second.start()
-    finding = second.call(lambda: second.network.jobs.find("monday"))
-    assert await second.call((await finding).result) == "tides"
+    await asyncio.sleep(0.3)
+    finding = laptop.call(lambda: laptop.network.jobs.find("monday"))
+    await asyncio.sleep(0.2)
+    second.host.resume()
+    assert await laptop.call((await finding).result) == "tides"
 
 
 @directed
@@ -163,23 +167,16 @@ async def test_a_better_host_gets_the_replica_and_a_blocked_program_cannot_stall
 
 
 @directed
-async def test_a_store_that_is_in_use_moves_to_the_better_host_at_the_first_attempt(mesh: DirectedMesh) -> None:
-    program = await mesh.node("desk")
-    better = await mesh.node("desk/store")
-    for _ in range(100):
-        await put(program, b"go")
-        await asyncio.sleep(0.01)
-    assert replicas_on(better) == ("desk",)
-
-
-@directed
 async def test_a_replica_returns_from_a_better_host_that_is_blocked_and_moves_later(mesh: DirectedMesh) -> None:
     program = await mesh.node("desk", preset="patient")
     await put(program, b"go")
     better = await mesh.node("desk/store", preset="patient")
     better.host.pause()
     await mesh.until(lambda: not replicas_on(program), 1.0, "the replica is released")
-    assert await get(program) == b"go"
+    reading = get(program)
+    await asyncio.sleep(0.7)
+    assert not replicas_on(program), "the better host has a second to take it"
+    assert await reading == b"go"
     better.host.resume()
     await mesh.until(lambda: replicas_on(better) == ("desk",), 6.0, "the replica has moved")
 

@@ -28,7 +28,7 @@ from zmesh.state.protocol.kv_codec import (
 )
 from zmesh.state.strong.availability import QuorumMonitor
 from zmesh.state.strong.disk import ReplicaStorage
-from zmesh.state.strong.placement import ReplicaPlacement, PlacementCache, may_stand_in
+from zmesh.state.strong.placement import PlacementCache, ReplicaPlacement, may_stand_in
 from zmesh.state.strong.replica import StrongServer
 from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
 
@@ -76,8 +76,8 @@ class ReplicaHost:
     messages of its last host are like any others that the network has delayed.
 
     A node takes a replica that is needed and that no node runs, and releases one when a better host is up
-    (``ReplicaPlacement.rank``). Normally a machine has one replica. Homes of earlier versions may have several voters, which
-    one node then runs together until the leader has removed all but one.
+    (``ReplicaPlacement.rank``). Normally a machine has one replica. Homes of earlier versions may have several voters,
+    which one node then runs together until the leader has removed all but one.
     """
 
     def __init__(
