@@ -131,7 +131,8 @@ def test_every_violation_of_the_protocol_and_every_loss_of_a_journal_is_a_kind()
 
 def test_every_kind_is_reported_somewhere():
     """To be compared to, or to appear in a list of the node or its auditor, is not to be reported."""
-    text = "".join(sources().values())
+    programs = (path.read_text(encoding="utf-8") for path in (ROOT / "tools").rglob("*.py"))
+    text = "".join((*sources().values(), *programs))
     text = re.sub(r"(==|!=| is) IncidentKind\.\w+|(?m:^    IncidentKind\.\w+,$)|settle\(IncidentKind\.\w+", "", text)
     named = {name.lower() for name in re.findall(r"\bIncidentKind\.([A-Z_]+)", text)}
     assert KINDS - named - violations() - set(typing.get_args(Cause)) == set()
