@@ -176,9 +176,9 @@ def test_a_destroyed_machine_fails_no_command_once_it_is_forgotten(tmp_path: Pat
         invited = run_here("zmesh", "invite", *(["--ephemeral"] if is_ephemeral else []), home=home)
         join = invited.stdout.decode().strip()
         with start_node(tmp_path / "runner", "--name", "runner", "--join", join, "--preset", "lan") as runner:
-            server.event("node_joined", node_id="runner")
+            server.event("node_joined")
             runner.signal(signal.SIGKILL)
-        server.event("node_died", node_id="runner")
+        server.event("node_died")
         if not is_ephemeral:
             assert run_via_node("losses", "--all", home=home).returncode == 5
             assert b"zmesh forget" in run_via_node("doctor", home=home).stdout

@@ -34,10 +34,9 @@ def test_one_command_recovers_the_store_while_the_nodes_run(tmp_path: Path) -> N
             assert (refused.returncode, b"voters is reachable" in refused.stderr) == (2, True)
             for node in others:
                 node.signal(signal.SIGKILL)
-        for name in ("two", "three"):
-            one.event("node_died", node_id=name)
+        one.event("incident", kind="strong_store_absent")
 
-        done = run_via_node("raft", "recover", home=home)
+        done = run_via_node("raft", "recover", "--timeout", "60", home=home)
         assert b"lost voters: three, two\nmay be lost: writes after revision" in done.stdout, done.stderr
         assert run_via_node("state", "get", "--strong", "colour", home=home).stdout.strip() == b"blue"
         (entry,) = soon(lambda: entries(home, AuditEvent.STORE_RECOVERED), "it is not in the audit log")
