@@ -71,7 +71,7 @@ class Drained(_Message, frozen=True):
     pass
 
 
-class Failed(_Message, frozen=True):
+class FatalError(_Message, frozen=True):
     """The worker is about to exit with an error."""
 
     error: str
@@ -84,7 +84,7 @@ class Exited(_Message, frozen=True):
     code: int
 
 
-Message = Load | Join | Drain | Stop | Forked | Loaded | Ready | Drained | Failed | Exited
+Message = Load | Join | Drain | Stop | Forked | Loaded | Ready | Drained | FatalError | Exited
 
 _decoder: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message, dec_hook=lambda kind, value: kind(value))
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from zmesh.tools.workers import channel
-from zmesh.tools.workers.channel import Drain, Drained, Exited, Failed, Forked, Load, Loaded, Message, Ready, Stop
+from zmesh.tools.workers.channel import Drain, Drained, Exited, FatalError, Forked, Load, Loaded, Message, Ready, Stop
 
 # The fork server gets the supervisor's import path, so that both use the same zmesh.
 FORK_SERVER: Final = (
@@ -78,7 +78,7 @@ class WorkerProcess:
         self.pid = 0  # until it has been forked
         self.loaded: Loaded | None = None
         self.ready: Ready | None = None
-        self.failure: Failed | None = None
+        self.failure: FatalError | None = None
         self.is_drained = False
         self.is_stopping = False
         self.has_exited = False
@@ -115,7 +115,7 @@ class WorkerProcess:
                 if isinstance(message, Exited):
                     break
         except OSError as error:
-            self.failure = Failed(f"the process could not be started: {error}", "")
+            self.failure = FatalError(f"the process could not be started: {error}", "")
         finally:
             if self._writer is not None:
                 self._writer.close()
@@ -132,7 +132,7 @@ class WorkerProcess:
                 self.ready = message
             case Drained():
                 self.is_drained = True
-            case Failed():
+            case FatalError():
                 self.failure = message
             case Exited(code):
                 self._exit_code = code

@@ -28,7 +28,7 @@ from zmesh.tools.node_agents import Application, load_application
 from zmesh.tools.node_lifecycle import finish_running_work, running, served_names, user_traceback
 from zmesh.tools.node_log import NodeLog
 from zmesh.tools.workers import channel
-from zmesh.tools.workers.channel import Drain, Drained, Failed, Forked, Join, Load, Loaded, Ready, Stop
+from zmesh.tools.workers.channel import Drain, Drained, FatalError, Forked, Join, Load, Loaded, Ready, Stop
 
 GREETING_TIMEOUT_S: Final = 5.0  # for all other nodes to answer a replacement; a stalled one must not stop a deployment
 DRAIN_STEP_S: Final = 3600.0  # a drain needs a timeout, and is repeated until the work is done
@@ -53,7 +53,7 @@ def main(supervisor: socket.socket) -> int:
             limit = channel.MAX_TEXT_CHARS
             trace = "\n".join(map(clean, user_traceback(error)[-limit:].split("\n")))
             supervisor.setblocking(True)
-            supervisor.sendall(channel.encode(Failed(clean(str(error)[:limit]), trace)))
+            supervisor.sendall(channel.encode(FatalError(clean(str(error)[:limit]), trace)))
             return exit_code_of(error)
     return ExitCode.OK
 
@@ -78,11 +78,11 @@ def _load_and_serve(supervisor: socket.socket, load: Load) -> None:
         supervisor.sendall(channel.encode(Loaded(bool(fixed), has_handlers)))
         stop = StopRequest([signal.SIGTERM])
         signal.signal(signal.SIGTERM, stop.receive)
-        worker = Worker(AgentNetwork(settings.network_config()), application, log, stop)
+        worker = WorkerNode(AgentNetwork(settings.network_config()), application, log, stop)
         zmesh.run(worker.run(supervisor.dup()))
 
 
-class Worker:
+class WorkerNode:
     """The node of a worker process, which follows the orders of its supervisor."""
 
     def __init__(self, network: AgentNetwork, application: Application, log: NodeLog, stop: StopRequest) -> None:
