@@ -176,13 +176,12 @@ def test_a_call_has_a_span_in_the_trace_of_its_program(worker):
 
         def trace_id() -> str: ...
 
-        mesh.remote(trace_id)()  # an own node's first call is sent again once it has found the worker
         with trace.get_tracer("test").start_as_current_span("outer") as outer:
             print(mesh.remote(trace_id)() == str(outer.get_span_context().trace_id))
-        (call,) = [span for span in spans.get_finished_spans() if span.kind.name == "CLIENT" and span.parent]
-        print(call.parent.span_id == outer.get_span_context().span_id, call.kind.name, call.name)
+        (call,) = [span for span in spans.get_finished_spans() if span.parent == outer.get_span_context()]
+        print(call.kind.name, call.name)
     """
-    assert output_of(worker, program) == ["True", "True", "CLIENT", "request", "trace_id"]
+    assert output_of(worker, program) == ["True", "CLIENT", "request", "trace_id"]
 
 
 def test_greenlets_of_gevent_wait_for_their_calls_together(make_worker):
