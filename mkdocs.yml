@@ -75,6 +75,8 @@ nav:
           - Coming from pyzmq: guides/from-pyzmq.md
       - Functions and jobs:
           - Run workers: guides/workers.md
+          - Call from scripts and web servers: guides/clients.md
+          - Use zmesh with FastAPI: guides/fastapi.md
           - Serve the methods of a class: guides/serve-a-class.md
           - Handle errors, timeouts and cancellation: guides/errors-and-timeouts.md
           - Write jobs that resume safely: guides/job-steps.md
@@ -105,6 +107,7 @@ nav:
           - Monitoring: guides/monitoring.md
           - Tracing: guides/tracing.md
           - Backup and restore: guides/backup.md
+          - guides/recover-the-store.md
           - Troubleshooting: guides/troubleshooting.md
           - Upgrading: upgrading.md
       - Security:
@@ -128,6 +131,7 @@ nav:
           - Functions: reference/functions.md
           - Jobs: reference/jobs.md
           - reference/workers.md
+          - reference/clients.md
           - Agents and messages: reference/agents.md
           - Shared state: reference/state.md
           - Coordinator: reference/coordinator.md
@@ -228,3 +232,4 @@ nav:
           - spec/14-functions.md
           - spec/15-jobs.md
           - spec/16-relays.md
+          - spec/17-clients.md
