@@ -48,7 +48,7 @@ class Result(NamedTuple):
     workers: int
     start_s: float  # until the node, or the last worker, serves
     start_cpu_s: float  # of all processes until then
-    node_ms: float  # the lone node, or the supervisor
+    node_ms: float  # the lone node or the supervisor, with its store process or fork server
     worker_ms: float  # the mean of the workers
     worst_worker_ms: float
 
@@ -56,6 +56,15 @@ class Result(NamedTuple):
 def _cpu_s(pid: int) -> float:
     """Of the present threads, with a resolution of nanoseconds: /proc/PID/stat counts in steps of 10 ms."""
     return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
+
+
+def _children(pid: int) -> list[int]:
+    children = []
+    for path in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):  # the process has ended
+            if int(path.read_text().rpartition(")")[2].split()[1]) == pid:
+                children.append(int(path.parent.name))
+    return children
 
 
 @contextlib.contextmanager
@@ -103,11 +112,12 @@ def _measure(functions: str, workers: int, options: argparse.Namespace) -> Resul
         start_s = time.perf_counter() - began
         start_cpu_s = sum(map(_cpu_s, pids))
         time.sleep(options.settle)
-        before = list(map(_cpu_s, pids))
+        before = {pid: _cpu_s(pid) for pid in (*pids, *_children(pids[0]))}
         time.sleep(options.seconds)
-        idle = [1000 * (_cpu_s(pid) - used_s) / options.seconds for pid, used_s in zip(pids, before, strict=True)]
-    of_workers = idle[1:] or [0.0]
-    return Result(functions, workers, start_s, start_cpu_s, idle[0], statistics.mean(of_workers), max(of_workers))
+        idle = {pid: 1000 * (_cpu_s(pid) - used_s) / options.seconds for pid, used_s in before.items()}
+    of_workers = [idle.pop(pid) for pid in pids[1:]] or [0.0]
+    node_ms = sum(idle.values())
+    return Result(functions, workers, start_s, start_cpu_s, node_ms, statistics.mean(of_workers), max(of_workers))
 
 
 def _verdict(what: str, value: float, goal: float) -> str:
