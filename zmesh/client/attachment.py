@@ -74,6 +74,7 @@ class Attachment:
         self._is_possible = config.unix_sockets and not has_own_name
         if not self._is_possible:
             self.refusal = "a client with node_id, or without unix_sockets, does not attach"
+        self._restart_wait_s = max(RESTART_WAIT_S, config.effective_timings.least_wait_s)
         self._was_attached = False
         self._missing_since: float | None = None
         self._next_look = 0.0
@@ -94,7 +95,7 @@ class Attachment:
             if green_library():  # there can be no own node
                 if now >= began + wait_s:
                     raise limits.timeout(request, "this machine's node has stopped: start zmesh-node")
-            elif now >= self._missing_since + RESTART_WAIT_S or now >= began + wait_s / 2:
+            elif now >= self._missing_since + self._restart_wait_s or now >= began + wait_s / 2:
                 break
             yield MAX_DELAY_S / 2
         return None

@@ -92,7 +92,7 @@ def lifespan(
 
         @zmesh.lifespan
         async def lifespan(network: zmesh.AgentNetwork):
-            models["en"] = await asyncio.to_thread(load_model)
+            models["en"] = load_model()
             yield
             models.clear()
 
