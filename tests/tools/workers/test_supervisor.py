@@ -134,6 +134,26 @@ def test_workers_end_when_their_supervisor_is_killed_even_if_they_are_blocked(tm
 
 
 @pytest.mark.slow
+def test_a_failed_worker_is_restarted_although_a_thread_of_its_code_still_runs(tmp_path: Path) -> None:
+    failing_once = """
+    import threading
+
+    @zmesh.lifespan
+    async def lifespan(network):
+        if not os.path.exists("notes.txt"):
+            note("failing")
+            threading.Thread(target=time.sleep, args=(1000,), daemon=False).start()
+            raise OSError("the database is down")
+        yield
+    """
+    write_app(tmp_path, failing_once)
+    with supervisor(tmp_path, 1) as node:
+        failed = node.event("worker_exited")
+        assert "the database is down" in failed["reason"]
+        assert node.event("worker_started")["pid"] != failed["pid"]
+
+
+@pytest.mark.slow
 def test_workers_outlive_the_fork_server_and_a_new_one_is_started(tmp_path: Path) -> None:
     write_app(tmp_path)
     with supervisor(tmp_path, 1) as node:
