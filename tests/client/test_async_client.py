@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import threading
 from collections.abc import AsyncIterator
 
 import pytest
 
 import zmesh
 from tests.client.test_client import Hanging, approve, count, share
-from tests.support.real_meshes import config, run, until
+from tests.support.real_meshes import PATIENCE_S, config, run, until
 
 
 @pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
@@ -154,3 +155,31 @@ def test_a_client_serves_one_event_loop_at_a_time(make_worker):
     mesh = zmesh.AsyncClient(config(worker.home, None))
     run(main())
     run(main())
+
+
+@pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
+def test_a_write_to_a_node_that_has_shut_down_does_not_lose_its_last_results(make_worker, loop):
+    has_run = threading.Event()
+
+    async def finish() -> int:
+        has_run.set()
+        return 7
+
+    async def main() -> None:
+        async with zmesh.AsyncClient(config(worker.home, None)) as mesh:
+            await mesh.functions()
+            finished = asyncio.create_task(mesh.remote(finish)())
+            await asyncio.sleep(0)
+            restart_without_reading()
+            assert await mesh.remote(share)(2) == 1
+            assert await finished == 7
+
+    def restart_without_reading() -> None:
+        assert has_run.wait(PATIENCE_S)
+        worker.do(worker.clients.drain())
+        worker.stop_accepting()
+        worker.accept()
+
+    worker = make_worker()
+    worker.serve(share, finish)
+    run(main(), loop)

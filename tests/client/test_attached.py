@@ -9,15 +9,19 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 import zmesh
+from tests.client.conftest import Worker
 from tests.client.test_client import Hanging, approve, count, share
 from tests.support.real_meshes import LOOPBACK, PATIENCE_S, config, run, until
+from zmesh.client import pool
 
 ATTACHED = "<BlockingClient, attached>"
 JOINED = "<BlockingClient, joined>"
@@ -278,3 +282,56 @@ def test_options_that_the_node_would_not_decode_are_refused_at_once():
     for options in ({"priority": 7}, {"to": zmesh.Capability("share", key=7)}, {"timeout_s": "1"}):
         with pytest.raises(zmesh.UsageError):
             zmesh.connect().remote(share, **options)
+
+
+def test_a_result_that_came_in_time_counts_although_the_client_reads_it_late(make_worker, monkeypatch):
+    async def report(context: zmesh.Context) -> bytes:
+        context.progress(0.5, "half")
+        await reported.wait()
+        return bytes(100_000)  # more than one read
+
+    def dawdle(_: zmesh.Progress) -> None:
+        worker.loop.call_soon_threadsafe(reported.set)
+        worker.until(lambda: not any(each._open for each in worker.clients._connections), "the result is sent")
+        monkeypatch.setattr(pool, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 2 * PATIENCE_S))
+
+    reported = asyncio.Event()
+    worker = make_worker()
+    worker.serve(report)
+    with zmesh.connect(config(worker.home, None)) as mesh:
+        assert len(mesh.remote(report, timeout_s=PATIENCE_S, on_progress=dawdle)()) == 100_000
+
+
+def test_a_client_waits_for_a_starting_node_until_its_own_default_timeout(make_worker):
+    worker = make_worker(accepts_clients=False)
+    worker.serve()
+    worker.accept(is_ready=False)
+    with (
+        zmesh.connect(config(worker.home, None).with_changes(request_timeout_s=0.5)) as mesh,
+        pytest.raises(zmesh.RequestTimeout, match=r"after 0\.5 s: worker is still starting"),
+    ):
+        next(mesh.remote(count)(1))
+
+
+def test_a_client_does_not_attach_to_a_node_of_another_mesh(make_worker, tmp_path):
+    founders = [Worker(tmp_path / mesh, f"{mesh}-ca", accepts_clients=False, mesh=mesh) for mesh in ("live", "lab")]
+    with contextlib.ExitStack() as stack:
+        invitations = []
+        for founder in founders:
+            stack.callback(founder.close)
+            founder.serve()
+            invitations.append(founder.do(_invite(founder.network)))
+            member = make_worker(join=invitations[-1])
+            member.serve()
+            member.leave()
+        live = make_worker(join=invitations[0])  # "lab" stays the machine's default, since it was joined last
+        live.serve(share)
+        with zmesh.connect(config(live.home, None)) as mesh, pytest.raises(zmesh.UnknownFunction):
+            mesh.remote(share)(2)
+        with zmesh.connect(config(live.home, None, mesh="live")) as mesh:
+            assert mesh.remote(share)(2) == 1
+            assert repr(mesh) == ATTACHED
+
+
+async def _invite(network: zmesh.AgentNetwork) -> str:
+    return network.invite()

@@ -18,7 +18,7 @@ import pytest
 import zmesh
 from tests.client.test_attached import stalled
 from tests.client.test_client import count, share
-from tests.support.real_meshes import PATIENCE_S, config
+from tests.support.real_meshes import PATIENCE_S, config, run
 from zmesh.base.process.open_files import raise_file_limit
 from zmesh.base.process.portability import PeerProcess, socket_path
 from zmesh.node.clients import messages, server
@@ -118,8 +118,25 @@ def test_a_client_that_lets_results_pile_up_is_disconnected(worker, caplog):
 
     worker.serve(block)
     with dial(worker, HELLO + b"".join(call(number, "block") for number in range(1, 101))) as connection:
-        worker.until(lambda: "has not read 65 results" in caplog.text, "the node gives up")
+        worker.until(lambda: "a client that has not read" in caplog.text, "the node gives up")
         assert len(list(replies(connection))) < 5
+
+
+def test_a_client_that_reads_gets_a_burst_of_large_results_up_to_a_limit(worker, monkeypatch, caplog):
+    async def block(number: int) -> bytes:
+        return bytes(MIB)
+
+    async def gather() -> None:
+        async with zmesh.AsyncClient(config(worker.home, None)) as mesh:
+            results = await asyncio.gather(*map(mesh.remote(block, timeout_s=PATIENCE_S), range(100)))
+        assert sum(map(len, results)) == 100 * MIB
+
+    monkeypatch.setattr(server, "STALLED_HEARTBEATS", 1000)  # a loaded machine may stall this client
+    worker.serve(block)
+    run(gather())
+    monkeypatch.setattr(server, "MAX_BURST_BYTES", server.MAX_BURST_BYTES // 512 * 70)
+    with dial(worker, HELLO + b"".join(call(each, "block", number=each) for each in range(1, 101))):
+        worker.until(lambda: "has not read 70 results" in caplog.text, "the node gives up")
 
 
 def test_500_clients_that_start_while_the_node_is_busy_are_all_served(worker):

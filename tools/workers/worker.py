@@ -9,6 +9,7 @@ import os
 import signal
 import socket
 import sys
+import threading
 import time
 import traceback
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
@@ -25,7 +26,7 @@ from zmesh.errors import ConfigurationError, NetworkError, check
 from zmesh.tools.framework.console import Console, ExitCode, exit_code_of
 from zmesh.tools.framework.terminal import StopRequest, cancelled
 from zmesh.tools.node_agents import Application, load_application
-from zmesh.tools.node_lifecycle import finish_running_work, running, served_names, user_traceback
+from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S, finish_running_work, running, served_names, user_traceback
 from zmesh.tools.node_log import NodeLog
 from zmesh.tools.workers import channel
 from zmesh.tools.workers.channel import Drain, Drained, FatalError, Forked, Join, Load, Loaded, Ready, Stop
@@ -37,6 +38,18 @@ FRESH_SOURCE_S: Final = 2.0  # the coarsest resolution of modification times
 
 def main(supervisor: socket.socket) -> int:
     """Run a worker on its end of the channel. Returns the exit code."""
+    code: int = ExitCode.FAILED
+    try:
+        code = _run(supervisor)
+    finally:
+        # Python waits for the user's threads and child processes, and only a worker that has exited is restarted.
+        timer = threading.Timer(STOP_TIMEOUT_S, os._exit, (code,))
+        timer.daemon = True
+        timer.start()
+    return code
+
+
+def _run(supervisor: socket.socket) -> int:
     with supervisor, contextlib.suppress(ConnectionError):  # the supervisor has gone
         direct_descriptors.add(supervisor.fileno())  # a process that the user's code forks must not keep it open
         handled_signals.update((signal.SIGINT, signal.SIGHUP))  # nor inherit that these are ignored

@@ -15,7 +15,16 @@ from typing import TYPE_CHECKING, Final, cast
 from zmesh.base.config import NetworkConfig
 from zmesh.base.lazy import load
 from zmesh.client.attachment import Attachment, Search
-from zmesh.client.connection import CHECK_S, LATE_S, Connection, MustResend, OpenCall, ResendCounter, TimeLimits
+from zmesh.client.connection import (
+    CHECK_S,
+    LATE_S,
+    READ_BYTES,
+    Connection,
+    MustResend,
+    OpenCall,
+    ResendCounter,
+    TimeLimits,
+)
 from zmesh.errors import NotJoined, PeerLost, ProtocolViolation, UsageError
 from zmesh.functions.callee import OnProgress
 from zmesh.node.clients.messages import MAX_OPEN_REQUESTS, Request
@@ -56,6 +65,10 @@ class AttachedChannel(asyncio.Protocol):
             self._transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        if exc is not None:  # after a failed write, the node's last replies are still in the socket
+            with suppress(OSError, ProtocolViolation):
+                while data := self._connection.socket.recv(READ_BYTES):
+                    self._connection.receive(data)
         self._connection.lose()
         self._connection.socket.close()
         if self._check is not None:

@@ -116,7 +116,8 @@ class AttachedSession:
             try:
                 left = left[connection.socket.send(left, _NO_SIGPIPE) :]
             except TimeoutError:
-                connection.expire(time.monotonic())
+                if not self.poll():
+                    connection.expire(time.monotonic())
             except OSError:  # replies to other calls may still be readable
                 connection.is_usable = False
                 break
@@ -131,20 +132,20 @@ class AttachedSession:
         while not (call.is_done or call.items):
             self._read()
             now = time.monotonic()
-            if now >= check_at:
+            if now >= check_at and not self.poll():  # what has arrived counts, however late this thread reads it
                 check_at = now + CHECK_S
                 connection.expire(now)
 
-    def poll(self) -> None:
-        """Read what has arrived, without waiting."""
+    def poll(self) -> bool:
+        """Read what has arrived, without waiting. Returns whether there was anything."""
         unix = self._connection.socket
         unix.settimeout(0)
         try:
-            self._read()
+            return self._read()
         finally:
             unix.settimeout(CHECK_S)
 
-    def _read(self) -> None:
+    def _read(self) -> bool:
         connection = self._connection
         was_in_step = self._is_in_step
         self._is_in_step = False
@@ -152,7 +153,7 @@ class AttachedSession:
             data = connection.socket.recv(READ_BYTES)
         except (TimeoutError, BlockingIOError):
             self._is_in_step = was_in_step
-            return
+            return False
         except OSError:
             data = b""
         try:
@@ -162,6 +163,7 @@ class AttachedSession:
         if not data:
             connection.lose(partial(NotJoined, CLOSED) if self._pool.is_closed else None)
         self._is_in_step = was_in_step
+        return bool(data)
 
     def close(self) -> None:
         connection = self._connection

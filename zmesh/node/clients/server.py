@@ -57,6 +57,8 @@ HEADER_BYTES: Final = 64 * 1024  # of a hello, or of a request without its paylo
 # A client is disconnected if it leaves more replies unread than both of these. 64 are the calls of a default ``map``.
 MAX_UNREAD_REPLIES: Final = 64
 MAX_UNREAD_BYTES: Final = 64 * 1024 * 1024
+MAX_BURST_BYTES: Final = 512 * 1024 * 1024  # the limit while the client reads: results can arrive faster than that
+STALLED_HEARTBEATS: Final = 3  # without room in the socket, after which a client counts as not reading
 REPLY_OVERHEAD_BYTES: Final = 128  # the memory of a waiting reply, beyond its bytes
 CANCELLED_S: Final = 1.0  # for cancelled requests to end, before the node leaves without them
 STARTUP_POLL_S: Final = 0.1  # between two checks whether a starting node is ready
@@ -114,7 +116,8 @@ class ClientServer:
         self._grace_ends = 0.0
 
     async def listen(self) -> None:
-        path = nodes_directory(self.network.config) / self.network.node_id.replace("/", "+") / SOCKET_NAME
+        config = self.network.config.with_changes(mesh=self.network.info().mesh)  # a join string may have named it
+        path = nodes_directory(config) / self.network.node_id.replace("/", "+") / SOCKET_NAME
         try:
             listener = bind_privately(path)
         except OSError as error:
@@ -134,11 +137,12 @@ class ClientServer:
         """The node and its workers serve all that they will."""
         self.is_ready = True
 
-    async def wait_for_startup(self, request: Request) -> None:
+    async def wait_for_startup(self, request: Request, default_timeout_s: float | None) -> None:
         """Wait until the request's function is served, or the node is ready. Raises ``RequestTimeout``."""
         registry = self.network.registry
         options = request.options
-        timeout_s = options.timeout_s or options.idle_timeout_s or self.network.config.request_timeout_s
+        default_s = default_timeout_s or self.network.config.request_timeout_s
+        timeout_s = options.timeout_s or options.idle_timeout_s or default_s
         until = self.runtime.clock() + timeout_s
 
         def may_start() -> bool:
@@ -247,6 +251,7 @@ class ClientConnection(asyncio.Protocol):
         self._windows: dict[int, ClientWindow] = {}
         self._unread: deque[bytes] = deque()  # replies that wait for room in the socket
         self._unread_bytes = 0
+        self._stalled_beats = 0  # since the socket last had room; unlike time, they do not pass while this node is busy
         self._writable = asyncio.Event()
         self._writable.set()
         self._heartbeat: asyncio.TimerHandle | None = None
@@ -382,7 +387,7 @@ class ClientConnection(asyncio.Protocol):
             DEADLINE.set(self._server.runtime.clock() + request.deadline_s)
         on_progress = partial(self._report, request.id) if request.wants_progress else None
         if not self._server.is_ready and request.op in NEED_WORKERS:
-            await self._server.wait_for_startup(request)
+            await self._server.wait_for_startup(request, self._default_timeout_s)
         if request.op in STREAMS:
             await self._stream(request, on_progress)
             return b""
@@ -416,12 +421,15 @@ class ClientConnection(asyncio.Protocol):
     # -- sending -------------------------------------------------------------------------------------------------------
 
     def _beat(self) -> None:
-        """Show a waiting client that this node is not stalled."""
+        """Show a waiting client that this node is not stalled, and notice a client that is."""
         self._heartbeat = None
-        if self._open:
+        if self._open or self._unread:
             self._heartbeat = self._server.runtime.loop.call_later(HEARTBEAT_S, self._beat)
             if self._writable.is_set():
                 self._send(ReplyKind.HEARTBEAT, 0)
+            else:
+                self._stalled_beats += 1
+                self._limit_unread()
 
     def _send(self, kind: ReplyKind, request_id: int, data: bytes = b"") -> None:
         if self._transport.is_closing():
@@ -432,7 +440,11 @@ class ClientConnection(asyncio.Protocol):
             return
         self._unread.append(reply)
         self._unread_bytes += len(reply) + REPLY_OVERHEAD_BYTES
-        if len(self._unread) > MAX_UNREAD_REPLIES and self._unread_bytes > MAX_UNREAD_BYTES:
+        self._limit_unread()
+
+    def _limit_unread(self) -> None:
+        max_bytes = MAX_BURST_BYTES if self._stalled_beats < STALLED_HEARTBEATS else MAX_UNREAD_BYTES
+        if len(self._unread) > MAX_UNREAD_REPLIES and self._unread_bytes > max_bytes:
             logger.warning(
                 "closed the connection of a client that has not read %d results (%d MiB): it should make fewer calls "
                 "at a time, for example with a lower 'ahead'",
@@ -446,6 +458,7 @@ class ClientConnection(asyncio.Protocol):
 
     def resume_writing(self) -> None:
         self._writable.set()
+        self._stalled_beats = 0
         while self._unread and self._writable.is_set() and not self._transport.is_closing():
             reply = self._unread.popleft()
             self._unread_bytes -= len(reply) + REPLY_OVERHEAD_BYTES
