@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from zmesh.base.config import NetworkConfig
 from zmesh.base.lazy import load
+from zmesh.base.process.threads import in_thread
 from zmesh.client.attachment import Attachment, Search
 from zmesh.client.connection import (
     CHECK_S,
@@ -319,7 +320,7 @@ class Dispatcher:
         elif current is not None and current.is_usable:
             return current
         else:
-            await asyncio.to_thread(_import_node)
+            await in_thread(_import_node)
             channel = OwnChannel(self._config or NetworkConfig())
         if self.is_closed:
             await channel.close()
