@@ -292,7 +292,7 @@ def test_a_result_that_came_in_time_counts_although_the_client_reads_it_late(mak
 
     def dawdle(_: zmesh.Progress) -> None:
         worker.loop.call_soon_threadsafe(reported.set)
-        worker.until(lambda: not any(each._open for each in worker.clients._connections), "the result is sent")
+        worker.do(worker.clients.drain())  # returns when the result has been sent
         monkeypatch.setattr(pool, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 2 * PATIENCE_S))
 
     reported = asyncio.Event()
