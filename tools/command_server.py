@@ -47,7 +47,8 @@ async def serving_commands(
 
     If the socket cannot be opened, each ``zmesh`` joins the mesh itself.
     """
-    path = command_socket_path(network.config, network.node_id)
+    config = network.config.with_changes(mesh=network.info().mesh)  # a join string may have named the mesh
+    path = command_socket_path(config, network.node_id)
     try:
         listener = bind_privately(path)
     except OSError as error:

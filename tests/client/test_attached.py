@@ -22,6 +22,8 @@ from tests.client.conftest import Worker
 from tests.client.test_client import Hanging, approve, count, share
 from tests.support.real_meshes import LOOPBACK, PATIENCE_S, config, run, until
 from zmesh.client import pool
+from zmesh.tools.command_server import serving_commands
+from zmesh.tools.framework.command_socket import SOCKET_NAME
 
 ATTACHED = "<BlockingClient, attached>"
 JOINED = "<BlockingClient, joined>"
@@ -331,6 +333,12 @@ def test_a_client_does_not_attach_to_a_node_of_another_mesh(make_worker, tmp_pat
         with zmesh.connect(config(live.home, None, mesh="live")) as mesh:
             assert mesh.remote(share)(2) == 1
             assert repr(mesh) == ATTACHED
+        assert live.do(_meshes_with_a_command_socket(live.network)) == ["live"]
+
+
+async def _meshes_with_a_command_socket(network: zmesh.AgentNetwork) -> list[str]:
+    async with serving_commands(network, await network.register_agent()):
+        return [path.parents[2].name for path in network.config.home.glob(f"*/nodes/*/{SOCKET_NAME}")]
 
 
 async def _invite(network: zmesh.AgentNetwork) -> str:

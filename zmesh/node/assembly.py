@@ -163,7 +163,7 @@ class Node:
             self._environment.incident_counts,
             is_client=self.config.client,
         )
-        self._own_record = OwnRecord(
+        self.own_record = OwnRecord(
             record,
             config=self.config,
             home=self.home,
@@ -181,7 +181,7 @@ class Node:
             self._environment,
             self.plane.runtime,
             self.registry,
-            self._own_record,
+            self.own_record,
             self.one_way_diagnosis,
         )
         self.initial_sync = self.peer_finder.initial_sync
@@ -219,7 +219,7 @@ class Node:
             runtime=plane.runtime,
             registry=registry,
             initial_sync=self.initial_sync,
-            own_record=self._own_record,
+            own_record=self.own_record,
             inventory=self.inventory,
             policy=self.policy,
             propagation=self.propagation,
@@ -285,8 +285,8 @@ class Node:
             request_timeout_s=self.config.request_timeout_s,
             handler_concurrency=self.config.handler_concurrency,
             member_absence_s=self.config.durable_absence_s,
-            agents_changed=self._own_record.set_agents,
-            announce_publisher=self._own_record.set_publishing,
+            agents_changed=self.own_record.set_agents,
+            announce_publisher=self.own_record.set_publishing,
             control=self.control,
             peers=self.initial_sync,
         )
@@ -300,7 +300,7 @@ class Node:
             self.home,
             self.config,
             self.rpc.link_to,
-            announce=self._own_record.change,
+            announce=self.own_record.change,
             peers=self.initial_sync,
         )
 
@@ -341,7 +341,7 @@ class Node:
             lambda: self.coordination,  # a client creates it on first use
             lambda: 0 if self._coordination is None else self._coordination.unfinished,
             self.rpc,
-            announce=self._own_record.set_maintenance,
+            announce=self.own_record.set_maintenance,
             settling_s=self._settling_s,
         )
 
@@ -373,7 +373,7 @@ class Node:
         """Start serving, and searching for other nodes."""
         await self.policy.start(self._environment.policy())
         self.peer_finder.join_addresses = addresses
-        self._own_record.register(StrongPart.NONE if self._state_host is None else self._state_host.part)
+        self.own_record.register(StrongPart.NONE if self._state_host is None else self._state_host.part)
         self._environment.start_control(self.record, self.plane.runtime.timers)
         self.plane.start()
         self.auditor.start()
@@ -389,7 +389,7 @@ class Node:
         if self.config.node_id is None and not self.config.client:
             self.plane.runtime.tasks.spawn(report_messages_elsewhere(self.home.idle_journals, self._incidents))
         await self.peer_finder.start(self.pairing.heard)
-        self._own_record.write_address_file()
+        self.own_record.write_address_file()
         self._start_background_tasks()
 
     def _start_background_tasks(self) -> None:
@@ -512,7 +512,7 @@ class Node:
     @property
     def record(self) -> NodeRecord:
         """What this node announces about itself."""
-        return self._own_record.current
+        return self.own_record.current
 
     @property
     def local_address(self) -> tuple[str, int]:
@@ -528,13 +528,13 @@ class Node:
             mesh_id=identity.mesh_id,
             fingerprint=identity.fingerprint,
             incarnation=self.record.incarnation,
-            addresses=self._own_record.addresses(),
+            addresses=self.own_record.addresses(),
             discovery=self.peer_finder.discovery_states(),
             has_authority=self.home.has_authority(),
             is_client=self.config.client,
             has_policy=self.policy.is_in_force,
             certificate_end_ms=identity.vouched_until_ms if identity.certificate else 0,
-            relays=self._own_record.relays(),
+            relays=self.own_record.relays(),
         )
 
     def problems(self) -> list[Incident]:
@@ -608,7 +608,7 @@ class Node:
             self.pairing.refused_at(incident.source)
         elif incident.kind in HALF_CONNECTED and not self.is_leaving:
             sleep = partial(self.plane.runtime.timers.sleep_intervals, 1)
-            publishing = self.one_way_diagnosis.publish_changes(self._own_record.write_address_file, sleep)
+            publishing = self.one_way_diagnosis.publish_changes(self.own_record.write_address_file, sleep)
             self._tasks.spawn(publishing, "connectivity report")
         self._report(incident)
 
@@ -620,7 +620,7 @@ class Node:
             self._role_changes = notice.changes
             self.access.rights_changed()
         elif isinstance(notice, RelaysNotice):
-            self._own_record.apply_relays(notice)
+            self.own_record.apply_relays(notice)
         elif isinstance(notice, PeerNotice):
             self._check_roles(notice.event.record.node_id, notice.event.record.certificate)
 
@@ -633,11 +633,11 @@ class Node:
     def _certificate_renewed(self) -> None:
         identity = self.home.identity
         self._check_roles(identity.node_id, identity.certificate)
-        self._own_record.change(certificate=identity.certificate, authority=self.home.authority_part())
+        self.own_record.change(certificate=identity.certificate, authority=self.home.authority_part())
 
     def bump_incarnation(self, above: int) -> None:
         """Take a greater incarnation, because the mesh remembers a later start of this node."""
-        if self._own_record.bump_incarnation(above):
+        if self.own_record.bump_incarnation(above):
             self.coordination.renumbered()
 
     def _on_duplicate_agent_id(self, agent_id: int, other: str) -> None:

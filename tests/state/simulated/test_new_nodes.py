@@ -21,7 +21,7 @@ async def test_only_a_new_relayed_node_waits_for_voters_that_it_cannot_hear(mesh
     await asyncio.sleep(10.0)
     laptop = await mesh.node("laptop", voter=False)
     if is_relayed:
-        await laptop.call(lambda: node_of(laptop.network)._own_record.change(via=(RelayAddress("a", 8, 1),)))
+        await laptop.call(lambda: node_of(laptop.network).own_record.change(via=(RelayAddress("a", 8, 1),)))
     await asyncio.sleep(age_s)
     with ExitStack() as pauses:
         for name in "abc":
