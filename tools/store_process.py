@@ -28,6 +28,7 @@ import zmesh
 from zmesh.base.config import NetworkConfig, parse_listen
 from zmesh.base.incidents import Incident
 from zmesh.base.model import STORE_NODE
+from zmesh.base.process.forks import direct_descriptors
 from zmesh.errors import NetworkError
 from zmesh.tools.framework.options import keystore_of, local_addresses
 
@@ -118,6 +119,8 @@ class StoreProcess:
             _log.warning("cannot start %s, so this process keeps running the Raft replica: %s", self._name, error)
             return
         self._process = process
+        if process.stdin is not None:  # a fork that kept it open would hide this process's crash from the child
+            direct_descriptors.add(process.stdin.fileno())
         self._write(pickle.dumps(self._child_config()))
         reader = asyncio.StreamReader()
         loop = asyncio.get_running_loop()
@@ -150,6 +153,8 @@ def _wait_or_kill(process: subprocess.Popen[bytes]) -> int:
     with contextlib.suppress(subprocess.TimeoutExpired):
         process.wait(STOP_S)
     process.kill()
+    if process.stdin is not None and not process.stdin.closed:
+        direct_descriptors.discard(process.stdin.fileno())
     for pipe in filter(None, (process.stdin, process.stdout)):
         with contextlib.suppress(OSError):
             pipe.close()

@@ -22,6 +22,21 @@ def hold() -> None:
     pathlib.Path("holding").touch()
     ctypes.PyDLL(None).read(os.pipe()[0], ctypes.create_string_buffer(1), 1)  # PyDLL keeps the GIL
 """
+FORKS = """
+import threading, time
+
+def fork_on_request() -> None:
+    request = pathlib.Path("fork")
+    while not request.exists():
+        time.sleep(0.05)
+    if os.fork() == 0:  # as a process pool does
+        pathlib.Path("forked").touch()
+        while request.exists():
+            time.sleep(0.05)
+        os._exit(0)
+
+threading.Thread(target=fork_on_request, daemon=True).start()
+"""
 FUNCTIONS = """
 import zmesh
 
@@ -95,3 +110,17 @@ def test_the_store_node_does_not_outlive_a_parent_that_is_killed(tmp_path: Path)
         soon(lambda: "desk/store" in pids(tmp_path), "no store node has started")
         worker.signal(signal.SIGKILL)
         soon(lambda: not pids(tmp_path), "the store node still runs")
+
+
+@pytest.mark.slow
+def test_a_fork_of_the_killed_parent_does_not_keep_the_store_node_running(tmp_path: Path) -> None:
+    forked = tmp_path / "forked"
+    with start_worker(tmp_path, JOBS + FORKS) as worker:
+        soon(lambda: "desk/store" in pids(tmp_path), "no store node has started")
+        try:
+            (tmp_path / "fork").touch()
+            soon(forked.exists, "the parent has not forked")
+            worker.signal(signal.SIGKILL)
+            soon(lambda: not pids(tmp_path), "the store node still runs")
+        finally:
+            (tmp_path / "fork").unlink()

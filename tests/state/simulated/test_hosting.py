@@ -11,6 +11,9 @@ import pytest
 
 import zmesh
 from tests.support.directed import DirectedMesh, DirectedNode, directed
+from zmesh.base.records import RecordChanges
+from zmesh.state.channel import Service
+from zmesh.state.protocol.recovery import recovered_id
 
 TAKEOVER_S = 2.0  # docs/concepts/machines.md
 
@@ -258,9 +261,59 @@ async def test_a_voter_that_is_asked_for_its_vote_while_it_shuts_down_is_not_dam
     assert [each.reason for each in reported if each.kind == "strong_damaged"] == []
 
 
+@pytest.mark.parametrize(
+    "claim",
+    [{"replicas": ("a", "b", "c")}, {"strong_group": recovered_id(bytes(16), 1)}],
+    ids=["replicas of others", "a recovered group"],
+)
+@directed
+async def test_the_record_of_a_node_without_rights_does_not_affect_the_store(
+    mesh: DirectedMesh, claim: RecordChanges
+) -> None:
+    a, b, _, _ = await three_machines(mesh)
+    guest = await mesh.node("guest", voter=False)
+    reader = await mesh.node("reader", voter=False)
+    policy = b'[servers]\nnodes = ["a", "b", "c"]\nmay.do = "everything"\n'
+    await a.call(a.network.apply_policy, policy + b'[readers]\nnodes = ["reader"]\nmay.read = ["*"]\n')
+    await asyncio.sleep(1.0)
+    seen: list[bytes] = []
+    strong = guest.network._node.state_host.strong
+    await guest.call(strong._channel.listen, Service.MEMBERS, lambda _node, payload: seen.append(payload))
+    await guest.call(strong._announce, **claim)
+    await asyncio.sleep(3.0)
+    await put(b, b"secret")
+    assert not seen, "the guest gets the Raft log"
+    assert await get(reader) == b"secret"
+    assert await members(b) == (["a", "b", "c"], [])
+
+
+async def disturb(mesh: DirectedMesh, victim: DirectedNode, machine: list[DirectedNode], rng: random.Random) -> None:
+    """Apply one fault to a node or to its whole machine, and end it."""
+    fault = rng.choice(["is killed", "is killed", "leaves", "is paused", "loses power", "is cut off"])
+    duration_s = rng.uniform(0.0, 2.5)
+    if fault == "is paused":
+        victim.host.pause()
+        await asyncio.sleep(duration_s)
+        victim.host.resume()
+    elif fault == "is cut off":
+        mesh.cut(*(node.name for node in machine))
+        await asyncio.sleep(duration_s)
+        mesh.heal()
+    elif fault == "loses power":
+        for node in machine:
+            node.host.power_off()
+        await asyncio.sleep(duration_s)
+        for node in rng.sample(machine, len(machine)):
+            await node.start()
+    else:
+        await stop(victim, fault)
+        await asyncio.sleep(duration_s)
+        await victim.start()
+
+
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(4))
-@directed
+@partial(directed, longest_s=120.0)
 async def test_no_acknowledged_write_is_lost_while_replicas_change_their_hosts(mesh: DirectedMesh, seed: int) -> None:
     rng = random.Random(seed)
     nodes = [await mesh.node(name, voter=True) for name in ("a", "b", "c", "a/2", "b/2", "c/store")]
@@ -279,9 +332,7 @@ async def test_no_acknowledged_write_is_lost_while_replicas_change_their_hosts(m
     writing = await writer.call(lambda: [asyncio.create_task(write())])
     for _ in range(10):
         victim = rng.choice(nodes)
-        await stop(victim, rng.choice(["is killed", "is killed", "leaves"]))
-        await asyncio.sleep(rng.uniform(0.0, 1.5))
-        await victim.start()
+        await disturb(mesh, victim, [node for node in nodes if node.name[0] == victim.name[0]], rng)
         await asyncio.sleep(rng.uniform(0.0, 1.0))
     await writer.call(writing[0].cancel)
     await asyncio.sleep(5.0)

@@ -132,6 +132,35 @@ async def test_old_voters_that_return_join_the_recovered_store(mesh: DirectedMes
 
 
 @patiently_directed
+async def test_a_machine_whose_replica_ran_in_another_node_joins_the_recovered_store(mesh: DirectedMesh) -> None:
+    _, _, c = await servers(mesh, "abc")
+    await mesh.node("a/store", voter=True)
+    await mesh.node("b/store", voter=True)
+    await asyncio.sleep(3.0)
+    mesh.cut("c")
+    await asyncio.sleep(SETTLE_S)
+    await c.call(c.network.recover_store)
+    mesh.heal()
+    await asyncio.sleep(3 * SETTLE_S)
+    assert [name.partition("/")[0] for name in await voters(c)] == ["a", "b", "c"]
+
+
+@patiently_directed
+async def test_recovery_waits_for_a_replica_that_is_being_taken_over(mesh: DirectedMesh) -> None:
+    a, _, c = await servers(mesh, "abc")
+    heir = await mesh.node("a/2", voter=True, preset="patient")
+    mesh.kill("b")
+    await asyncio.sleep(3.0)
+    heir.host.pause()
+    a.host.kill()
+    recovering = c.call(c.network.recover_store)
+    await asyncio.sleep(3.5)
+    heir.host.resume()
+    with pytest.raises(zmesh.UsageError, match=r"majority of (its|the) voters is reachable"):
+        await recovering
+
+
+@patiently_directed
 async def test_a_job_that_was_queued_runs_after_the_recovery(mesh: DirectedMesh) -> None:
     @zmesh.function(durable=True)
     async def double(number: int) -> int:

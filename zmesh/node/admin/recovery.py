@@ -21,6 +21,7 @@ from zmesh.messaging.validation import check_seconds
 from zmesh.node.admin.auditor import Auditor
 from zmesh.registry.registry import Registry
 from zmesh.security.auditing.log import AuditEvent
+from zmesh.security.policy.enforcer import machine_of
 from zmesh.security.policy.rules import ANYTHING, Act
 
 if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
@@ -121,10 +122,11 @@ class RecoveryService:
                 found, key=lambda each: (recovered_at_ms(each[1].group_id), each[1].last_term, each[1].last_index)
             )
             survivors = [state.name for _, state in found if state.group_id == source.group_id]
-            # A voter whose node is up may be about to open its file, or may have died a moment ago.
-            up = [record.node_id for record in self._registry.table.present_records()]
+            # If a voter's machine is up, one of its nodes may be about to open the file, or may have died a moment ago.
+            up = {machine_of(record.node_id) for record in self._registry.table.present_records()}
+            may_return = any(machine_of(name) in up for name in _lost_voters(source, survivors))
             has_leader = any(state.has_leader for _, state in found)
-            if not (has_leader or _has_majority(source, [*survivors, *up])):
+            if not (has_leader or may_return or _has_majority(source, survivors)):
                 return host, source, survivors
             if self._runtime.clock() >= doubt_until:
                 if has_leader or _has_majority(source, survivors):

@@ -297,6 +297,8 @@ class ReplicaHost:
         name = hosted.name
         is_needed = name in candidates or name in self._quorum_monitor.known
         if name != self._own:
+            if hosted.lifecycle.is_vacant:  # the owner needs the lock to join the group again
+                return True
             if self._is_of_another_group(hosted):
                 self._foreign[name] = None
                 return True
@@ -324,12 +326,9 @@ class ReplicaHost:
 
     def _retire_superseded(self, placement: ReplicaPlacement) -> None:
         """Stop the replicas that a recovery has left behind, before they can elect a leader among themselves."""
-        recovered = [
-            each.strong_group for each in placement.recovered if self._access.may_replicate_state(each.node_id)
-        ]
-        for group_id in recovered:
+        for record in placement.recovered:
             for hosted in list(self.hosted.values()):
-                hosted.lifecycle.retire_if_superseded(group_id)
+                hosted.lifecycle.retire_if_superseded(record.strong_group)
 
     def _is_of_another_group(self, hosted: HostedReplica) -> bool:
         """Whether a replica is left over from before a restore. The one that this node has run first stays."""

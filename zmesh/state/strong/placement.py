@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from zmesh.base.model import is_store_node
 from zmesh.base.records import NodeRecord, StrongPart, VoterPreference
 from zmesh.registry.registry import Registry
-from zmesh.security.policy.enforcer import machine_of
+from zmesh.security.crypto.certificates import is_ephemeral
+from zmesh.security.policy.enforcer import AccessControl, machine_of
 from zmesh.state.protocol.recovery import recovered_at_ms
 from zmesh.state.strong.voters import VoterPlan
 
@@ -21,15 +22,22 @@ from zmesh.state.strong.voters import VoterPlan
 class ReplicaPlacement:
     """The hosts of all replicas, according to the records of the nodes that are up."""
 
-    def __init__(self, records: list[NodeRecord]) -> None:
+    def __init__(self, records: list[NodeRecord], access: AccessControl) -> None:
         self.records = records
         self.nodes = {record.node_id: record for record in records if not record.client}
-        self.recovered = [record for record in self.nodes.values() if record.strong_group]  # members of such groups
+        self.recovered = [  # the members of such groups, as far as they may hold the store
+            record
+            for record in self.nodes.values()
+            if record.strong_group
+            and access.may_replicate_state(record.node_id)
+            and not is_ephemeral(record.certificate)
+        ]
         self.has_earlier_versions = any(record.replicas is None for record in self.nodes.values())
         self.hosts: dict[str, tuple[str, ...]] = {}  # by member; two while the record of its last host is outdated
         for record in self.nodes.values():
             for member in _replicas_of(record):
-                self.hosts[member] = (*self.hosts.get(member, ()), record.node_id)
+                if _may_list(record, member, access):
+                    self.hosts[member] = (*self.hosts.get(member, ()), record.node_id)
 
     def hosts_of(self, member: str) -> tuple[str, ...]:
         """Where to send messages for a member. If no node lists it, that is its owner."""
@@ -56,7 +64,7 @@ class ReplicaPlacement:
         return [
             record
             for record in records
-            if record.strong is StrongPart.MEMBER and recovered_at_ms(record.strong_group) == latest_ms
+            if record.strong is StrongPart.MEMBER and recovered_at_ms(record.strong_group) >= latest_ms
         ]
 
     def _record_as(self, member: str) -> NodeRecord:
@@ -123,17 +131,22 @@ class ReplicaPlacement:
 
 
 class PlacementCache:
-    """Keeps the ``ReplicaPlacement`` until a record changes, because it is needed for every message."""
+    """Keeps the ``ReplicaPlacement`` until a record or a right changes, because it is needed for every message."""
 
-    def __init__(self, registry: Registry) -> None:
+    def __init__(self, registry: Registry, access: AccessControl) -> None:
         self._registry = registry
-        self._placement = ReplicaPlacement([])
+        self._access = access
+        self._placement = ReplicaPlacement([], access)
+        access.on_policy.append(self._forget)
+
+    def _forget(self) -> None:
+        self._placement = ReplicaPlacement([], self._access)
 
     @property
     def current(self) -> ReplicaPlacement:
         records = self._registry.records_up()
         if records != self._placement.records:
-            self._placement = ReplicaPlacement(records)
+            self._placement = ReplicaPlacement(records, self._access)
         return self._placement
 
 
@@ -141,6 +154,13 @@ def _replicas_of(record: NodeRecord) -> tuple[str, ...]:
     if record.replicas is not None:
         return record.replicas
     return (record.node_id,) if record.strong is StrongPart.MEMBER else ()
+
+
+def _may_list(record: NodeRecord, member: str, access: AccessControl) -> bool:
+    """Whether to believe that a node runs a member. It then gets the log, and speaks for the member."""
+    if machine_of(record.node_id) == machine_of(member):
+        return True
+    return access.enforced is None and not is_ephemeral(record.certificate)  # the founder's home has several names
 
 
 def _with_count_of(record: NodeRecord, machine: Sequence[NodeRecord]) -> NodeRecord:

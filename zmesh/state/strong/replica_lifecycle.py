@@ -312,6 +312,11 @@ class ReplicaLifecycle:
         """Whether this node's file is open, as it is from the start if there is one."""
         return self._file is not None
 
+    @property
+    def is_vacant(self) -> bool:
+        """Whether the member has no files, and none are being created."""
+        return self._file is None and self._is_idle and not self._storage.exists()
+
     async def erase(self) -> None:
         """Stop being a member, and delete the file. Call this only when the group has committed this node's removal."""
         await _ended(self._opening)

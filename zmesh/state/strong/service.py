@@ -144,7 +144,7 @@ class StrongService:
         self._seek_at = 0.0
         self._sought = 0
         self._voter_plan = VoterPlan()  # as this node has last read it
-        self._placement = PlacementCache(registry)
+        self._placement = PlacementCache(registry, access)
         self._announced_replicas: tuple[tuple[str, ...], StrongPart, bytes] = (), self.part, b""
         self._access = access
         self._access_check = StrongAccessCheck(self._own, access, self._keys_of)
