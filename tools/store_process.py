@@ -16,6 +16,7 @@ import logging
 import os
 import pickle
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -112,24 +113,18 @@ class StoreProcess:
         environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
         command = [sys.executable, "-c", PROGRAM, *sys.path]
         try:
-            process = subprocess.Popen(  # noqa: ASYNC220 - asyncio's own would end the child with the event loop
-                command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment
-            )
+            process, output = _spawn(command, environment)
         except OSError as error:
             _log.warning("cannot start %s, so this process keeps running the Raft replica: %s", self._name, error)
             return
         self._process = process
-        if process.stdin is not None:  # a fork that kept it open would hide this process's crash from the child
-            direct_descriptors.add(process.stdin.fileno())
         self._write(pickle.dumps(self._child_config()))
-        reader = asyncio.StreamReader()
-        loop = asyncio.get_running_loop()
-        transport, _ = await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), process.stdout)
+        reader, writer = await asyncio.open_unix_connection(sock=output)
         try:
             async for line in reader:
                 self._report(msgspec.json.decode(line, type=Incident))
         finally:
-            transport.close()
+            writer.close()
         if code := await self.close():
             _log.warning("%s exited with code %d; this process runs the Raft replica meanwhile", self._name, code)
 
@@ -149,15 +144,29 @@ class StoreProcess:
         return code
 
 
+def _spawn(command: list[str], environment: dict[str, str]) -> tuple[subprocess.Popen[bytes], socket.socket]:
+    """Start the child, and return it with its output. asyncio's subprocesses would end with the event loop."""
+    # Not a pipe: uvloop closes a pipe's descriptor twice, and another thread may have reused the number in between.
+    ours, theirs = socket.socketpair()
+    with theirs:
+        try:
+            process = subprocess.Popen(command, bufsize=0, stdin=subprocess.PIPE, stdout=theirs, env=environment)
+        except OSError:
+            ours.close()
+            raise
+    if process.stdin is not None:  # a fork that kept it open would hide this process's crash from the child
+        direct_descriptors.add(process.stdin.fileno())
+    return process, ours
+
+
 def _wait_or_kill(process: subprocess.Popen[bytes]) -> int:
     with contextlib.suppress(subprocess.TimeoutExpired):
         process.wait(STOP_S)
     process.kill()
     if process.stdin is not None and not process.stdin.closed:
         direct_descriptors.discard(process.stdin.fileno())
-    for pipe in filter(None, (process.stdin, process.stdout)):
         with contextlib.suppress(OSError):
-            pipe.close()
+            process.stdin.close()
     return process.wait()
 
 

@@ -6,13 +6,14 @@ import asyncio
 import contextlib
 import random
 from functools import partial
+from typing import Any
 
 import pytest
 
 import zmesh
 from tests.support.directed import DirectedMesh, DirectedNode, directed
-from zmesh.base.records import RecordChanges
-from zmesh.state.channel import Service
+from zmesh.node.own_record import OwnRecord
+from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.recovery import recovered_id
 
 TAKEOVER_S = 2.0  # docs/concepts/machines.md
@@ -268,7 +269,7 @@ async def test_a_voter_that_is_asked_for_its_vote_while_it_shuts_down_is_not_dam
 )
 @directed
 async def test_the_record_of_a_node_without_rights_does_not_affect_the_store(
-    mesh: DirectedMesh, claim: RecordChanges
+    mesh: DirectedMesh, claim: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b, _, _ = await three_machines(mesh)
     guest = await mesh.node("guest", voter=False)
@@ -276,13 +277,27 @@ async def test_the_record_of_a_node_without_rights_does_not_affect_the_store(
     policy = b'[servers]\nnodes = ["a", "b", "c"]\nmay.do = "everything"\n'
     await a.call(a.network.apply_policy, policy + b'[readers]\nnodes = ["reader"]\nmay.read = ["*"]\n')
     await asyncio.sleep(1.0)
-    seen: list[bytes] = []
-    strong = guest.network._node.state_host.strong
-    await guest.call(strong._channel.listen, Service.MEMBERS, lambda _node, payload: seen.append(payload))
-    await guest.call(strong._announce, **claim)
+    change = OwnRecord.change
+    send = Channel.send
+    receivers = set()
+
+    def change_falsely(own: OwnRecord, **changes: Any) -> None:
+        change(own, **(changes | claim if own.current.node_id == "guest" else changes))
+
+    def note_and_send(channel: Channel, node_id: str, service: Service, payload: bytes, **options: Any) -> None:
+        if service in (Service.RAFT, Service.MEMBERS):
+            receivers.add(node_id)
+        send(channel, node_id, service, payload, **options)
+
+    monkeypatch.setattr(OwnRecord, "change", change_falsely)
+    monkeypatch.setattr(Channel, "send", note_and_send)
+    await guest.agent(7)  # this changes its record
     await asyncio.sleep(3.0)
     await put(b, b"secret")
-    assert not seen, "the guest gets the Raft log"
+    (record,) = [each for each in a.network.registry.records_up() if each.node_id == "guest"]
+    assert {name: getattr(record, name) for name in claim} == claim
+    assert "b" in receivers
+    assert "guest" not in receivers
     assert await get(reader) == b"secret"
     assert await members(b) == (["a", "b", "c"], [])
 
