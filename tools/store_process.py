@@ -150,7 +150,9 @@ def _spawn(command: list[str], environment: dict[str, str]) -> tuple[subprocess.
     ours, theirs = socket.socketpair()
     with theirs:
         try:
-            process = subprocess.Popen(command, bufsize=0, stdin=subprocess.PIPE, stdout=theirs, env=environment)
+            process = subprocess.Popen(
+                command, bufsize=0, stdin=subprocess.PIPE, stdout=theirs.fileno(), env=environment
+            )
         except OSError:
             ours.close()
             raise
