@@ -204,7 +204,7 @@ async def listen(
 
 def _parse_group(word: str) -> str:
     if " " in word:
-        raise UsageError(f"{word!r} is more than one word")
+        raise UsageError(f"the group name {word!r} is more than one word")
     return word.removeprefix("#")
 
 

@@ -134,7 +134,9 @@ async def _strong_changes(context: CommandContext, key: str) -> AsyncGenerator[t
             yield key, "" if value is None else "strong", value
 
 
-@network_command("state siblings", "print all concurrent values of a key, oldest first", KEY)
+@network_command(
+    "state siblings", "print the conflicting values that concurrent writes left in a key, oldest first", KEY
+)
 async def siblings(context: CommandContext, key: str) -> Reports:
     found = await _state_of(context).siblings(key)
     if not found:

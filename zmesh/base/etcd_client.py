@@ -337,7 +337,7 @@ class EtcdClient:
                 if watched.result is None:
                     raise refusal_of(endpoint, watched.error or EtcdFailure(message="nothing"))
                 if watched.result.compact_revision:
-                    raise RevisionGone("etcd has compacted those revisions")
+                    raise RevisionGone("etcd has compacted those revisions, so the watch cannot resume from them")
                 if watched.result.canceled:
                     raise refusal_of(endpoint, EtcdFailure(code=CANCELLED, message=watched.result.cancel_reason))
                 yield watched.result

@@ -225,7 +225,7 @@ class BlockingJob(Generic[R]):
         try:
             data = write(value)
         except Mismatch as error:
-            raise InvalidArguments(f"cannot serialize the answer: {error}") from None
+            raise InvalidArguments(f"cannot serialize the answer to the job's question: {error}") from None
         self._ask(Op.JOB_ANSWER, data, question_id=question_id)
 
     def cancel(self) -> bool:

@@ -97,7 +97,7 @@ class OfferRetry:
 def with_term(work: object) -> Work:
     """The work as a function of its term, even if it takes no argument. Raises ``UsageError``."""
     if not callable(work):
-        raise UsageError(f"the work must be a function, not {work!r:.80}")
+        raise UsageError(f"the work of a singleton must be a function, not {work!r:.80}")
     if inspect.isgeneratorfunction(work) or inspect.isasyncgenfunction(work):
         raise UsageError(f"{work!r:.80} is a generator function, so its body would never run: remove the 'yield'")
     try:
@@ -402,7 +402,9 @@ class Singleton:
             for entry in takewhile(lambda entry: self._is_gone(process_of(entry)), row)
         }
         for lease, process in dead.items():
-            logger.info("%s is gone, and was removed from the candidates for %s", process, self.name)
+            logger.info(
+                "the process %s is gone, and was removed from the candidates for the singleton %s", process, self.name
+            )
             await self._store.revoke(lease, ANSWER_S)
 
     async def _begin(self, term: Lock) -> AdaptiveLease:

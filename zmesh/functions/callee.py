@@ -72,7 +72,7 @@ class Callee(NamedTuple):
         if isinstance(target, str) and target:
             return cls(str(target))
         if not callable(target) or isinstance(target, type):
-            raise UsageError(f"remote takes a function or its name, not {target!r:.100}")
+            raise UsageError(f"remote() takes a function or its name, not {target!r:.100}")
         marks = function_options_of(target) or FunctionOptions()
         signature = _signature_of(target, marks.name)
         return cls(signature.name, signature, marks, signature.is_stream, signature.read_result)

@@ -427,7 +427,7 @@ def remote_for(functions: FunctionService, target: Callable[..., Any] | str, opt
 def _checked_columns(columns: tuple[Any, ...]) -> tuple[Any, ...]:
     if not columns or not all(isinstance(column, Iterable | AsyncIterable) for column in columns):
         raise UsageError(
-            "map takes an iterable for each parameter, and fixed arguments by keyword: map(texts, words=10)"
+            "map() takes an iterable for each parameter, and fixed arguments by keyword: map(texts, words=10)"
         )
     return columns
 

@@ -95,7 +95,7 @@ class FunctionService:
         """See ``AgentNetwork.serve``."""
         node = self.node()
         if not callable(function) or isinstance(function, type):
-            raise UsageError(f"serve takes a function or a bound method, not {function!r:.100}")
+            raise UsageError(f"serve() takes a function or a bound method, not {function!r:.100}")
         if is_unbound(function):
             raise UsageError(f"{function.__qualname__} needs an instance: write serve(instance.{function.__name__})")
         options = function_options_of(function) or FunctionOptions()

@@ -462,7 +462,7 @@ class Node:
         left = await flush_links(self.plane, self.registry, drain_s)
         if left:
             # Some records belong to no agent. Lost messages of agents are reported separately, each with its cause.
-            logger.info("left the mesh with unacknowledged messages (%d)", left)
+            logger.info("this node left the mesh with unacknowledged messages (%d)", left)
 
     async def close(self, leaving: asyncio.Task[Any] | None) -> None:
         """Leave the mesh, and close everything, also if a part fails. ``leaving`` is that of ``finish``."""

@@ -140,7 +140,7 @@ class Context(ContextParameter):
         """
         self._check_loop("sleep")
         if not is_number(seconds) or seconds > MAX_SLEEP_S:
-            raise UsageError(f"sleep takes a number of seconds, such as delta.total_seconds(), not {seconds!r:.100}")
+            raise UsageError(f"sleep() takes a number of seconds, such as delta.total_seconds(), not {seconds!r:.100}")
         return self._call.sleep(max(0.0, seconds))
 
     def key(self, name: str = "") -> str:

@@ -405,7 +405,7 @@ class AgentNetwork:
         not in the mesh now, ``NotJoined``.
         """
         if not isinstance(data, bytes):
-            raise UsageError(f"only bytes can be sealed, not {type(data).__name__}")
+            raise UsageError(f"only bytes can be sealed (end-to-end encrypted), not {type(data).__name__}")
         return self._joined.sealer.seal(data, readers, purpose_of_data(purpose))
 
     def unseal(self, sealed: bytes, purpose: str = "") -> Unsealed:

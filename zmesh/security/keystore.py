@@ -500,7 +500,9 @@ class Keystore:
         """Encrypt the files of this machine's nodes. Raises ``KeystoreError``, ``JournalError``, ``UsageError``."""
         running = ", ".join(node.node_id for node in self.running())
         if running:
-            raise UsageError(f"a running node is using its files: stop {running} first")
+            raise UsageError(
+                f"cannot encrypt this machine's data while a running node is using its files: stop {running} first"
+            )
         return encrypt_mesh(self._directory)
 
     def check_key(self) -> None:

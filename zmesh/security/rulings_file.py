@@ -80,14 +80,16 @@ def read_ruling(data: bytes, mesh_id: str, authority_public: bytes) -> SignedRul
     Like a certificate, it has a single encoding, so that every changed bit is noticed.
     """
     if len(data) > MAX_BYTES:
-        raise ProtocolViolation("malformed_ruling", f"{len(data)} bytes exceeds the limit of {MAX_BYTES}")
+        raise ProtocolViolation(
+            "malformed_ruling", f"a CA record of {len(data)} bytes exceeds the limit of {MAX_BYTES}"
+        )
     try:
         outer = _decode_signed(data)
         ruling = _decode_ruling(outer.body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolViolation("malformed_ruling", str(error)) from None
     if encode_ruling(ruling, outer.signature, outer.certificate) != data:
-        raise ProtocolViolation("malformed_ruling", "it is not canonically encoded")
+        raise ProtocolViolation("malformed_ruling", "the CA record is not canonically encoded")
     check_ruling(ruling, mesh_id)
     signing_public, signer = signer_of(outer.certificate, mesh_id, authority_public)
     if signer is not None and ruling.standing is Standing.AUTHORITY:

@@ -172,16 +172,16 @@ def _kind_of(copy: Path, path: Path) -> Schema:
     copy.open("rb").close()  # raises a clear error if there is no such file, or it is a directory
     log = with_suffix_added(copy, "-wal")
     if log.exists() and log.stat().st_size > 0:
-        raise Unreadable("it has a write-ahead log next to it, so it is not a complete backup")
+        raise Unreadable("the file has a write-ahead log next to it, so it is not a complete backup")
     _check_key(copy, path)
     with closing(connect_to_read(copy, like=path)) as connection:
         connection.text_factory = bytes
         schema = next((kind for kind in _KINDS if has_tables_of(connection, kind)), None)
         if schema is None:
-            raise Unreadable("it is not a journal that this version of zmesh can read")
+            raise Unreadable("the file is not a journal that this version of zmesh can read")
         verify(connection, schema)
         if connection.execute("PRAGMA user_version").fetchone() != (schema.version,):
-            raise Unreadable("it has an unknown schema version")
+            raise Unreadable("the file has an unknown schema version")
     return schema
 
 

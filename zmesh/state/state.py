@@ -182,7 +182,7 @@ class State:
 
     def _sealed(self, key: str, data: bytes, readers: Sequence[str]) -> bytes:
         if self._sealer is None:
-            raise UsageError("cannot seal the value: this node has no keys")
+            raise UsageError("cannot seal the value: this node has no keys for end-to-end encryption")
         return self._sealer.seal(data, readers, purpose_of_value(key))
 
     def _opened(self, state: DistributedState) -> DistributedState:
@@ -421,11 +421,14 @@ def _checked_seen(key: str, seen: object) -> Sequence[DistributedState] | None:
         return None
     states = [seen] if isinstance(seen, DistributedState) else seen
     if not isinstance(states, Sequence) or not all(isinstance(each, DistributedState) for each in states):
-        raise UsageError("seen must be the result of get or siblings, or the states of a ConcurrentWrites error")
+        raise UsageError(
+            "the argument seen must be the result of get or siblings, or the states of a ConcurrentWrites error"
+        )
     for state in states:
         if state.state_id != key:
             raise UsageError(
-                f"seen contains a state of {state.state_id!r}: pass only the states of {key!r} that this write replaces"
+                f"the argument seen contains a state of {state.state_id!r}: pass only the states of {key!r} that this "
+                "write replaces"
             )
         try:
             msgspec.convert(state.vector_clock, VectorClock)

@@ -365,7 +365,7 @@ class RegisterModel(Model):
             case CompareAndSet():
                 after = call.value if state == call.expected else state
                 return after if result in (UNKNOWN, state == call.expected) else IMPOSSIBLE
-        raise UsageError(f"a register does not support {call}")
+        raise UsageError(f"the linearizability checker's model of a register does not support {call}")
 
     def effect(self, operation: Operation) -> Effect:
         """See ``Model``."""
@@ -403,7 +403,7 @@ class LockModel(Model):
                 if operation.result not in (UNKNOWN, had_it):
                     return IMPOSSIBLE
                 return LockState(None, state.token, False) if had_it else state
-        raise UsageError(f"a lock does not support {operation.call}")
+        raise UsageError(f"the linearizability checker's model of a lock does not support {operation.call}")
 
     def _acquire(self, state: LockState, client: str, result: Any) -> Any:
         if result is UNKNOWN:

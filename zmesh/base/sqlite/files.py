@@ -73,7 +73,7 @@ def has_tables_of(connection: sqlite3.Connection, schema: Schema) -> bool:
 def verify(connection: sqlite3.Connection, schema: Schema) -> None:
     """Read the whole file. Raises ``Unreadable`` or ``sqlite3.Error``."""
     if not has_tables_of(connection, schema):
-        raise Unreadable(f"it does not have the tables of {schema.name}")
+        raise Unreadable(f"the file does not have the tables of {schema.name}")
     faults = [row[0] for row in connection.execute("PRAGMA quick_check(1)")]
     if faults != [b"ok"]:
         raise Unreadable(f"SQLite reports corruption: {faults[0].decode(errors='replace')}")
@@ -236,7 +236,7 @@ def _try_open(path: Path, schema: Schema) -> OpenedFile:
     if not os.access(path, os.R_OK | os.W_OK):
         raise JournalError(f"the journal {path} is not writable by this user: fix its owner or its permissions")
     if path.stat().st_size < PAGE_BYTES:  # SQLite would treat an empty file as new, and all numbers would be lost
-        raise Unreadable("it is truncated within its first page")
+        raise Unreadable("the file is truncated within its first page")
     try:
         connection = connect(path)
     except sqlite3.Error as error:  # while encrypting the file
@@ -266,7 +266,7 @@ def is_of_contents(error: BaseException) -> bool:
 def _prepare(connection: sqlite3.Connection, path: Path, schema: Schema) -> OpenedFile:
     modes = [connection.execute(statement).fetchone() for statement in SETTINGS]
     if modes[1] != (b"wal",):
-        raise Unreadable("it cannot be put into WAL mode")
+        raise Unreadable("the file cannot be put into WAL mode")
     (version,) = connection.execute("PRAGMA user_version").fetchone()
     if version > schema.version:
         raise JournalError(
@@ -275,7 +275,7 @@ def _prepare(connection: sqlite3.Connection, path: Path, schema: Schema) -> Open
             "to start with an empty journal"
         )
     if version < schema.oldest:
-        raise Unreadable(f"it has the unknown schema version {version}")
+        raise Unreadable(f"the file has the unknown schema version {version}")
     connection.execute("BEGIN IMMEDIATE")
     verify(connection, schema)
     read_id(connection)  # before the check, which may replace it

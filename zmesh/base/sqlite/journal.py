@@ -720,7 +720,7 @@ class DependentWrites:
 
     def _do(self, number: int, work: Callable[[sqlite3.Connection], T], connection: sqlite3.Connection) -> T:
         if number > self._failed:
-            raise JournalError("this write depends on an earlier one that failed: retry both")
+            raise JournalError("this journal write depends on an earlier one that failed: retry both")
         try:
             return work(connection)
         except Exception as error:

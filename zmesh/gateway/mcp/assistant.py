@@ -533,7 +533,7 @@ class Assistant:
         if job:
             return _ToolFields(await jobs.use(job, min(wait_s, MAX_WAIT_S), answer, question_id, cancel=cancel))
         if cancel or answer is not None:
-            raise UsageError("specify the job: without arguments, this tool lists your jobs")
+            raise UsageError("specify the job to answer or cancel: without arguments, this tool lists your jobs")
         return await jobs.newest()
 
     @tool

@@ -261,7 +261,7 @@ def _check_headers(request: Request, message: Message, version: str) -> None:
         expected["mcp-name"] = message["params"].get("taskId", "")
     for header, value in expected.items():
         if _decoded(request.headers.get(header, "")) != value:
-            raise RpcError(WRONG_HEADER, f"the header {header} does not match the message")
+            raise RpcError(WRONG_HEADER, f"the header {header} does not match the message in the request body")
         if version != CURRENT:  # nobody knows which other headers that version has
             break
     check(message, version)

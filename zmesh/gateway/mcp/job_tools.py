@@ -98,7 +98,7 @@ class AssistantJobs:
     async def use(self, job_id: str, wait_s: float, answer: str | None, question_id: str, *, cancel: bool) -> Json:
         """Answer or cancel a job, wait for it, and describe it."""
         if cancel and answer is not None:
-            raise UsageError("either answer a job or cancel it")
+            raise UsageError("'answer' and 'cancel' cannot be combined: either answer a job or cancel it")
         job = await self._jobs.job(job_id)
         answered = ""
         if cancel:
@@ -215,7 +215,7 @@ async def _update(job: ClientJob, responses: object) -> None:
         with contextlib.suppress(WrongJobState):  # somebody else was quicker
             await _answer(job, _filled_in(content if isinstance(content, dict) else {}, status), status.question_id)
     elif action != "cancel":
-        raise UsageError("a response must have an action: accept, decline or cancel")
+        raise UsageError("a response to an input request must have an action: accept, decline or cancel")
 
 
 # -- forms, which in MCP have only strings, numbers and booleans -------------------------------------------------------

@@ -143,7 +143,7 @@ class ClientState:
         """The versioned value of a key that ``watch`` has yielded. The watch continues if this is refused."""
         found = await self._state.get(key)
         if not self.may_read(key):
-            raise Refused(f"reading {key!r} is no longer allowed")
+            raise Refused(f"reading the key {key!r} is no longer allowed")
         return found
 
     async def watch_strong(self, key: str) -> AsyncGenerator[bytes | None]:

@@ -214,13 +214,16 @@ class Recipients:
     ) -> Iterator[tuple[MemberCopy, bytes]]:
         """Each copy, sealed for its member's node. It counts as lost if that node is forgotten or revoked."""
         if (sealer := self._runtime.sealer) is None:
-            raise UsageError("cannot seal the message: this node has no keys")
+            raise UsageError("cannot seal the message: this node has no keys for end-to-end encryption")
         for copy in copies:
             to_agent = copy.to_agent
             try:
                 node_id = self._node_of_member(to_agent) or self._registry.table.last_home_of(to_agent)
                 if node_id is None:
-                    raise UsageError(f"cannot seal a message for agent {to_agent}: its node is no longer known")
+                    raise UsageError(
+                        f"cannot seal a message for agent {to_agent}: its node is no longer known, so there is no key "
+                        "to encrypt the message with"
+                    )
                 sealed = sealer.seal(data, [node_id], purpose_of_message(from_agent, to_agent))
             except UsageError as error:
                 lose = self._runtime.losses.record_durable

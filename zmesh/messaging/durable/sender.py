@@ -479,7 +479,10 @@ _NUMBER: Final = attrgetter("number")
 def resent_span(letter: StoredSpan, to_agent: int, wall_ms: int, target: str = "") -> StoredSpan:
     """A dead letter as it is sent to another agent. Raises ``UsageError`` for one that is sealed."""
     if letter.message_type >= SEALED:
-        raise UsageError(f"message {letter.message_id} is sealed: only agent {letter.to_agent} can read it")
+        raise UsageError(
+            f"message {letter.message_id} is sealed: only agent {letter.to_agent} can read it, because it is "
+            "end-to-end encrypted"
+        )
     return StoredSpan(
         to_agent,
         letter.priority,

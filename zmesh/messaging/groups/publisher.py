@@ -318,7 +318,7 @@ class Groups:
     ) -> Receipt:
         """Send a message that only the nodes with agents in the group now can read."""
         if self._runtime.sealer is None:
-            raise UsageError("cannot seal the message: this node has no keys")
+            raise UsageError("cannot seal the message: this node has no keys for end-to-end encryption")
         max_bytes = max(self._runtime.max_message_bytes, ATTACHMENT_BYTES)
         payload = checked_payload(payload, max_bytes)
         topic = await self._topic_to_read(from_agent, group)
@@ -472,7 +472,11 @@ class Groups:
             waited_for += [replay.node_id for replay in replays.of(agent_id)]
             if late := ", ".join(dict.fromkeys(waited_for)):  # after a blocked loop, answers come with the timeout
                 logger.warning(
-                    "group %r: %s did not confirm the subscription within %g s; still retrying", group, late, wait_s
+                    "publish/subscribe group %r: the publisher on %s did not confirm the subscription within %g s; "
+                    "still retrying",
+                    group,
+                    late,
+                    wait_s,
                 )
 
     async def _subscribe(self, agent_id: int, group: str, last: int, is_conflated: bool) -> list[TopicFeed]:

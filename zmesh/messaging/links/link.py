@@ -838,7 +838,9 @@ class InboundSession:
         if not sizes:
             raise ProtocolViolation("malformed_frame", "invalid frame: an attachment belongs to no message")
         if sum(sizes) != len(attachment):
-            raise ProtocolViolation("malformed_frame", "a bundle whose size differs from that of its attachment")
+            raise ProtocolViolation(
+                "malformed_frame", "invalid frame: a bundle whose size differs from that of its attachment"
+            )
         self.reassembly.check_total(max(sizes))
         left = iter(sizes)
         end = 0

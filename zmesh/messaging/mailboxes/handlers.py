@@ -456,7 +456,7 @@ class ReadMessages:
             return
         outbox = message._reply_to
         message._reply_to = None
-        logger.error("the task that had read %s has failed", for_log(message), exc_info=error)
+        logger.error("the asyncio task that had read %s has failed", for_log(message), exc_info=error)
         self._fail(outbox, message, *describe_error(error))
 
     def take_all(self) -> list[ReceivedMessage]:

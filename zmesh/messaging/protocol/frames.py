@@ -403,7 +403,7 @@ def decode_topic_frame(data: bytes | memoryview) -> ReceivedTopicFrame:
     if not count:
         raise ProtocolViolation("malformed_frame", "invalid frame: a publish frame contains no messages")
     if frame.options is not None and count != 1:
-        raise ProtocolViolation("malformed_frame", "broadcast options in a frame with several messages")
+        raise ProtocolViolation("malformed_frame", "invalid frame: broadcast options in a frame with several messages")
     return frame
 
 
@@ -1042,7 +1042,9 @@ def decode_retained(data: bytes | memoryview) -> RetainedPage:
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ProtocolViolation("malformed_frame", f"retained page: {error}") from None
     if page.version != WIRE_VERSION:
-        raise ProtocolViolation("wrong_version", f"retained page of version {page.version}")
+        raise ProtocolViolation(
+            "wrong_version", f"unsupported wire version: received a retained page of version {page.version}"
+        )
     numbers = [page.first - 1, *(record.number for record in page.records), page.until]
     if any(after <= before for before, after in pairwise(numbers)):
         raise ProtocolViolation("malformed_frame", "retained messages arrived out of order")

@@ -89,7 +89,7 @@ def _gossip_of(message: _Gossip) -> Gossip:
     topic_frame = decode_topic_frame(memoryview(published)[len(TREE_TOPIC) :])
     count = sum(len(record_group.payloads) for record_group in topic_frame.record_groups)
     if topic_frame.first + count > MAX_NUMBER:
-        raise ProtocolViolation("malformed_tree", "sequence numbers out of range")
+        raise ProtocolViolation("malformed_tree", "a broadcast has sequence numbers out of range")
     data = SignedFrame(published, message.signature, topic_frame)
     frame = BroadcastFrame(message.origin, topic_frame.incarnation, topic_frame.first, count, len(published), data)
     return Gossip(frame, message.hops)

@@ -98,7 +98,7 @@ class Stream:
         if self._is_over:
             raise StopAsyncIteration
         if followed.waiter is not None:
-            raise UsageError("another task is already waiting for an item of this stream")
+            raise UsageError("another asyncio task is already waiting for an item of this stream")
         try:
             if followed.items and followed.until < inf and self._runtime.clock() >= followed.until:
                 raise self._requests.silence(self._agent_id, followed)

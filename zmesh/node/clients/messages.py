@@ -203,7 +203,10 @@ class FrameReader:
         while len(buffer) >= _LENGTH.size:
             (size,) = _LENGTH.unpack_from(buffer)
             if size > self.max_bytes:
-                raise ProtocolViolation("malformed_frame", f"{size:,} bytes, and the limit is {self.max_bytes:,}")
+                raise ProtocolViolation(
+                    "malformed_frame",
+                    f"a frame on the client socket has {size:,} bytes, and the limit is {self.max_bytes:,}",
+                )
             end = _LENGTH.size + size
             if len(buffer) < end:
                 return

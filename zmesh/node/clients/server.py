@@ -316,7 +316,7 @@ class ClientConnection(asyncio.Protocol):
                 else:
                     self._greet(message)
         except ProtocolViolation as error:
-            logger.warning("closed the connection of a client that sent invalid data: %r", str(error))
+            logger.warning("this node closed the connection of a client that sent invalid data: %r", str(error))
             self.abort()
 
     def _greet(self, hello: ClientHello) -> None:
@@ -446,8 +446,8 @@ class ClientConnection(asyncio.Protocol):
         max_bytes = MAX_BURST_BYTES if self._stalled_beats < STALLED_HEARTBEATS else MAX_UNREAD_BYTES
         if len(self._unread) > MAX_UNREAD_REPLIES and self._unread_bytes > max_bytes:
             logger.warning(
-                "closed the connection of a client that has not read %d results (%d MiB): it should make fewer calls "
-                "at a time, for example with a lower 'ahead'",
+                "this node closed the connection of a client that has not read %d results (%d MiB) of its own calls: "
+                "that client should make fewer calls at a time, for example with a lower 'ahead'",
                 len(self._unread),
                 self._unread_bytes >> 20,
             )

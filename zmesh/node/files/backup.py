@@ -229,7 +229,9 @@ def _copy_journals(
                 silent.get(path.parent, f"{path} is changing, because a node is starting or stopping: try again")
             )
     if journals != sorted(directory.glob(JOURNALS)):
-        raise _Disturbed("nodes keep creating new files: try again")
+        raise _Disturbed(
+            "the backup cannot get a consistent snapshot, because nodes keep creating new files: try again"
+        )
     return copies
 
 

@@ -189,7 +189,8 @@ class CatalogDiscovery:
             self._unlisted = 0 if self._is_listed or "listing" in self._errors else self._unlisted + 1
             if self._unlisted >= MAX_UNLISTED:
                 raise Refused(
-                    f"it accepts this node's registration, but does not list it: {self._catalog.advice_if_hidden}"
+                    "the discovery service accepts this node's registration, but does not list it: "
+                    f"{self._catalog.advice_if_hidden}"
                 )
 
     # -- other nodes ---------------------------------------------------------------------------------------------------

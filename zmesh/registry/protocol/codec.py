@@ -57,9 +57,13 @@ class _FrameCodec(Generic[_M]):
     def decode(self, data: bytes) -> _M:
         """Decode the message in a frame. Raises only ``ProtocolViolation``."""
         if len(data) > self._max_bytes:
-            raise ProtocolViolation("oversize_frame", f"{len(data)} bytes exceeds the limit of {self._max_bytes}")
+            raise ProtocolViolation(
+                "oversize_frame", f"a frame of {len(data)} bytes exceeds the limit of {self._max_bytes}"
+            )
         if data[:1] != self._version:
-            raise ProtocolViolation("wrong_version", f"the frame starts with {data[:1].hex() or 'nothing'}")
+            raise ProtocolViolation(
+                "wrong_version", f"unsupported wire version: the frame starts with {data[:1].hex() or 'nothing'}"
+            )
         try:
             message: _M = self._decoder.decode(memoryview(data)[1:])
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

@@ -78,7 +78,9 @@ def read_checkpoint(proof: bytes, mesh_id: str, authority_public: bytes) -> Chec
     Its certificate may have expired since, because old signatures must stay valid.
     """
     if len(proof) > MAX_PROOF_BYTES:
-        raise ProtocolViolation("malformed_checkpoint", f"{len(proof)} bytes exceeds the limit of {MAX_PROOF_BYTES}")
+        raise ProtocolViolation(
+            "malformed_checkpoint", f"a countersignature of {len(proof)} bytes exceeds the limit of {MAX_PROOF_BYTES}"
+        )
     try:
         signed = _decode_signed(proof)
         checkpoint = _decode_checkpoint(signed.body)
@@ -89,7 +91,11 @@ def read_checkpoint(proof: bytes, mesh_id: str, authority_public: bytes) -> Chec
     except CertificateRefused as refusal:
         raise ProtocolViolation("forged_checkpoint", f"its signer's certificate is invalid: {refusal}") from None
     if (checkpoint.mesh_id, checkpoint.witness) != (mesh_id, verified.name):
-        raise ProtocolViolation("forged_checkpoint", f"{verified.name} signed in the name of {checkpoint.witness}")
+        raise ProtocolViolation(
+            "forged_checkpoint",
+            f"the audit checkpoint names the wrong signer or mesh: {verified.name} signed in the name of "
+            f"{checkpoint.witness}",
+        )
     if not verified.not_before_ms - CLOCK_GRACE_MS <= checkpoint.at_ms <= verified.not_after_ms:
         raise ProtocolViolation("forged_checkpoint", f"{verified.name} had no valid certificate at that time")
     if not is_genuine(verified.signing_public, CONTEXT + signed.body, signed.signature):

@@ -323,7 +323,9 @@ class Inventory:
             signing_public, signer = signer_of(page.certificate, *self.rulings.mesh)
             is_authority = self.rulings.is_authority(signer)
             if not is_authority or not is_genuine(signing_public, CONTEXT + page.body, page.signature):
-                raise ProtocolViolation("malformed_note", "its inventory was not signed by a CA of the mesh")
+                raise ProtocolViolation(
+                    "malformed_note", "a peer answered, but its inventory was not signed by a CA of the mesh"
+                )
             return msgspec.msgpack.decode(page.body, type=InventoryRecords)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise ProtocolViolation("malformed_note", str(error)) from None

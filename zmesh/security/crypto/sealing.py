@@ -103,7 +103,9 @@ class Sealer:
         if isinstance(readers, str) or not isinstance(readers, Collection) or set(map(type, readers)) - {str}:
             raise UsageError(f"readers must be a list of node names, such as readers=['desk'], not {readers!r:.80}")
         if not 1 <= len(readers) <= MAX_READERS:
-            raise UsageError(f"data can be sealed for 1 to {MAX_READERS} nodes, not {len(readers)}")
+            raise UsageError(
+                f"data can be sealed (end-to-end encrypted) for 1 to {MAX_READERS} nodes, not {len(readers)}"
+            )
         key = os.urandom(SecretBox.KEY_SIZE)
         wrapped = [(name, SealedBox(self._public_key(name)).encrypt(key)) for name in dict.fromkeys(readers)]
         envelope = _Envelope(

@@ -76,14 +76,16 @@ def read_signed_policy(
     ``signer_of`` checks the signer's certificate, and returns the key that must have signed.
     """
     if len(data) > MAX_BYTES:
-        raise ProtocolViolation("malformed_policy", f"{len(data)} bytes exceeds the limit of {MAX_BYTES}")
+        raise ProtocolViolation(
+            "malformed_policy", f"a signed policy of {len(data)} bytes exceeds the limit of {MAX_BYTES}"
+        )
     try:
         outer = _decode_signed(data)
         order = _decode_order(outer.body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolViolation("malformed_policy", str(error)) from None
     if msgspec.msgpack.encode(outer) != data or msgspec.msgpack.encode(order) != outer.body or outer.kind != 1:
-        raise ProtocolViolation("malformed_policy", "it is not canonically encoded")
+        raise ProtocolViolation("malformed_policy", "the policy is not canonically encoded")
     if order.mesh_id != mesh_id:
         raise ProtocolViolation("other_mesh", "the policy belongs to another mesh")
     signing_public, signer = signer_of(outer.certificate)

@@ -118,7 +118,9 @@ def encode_command(command: Command) -> bytes:
 def decode_command(data: bytes) -> Command:
     """Decode an entry of the log. Raises only ``ProtocolViolation``."""
     if len(data) > COMMAND_BYTES:
-        raise ProtocolViolation("malformed_strong", f"{len(data)} bytes exceeds the limit of {COMMAND_BYTES}")
+        raise ProtocolViolation(
+            "malformed_strong", f"a Raft store command of {len(data)} bytes exceeds the limit of {COMMAND_BYTES}"
+        )
     try:
         command = _command_decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:

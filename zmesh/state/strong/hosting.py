@@ -444,7 +444,9 @@ class ReplicaHost:
     def _deliver_notice(self, node_id: str, message: MemberMessage, hosted: HostedReplica | None) -> None:
         notice = decode_strong(message.payload)
         if not isinstance(notice, MemberDamaged | Readmit):
-            raise ProtocolViolation("malformed_strong", "a message between members that is neither Raft's nor a notice")
+            raise ProtocolViolation(
+                "malformed_strong", "received a message between members that is neither Raft's nor a notice"
+            )
         if hosted is None or not self._may_speak(node_id, message.sender, hosted):
             return
         replica = hosted.lifecycle.replica

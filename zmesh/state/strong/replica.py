@@ -577,7 +577,7 @@ class StrongServer:
         """Answer a request, at once or later. Raises ``ProtocolViolation``."""
         serve = self._servers.get(type(message))
         if serve is None or self._replica is None:
-            raise ProtocolViolation("malformed_strong", "a reply to an unknown request")
+            raise ProtocolViolation("malformed_strong", "the Raft replica received a reply to an unknown request")
         serve(self, node_id, message, reply)
 
     def _submit(self, _node_id: str, message: SubmitCommands, reply: Reply) -> None:

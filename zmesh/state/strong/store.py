@@ -506,7 +506,7 @@ class StrongValue:
         Raises ``NetworkError`` if changes from so long ago are no longer kept, or the reader is too far behind.
         """
         if since is not None and type(since) is not int:
-            raise UsageError(f"since must be a revision, as returned by put(), not {since!r:.80}")
+            raise UsageError(f"the argument since must be a revision, as returned by put(), not {since!r:.80}")
         if since is None:
             done = await self._client.read((Get(self.key),), self._timeout_s)
             found = done.answers[0]

@@ -250,7 +250,10 @@ class Leader:
     def appended(self, now: float, peer: Peer, match: int) -> None:
         """Record that a peer's disk has the log up to ``match``. Raises ``ProtocolViolation``."""
         if match > self.state.log.last_index:
-            raise ProtocolViolation("impossible_match", f"{peer.name} has {match} of {self.state.log.last_index}")
+            raise ProtocolViolation(
+                "impossible_match",
+                f"the Raft follower {peer.name} claims that it has {match} of {self.state.log.last_index} log entries",
+            )
         if peer.matched(match):
             self.advance_commit(now)
         self._replicate_to(peer)
