@@ -25,6 +25,7 @@ from zmesh.errors import (
     UnknownFunction,
     UsageError,
 )
+from zmesh.gateway.services.functions import describe_timeout
 from zmesh.gateway.services.jobs import ClientJobs
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
@@ -122,7 +123,9 @@ async def call(
                 async for item in items:
                     yield result_report("item", info.result, item)
     except RequestTimeout as error:
-        raise RequestTimeout(f"{error} ('zmesh call --timeout SECONDS' can wait longer)") from None
+        worker = None if error.agent_id is None else context.network.registry.home_of(error.agent_id)
+        text = describe_timeout(name if worker is None else f"{name} on {worker}", error, limit.get("timeout_s"))
+        raise RequestTimeout(f"{text} ('zmesh call --timeout SECONDS' can wait longer)") from None
     except HandlerFailed as error:
         if error.error_type == "InvalidArguments":
             raise InvalidArguments(error.error_text) from None

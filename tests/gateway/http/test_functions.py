@@ -77,6 +77,18 @@ async def test_a_function_answers_in_the_encoding_of_its_call(desk):
 
 
 @at_desk
+async def test_a_timeout_names_the_function_but_no_agent_or_node(desk):
+    @zmesh.function(name="slow")
+    async def slow() -> None:
+        await asyncio.sleep(60.0)
+
+    await desk.network.serve(slow)
+    for headers in ({}, EVENTS):
+        _, _, content, _ = await post(desk, desk.token(), "slow?timeout_s=1", {}, **headers)
+        assert b'"text":"slow timed out after 1 s"' in content
+
+
+@at_desk
 async def test_a_function_can_be_sent_its_arguments_durably(desk):
     token = await open_shop(desk)
     assert (await desk.call("POST", "/v1/send/label?durable=true&until=handled", token, b'{"name": "a"}'))[0] == 202

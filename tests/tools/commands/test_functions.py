@@ -89,6 +89,15 @@ def test_functions_of_a_module_are_listed_and_called_from_a_shell(tmp_path):
         assert shell("call", "share", "0")[1].startswith("zmesh: share raised ZeroDivisionError")
 
 
+@pytest.mark.usefixtures("forgetting_imports")
+def test_a_call_that_times_out_names_the_function(tmp_path):
+    source = "import asyncio, zmesh\n@zmesh.function\nasync def slow() -> None:\n    await asyncio.Event().wait()\n"
+    (tmp_path / "users_slow.py").write_text(source)
+    with node_here(tmp_path, "--agent", "users_slow", "--name", "desk"):
+        done = run_via_node("call", "slow", "--timeout", "2", home=tmp_path)
+    assert done.stderr.decode().startswith("zmesh: slow on desk timed out after 2 s (")
+
+
 @pytest.mark.slow
 @pytest.mark.usefixtures("forgetting_imports")
 def test_functions_are_served_beside_the_running_node_and_called_without_its_command_socket(tmp_path):

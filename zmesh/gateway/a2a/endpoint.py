@@ -273,7 +273,7 @@ async def _call(request: Request, info: FunctionInfo, message: ClientMessage) ->
     is_bytes = returns_bytes(info)
     try:
         values = call_function(agent, to, info, arguments_in(message.parts, info), timeout_s=CALL_TIMEOUT_S)
-        with suggesting_names(caller, to):
+        with suggesting_names(caller, to, CALL_TIMEOUT_S):
             async with contextlib.aclosing(values):
                 async for value in values:
                     size += len(value)

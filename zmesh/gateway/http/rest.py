@@ -267,7 +267,7 @@ async def request(request: Request, params: RequestParams) -> Response:
                 return await json_lines_stream(request, events)
     timeout_s = params.timeout_s or network.config.request_timeout_s
     options: RequestOptions = {"idempotent": True} if params.idempotent else {}
-    with suggesting_names(caller, to):
+    with suggesting_names(caller, to, timeout_s):
         reply = await while_connected(request, agent.request(to, payload, timeout_s=timeout_s, **options))
     headers = {"Zmesh-Agent": str(reply.from_agent)}
     if name is not None:
@@ -291,7 +291,7 @@ async def _call(
         idempotent=params.idempotent,
     )
     has_progress = EVENTS in request.headers.get("accept", "")
-    with suggesting_names(caller_of(request), to):
+    with suggesting_names(caller_of(request), to, params.timeout_s):
         async with contextlib.aclosing(with_progress(call) if has_progress else call()) as values:
             async for value in values:
                 if isinstance(value, Progress):

@@ -113,7 +113,7 @@ async def result_of(
     on_progress = progress_to(call, steps)
     values = call_function(agent, to, info, encoded_arguments(info, arguments), on_progress, timeout_s=timeout_s)
     try:
-        with suggesting_names(rights, to):
+        with suggesting_names(rights, to, timeout_s):
             async with contextlib.aclosing(values):
                 async for value in values:
                     size += len(value) + 1

@@ -17,7 +17,7 @@ import msgspec
 
 import zmesh
 from zmesh.base.model import AgentNode, Capability, Choice, NodeStatus
-from zmesh.errors import HandlerFailed, InvalidArguments, NetworkError, UnknownAgent, UnknownFunction
+from zmesh.errors import HandlerFailed, InvalidArguments, NetworkError, RequestTimeout, UnknownAgent, UnknownFunction
 from zmesh.gateway.errors import api_name_of
 from zmesh.gateway.services.authorization import ClientRights, with_rights_changes
 
@@ -145,14 +145,32 @@ def _one_way_hint(rights: ClientRights) -> str:
 
 
 @contextlib.contextmanager
-def suggesting_names(rights: ClientRights, to: int | Capability) -> Iterator[None]:
-    """Apply ``with_suggestions`` to an ``UnknownAgent`` that the block raises."""
+def suggesting_names(rights: ClientRights, to: int | Capability, timeout_s: float | None = None) -> Iterator[None]:
+    """Apply ``with_suggestions`` to an ``UnknownAgent`` that the block raises, and ``name_function`` to a timeout."""
     try:
         yield
+    except RequestTimeout as error:
+        name_function(rights.network, to, error, timeout_s)
+        raise
     except UnknownAgent as error:
         if isinstance(to, int):
             raise error from None
         raise with_suggestions(rights, to.name, error) from None
+
+
+def name_function(network: AgentNetwork, to: int | Capability, error: RequestTimeout, timeout_s: float | None) -> None:
+    """If a call of a function has timed out, reword the error with ``describe_timeout``. It names no node."""
+    name = function_at(network, to) if network.is_joined else None
+    if name is not None:
+        error.args = (describe_timeout(name, error, timeout_s),)
+
+
+def describe_timeout(what: str, error: RequestTimeout, timeout_s: float | None) -> str:
+    """Name the function and the caller's timeout, not the agent and the time that was left for it."""
+    if error.waited_s is None or error.agent_id is None:  # the error has its own explanation
+        return f"{what}: {error}"
+    limit_s = timeout_s or error.waited_s
+    return f"{what} timed out after {round(limit_s, 3) or limit_s:g} s"
 
 
 def with_suggestions(rights: ClientRights, capability: str, error: NetworkError) -> NetworkError:

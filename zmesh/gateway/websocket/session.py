@@ -29,6 +29,7 @@ from zmesh import (
     Progress,
     Refused,
     RequestOptions,
+    RequestTimeout,
     UsageError,
 )
 from zmesh.base.model import destination, now_ms
@@ -36,7 +37,13 @@ from zmesh.base.process.tasks import is_cancelled
 from zmesh.gateway.http.context import Gateway
 from zmesh.gateway.json_input import for_json, outline
 from zmesh.gateway.services.authorization import AuthorizedRequest, Caller
-from zmesh.gateway.services.functions import capability_destination, problem_of, visible_events, with_suggestions
+from zmesh.gateway.services.functions import (
+    capability_destination,
+    name_function,
+    problem_of,
+    visible_events,
+    with_suggestions,
+)
 from zmesh.gateway.services.state import ClientState
 from zmesh.gateway.services.subscriptions import ClientSubscriptions, GroupPaused
 from zmesh.gateway.websocket import messages as op
@@ -285,6 +292,8 @@ class ClientSession:
                 reply = await perform(self, request)
         except NetworkError as error:
             is_named = isinstance(request, op.ToAgentOp) and isinstance(request.to, str) and not request.to.isdigit()
+            if isinstance(error, RequestTimeout) and isinstance(request, op.RequestOp | op.StreamOp):
+                name_function(self.caller.network, destination(str(request.to)), error, request.timeout_s)
             problem = problem_of(with_suggestions(self.caller, request.to, error) if is_named else error)
             reply = op.ErrorOp(problem.error, problem.text, number)
         except (Exception, asyncio.CancelledError) as error:
