@@ -302,6 +302,7 @@ class OpenZmqEnvironment:
             nearby=nearby,
             least_wait_s=self._config.effective_timings.least_wait_s,
             delays_mdns=self._config.mdns and self._may_be_brief() and bool(self._home.local_nodes()),
+            is_ephemeral=is_ephemeral(record.certificate),
         )
 
     def _may_be_brief(self) -> bool:

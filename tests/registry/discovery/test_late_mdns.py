@@ -63,3 +63,22 @@ def test_mdns_announces_the_inner_port_and_a_catalog_the_mapped_one(monkeypatch)
     assert made.return_value.method_calls == [call.update_pairing_port(7654)]
     listed = catalog.call_args.args[3]()
     assert (listed.hosts, listed.port, listed.pairing_port) == (("home.example",), 17650, 17654)
+
+
+def test_mdns_announces_an_ephemeral_machine_as_a_client_so_that_nobody_keeps_dialling_it(monkeypatch):
+    made = create_autospec(mdns.MdnsDiscovery)
+    monkeypatch.setattr(mdns, "MdnsDiscovery", made)
+    for is_ephemeral in (False, True):
+        Discovery(
+            Announcement(node_id="a", mesh_id="0", hosts=("10.0.0.5",), port=7650),
+            listening=OwnAddresses("10.0.0.5", 7650),
+            addresses=(),
+            discover=(),
+            mdns=True,
+            registers=True,
+            members=set,
+            incidents=IncidentLog(Mock()),
+            is_ephemeral=is_ephemeral,
+            **dict.fromkeys(("dial", "forget", "hosts_changed", "is_alone", "nearby"), Mock()),
+        )
+        assert made.call_args.kwargs["is_client"] is is_ephemeral

@@ -153,13 +153,15 @@ class Discovery:
         nearby: Callable[[Announcement], None],
         least_wait_s: float = 0.0,
         delays_mdns: bool = False,
+        is_ephemeral: bool = False,
     ) -> None:
         """``own`` is this node's announcement. With ``registers``, it is entered into the catalogs among ``discover``.
 
         ``members`` returns the addresses of the other members. ``delays_mdns`` starts mDNS after ``MDNS_DELAY_S``.
+        mDNS announces an ephemeral machine like a client, so that nobody keeps dialling it after it has vanished.
         """
         self._own = own
-        self._is_client = not registers
+        self._is_client = is_ephemeral or not registers
         self._listening = listening
         self._more = listening.more()
         self._candidates = Candidates(dial, forget, members)
