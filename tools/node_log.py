@@ -71,7 +71,8 @@ class NodeLog:
     def incident(self, incident: Incident) -> None:
         """Write an incident. The line ends with its kind, under which the manual explains it."""
         times = f" ({incident.count} times)" if incident.count > 1 else ""
-        report = replace(incident_report(incident), lines=[f"{incident.reason}{times} [{incident.kind}]"])
+        reason = incident.reason.removeprefix(f"{incident.source}: ")  # the line begins with the source
+        report = replace(incident_report(incident), lines=[f"{reason}{times} [{incident.kind}]"])
         level = logging.ERROR if incident.kind in ERROR_KINDS else logging.WARNING
         self.event(report, level, incident.source or NODE)
 

@@ -61,6 +61,7 @@ def test_description_has_the_docstring_and_the_schemas():
     [
         (b"", "text", "missing; it takes text, max_words, seen"),
         (b'{"text": "a", "dry_run": true}', "dry_run", "unknown; it takes text, max_words, seen"),
+        (b'{"text": "a", "timeout_s": 1}', "timeout_s", "To set a timeout in Python, use remote"),
         (zmesh.pack({"text": "a", "seen": ["b", 3]}), "seen[1]", "expected `str`, got `int`: 3"),
         (b"hello", "", "the arguments must be one JSON object"),
         (b'{"text": "\xff"}', "", "the arguments must be one JSON object"),

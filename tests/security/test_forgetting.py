@@ -102,7 +102,7 @@ def test_a_machine_can_be_cancelled_after_its_entry_is_gone(tmp_path: Path) -> N
     issuer.prune()
     issuer.keystore.administration().forget("worker", {}, issuer.now + 1)
     assert "was forgotten" in issuer.verifier().revocation_of(machine.certificate)
-    with pytest.raises(zmesh.UsageError, match="there is no node named"):
+    with pytest.raises(zmesh.UsageError, match="there is no machine or node named"):
         issuer.keystore.administration().forget("stranger", {}, issuer.now)
 
 

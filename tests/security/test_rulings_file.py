@@ -172,7 +172,7 @@ def test_a_key_is_revoked_by_its_fingerprint_whether_its_name_is_known_or_not(ma
 
 def test_an_impossible_target_is_explained(machines: Machines) -> None:
     desk = machines.desk.administration()
-    with pytest.raises(UnknownNode, match="no node named 'lap' \\(known: desk, laptop, vault\\)"):
+    with pytest.raises(UnknownNode, match="no machine or node named 'lap' \\(known: desk, laptop, vault\\)"):
         desk.revoke("lap", {}, NOW)
     with pytest.raises(UsageError, match="desk is this machine"):
         desk.revoke("desk", {}, NOW)

@@ -228,8 +228,8 @@ def test_a_partition_is_reported_when_it_begins_and_ends_and_whether_strong_keys
     whole, cut, back = MeshStatus(), MeshStatus(missing=missing, has_majority=False), MeshStatus(has_majority=True)
     first, second = mesh_report(whole, cut), mesh_report(cut, back)
     assert first.lines[0].startswith("! network partition: cannot reach n0, n1, n2, n3, n4 and 2 more since ")
-    assert first.lines[1].startswith("! strong keys and locks are unavailable")
-    assert second.lines == ["+ all nodes are reachable again", "+ strong keys and locks are available again"]
+    assert first.lines[1].startswith("! jobs, strong keys and locks are unavailable")
+    assert second.lines == ["+ all nodes are reachable again", "+ jobs, strong keys and locks are available again"]
     assert (first.fields["is_whole"], second.fields["is_whole"]) == (False, True)
 
 

@@ -148,12 +148,12 @@ def mesh_report(before: MeshStatus, now: MeshStatus) -> Report:
         if before.has_majority is not False:
             lines.append(f"! {MINORITY}")
     elif before.has_majority is False:
-        lines.append("+ strong keys and locks are available again")
+        lines.append("+ jobs, strong keys and locks are available again")
     return Report("mesh_status", lines, {**msgspec.to_builtins(now), "is_whole": now.is_whole}, timed=True)
 
 
 SHOWN_MISSING = 5
-MINORITY = "strong keys and locks are unavailable: a majority of the Raft voters is unreachable"
+MINORITY = "jobs, strong keys and locks are unavailable: a majority of the Raft voters is unreachable"
 
 
 def partition_line(status: MeshStatus) -> str:

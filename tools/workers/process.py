@@ -95,7 +95,7 @@ class WorkerProcess:
     def exit_reason(self) -> str:
         """Why it has ended, to follow its name in a sentence."""
         if self.failure is not None:
-            return f"failed: {self.failure.error}"
+            return f"failed: {self.failure.error}".replace("failed: startup failed:", "failed to start:", 1)
         if self._exit_code is None:
             return "exited"
         if self._exit_code >= 0:

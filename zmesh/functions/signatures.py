@@ -181,6 +181,8 @@ class Signature:
             problem = f"the arguments must be one JSON object or MessagePack map: {problem}"
         if not path or (problem in (MISSING, UNKNOWN) and path.isidentifier()):
             problem += f"; it takes {', '.join(self.names) or 'no arguments'}"
+        if path == "timeout_s" and problem.startswith(UNKNOWN):
+            problem += f". To set a timeout in Python, use remote({self.name}, timeout_s=...)"
         raise _refusal(self.name, path, problem)
 
     def write_result(self, value: object, as_json: bool) -> bytes:

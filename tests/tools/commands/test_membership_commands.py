@@ -89,7 +89,7 @@ def test_a_machine_that_was_off_when_it_was_reinstated_comes_back(nodes: dict[st
 @pytest.mark.parametrize(
     ("home", "arguments", "code", "told"),
     [
-        ("desk", "revoke nobody", 2, b"no node named 'nobody' (known: desk, laptop)"),
+        ("desk", "revoke nobody", 2, b"no machine or node named 'nobody' (known: desk, laptop)"),
         ("desk", "revoke desk", 2, b"desk is this machine"),
         ("desk", "reinstate laptop", 2, b"'laptop' is not revoked"),
         ("laptop", "revoke desk", 2, b"this machine is not a CA of the mesh"),

@@ -150,6 +150,7 @@ def test_a_failed_worker_is_restarted_although_a_thread_of_its_code_still_runs(t
     with supervisor(tmp_path, 1) as node:
         failed = node.event("worker_exited")
         assert "the database is down" in failed["reason"]
+        assert failed["reason"].startswith("failed to start: ")
         assert node.event("worker_started")["pid"] != failed["pid"]
 
 

@@ -540,7 +540,7 @@ class Administration:
         if named := [each for each in listed if each.name == who]:
             return who, max(named, key=lambda each: each.issued_ms).holder
         names = {*certified, *members, *(each.name for each in listed)}
-        raise UnknownNode(f"there is no node named {who!r} ({_list_names(names)})")
+        raise UnknownNode(f"there is no machine or node named {who!r} ({_list_names(names)})")
 
     def _find_key(self, digest: bytes, members: Mapping[str, _Member], now_ms: int) -> tuple[str, bytes]:
         for name, member in members.items():
