@@ -1,7 +1,7 @@
 """Several programs elect a leader; when it ends, another one takes over.
 
 python examples/elected_leader.py ann         # in one terminal
-python examples/elected_leader.py bob         # in another, and so on: from three on, any one of them may be lost
+python examples/elected_leader.py bob         # in another, and so on; then kill the leader
 python examples/elected_leader.py             # who leads? Prints each new leader
 
 Stop the leader with Ctrl-C: the next one leads at once. With `kill -9`: when its lease has run out, after 3 s.

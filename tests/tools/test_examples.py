@@ -201,17 +201,17 @@ def test_the_work_queue_runs_for_real_too(tmp_path: Path) -> None:
             worker.line(f"worker 2 does job {number}")
 
 
-async def _three_voters(home: Path) -> None:
-    """Wait until the strong store outlives any of three nodes: it begins with one voter."""
+async def _store_has_a_leader(home: Path) -> None:
+    """Wait until the machine's replica is running."""
     async with zmesh.AgentNetwork(config_of(home, client=True)) as network:
         await network.registry.wait_for_nodes(2, PATIENCE_S)
         loop = asyncio.get_running_loop()
 
         def are_there() -> bool:
             status = asyncio.run_coroutine_threadsafe(network.state.strong_status(), loop).result()
-            return len(status.voters) == 3 and all(voter.match_index == status.last_index for voter in status.voters)
+            return bool(status.leader)
 
-        await asyncio.to_thread(soon, are_there, "the store does not get three voters")
+        await asyncio.to_thread(soon, are_there, "the store does not get a leader")
 
 
 @pytest.mark.slow
@@ -258,7 +258,7 @@ def test_a_holder_that_stood_still_is_refused(tmp_path: Path) -> None:
             Program(example("fenced_resource", "write", "bob"), home=tmp_path, more=UNBUFFERED | DEFAULT_TIMES) as bob,
         ):
             guard.line(" was here")
-            asyncio.run(_three_voters(tmp_path))
+            asyncio.run(_store_has_a_leader(tmp_path))
             deadline = time.monotonic() + PATIENCE_S
             # A holder that is stopped while it waits for the guard's answer looks at the lock next, and does not write.
             while (held := stop_the_holder(guard, {"ann": ann, "bob": bob})) is None:
@@ -276,7 +276,7 @@ def test_another_leads_when_the_leader_is_killed(tmp_path: Path) -> None:
         ):
             watch.line("led by ann")
             bob.line("bob is there")
-            asyncio.run(_three_voters(tmp_path))
+            asyncio.run(_store_has_a_leader(tmp_path))
             ann.signal(signal.SIGKILL)
             bob.line("bob leads")
             watch.line("led by bob")

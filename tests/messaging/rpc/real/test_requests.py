@@ -489,6 +489,8 @@ async def test_a_destination_is_an_agent_or_a_capability(home: Path, wrong: Any)
     async with Mesh(home) as mesh:
         one = await (await mesh.node("a")).register_agent(1)
         says = r"write zmesh\.Capability\('w'\)" if wrong == "w" else "or a Capability"
+        if isinstance(wrong, zmesh.Capability):
+            says = "the name of a Capability must be a non-empty string"
         for attempt in (one.request(wrong), one.send(wrong), one.send(wrong, durable=True), anext(one.stream(wrong))):
             with pytest.raises(zmesh.UsageError, match=says):
                 await attempt
