@@ -132,7 +132,12 @@ def test_every_package_of_the_tree_is_listed() -> None:
 
 def test_what_is_imported_is_what_is_required() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
-    extras = [line for name, lines in project["optional-dependencies"].items() if name != "dev" for line in lines]
+    extras = [
+        line
+        for name, lines in project["optional-dependencies"].items()
+        if name not in ("dev", "docs")
+        for line in lines
+    ]
     required = {re.match(r"[\w-]+", line)[0] for line in [*project["dependencies"], *extras]}
     imported = grimp.build_graph("zmesh", include_external_packages=True, cache_dir=None).modules
     outside = {name.partition(".")[0] for name in imported} - sys.stdlib_module_names - {"zmesh"}

@@ -25,9 +25,12 @@ INTERNAL = {
     "zmesh.Stream.new",
     "zmesh.Agent.new",
     "zmesh.State.new",
+    *(f"zmesh.{mode}{kind}.new" for mode in ("", "Blocking") for kind in ("Remote", "RemoteStream", "NamedRemote")),
 }
 # Only the first release had these loggers.
 FORMER_LOGGERS = {f"zmesh.{name}" for name in ("coordinator", "health", "joining", "renewal", "routing", "whereabouts")}
+# The list of the prompt's commands also has the first word of each heading of its help. These were no commands.
+FORMER_HEADINGS = {"watching", "who"}
 
 
 def _missing(what: str, released: Any, now: Any) -> list[str]:
@@ -89,7 +92,7 @@ def test_every_released_name_and_parameter_is_there(module: str) -> None:
 def test_every_released_command_variable_route_and_operation_is_there(part: str) -> None:
     now, missing = LISTS[part](), []
     for release, name, words in recorded(part):
-        lacks = sorted(set(words) - set(now.get(name, ())) - FORMER_LOGGERS)
+        lacks = sorted(set(words) - set(now.get(name, ())) - FORMER_LOGGERS - FORMER_HEADINGS)
         found = [f"has no {word}" for word in lacks] if name in now else ["has gone"]
         missing += [f"{release}: {name} {each}" for each in found]
     assert missing == []

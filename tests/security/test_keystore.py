@@ -444,7 +444,7 @@ def test_a_mesh_has_the_name_that_its_user_gives_it_here(founder: Keystore, tmp_
 
 def test_an_enrolled_machine_has_no_authority_and_says_where_it_is(laptop: Keystore) -> None:
     assert not laptop.has_authority()
-    with pytest.raises(KeystoreError, match="on the machine that created it"):
+    with pytest.raises(KeystoreError, match="on the machine that created the mesh"):
         laptop.authority()
 
 

@@ -49,7 +49,7 @@ def test_two_macs_join_by_a_code_and_use_everything(namespaces: MachineFactory, 
     first, second = namespaces(2)
     lamp, desk = Mac(first, tmp_path / "lamp"), Mac(second, tmp_path / "desk")
     with lamp.terminal("--name", "lamp", "--agent", FUNCTIONS) as founder:
-        founder.expect("next machine")
+        founder.expect("lamp is ready")
         with desk.terminal("--name", "desk", "--http", "8080") as joiner:
             code = joiner.expect(r"type this code there: (\d+ \d+)")[1]
             founder.expect("asks to join this mesh")

@@ -154,7 +154,8 @@ async def test_a_message_of_too_many_parts_is_refused_whole(tmp_path, parts):
         transport, _ = await a.connect(b)
         transport.send((b"good",))
         await until(lambda: b.received.frames, "the next has come")
-        assert (b.received.violations, b.received.data) == (["a: malformed_frame: more than two parts"], [b"good"])
+        assert b.received.violations == ["a: malformed_frame: a ZeroMQ message has more than two parts"]
+        assert b.received.data == [b"good"]
 
 
 # -- who is heard ------------------------------------------------------------------------------------------------------

@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from zmesh.base.process.portability import NO_SIGPIPE
 from zmesh.client.attachment import Search
 from zmesh.client.connection import CHECK_S, READ_BYTES, Connection, MustResend, OpenCall, TimeLimits
 from zmesh.errors import NotJoined, ProtocolViolation
@@ -114,7 +115,7 @@ class AttachedSession:
         left = memoryview(data)
         while left and not call.is_done:
             try:
-                left = left[connection.socket.send(left, _NO_SIGPIPE) :]
+                left = left[connection.socket.send(left, NO_SIGPIPE) :]
             except TimeoutError:
                 if not self.poll():
                     connection.expire(time.monotonic())
@@ -174,7 +175,6 @@ class AttachedSession:
 
 
 # Programs that restore the default action of SIGPIPE, as shell filters do, must survive a restart of their node.
-_NO_SIGPIPE: Final = getattr(socket, "MSG_NOSIGNAL", 0)
 
 
 class AttachedAttempt:

@@ -44,7 +44,7 @@ def test_all_members_of_an_earlier_version_are_named_once_a_node_is_relayed() ->
 
     assert relay_findings([laptop()], check.outdated) == []
     (finding,) = relay_findings([laptop("server")], check.outdated)
-    assert (finding.is_well, finding.advice) == (False, f"update {', '.join(names)}")
+    assert (finding.is_well, finding.advice) == (False, f"upgrade zmesh on {', '.join(names)}")
 
 
 def test_doctor_calls_only_a_proven_path_ok() -> None:

@@ -200,7 +200,7 @@ async def test_two_programs_may_go_by_one_name_and_port_in_the_variables(
 ) -> None:
     port = node_port()
     # The second one takes a usual port, which no test dials.
-    monkeypatch.setattr("zmesh.node.peer_finder.MAX_LOCAL_NODES", 0)
+    monkeypatch.setattr("zmesh.node.peer_finder.PeerFinder._dial", lambda *_: None)
     monkeypatch.setenv("ZMESH_NAME", "desk")
     monkeypatch.setenv("ZMESH_LISTEN", f"tcp://127.0.0.1:{port}")
     settings = zmesh.NetworkConfig(home=home, mdns=False, preset="patient")

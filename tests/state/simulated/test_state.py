@@ -525,7 +525,7 @@ def sizes_watched() -> list[int]:
                 await plan.put(b"12")
             await asyncio.sleep(12.0 - asyncio.get_running_loop().time())
             if place.name == "n0":
-                for _ in range(5):  # they use up the credit of n3, which is stalled
+                for _ in range(8):  # they use up the credit of n3, which is stalled
                     await plan.put(bytes(300_000))
                 await plan.put(bytes(400_000))
                 await plan.put(b"1")

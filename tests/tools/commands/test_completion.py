@@ -39,7 +39,7 @@ LINES = [
     ("line", "wanted"),
     [
         *LINES,
-        ("/opt/bin/zmesh raft ", ["add", "auto", "remove", "snapshot", "status", "transfer"]),
+        ("/opt/bin/zmesh raft ", ["add", "auto", "recover", "remove", "snapshot", "status", "transfer"]),
         ("zmesh --bootstrap tcp : //desk : 7650 me", ["members"]),  # as bash splits words
         ("zmesh --mesh = lab me", ["members"]),
         ("zmesh --log-level =", LEVELS),

@@ -498,3 +498,7 @@ def interface_change_socket() -> socket.socket | None:
         stack.pop_all()
         return notifications
     return None
+
+
+# A flag for ``send``. It matters only in a program that has stopped ignoring SIGPIPE, as Python does by default.
+NO_SIGPIPE: Final = getattr(socket, "MSG_NOSIGNAL", 0)

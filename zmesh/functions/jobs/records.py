@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
+from zmesh.base.moved import former_names
 from zmesh.errors import MessageTooLarge
 from zmesh.functions.jobs.status import JobState, JobStatus, JobStep
 from zmesh.state.protocol.kv_store import (
@@ -189,3 +190,7 @@ def page_at(done: TxnDone, index: int) -> ReadResult:
 def item_at(done: TxnDone, index: int) -> KeyValue | None:
     """The result of the ``Get`` at this position of a transaction; None if its key does not exist."""
     return next(iter(page_at(done, index).items), None)
+
+
+# Pickles of the release 24b7f1a7 name this module.
+__getattr__ = former_names(__name__, "zmesh.functions.jobs.status", only="JobCounts JobState JobStatus JobStep")

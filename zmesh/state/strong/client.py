@@ -1136,10 +1136,16 @@ class WatchClient:
         watch.changes.put_nowait(error)
 
     def rights_changed(self) -> None:
-        """Continue the watches that have paused, if they are allowed again."""
+        """Continue the paused watches that are allowed again, and end forbidden ones that may not pause."""
         self._rights_changed.set()
-        for number in [number for number, watch in self._watches.items() if watch.is_paused]:
-            self._begin(number)
+        for number, watch in list(self._watches.items()):
+            if watch.is_paused:
+                self._begin(number)
+            elif not watch.may_pause:
+                try:
+                    self._check(Txn((), (watch.watched,)))
+                except Refused as error:
+                    self._fail(number, error)
 
     def node_lost(self, node_id: str) -> None:
         """Continue the watches of a lost member at another one."""

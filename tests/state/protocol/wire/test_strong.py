@@ -113,7 +113,7 @@ def test_no_bytes_raise_anything_else(data: bytes) -> None:
 @pytest.mark.parametrize(
     ("wrong", "error", "text"),
     [
-        (Txn((), (Get(""),)), UsageError, "one character"),
+        (Txn((), (Get(""),)), UsageError, "must not be empty"),
         (Txn((), (Get("é" * (KEY_CHARACTERS + 1)),)), UsageError, "513 characters"),
         (Txn((), (Get("\udc80"),)), UsageError, "UTF-8"),
         (Txn((), (Put("k", bytes(VALUE_BYTES + 1)),)), MessageTooLarge, "524289 bytes"),
