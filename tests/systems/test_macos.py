@@ -61,7 +61,9 @@ def test_two_macs_join_by_a_code_and_use_everything(namespaces: MachineFactory, 
             assert "Hello, web, from darwin!" in desk.run(sys.executable, "-c", ASK_GATEWAY, desk.zmesh("token"))
             members = map(json.loads, desk.zmesh("members", "--json").splitlines())
             # A command that had not found the node's command socket would be a member itself.
-            assert {each["node_id"]: each["connection"] for each in members} == {"desk": "", "lamp": "tls"}
+            connections = {each["node_id"]: each["connection"] for each in members}
+            connections.pop("lamp/store", None)  # the process with lamp's Raft replica may still be starting
+            assert connections == {"desk": "", "lamp": "tls"}
 
             with lamp.start(sys.executable, "-m", FUNCTIONS, "listener") as listener:
                 listener.line("listening")
