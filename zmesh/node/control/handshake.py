@@ -781,6 +781,9 @@ class HandshakeClient:
         elif refused and self._membership.machine.ended_in(contact) == contact.incarnation:
             # Its ``Left`` has overtaken its welcome.
             self._do(self._dialler.rejected(self._clock(), dial, "", f"{contact.node_id} has left the mesh"))
+        elif refused == "superseded" and contact.machine == self._membership.record.machine:
+            # Short programs of one machine reuse names, and the list of local nodes may still name one that is ending.
+            self._do(self._dialler.rejected(self._clock(), dial, refused, f"{contact.node_id} has been replaced"))
         elif refused:
             self._refuse(dial, address, IncidentKind(refused), f"{contact.node_id}: {_WHY[refused]}", refused)
         elif self._admission_delay.must_wait(self._clock(), contact.node_id):
