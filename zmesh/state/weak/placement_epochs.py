@@ -29,7 +29,7 @@ from zmesh.state.protocol.placement import (
     lose_majority,
     replicas_in,
 )
-from zmesh.state.strong.store import Lock, StrongStore
+from zmesh.state.strong.store import TIMEOUT_S, Lock, StrongStore
 from zmesh.state.weak.access_check import WeakAccessCheck
 from zmesh.state.weak.recovery import RollbackRecovery
 from zmesh.state.weak.shard_map import ShardMap
@@ -42,7 +42,7 @@ LEAVING_PREFIX: Final = "~leaving/"
 SERIAL_PREFIX: Final = "~serial/"  # never deleted: a node may return after years
 PLANNER_LOCK: Final = "~mover/"
 POLL_S: Final = 0.5
-ANSWER_S: Final = 5.0
+ANSWER_S: Final = TIMEOUT_S
 TTL_S: Final = 10.0
 STEP_DOWN_S: Final = 3.0  # how long a leaving node waits until others hold its shards, if they need to
 STEP_S: Final = 0.05  # between two checks whether they do
@@ -117,6 +117,11 @@ class EpochFollower:
         """Wait for this epoch or a later one."""
         while self.number < number:
             await self._epoch_began.wait()
+
+    async def create_store(self, timeout_s: float) -> None:
+        """Create the strong store if the first epoch needs that. Raises ``MinorityPartition``."""
+        if self._epoch is None and not (self._strong.exists or self._strong.absence):
+            await self._strong.read((Get(EPOCH_KEY),), timeout_s)
 
     async def wait_for_first(self, timeout_s: float) -> int:
         """The present epoch's number. If there is none yet, begin the first one. Raises ``MinorityPartition``."""
