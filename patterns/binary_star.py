@@ -145,7 +145,7 @@ class _BinaryStarClient(Handle[list[bytes]]):
         servers = endpoints_of(endpoints)
         if len(servers) != 2:
             raise ConfigurationError(
-                f"a Binary Star needs exactly two servers, not {len(servers)}: the primary comes first"
+                f"a Binary Star needs exactly two servers, not {len(servers)}: list the primary first, then the backup"
             )
         self._machine = LazyPirateMachine(timeout_s=timeout_s, tries=tries, servers=servers)
         self._max_frame_bytes = max_frame_bytes
@@ -405,8 +405,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
 
     def _same_role_error(self) -> ConfigurationError:
         return ConfigurationError(
-            f"both servers were started with is_primary={self._is_primary}: "
-            f"restart this one with is_primary={not self._is_primary}"
+            f"both Binary Star servers were started with is_primary={self._is_primary}: restart this server with "
+            f"is_primary={not self._is_primary}"
         )
 
     def check_suspended(self, now: float) -> list[Effect[BinaryStarRequest]]:

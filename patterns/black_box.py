@@ -84,7 +84,7 @@ class BlackBoxMachine(PatternMachine[None]):
 
     def __init__(self, workers: int) -> None:
         if workers < 1:
-            raise ConfigurationError("a Black Box needs at least one worker's endpoint")
+            raise ConfigurationError("a Black Box needs the endpoint of at least one worker")
         self.dropped = dict.fromkeys(map(worker_socket, range(workers)), 0)
         self._sockets = tuple(self.dropped)
 

@@ -239,7 +239,10 @@ class AsyncCloneServer(_CloneServer, AsyncHandle[Any]):
 def _port_after(endpoint: str, steps: int) -> str:
     found = re.fullmatch(r"(tcp://.+:)(\d+)", str(endpoint))
     if found is None or not 0 < int(found[2]) <= 65535 - 3:
-        raise ConfigurationError(f"{endpoint!r} must be tcp://HOST:PORT: the ports after it are used too")
+        raise ConfigurationError(
+            f"the endpoint {endpoint!r} must have the form tcp://HOST:PORT, because Clone also uses the ports that "
+            "follow PORT"
+        )
     return f"{found[1]}{int(found[2]) + steps}"
 
 
@@ -281,7 +284,7 @@ def _client_sockets(
     servers: Sequence[str], identity: bytes, subtree: bytes, max_frame_bytes: int, options: Options | None
 ) -> dict[str, SocketConfig]:
     if not servers:
-        raise ConfigurationError("a client needs at least one server")
+        raise ConfigurationError("a Clone client needs the endpoint of at least one server")
     topics = [subtree, HUGZ, PRIVATE + identity]
     configs: dict[str, SocketConfig] = {}
     for number, server in enumerate(servers):
@@ -611,9 +614,11 @@ class CloneClientMachine(PatternMachine[bool]):
         for ticket in tickets:
             del self._waiting[ticket]
         unconfirmed = RequestTimeout(
-            f"the change was not confirmed within {self._timeout_s} s, and may or may not have been made"
+            f"the server did not confirm the update within {self._timeout_s} s, so it may or may not have been applied"
         )
-        no_snapshot = RequestTimeout(f"no server has sent a snapshot within {self._timeout_s} s")
+        no_snapshot = RequestTimeout(
+            f"no server sent a state snapshot within {self._timeout_s} s: check that a server is running"
+        )
         return [
             *(ReportError(unconfirmed, change.ticket) for change in late),
             *(ReportError(no_snapshot, ticket) for ticket in tickets),

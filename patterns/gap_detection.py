@@ -265,7 +265,7 @@ def check_topic(topic: bytes) -> None:
     if not isinstance(topic, bytes):
         raise UsageError(f"a topic must be bytes, not {type(topic).__name__}: encode it first")
     if topic[:1] in (HEARTBEAT, PRIVATE):
-        raise UsageError(f"{topic!r} cannot be a topic: it begins with 0xFE or 0xFF")
+        raise UsageError(f"{topic!r} cannot be a topic: topics that begin with 0xFE or 0xFF are reserved")
 
 
 # -- the subscriber's machine ------------------------------------------------------------------------------------------

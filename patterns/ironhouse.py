@@ -128,7 +128,7 @@ class Certificate:
 def _key(public: bytes | str) -> bytes:
     key = public.encode() if isinstance(public, str) else public
     if len(key) != Z85_CHARACTERS:
-        raise UsageError(f"{public!r} is not a public key, which has {Z85_CHARACTERS} characters, as in a .key file")
+        raise UsageError(f"{public!r} is not a public key: expected {Z85_CHARACTERS} Z85 characters, as in a .key file")
     return key
 
 
@@ -198,7 +198,8 @@ class IronhouseDoor:
             self._driver = BlockingDriver(self._machine, {ZAP: config}, context, type(self).__name__)
         except AddressInUse:
             raise UsageError(
-                "this context already has a ZAP handler: there can only be one for all its sockets"
+                "this ZeroMQ context already has a ZAP (authentication) handler, and can have only one: share that "
+                "handler, or use another context"
             ) from None
         self._thread = threading.Thread(target=self._work, name="ironhouse-door", daemon=True)
         self._thread.start()

@@ -12,6 +12,7 @@ from typing import Final
 
 import zmq
 
+from zmesh.base.model import show_count
 from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns.machine import (
@@ -178,8 +179,8 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
             self._change_state(LazyPirateEvent.TIMEOUT)
             return [reopen, *self._try(now)]
         self._change_state(LazyPirateEvent.LAST_TIMEOUT)
-        waited = f"{self._tries} times {self._timeout_s} s"
-        error = RequestTimeout(f"no answer within {waited}: {self.doubt()}")
+        waited = f"{show_count(self._tries, 'attempt')} of {self._timeout_s} s each"
+        error = RequestTimeout(f"no answer after {waited}: {self.doubt()}")
         return [reopen, ReportError(error, self._ticket)]
 
     def next_deadline(self) -> float | None:

@@ -140,13 +140,13 @@ class StateTable(Generic[State, Event]):
         self.first = first
         self.rows = tuple(rows)
         self._next = {(before, event): after for before, event, after in self.rows}
-        check(len(self._next) == len(self.rows), "a state has two rows for one event")
+        check(len(self._next) == len(self.rows), "the state table has two transitions for the same state and event")
 
     def after(self, state: State, event: Event) -> State:
         """The next state."""
         following = self._next.get((state, event))
         if following is None:
-            raise InternalError(f"{event} in {state} (this is a bug in zmesh, please report it)")
+            raise InternalError(f"unexpected event {event} in state {state} (this is a bug in zmesh, please report it)")
         return following
 
     def diagram(self) -> str:
@@ -387,7 +387,7 @@ def prefers_ipv4(endpoint: str) -> bool:
 def _attach(attach: object, endpoint: str) -> None:
     port = re.search(r"^tcp://.*:(\d+)$", endpoint)
     if port is not None and int(port[1]) > 65535:  # libzmq would take another one
-        raise ConfigurationError(f"{endpoint!r} is not an endpoint: ports go up to 65535")
+        raise ConfigurationError(f"invalid endpoint {endpoint!r}: the port must be at most 65535")
     try:
         attach(endpoint)  # type: ignore[operator]  # bind or connect: pyzmq's return types differ
     except zmq.ZMQError as error:
@@ -395,8 +395,8 @@ def _attach(attach: object, endpoint: str) -> None:
             raise AddressInUse(
                 f"{endpoint} is already in use by another program: stop it, or choose another port"
             ) from None
-        reason = f"{zmq.strerror(error.errno or 0)}. An endpoint is for example 'tcp://127.0.0.1:5555'"
-        raise ConfigurationError(f"{endpoint!r} is not an endpoint that can be used here: {reason}") from None
+        reason = f"{zmq.strerror(error.errno or 0)}. Use an endpoint such as 'tcp://127.0.0.1:5555'"
+        raise ConfigurationError(f"cannot use the endpoint {endpoint!r}: {reason}") from None
 
 
 def check_frames(frames: Sequence[bytes], max_frame_bytes: int = MAX_FRAME_BYTES) -> None:
@@ -544,7 +544,7 @@ SNDMORE_NOBLOCK: Final = int(zmq.SNDMORE) | NOBLOCK
 UNDELIVERABLE: Final = (int(zmq.EAGAIN), int(zmq.EHOSTUNREACH))
 MESSAGES_PER_BATCH: Final = 1000  # read from one socket before other sockets and deadlines get their turn
 LOG_AGAIN_S: Final = 60.0  # strangers must not fill the log
-CLOSED: Final = "it was closed during the operation"
+CLOSED: Final = "this client or server was closed while the call was in progress"
 
 
 class Driver(ABC, Generic[Item]):
@@ -653,12 +653,14 @@ class Driver(ABC, Generic[Item]):
 
     def _open(self) -> None:
         if self._context is not None:
-            raise UsageError("it is already open")
+            raise UsageError(f"{self._owner} is already open")
         raise_file_limit()
         if self._given_context is None:
             self._check_reachable()
         elif self._given_context.closed:
-            raise UsageError("its context has already been terminated: pass an open one, or none")
+            raise UsageError(
+                "the ZeroMQ context has already been terminated: pass an open context, or omit the argument"
+            )
         self._context = self._given_context or zmq.Context()
         own_context = self._context if self._given_context is None else None
         self._finalizer = weakref.finalize(self, _close_abandoned, self._owner, self.sockets, own_context)
@@ -684,7 +686,7 @@ class Driver(ABC, Generic[Item]):
 
     def _open_socket(self, name: str) -> None:
         if self._context is None:
-            raise UsageError("it is closed")
+            raise UsageError(f"{self._owner} is closed")
         socket = self.sockets[name] = self._configs[name].open(self._context)
         self._senders[name] = _sender(socket)
         if name in self._readable_names:
@@ -987,7 +989,9 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
     def _check_open(self) -> None:
         if not self.is_open:
-            raise UsageError("it is closed, or this process has forked since it was opened: create a new one")
+            raise UsageError(
+                f"{self._owner} is closed, or this process has forked since it was opened: create a new one"
+            )
 
     def _now(self) -> float:
         return time.monotonic()
@@ -1042,7 +1046,7 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         """Open the sockets, for the first time or again."""
         if type(asyncio.get_running_loop()).add_reader is asyncio.AbstractEventLoop.add_reader:
             raise UsageError(
-                f"{self._owner} cannot run on the default event loop of Windows, which watches no ZeroMQ sockets: "
+                f"{self._owner} cannot run on the default event loop of Windows, which cannot poll ZeroMQ sockets: "
                 "write `with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner: runner.run(main())`"
             )
         self._loop = asyncio.get_running_loop()
@@ -1137,10 +1141,17 @@ class AsyncDriver(Driver[Item], Generic[Item]):
             self._close_sockets()
             self._end_context()
             self._fail_all(
-                UsageError("its context was terminated: close everything that uses a context before you terminate it")
+                UsageError(
+                    "the ZeroMQ context was terminated while in use: close all clients and servers before you "
+                    "terminate their context"
+                )
             )
         except Exception as error:
-            self._fail_all(error if isinstance(error, NetworkError) else InternalError(f"{error!r}: please report it"))
+            self._fail_all(
+                error
+                if isinstance(error, NetworkError)
+                else InternalError(f"unexpected error {error!r}: please report it")
+            )
             raise
 
     def _fail_all(self, error: NetworkError) -> None:
@@ -1190,7 +1201,7 @@ class AsyncDriver(Driver[Item], Generic[Item]):
 
     def _check_open(self) -> None:
         if not self.is_open:
-            raise UsageError("it is not open: use it in an `async with` block")
+            raise UsageError(f"{self._owner} is not open: use it in an `async with` block")
 
     def _now(self) -> float:
         return self._loop.time() if self._loop is not None else 0.0

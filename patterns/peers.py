@@ -89,7 +89,7 @@ def _end_of(count: int, timeout_s: float) -> float:
 
 
 def _too_few(there: int, count: int, timeout_s: float, what: str) -> RequestTimeout:
-    return RequestTimeout(f"{there} of {count} {what} after {timeout_s} s")
+    return RequestTimeout(f"timed out after {timeout_s} s: only {there} of {count} {what}")
 
 
 # -- connections -------------------------------------------------------------------------------------------------------
@@ -169,7 +169,7 @@ class _Subscriptions(_Watch):
         self._source = _plain(publisher)
         if publisher.type != zmq.XPUB:
             raise UsageError(
-                "only an XPUB socket can see its subscribers: use one instead of PUB, which it can replace"
+                "only an XPUB socket can count its subscribers: replace the PUB socket with an XPUB socket"
             )
         self._source.set(zmq.XPUB_VERBOSER, 1)  # else it tells of the first subscriber of a topic and of the last
         self._prefixes: Counter[bytes] = Counter()
@@ -199,7 +199,7 @@ class Subscriptions(_Subscriptions):
     def wait(self, topic: bytes = b"", count: int = 1, timeout_s: float = TIMEOUT_S) -> None:
         """Wait until messages of the topic would go to so many subscribers. Raises ``RequestTimeout``."""
         (topic,) = topics_of(topic)
-        self._wait(lambda: self._counted(topic), count, timeout_s, f"subscribers of {topic!r} are there")
+        self._wait(lambda: self._counted(topic), count, timeout_s, f"subscribers of {topic!r} are connected")
 
 
 @exported_from("zmesh.patterns")
@@ -209,7 +209,9 @@ class AsyncSubscriptions(_Subscriptions):
     async def wait(self, topic: bytes = b"", count: int = 1, timeout_s: float = TIMEOUT_S) -> None:
         """As ``Subscriptions.wait``."""
         (topic,) = topics_of(topic)
-        await self._wait_async(lambda: self._counted(topic), count, timeout_s, f"subscribers of {topic!r} are there")
+        await self._wait_async(
+            lambda: self._counted(topic), count, timeout_s, f"subscribers of {topic!r} are connected"
+        )
 
 
 def _plain(socket: object) -> Socket:

@@ -177,5 +177,5 @@ class PipelineMachine(WorkerQueueMachine):
         if int.from_bytes(request.address[0], "big") < self._first_current:
             return effects
         lost = f"{request.tries} workers were lost while processing the task {list(request.body)!r:.200}"
-        advice = "the task itself may crash them: check it before you send it again"
+        advice = "the task may be crashing the workers: check it before you submit it again"
         return [*effects, ReportError(PeerLost(f"{lost}: {advice}"))]

@@ -15,6 +15,7 @@ from typing import Self
 
 import zmq
 
+from zmesh.base.model import show_count
 from zmesh.base.process.threads import new_runner
 from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
@@ -106,7 +107,9 @@ class SharedClient:
         """
         with self._lock:
             if self._is_closed or not self._thread.is_alive():
-                raise UsageError("it is closed, or this process has forked since it was opened: create a new one")
+                raise UsageError(
+                    "this client is closed, or this process has forked since it was opened: create a new one"
+                )
             answer = asyncio.run_coroutine_threadsafe(self._client.request(*frames), self._loop)
         try:
             return answer.result()
@@ -214,6 +217,6 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         return [SendMessage(SERVER, request.message)]
 
     def _give_up(self, request: _OpenRequest) -> ReportError:
-        waited = f"{self._tries} times {self._timeout_s} s"
-        error = RequestTimeout(f"no answer within {waited}: the server may or may not have processed the request")
+        waited = f"{show_count(self._tries, 'attempt')} of {self._timeout_s} s each"
+        error = RequestTimeout(f"no answer after {waited}: the server may or may not have processed the request")
         return ReportError(error, request.ticket)

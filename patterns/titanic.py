@@ -113,7 +113,7 @@ class TitanicClient(MajordomoClient):
         until = time.monotonic() + timeout_s
         while (answer := self.fetch(request_id)) is None:
             if time.monotonic() >= until:
-                raise RequestTimeout(f"no answer to {request_id} yet: ask for it again later")
+                raise RequestTimeout(f"the request {request_id} has no answer yet: poll again later")
             time.sleep(POLL_S)
         return answer
 
@@ -139,7 +139,7 @@ class AsyncTitanicClient(AsyncMajordomoClient):
         until = time.monotonic() + timeout_s
         while (answer := await self.fetch(request_id)) is None:
             if time.monotonic() >= until:
-                raise RequestTimeout(f"no answer to {request_id} yet: ask for it again later")
+                raise RequestTimeout(f"the request {request_id} has no answer yet: poll again later")
             await asyncio.sleep(POLL_S)
         return answer
 
@@ -558,7 +558,9 @@ class TitanicStore:
             self._file.execute(_SCHEMA)
         except sqlite3.Error as error:
             self._file.close()
-            raise JournalError(f"{path} cannot be used, or another Titanic uses it: {error}") from None
+            raise JournalError(
+                f"cannot use the database {path}, possibly because another Titanic server has it open: {error}"
+            ) from None
         self._do: dict[JobKind, Callable[[DiskJob], tuple[bytes, Frames]]] = {
             JobKind.SAVE_REQUEST: self._save_request,
             JobKind.FIND_ANSWER: self._find_answer,

@@ -108,8 +108,8 @@ def _main(argv: Sequence[str] | None, node_error: str) -> int:
 
 def _outdated(node_error: str) -> UsageError:
     return UsageError(
-        "this command needs this machine's running node, which runs a different version of zmesh: restart that node. "
-        f"It reported: {node_error}"
+        "this command needs the node on this machine, but that node runs a different version of zmesh: restart the "
+        f"node. Its error was: {node_error}"
     )
 
 

@@ -100,7 +100,7 @@ class _CommandServer:
         try:
             await self._serve(_ShellConnection(reader, writer))
         except (OSError, asyncio.CancelledError):
-            logger.debug("a command was abandoned", exc_info=True)
+            logger.debug("a 'zmesh' command was interrupted before it finished", exc_info=True)
         finally:
             del self._connections[task]
             writer.close()
@@ -240,7 +240,7 @@ class _ShellConnection:
         await self.send(*request)
         answer = await self.receive()
         if answer is None:
-            raise ConnectionResetError("the caller is gone")
+            raise ConnectionResetError("the 'zmesh' process that sent the command has disconnected")
         return bytes(answer[1])
 
     async def unless_disconnected(self, work: Any) -> tuple[int, str]:
@@ -252,7 +252,7 @@ class _ShellConnection:
             if working.done():
                 result: tuple[int, str] = working.result()
                 return result
-            raise ConnectionResetError("the caller is gone")
+            raise ConnectionResetError("the 'zmesh' process that sent the command has disconnected")
         finally:
             for task in (working, disconnect):
                 task.cancel()

@@ -261,7 +261,7 @@ def _imported(name: str, spec: str) -> ModuleType:
         raise UserCodeFailed(f"--agent {spec}: importing {name} raised {describe_error(error)}{where}") from error
     meant = file or directory / f"{name}.py"
     if meant.is_file() and Path(getattr(module, "__file__", None) or "").resolve() != meant.resolve():
-        raise ConfigurationError(f"--agent {spec}: another module named {name!r} hides {meant}: rename the file")
+        raise ConfigurationError(f"--agent {spec}: another module named {name!r} shadows {meant}: rename the file")
     return module
 
 

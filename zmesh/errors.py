@@ -308,5 +308,5 @@ class LeaseGone(MinorityPartition):
     """The lease does not exist. If ``is_repeated``, an earlier attempt may have found it and taken effect."""
 
     def __init__(self, is_repeated: bool = False) -> None:
-        super().__init__("the lease has expired: this node was stalled or disconnected for longer than the lease time")
+        super().__init__("the lease has expired: this node was stalled or disconnected for longer than the lease's TTL")
         self.is_repeated = is_repeated

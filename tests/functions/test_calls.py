@@ -113,9 +113,9 @@ async def test_mistakes_name_their_remedy(mesh):
         await read(a, count, 1)
     with pytest.raises(zmesh.InvalidArguments, match="`a`: expected `int`, got `str`"):
         await call(a, add, "1")
-    with pytest.raises(zmesh.InvalidArguments, match=r"expected each of \(a, b\) once"):
+    with pytest.raises(zmesh.InvalidArguments, match=r"one value for each of the parameters \(a, b\)"):
         await call(a, "add", 1, 2, 3)
-    with pytest.raises(zmesh.UsageError, match="own arguments go to the call"):
+    with pytest.raises(zmesh.UsageError, match="own arguments in the call"):
         a.network.remote(add, b=2)
     with pytest.raises(zmesh.UsageError, match=r"serve\(instance.quote\)"):
         await serve(a, Shop.quote)
@@ -272,7 +272,7 @@ async def test_serving_warns_of_an_agent_of_bytes_with_the_same_name(mesh, caplo
     assert "is not a function" not in caplog.text
     await a.call(a.network.register_agent, 7, ["count"])
     await serve(a, count)
-    assert "agent 7 has the capability 'count' but is not a function" in caplog.text
+    assert "agent 7 is not a function, but has the capability 'count'" in caplog.text
 
 
 # -- the context, and streams ------------------------------------------------------------------------------------------

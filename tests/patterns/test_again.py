@@ -217,7 +217,7 @@ def test_a_client_that_was_closed_while_it_waited_can_ask_again() -> None:
             async with client:
                 waiting = asyncio.create_task(client.request(b"first"))
                 await asyncio.to_thread(server.recv_multipart)
-            with pytest.raises(UsageError, match="closed during the operation"):
+            with pytest.raises(UsageError, match="closed while the call was in progress"):
                 await waiting
             async with client:
                 waiting = asyncio.create_task(client.request(b"second"))

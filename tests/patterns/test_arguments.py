@@ -69,11 +69,11 @@ def terminated_context() -> zmq.Context[zmq.Socket[bytes]]:
     [
         (lambda: SnailSubscriber(free_endpoint(), topics=["price"]), "a topic must be bytes, not str: encode it"),
         (lambda: LazyPirateClient(b"tcp://one:1"), "it must be a string, such as 'tcp://"),
-        (lambda: LazyPirateClient("127.0.0.1:5555"), "for example 'tcp://127.0.0.1:5555'"),
-        (lambda: LazyPirateClient("tcp://127.0.0.1:99999"), "ports go up to 65535"),
-        (lambda: MajordomoBroker("tcp://127.0.0.1:99999"), "ports go up to 65535"),
+        (lambda: LazyPirateClient("127.0.0.1:5555"), "such as 'tcp://127.0.0.1:5555'"),
+        (lambda: LazyPirateClient("tcp://127.0.0.1:99999"), "the port must be at most 65535"),
+        (lambda: MajordomoBroker("tcp://127.0.0.1:99999"), "the port must be at most 65535"),
         (lambda: LazyPirateClient("inproc://server"), "pass that context as context="),
-        (lambda: LazyPirateClient(free_endpoint(), context=terminated_context()), "an open one, or none"),
+        (lambda: LazyPirateClient(free_endpoint(), context=terminated_context()), "pass an open context"),
         (lambda: LazyPirateClient(free_endpoint(), context=5), "must be a zmq.Context"),
         (lambda: LazyPirateClient(free_endpoint(), options=[1]), "must be a dictionary"),
         (lambda: TransferClient(free_endpoint(), window=64), r"for example Window\(chunks=64"),
@@ -93,7 +93,7 @@ def test_directories_and_keys_may_be_texts(tmp_path: Path) -> None:
     assert ann.client_options(ann.public.decode()) == ann.client_options(ann.public)
     with zmq.Context() as context, IronhouseDoor(context, tmp_path) as door:
         door.allow(ann.public.decode(), "Ann")
-        with pytest.raises(UsageError, match="40 characters"):
+        with pytest.raises(UsageError, match="40 Z85 characters"):
             door.allow("Ann", "Ann")
 
 

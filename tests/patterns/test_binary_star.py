@@ -154,7 +154,7 @@ def test_of_two_primaries_one_stays_active_and_the_other_fails() -> None:
     one, two = server(), server()
     (failed,) = one.receive(0.1, PEER_STATUS, words([status_of(two, 0.1)])[0])
     assert isinstance(failed, ReportError)
-    assert "both servers were started with is_primary=True" in str(failed.error)
+    assert "both Binary Star servers were started with is_primary=True" in str(failed.error)
     for machine in (one, two):  # both take over while they are disconnected
         machine.handle_timeout(2.0)
     one.receive(4.0, CLIENTS, REQUEST)

@@ -297,7 +297,7 @@ def test_the_simulation_notices_a_client_that_retries_on_the_same_server() -> No
         try:
             simulate(seed, client)
         except Exception as failure:  # noqa: BLE001 - whatever the simulation finds
-            return "no answer within" in str(failure)
+            return "no answer after" in str(failure)
         return False
 
     assert any(fails(seed) for seed in range(10))

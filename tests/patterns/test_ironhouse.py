@@ -129,7 +129,7 @@ def test_an_ironhouse_accepts_known_clients_and_a_stonehouse_all_with_the_server
         door.deny(ANN.public)
         assert _shakes_hands(context, ironhouse, bob)
         assert not _shakes_hands(context, ironhouse, ann)
-        with pytest.raises(UsageError, match="already has a ZAP handler"):
+        with pytest.raises(UsageError, match="already has a ZAP"):
             IronhouseDoor(context, {})
 
 

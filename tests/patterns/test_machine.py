@@ -348,7 +348,7 @@ def test_closing_ends_what_another_thread_does() -> None:
         pipeline.close()
         running.result()
         for ended in request, fetched, results:  # what has come must not pass for all of it
-            with pytest.raises(UsageError, match="closed during the operation"):
+            with pytest.raises(UsageError, match="closed while the call was in progress"):
                 ended.result()
 
 
@@ -386,7 +386,7 @@ def test_an_event_that_is_in_no_row_is_an_internal_error() -> None:
     assert STATES.after(LazyPirateState.IDLE, LazyPirateEvent.REQUEST) is LazyPirateState.WAITING
     with pytest.raises(InternalError, match="ANSWER"):
         STATES.after(LazyPirateState.IDLE, LazyPirateEvent.ANSWER)
-    with pytest.raises(InternalError, match="two rows"):
+    with pytest.raises(InternalError, match="two transitions"):
         StateTable(LazyPirateState.IDLE, [STATES.rows[0], STATES.rows[0]])
 
 

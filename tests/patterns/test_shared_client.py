@@ -93,7 +93,7 @@ def test_closing_ends_the_calls_that_wait() -> None:
 
 
 def test_errors_reach_the_thread_that_made_them() -> None:
-    with pytest.raises(ConfigurationError, match="not an endpoint"):
+    with pytest.raises(ConfigurationError, match="cannot use the endpoint"):
         SharedClient("nowhere")
     with SharedClient(free_endpoint(), timeout_s=0.01, tries=1, options={zmq.LINGER: 0}) as client:
         with pytest.raises(UsageError, match="encode it"):

@@ -223,7 +223,7 @@ def test_the_file_belongs_to_one_process_and_must_be_a_titanic_file(tmp_path: Pa
     with pytest.raises(JournalError, match="cannot be opened"):
         TitanicStore(tmp_path / "missing" / "titanic.db", max_file_bytes=10**6, keep_s=1000.0)
     (tmp_path / "text").write_text("no database " * 100, encoding="utf-8")
-    with pytest.raises(JournalError, match="cannot be used"):
+    with pytest.raises(JournalError, match="cannot use the database"):
         TitanicStore(tmp_path / "text", max_file_bytes=10**6, keep_s=1000.0)
 
 

@@ -67,7 +67,7 @@ def test_a_file_that_was_cut_off_is_set_aside_and_its_successor_knows(quick_dire
                 assert journal.losses == losses, size
                 store = kind(journal)
                 assert store.numbers() == []
-                assert marks_of(store) == {"the file before this one was set aside"}
+                assert marks_of(store) == {"the previous file was corrupt, and was moved aside"}
 
 
 def marks_of(store: Store) -> set[str]:

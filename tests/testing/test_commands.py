@@ -48,7 +48,7 @@ def test_a_failure_says_how_to_see_it_again(capsys: pytest.CaptureFixture[str]) 
 def test_a_shrunk_scenario_is_saved_and_fails_again(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     saved = tmp_path / "small.json"
     assert main(["run", BUGGY, "--seed", str(FAILING), "--shrink", "--save", str(saved)]) == 1
-    assert "faults became 2" in capsys.readouterr().out
+    assert "faults to 2 in" in capsys.readouterr().out
     assert len(from_json(saved.read_text(encoding="utf-8")).faults) == 2
     assert main(["run", BUGGY, "--scenario", str(saved)]) == 1
     assert "was silent for" in capsys.readouterr().out
@@ -81,7 +81,7 @@ def test_an_edited_scenario_is_run(tmp_path: Path, capsys: pytest.CaptureFixture
         ({"faults": [{"kind": "kill", "at": -1, "for_s": 1, "hosts": ["n0"]}]}, "fault 0: at=-1.0 and for_s=1.0 must"),
         ({"faults": [{"kind": "kill", "at": 1, "for_s": 1, "hosts": ["n9"]}]}, "no host 'n9'; its hosts: n0, n1, n2"),
         ({"faults": [{"kind": "kill", "at": 1, "for_s": 1, "hosts": []}]}, "fault 0: kill needs a host"),
-        ({"faults": [{"kind": "disconnect", "at": 1, "for_s": 0, "hosts": ["n0"]}]}, "disconnect needs two hosts"),
+        ({"faults": [{"kind": "disconnect", "at": 1, "for_s": 0, "hosts": ["n0"]}]}, "'disconnect' needs two hosts"),
     ],
 )
 def test_a_scenario_that_makes_no_sense_is_refused_in_one_line(

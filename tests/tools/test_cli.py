@@ -120,14 +120,14 @@ def test_init_on_a_machine_that_joined_says_that_it_did(node: NodeHere, tmp_path
         ("invite --address tcp://*:7650", b"but not connected to"),
         ("members --timeout -1", b"must be a positive number of seconds"),
         ("memebrs", b"invalid choice: 'memebrs'; did you mean 'members'?"),
-        ("nodes", b"'zmesh members' does that"),
-        ("say hello", b"it is typed at the prompt of 'zmesh-node'"),
+        ("nodes", b"use 'zmesh members' instead"),
+        ("say hello", b"only available at the prompt of 'zmesh-node'"),
         ("--verison", b"unknown argument '--verison'; did you mean '--version'?"),
         ("members lab", b"'zmesh members' takes only options"),
         ("members --name lab", b"unknown argument '--name'; it is an option of 'zmesh-node'"),
         ("send echo -x", b"unknown argument '-x': put -- before an argument that starts with -"),
         ("publish lab hi --key -k", b"expected one argument; write a value that begins with - as --key=-k"),
-        ("admit 123456", b"it is typed at the prompt of 'zmesh-node'"),
+        ("admit 123456", b"only available at the prompt of 'zmesh-node'"),
         ("send echo --durabel", b"unknown argument '--durabel'; did you mean '--durable'?"),
         ("request echo hello world", b"unknown argument 'world'; quote arguments that contain spaces"),
         ("listen lab", b"options are --group, --last-values, "),
@@ -391,7 +391,7 @@ def test_a_slip_in_a_capability_is_said_while_it_waits(running: Path) -> None:
 def test_a_script_learns_what_a_command_waits_for(running: Path, form: str) -> None:
     asking = ("request", "nobody", "hi", form, "--timeout")
     with Program(command("zmesh", *asking, "90"), home=running) as waiting:
-        waiting.error("no agent has the capability 'nobody': waiting up to 90 s for one\n")
+        waiting.error("no agent has the capability 'nobody': waiting up to 90 s for one to start\n")
         waiting.signal(signal.SIGINT)
         assert (waiting.wait()[0], waiting.events) == (130, [])
     if form != "--no-mdns":

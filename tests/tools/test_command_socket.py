@@ -119,7 +119,7 @@ def test_a_durable_message_waits_for_nobody(home: Path) -> None:
     assert re.fullmatch(r"stored 2 bytes for 4711, as message \S+:\S+\n", sent.stdout.decode())
     published = run_via_node("publish", "empty", "hi", "--durable", home=home)
     assert (published.returncode, published.stdout) == (4, b"")
-    assert b"group 'empty': it has no other authorized subscriber" in published.stderr
+    assert b"group 'empty': it has no other subscriber that the policy allows" in published.stderr
 
 
 def test_a_command_whose_reader_has_gone_is_not_carried_out_again(home: Path) -> None:
@@ -213,8 +213,8 @@ def test_a_command_that_one_node_does_not_know_goes_to_the_next(home: Path) -> N
     ("line", "code", "said"),
     [
         ("request echo hi", 0, "hi"),
-        ("send 4711 hi --durable", 2, "restart that node. It reported: unknown argument '--new'"),
-        ("ready", 2, "restart that node"),
+        ("send 4711 hi --durable", 2, "restart the node. Its error was: unknown argument '--new'"),
+        ("ready", 2, "restart the node"),
         ("jbos", 2, "did you mean 'jobs'"),
     ],
 )

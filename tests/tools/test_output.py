@@ -215,12 +215,12 @@ def test_rows_say_who_and_where() -> None:
 
 def test_a_row_says_where_somebody_is_active_by_hearsay() -> None:
     unheard = msgspec.structs.replace(node(), last_heartbeat=0)
-    assert node_row(unheard)[1] == "active, not heard yet"
+    assert node_row(unheard)[1] == "active, no contact yet"
     assert node_row(msgspec.structs.replace(unheard, status=NodeStatus.INACTIVE))[1] == "inactive"
     gone = msgspec.structs.replace(node(), status=NodeStatus.DISCONNECTED)
     assert node_row(gone)[1] == "disconnected"
     assert node_row(msgspec.structs.replace(gone, has_left=True))[1] == "left"
-    assert agent_row(AgentNode(node_id="a", agent_id=1))[3] == "active, not heard yet"
+    assert agent_row(AgentNode(node_id="a", agent_id=1))[3] == "active, no contact yet"
 
 
 def test_a_partition_is_reported_when_it_begins_and_ends_and_whether_strong_keys_can_be_used() -> None:

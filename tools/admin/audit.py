@@ -169,7 +169,11 @@ def verify_on_disk(settings: ClientSettings, offline: bool) -> Iterator[Report] 
 @network_command(
     "audit verify",
     "verify this machine's audit log, and report the first entry that was modified, removed or truncated",
-    Argument("--offline", "do not compare with the countersignatures that other nodes hold", options=SWITCH),
+    Argument(
+        "--offline",
+        "verify locally only, without comparing the log with the checkpoints that other nodes have signed",
+        options=SWITCH,
+    ),
     on_disk=verify_on_disk,
 )
 async def verify(context: CommandContext, offline: bool) -> Reports:
@@ -184,7 +188,7 @@ async def verify(context: CommandContext, offline: bool) -> Reports:
 def _verdict_reports(verdict: AuditVerdict, unheard: Sequence[str] = ()) -> Iterator[Report]:
     problem = verdict.problem
     signers = " and ".join(", ".join(verdict.signers).rsplit(", ", 1))
-    signed = f"{signers} countersigned up to entry {verdict.signed}" if signers else ""
+    signed = f"{signers} countersigned the log up to entry {verdict.signed}" if signers else ""
     fields = {**msgspec.to_builtins(verdict), "unheard": list(unheard)}
     if problem is not None:
         yield Report("audit", [], fields)
@@ -196,11 +200,16 @@ def _verdict_reports(verdict: AuditVerdict, unheard: Sequence[str] = ()) -> Iter
     if signed:
         lines.append(signed)
     if verdict.beginning:
-        lines.append(f"the previous log was corrupt, and is archived in ended-audit; {verdict.beginning}")
+        lines.append(f"the previous log was corrupt, and is archived in the directory ended-audit; {verdict.beginning}")
     if not verdict.asked:
-        lines.append(f"no other node was asked, so truncation after entry {verdict.signed} would not be detected")
+        lines.append(
+            f"no other node was queried, so entries removed from the end of the log after entry {verdict.signed} "
+            "would not be detected"
+        )
     elif unheard:
-        lines.append(f"no answer from {zmesh.security.some_of(list(unheard))}, which may hold a later countersignature")
+        lines.append(
+            f"no answer from {zmesh.security.some_of(list(unheard))}, which may have countersigned later entries"
+        )
     yield Report("audit", lines, fields)
 
 
@@ -216,7 +225,11 @@ def accept_on_disk(settings: ClientSettings, reason: str, machine: str | None) -
 @network_command(
     "audit accept",
     "archive a corrupt audit log after you have investigated it, and start a new one",
-    Argument("reason", "your findings, which are recorded in the new log and by its witnesses", "TEXT"),
+    Argument(
+        "reason",
+        "the result of your investigation, which is recorded in the new log and on the nodes that countersign it",
+        "TEXT",
+    ),
     Argument("--machine", "the machine whose log to reset (default: this one)", "NAME"),
     on_disk=accept_on_disk,
 )
@@ -289,12 +302,16 @@ def search_on_disk(
 
 @network_command(
     "audit search",
-    "search the audit log for who did what, and why it was refused: search --refused laptop",
+    "search the audit log for actions and refusals, as in 'search --refused laptop'",
     WORDS,
     SINCE,
     UNTIL,
     REFUSED,
-    Argument("--all", "also search the logs of all other machines that allow it", options=SWITCH | {"dest": "every"}),
+    Argument(
+        "--all",
+        "also search the audit logs of other machines, where the policy allows it",
+        options=SWITCH | {"dest": "every"},
+    ),
     on_disk=search_on_disk,
 )
 async def search(

@@ -28,7 +28,11 @@ if TYPE_CHECKING:
 MEMBER = Argument("node", "the name of a machine", "NODE")
 
 
-@network_command("authority list", "list the CA machines, which can admit and revoke machines and renew certificates")
+@network_command(
+    "authority list",
+    "list the machines that act as a certificate authority (CA), and so can admit and revoke machines and renew "
+    "certificates",
+)
 async def authority_list(context: CommandContext) -> Reports:
     await context.wait_for_sync()
 
@@ -38,14 +42,15 @@ async def authority_list(context: CommandContext) -> Reports:
 
     found = [holder for holder in context.network.authority() if "/" not in holder.node_id]
     if not found:
-        yield Report("", ["no CA machine is reachable: start the one that created the mesh"])
+        yield Report("", ["no CA machine is reachable: start a node on the machine that created the mesh"])
     for report in table_reports("authority", found, row):
         yield report
 
 
 @network_command(
     "authority give",
-    "make another machine a delegated CA, so that it can invite and revoke while the root CA is offline",
+    "delegate the certificate authority (CA) to another machine, so that it can invite and revoke machines while the "
+    "root CA is offline",
     MEMBER,
 )
 async def authority_give(context: CommandContext, node: str) -> Reports:
@@ -56,7 +61,7 @@ async def authority_give(context: CommandContext, node: str) -> Reports:
         yield report
 
 
-@network_command("authority take", "remove a machine's CA delegation; it stays in the mesh", MEMBER)
+@network_command("authority take", "remove a machine's CA delegation; the machine stays in the mesh", MEMBER)
 async def authority_take(context: CommandContext, node: str) -> Reports:
     await context.wait_for_sync()
     outcome = await context.network.take_authority(node, timeout_s=context.timeout_s)
@@ -64,13 +69,16 @@ async def authority_take(context: CommandContext, node: str) -> Reports:
     if any(holder.node_id == node and holder.is_founding for holder in context.network.authority()):
         lines = [f"{node} has the root CA key, which cannot be withdrawn: it keeps all its rights"]
     if outcome.must_join_again:
-        lines.append(f"it had admitted {', '.join(outcome.must_join_again)}: invite them again")
+        lines.append(
+            f"the machines that it admitted must join again: {', '.join(outcome.must_join_again)}. Invite them with "
+            "'zmesh invite'"
+        )
     fields = {"node_id": node, "must_join_again": list(outcome.must_join_again)}
     for report in decision_reports(Report("authority_taken", lines, fields), outcome.reach):
         yield report
 
 
-@disk_command("authority recovery", "print the root CA key as a recovery code, to write down and lock away")
+@disk_command("authority recovery", "print the root CA key as a recovery code; write it down and store it securely")
 def authority_recovery(settings: ClientSettings) -> list[Report]:
     config = settings.network_config()
     code = keystore_of(config).recovery_code()

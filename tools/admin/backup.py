@@ -26,7 +26,7 @@ NAMED_TOKENS: Final = 20
 
 def _backup_path(word: str) -> Path:
     if word == "-":
-        raise UsageError("a backup is read twice to verify it, so it cannot be a pipe: give a file name")
+        raise UsageError("the backup cannot be a pipe, because it is read twice for verification: give a file name")
     return user_path(word)
 
 
@@ -44,26 +44,26 @@ def back_up(settings: ClientSettings, file: Path) -> list[Report]:
     config = settings.network_config()
     with _interrupted_by_signals():
         made = back_up_machine(config.home, config.mesh_name, file, settings.timeout)
-    nodes = ", ".join(f"{name} (running)" if name in made.running else name for name in made.nodes) or "no node yet"
-    lines = [f"wrote and verified {file}: {show_count(made.files, 'file')}, {made.size:,} bytes, of {nodes}"]
+    nodes = ", ".join(f"{name} (running)" if name in made.running else name for name in made.nodes) or "none yet"
+    lines = [f"wrote and verified {file}: {show_count(made.files, 'file')}, {made.size:,} bytes; nodes: {nodes}"]
     if made.key_file:
         lines.append(
             f"the backup is encrypted, and cannot be restored without {made.key_file}: store a copy of that key "
             "separately"
         )
     else:
-        lines.append("the backup is not encrypted, and contains this machine's keys: protect it as you do the machine")
+        lines.append("the backup is not encrypted, and contains this machine's keys: store it securely")
     if not made.is_private:
-        lines.append("! its file system does not support permissions, so other users can read it")
+        lines.append("! other users can read the backup, because its file system does not support permissions")
     meshes = sorted(path.parent.name for path in config.home.glob("[!.]*/mesh.msgpack"))
     if others := [name for name in meshes if name != config.mesh_name and ASIDE not in name]:
-        lines.append(f"! not included: the mesh {', '.join(others)}; back it up with --mesh")
+        lines.append(f"! the backup does not include the mesh {', '.join(others)}: back that up separately with --mesh")
     return [Report("backed_up", lines, {"file": str(file), **msgspec.to_builtins(made), "other_meshes": others})]
 
 
 @disk_command(
     "restore",
-    "restore a machine's backup on this machine, which takes over its identity",
+    "restore a machine's backup; this machine takes over the identity of the machine that was backed up",
     FILE,
     Argument("--key", "a copy of the key, if the machine's files were encrypted", "FILE", user_path),
 )
@@ -75,10 +75,10 @@ def restore(settings: ClientSettings, file: Path, key: Path | None) -> list[Repo
     nodes = ", ".join(restored.nodes) or "the mesh"
     lines = [
         f"restored {nodes} in {restored.directory}, as it was at {clock_time(restored.made_ms)}",
-        "start it as before, and never start the old machine again",
+        "start the node with its usual command, and never start the old machine again",
     ]
     if restored.key_file:
-        lines.append(f"its files are encrypted; the key is in {restored.key_file}")
+        lines.append(f"the restored files are encrypted; the key is in {restored.key_file}")
     cautions = list(_cautions(restored))
     fields = {"file": str(file), **msgspec.to_builtins(restored), "cautions": cautions}
     return [Report("restored", [*lines, *(f"! {each}" for each in cautions)], fields)]
@@ -102,15 +102,15 @@ def _cautions(restored: RestoredMachine) -> Iterator[str]:
         )
     if restored.has_authority or not restored.is_alone:
         yield (
-            "later revocations and policies can only be recovered from other nodes: check 'zmesh revoked' and 'zmesh "
-            "policy show' once the node is running, and reapply any that are missing"
+            "revocations and policy changes made after the backup can only be recovered from other nodes: check "
+            "'zmesh revoked' and 'zmesh policy show' once the node is running, and reapply any that are missing"
         )
     yield "durable messages handled after the backup may be delivered again, and those stored after it are lost"
     if restored.shares_strong_store:
         yield (
-            "a stale Raft replica catches up from the other voters; 'zmesh doctor' reports if it cannot. If no newer "
-            "replica exists, the store continues from the backup and reuses fencing tokens: 'zmesh state restore "
-            "--strong' avoids that"
+            "the restored Raft replica is out of date, and catches up from the other voters ('zmesh doctor' reports "
+            "if it cannot). If there is no newer replica, the store continues from the backup and reuses fencing "
+            "tokens: to avoid that, use 'zmesh state restore --strong'"
         )
     if not restored.is_alone:
         yield (

@@ -97,14 +97,15 @@ def _parse_address(text: str) -> str:
 
 @network_command(
     "invite",
-    "create a join string for 'zmesh-node --join' on a new machine, or list or withdraw invitations",
+    "create a join string (a secret invitation) for 'zmesh-node --join' on a new machine, or list or withdraw "
+    "invitations",
     Argument(
         "--valid", "how long the join string is valid: 600, 2h, 7d (default: 1h)", "SECONDS", seconds, {"default": 3600}
     ),
     Argument("--machines", "how many machines can join with it (default: 1)", "N", whole_number, {"default": 1}),
     Argument(
         "--address",
-        "an address of this mesh that the new machine can reach; may be repeated (default: this machine's nodes)",
+        "the address of a node that the new machine can reach; may be repeated (default: this machine's nodes)",
         "tcp://HOST:PORT",
         _parse_address,
         {"action": "append"},
@@ -113,7 +114,8 @@ def _parse_address(text: str) -> str:
     Argument("--role", "a role for the new machine, such as guest; may be repeated", "ROLE", str, {"action": "append"}),
     Argument(
         "--ephemeral",
-        "admit short-lived machines, such as containers: they never vote, and are forgotten after they have gone",
+        "admit short-lived machines, such as containers: they never become Raft voters, and are removed from the mesh "
+        "after they stop",
         options=SWITCH,
     ),
     (
@@ -191,7 +193,7 @@ def _row(each: InvitationStatus) -> list[str]:
     elif each.is_withdrawn:
         state = "withdrawn"
     elif each.is_open:
-        state = f"open, {each.left} left"
+        state = f"open, uses left: {each.left}"
     else:
         state = "expired"
     users = [zmesh.security.some_of(each.used_by)]

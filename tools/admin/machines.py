@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 DEFAULT_MESH = "default"
 NO_NODE = "no node is running on this machine, or none responds: start 'zmesh-node'"
-SILENT = "is running on this machine but not responding: it reads the change from disk when it resumes"
+SILENT = "is running on this machine but not responding: it will load the change from disk when it resumes"
 MACHINE = Argument("node", "a machine's name, or the fingerprint of its key", "NODE")
 
 
@@ -102,7 +102,7 @@ def machines_alone(settings: ClientSettings) -> Iterator[Report]:
 
 @network_command(
     "machines",
-    "list the admitted machines, online or not, with their roles, version, last contact and certificate",
+    "list the admitted machines, online or offline, with their roles, version, last contact and certificate expiry",
     on_disk=lambda settings: None if can_reach_mesh(settings) else machines_alone(settings),
     alone=machines_alone,
     listed_as="machines",
@@ -165,7 +165,10 @@ def _chosen_roles(roles: Sequence[str], none: bool) -> list[str]:
     """Roles may be separated by commas, as ``machines`` prints them."""
     found = [role for word in roles for role in word.split(",") if role]
     if bool(found) == none:  # exactly one of the two must be given
-        raise UsageError("list all roles that the machine should have, or pass --none ('zmesh machines' lists them)")
+        raise UsageError(
+            "give the complete list of roles that the machine should have, or pass --none ('zmesh machines' shows its "
+            "current roles)"
+        )
     return found
 
 
@@ -184,7 +187,7 @@ def _set_roles(node: str, roles: Sequence[str], none: bool) -> tuple[Decide, Rep
 
 @network_command(
     "role",
-    "replace a machine's roles, even while it is offline: role laptop guest",
+    "replace a machine's roles, even while it is offline, as in 'role laptop guest'",
     MACHINE,
     Argument("roles", "the machine's complete new list of roles", "ROLE", options={"nargs": "*"}),
     Argument("--none", "remove all roles", options=SWITCH),
@@ -210,8 +213,13 @@ def _revoked(node: str, outcome: Outcome) -> Iterator[Report]:
         others = [user for user in each.used_by if user != name]
         check = ""
         if others:
-            check = f". Check that you own the other machines that joined with it: {zmesh.security.some_of(others)}"
-        lines.append(f"the invitation {each.id}, which it {used}, is withdrawn ({each.left} unused){check}")
+            check = (
+                ". Check that you recognize the other machines that joined with that invitation: "
+                f"{zmesh.security.some_of(others)}"
+            )
+        lines.append(
+            f"withdrew the invitation {each.id}, which the revoked machine {used} (uses left: {each.left}){check}"
+        )
     lines.append(f"to undo this, run 'zmesh reinstate {name}'. To reuse the name, run 'zmesh invite --name {name}'")
     if outcome.must_join_again:
         again = ", ".join(outcome.must_join_again)
@@ -230,7 +238,7 @@ def _revoke(node: str) -> tuple[Decide, ReportOutcome]:
 
 @network_command(
     "revoke",
-    "revoke a lost or stolen machine, and withdraw the invitation that it used",
+    "revoke the certificate of a lost or stolen machine, and withdraw the invitation that the machine joined with",
     MACHINE,
     on_disk=lambda settings, node: decide_on_disk(settings, *_revoke(node)),
     alone=lambda settings, node: decide_alone(settings, *_revoke(node)),
@@ -302,7 +310,8 @@ def _forget(node: str) -> tuple[Decide, ReportOutcome]:
 
 @network_command(
     "forget",
-    "forget a machine that is gone for good, and free its name; unlike 'revoke', this keeps its invitation valid",
+    "remove a decommissioned machine from the mesh, and free its name; unlike 'revoke', this keeps its invitation "
+    "valid",
     MACHINE,
     on_disk=lambda settings, node: decide_on_disk(settings, *_forget(node)),
     alone=lambda settings, node: decide_alone(settings, *_forget(node)),

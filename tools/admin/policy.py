@@ -35,8 +35,8 @@ if TYPE_CHECKING:
 
 POLICY = Path("policy.toml")
 FILE = Argument("file", f"the policy file (default: {POLICY})", "FILE", user_path, {"nargs": "?", "default": POLICY})
-ALL_ALLOWED = "there is no policy: every node may do everything"
-NONE_OBSERVED = "no policy is being observed: start a dry run with 'zmesh policy observe FILE'"
+ALL_ALLOWED = "there is no access policy, so every node is allowed to do everything"
+NONE_OBSERVED = "no policy dry run is in progress: start one with 'zmesh policy observe FILE'"
 OFFLINE_CHECK_S = 0.1  # machines that are off are known without waiting
 VERSION_CHARS = 7
 SHOWN_CHANGES = 10  # after a command that puts a policy in force
@@ -59,7 +59,7 @@ def validate_file(settings: ClientSettings, file: Path | None, observed: bool = 
         read_file(file)
 
 
-@disk_command("policy check", "validate a policy file, and test its examples", FILE)
+@disk_command("policy check", "validate a policy file, and check the examples in it", FILE)
 def check(settings: ClientSettings, file: Path) -> list[Report]:
     """Validate a policy file. This works without a mesh."""
     policy = zmesh.security.read_policy(read_file(file), str(file))
@@ -77,7 +77,11 @@ def check(settings: ClientSettings, file: Path) -> list[Report]:
     "policy apply",
     "enforce a policy on all nodes, replacing the current one",
     FILE,
-    Argument("--observed", "apply the policy that is being observed, instead of a file", options=SWITCH),
+    Argument(
+        "--observed",
+        "enforce the policy of the current dry run ('zmesh policy observe'), instead of a file",
+        options=SWITCH,
+    ),
     on_disk=validate_file,
 )
 async def apply(context: CommandContext, file: Path, observed: bool = False) -> Reports:
@@ -96,7 +100,8 @@ async def apply(context: CommandContext, file: Path, observed: bool = False) -> 
 
 @network_command(
     "policy observe",
-    "dry-run a policy without enforcing it, and list what it would refuse: observe policy.toml, and later observe",
+    "dry-run a policy without enforcing it: 'observe policy.toml' starts the dry run, and 'observe' then lists what "
+    "it would refuse",
     Argument(
         "file",
         "the policy file; omit it to list what would have been refused so far",
@@ -129,7 +134,10 @@ async def observe(context: CommandContext, file: Path | None, stop: bool = False
 
 async def _not_counted(context: CommandContext, status: PolicyStatus) -> Reach:
     """The nodes whose refusals are missing in a status."""
-    silent = [zmesh.security.Unreached(name, "silent", "no answer for this policy") for name in status.missing]
+    silent = [
+        zmesh.security.Unreached(name, "silent", "did not report its refusals for this policy")
+        for name in status.missing
+    ]
     absent = (await context.network.reach(OFFLINE_CHECK_S)).unreached if status.text else ()
     off = [replace(each, detail="offline or unreachable") for each in absent if each.cause == "off"]
     return zmesh.security.Reach((), (*silent, *(each for each in off if each.node_id not in status.missing)))
@@ -164,10 +172,10 @@ def _verb(refusal: Refusal, status: PolicyStatus) -> str:
 
 
 def _who_did_what(refusal: Refusal) -> str:
-    return f"{refusal.node} {refusal.what}" if refusal.what else "(further kinds, too many to list)"
+    return f"{refusal.node} {refusal.what}" if refusal.what else "(other refusals, too many to list)"
 
 
-@network_command("policy remove", "remove the policy, which allows everything")
+@network_command("policy remove", "remove the access policy; every node is then allowed to do everything")
 async def remove(context: CommandContext) -> Reports:
     for report in await put_in_force(context, b"", "", "gone"):
         yield report
@@ -221,7 +229,13 @@ def _fields(status: PolicyStatus) -> dict[str, object]:
 @network_command(
     "policy show",
     "print the enforced policy, and the nodes that do not have it yet",
-    Argument("version", "a version from 'zmesh policy history', or 'observed'", "VERSION", str, {"nargs": "?"}),
+    Argument(
+        "version",
+        "a version from 'zmesh policy history', or 'observed' for the policy of the dry run",
+        "VERSION",
+        str,
+        {"nargs": "?"},
+    ),
 )
 async def show(context: CommandContext, version: str | None = None) -> Reports:
     """Print the policy. A pipe or file gets only the policy itself, without the comments about its status."""
@@ -239,9 +253,9 @@ async def show(context: CommandContext, version: str | None = None) -> Reports:
     what = "observed, and not enforced," if status.is_observed else "in force"
     about = [f"# {what}, as signed on {status.by} at {clock_time(status.at_ms)}"]
     if status.observed_text and not status.is_observed:
-        about.append("# another policy is being observed: 'zmesh policy diff observed' compares them")
+        about.append("# a dry run of another policy is in progress: 'zmesh policy diff observed' compares the two")
     if status.missing:
-        about.append(f"# not in force yet on {', '.join(status.missing)}")
+        about.append(f"# not enforced yet on {', '.join(status.missing)}")
     about += [f"# {line}" for line in _unenforced(status)]
     yield Report("", about, beside_output=True)
     yield Report("policy_status", status.text.expandtabs().splitlines(), _fields(status), data=status.text.encode())
@@ -304,15 +318,16 @@ def _summary(order: PolicyOrder, changes: list[str] | None) -> str:
     if changes is None:
         return "the earliest known version"
     more = f"; and {len(changes) - SUMMED_CHANGES:,} more" if len(changes) > SUMMED_CHANGES else ""
-    return "; ".join(changes[:SUMMED_CHANGES]) + more or "the same rights"
+    return "; ".join(changes[:SUMMED_CHANGES]) + more or "no change in permissions"
 
 
 @network_command(
     "policy diff",
-    "show who gains and loses which rights: diff new.toml, or diff VERSION VERSION",
+    "show which permissions a policy would add or remove, as in 'diff new.toml' or 'diff VERSION VERSION'",
     Argument(
         "one",
-        f"a file, a version, or 'observed' (default: {POLICY})",
+        "a policy file, a version from 'zmesh policy history', or 'observed' for the policy of the dry run (default: "
+        f"{POLICY})",
         "NEW",
         user_path,
         {"nargs": "?", "default": POLICY},
@@ -344,7 +359,7 @@ async def diff(context: CommandContext, one: Path, other: Path | None) -> Report
         about = f"from {'the policy in force' if old else 'no policy'} to {one.name}"
     changes = await _changes(old, new)
     yield Report("", [f"# {about}"], beside_output=True)
-    yield Report("policy_changes", changes or ["both grant the same rights"], {"changes": changes})
+    yield Report("policy_changes", changes or ["both policies grant the same permissions"], {"changes": changes})
 
 
 @network_command(
@@ -360,7 +375,9 @@ async def undo(context: CommandContext, version: str | None) -> Reports:
     else:
         text = next((order.text for order in (await _history(context))[1:]), b"")
     if not text:
-        raise UsageError("there is no such earlier policy to roll back to: 'zmesh policy remove' allows everything")
+        raise UsageError(
+            "there is no such earlier policy to roll back to: to allow everything, run 'zmesh policy remove'"
+        )
     name = version_of(text)
     for report in await put_in_force(context, text, f"version {name}", f"version {name} is in force"):
         yield report
@@ -387,8 +404,14 @@ def explain_on_disk(settings: ClientSettings, words: Sequence[str], file: Path |
 
 @network_command(
     "policy explain",
-    "show which rule allows an action, or which would: explain planners ask summarize",
-    Argument("words", "a statement such as WHO ask WHAT; quote patterns that contain >", "WORD", str, {"nargs": "+"}),
+    "show which policy rule allows an action, or which rule is missing, as in 'explain planners ask summarize'",
+    Argument(
+        "words",
+        "who does what, as in 'planners ask summarize' (ask means call); quote patterns that contain >",
+        "WORD",
+        str,
+        {"nargs": "+"},
+    ),
     Argument("--file", "use this policy file instead of the enforced policy", "FILE", user_path),
     on_disk=explain_on_disk,
 )

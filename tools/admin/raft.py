@@ -41,18 +41,22 @@ async def raft_transfer(context: CommandContext, to: str) -> Reports:
 _VOTER = Argument("node", "the node's name, as 'zmesh members' lists it", "NODE")
 
 
-@network_command("raft add", "make a node a voter whenever it is running; another node may lose its vote", _VOTER)
+@network_command("raft add", "make a node a Raft voter whenever it is running; another voter may be demoted", _VOTER)
 async def raft_add(context: CommandContext, node: str) -> Reports:
     yield _raft_report(await context.network.state.strong_set_voter(node, True, timeout_s=context.timeout_s))
 
 
-@network_command("raft remove", "remove a node from the voters until 'raft auto' or 'raft add'", _VOTER)
+@network_command(
+    "raft remove", "remove a node from the Raft voters, until you run 'raft auto' or 'raft add' for it", _VOTER
+)
 async def raft_remove(context: CommandContext, node: str) -> Reports:
     yield _raft_report(await context.network.state.strong_set_voter(node, False, timeout_s=context.timeout_s))
 
 
 @network_command(
-    "raft auto", "undo 'raft add' or 'raft remove', so that the mesh decides whether the node votes", _VOTER
+    "raft auto",
+    "undo 'raft add' or 'raft remove', so that the mesh decides automatically whether the node is a voter",
+    _VOTER,
 )
 async def raft_auto(context: CommandContext, node: str) -> Reports:
     yield _raft_report(await context.network.state.strong_set_voter(node, None, timeout_s=context.timeout_s))
@@ -60,7 +64,8 @@ async def raft_auto(context: CommandContext, node: str) -> Reports:
 
 @network_command(
     "raft recover",
-    "restart the Raft store from the most up-to-date surviving replica, if most voters are lost for good",
+    "restart the Raft store from the most up-to-date surviving replica, after a majority of the voters is permanently "
+    "lost",
     Argument("--dry-run", "only show which replica would be used, and what may be lost", options=SWITCH),
     has_prompt_options=True,
 )
@@ -88,7 +93,7 @@ async def raft_recover(context: CommandContext, dry_run: bool) -> Reports:
 def _raft_report(status: StrongStatus) -> Report:
     fields = msgspec.to_builtins(status)
     if not status.voters:
-        line = "there is no Raft store yet: the first strong key, lock or election creates it"
+        line = "there is no Raft store yet: it is created when a job, strong key, lock or election is first used"
         return Report("raft", [line], fields)
     head = f"led by {status.leader}" if status.leader else "no leader"
     rows = [_raft_row(member, "voter", status) for member in status.voters]

@@ -50,7 +50,7 @@ def _make(
     text, token = tokens.make(name, now_ms(), valid, role, may)
     lines = [f"the token {token.name!r} is valid until {clock_time(token.expires_ms)}, and will not be shown again"]
     if role and not keystore_of(config).policy():
-        lines.append("the mesh has no policy, so this token may do everything: restrict it with --may")
+        lines.append("the mesh has no access policy, so this token is allowed to do everything: restrict it with --may")
     url = next(iter(keystore_of(config).gateways()), None)
     if url is not None:
         lines += [
@@ -71,10 +71,17 @@ def _make(
     Argument(
         "--valid", "how long the token is valid: 600, 2h, 7d (default: 30d)", "SECONDS", seconds, {"default": VALID_S}
     ),
-    Argument("--role", "grant what the policy allows this role, such as guest; may be repeated", "ROLE", str, REPEATED),
+    Argument(
+        "--role",
+        "give the token the permissions of this policy role, such as guest; may be repeated",
+        "ROLE",
+        str,
+        REPEATED,
+    ),
     Argument(
         "--may",
-        "restrict the token to this action, such as 'ask summarize' or 'read >'; may be repeated",
+        "restrict the token to this permission, such as 'ask summarize' (call that function) or 'read >' (read all "
+        "keys); may be repeated",
         "'ACT WHAT'",
         str,
         REPEATED,
@@ -136,7 +143,7 @@ def _rights(token: Token) -> str:
     rights = [f"as {' or '.join(token.roles)}"] if token.roles else []
     if token.may:
         rights.append(f"only {', '.join(token.may)}")
-    return "; ".join(rights) or "same rights as this machine"
+    return "; ".join(rights) or "same permissions as this machine"
 
 
 def _fields(token: Token) -> dict[str, object]:
@@ -160,8 +167,15 @@ def _tokens(config: NetworkConfig) -> Tokens:
 
 @disk_command(
     "certificate",
-    "print a TLS certificate and key for another machine's gateway, or the mesh's CA certificate for browsers to trust",
-    Argument("hosts", "host names and addresses of that machine, such as desk.local", "HOST", str, {"nargs": "*"}),
+    "print a TLS certificate and key for another machine's HTTP gateway; without arguments, print the mesh's CA "
+    "certificate for browsers to trust",
+    Argument(
+        "hosts",
+        "the host names and addresses to issue the certificate for, such as desk.local",
+        "HOST",
+        str,
+        {"nargs": "*"},
+    ),
 )
 def certificate(settings: ClientSettings, hosts: Sequence[str]) -> list[Report]:
     """Print a certificate in PEM. Only works on the machine that created the mesh."""

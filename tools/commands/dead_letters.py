@@ -46,7 +46,7 @@ MAX_NAMED: Final = 20  # an error message lists at most this many dead-letter id
 
 @network_command(
     "dead-letters",
-    "list durable messages that handlers of this node could not process",
+    "list this node's dead letters: durable messages that its handlers could not process",
     listed_as="letters",
     in_shell=False,
 )
@@ -69,7 +69,7 @@ def _parse_letter_and_receiver(words: str) -> tuple[int | None, int | Capability
 
 @network_command(
     "replay",
-    "redeliver a dead letter to its handler, or to another agent: replay 3, replay 3 12, replay all",
+    "redeliver a dead letter to its handler or to another agent, as in 'replay 3', 'replay 3 12' or 'replay all'",
     Argument(
         "which",
         "a number from 'dead-letters', and optionally the id or capability of the agent to send it to",
@@ -86,7 +86,7 @@ async def replay(context: CommandContext, which: tuple[int | None, int | Capabil
 
 @network_command(
     "purge",
-    "delete a dead letter, or all: purge 3, purge all",
+    "delete one dead letter or all of them, as in 'purge 3' or 'purge all'",
     Argument("letter", "which", "N|all", lambda word: None if word == "all" else whole_number(word)),
     in_shell=False,
 )
@@ -123,10 +123,13 @@ def _replay_reports(
     selected: list[int], to: int | Capability | None, replayed: int, receiver_exists: bool
 ) -> Iterator[Report]:
     if not receiver_exists:
-        waiting = f"no agent has the id {to} right now: messages to it wait on this node's disk until one does"
+        waiting = f"no agent with the id {to} is running: its messages are kept on this node's disk until it starts"
         yield Report("", [waiting], beside_output=True, is_for_logs=True)
     if to is None and replayed < len(selected):
-        kept = f"{len(selected) - replayed} not replayed: the policy still denies their receivers access to the group"
+        kept = (
+            f"{len(selected) - replayed} not replayed: the policy still does not allow their receivers to subscribe "
+            "to the group"
+        )
         yield Report("", [kept], beside_output=True, is_for_logs=True)
     line = f"{replayed} redelivered" if to is None else f"{replayed} sent to {_describe_receiver(to)}"
     yield Report("replayed", [line], {"letters": selected, "replayed": replayed})
@@ -181,11 +184,13 @@ def list_on_disk(settings: ClientSettings, node: str | None, waiting: bool = Fal
 
 @disk_command(
     "dead-letters replay",
-    "redeliver messages to their handlers or to another agent, now or when the node starts",
+    "redeliver dead letters to their handlers or to another agent; a stopped node does so when it starts",
     NODE,
-    Argument("letters", "a number from 'list'", "LETTER", whole_number, {"nargs": "*"}),
-    Argument("--all", "all of them, oldest first", options=SWITCH | {"dest": "every"}),
-    Argument("--to", "the id or capability of another agent to send them to", "TO", parse_destination),
+    Argument(
+        "letters", "the number of a dead letter, from 'zmesh dead-letters list'", "LETTER", whole_number, {"nargs": "*"}
+    ),
+    Argument("--all", "all dead letters, oldest first", options=SWITCH | {"dest": "every"}),
+    Argument("--to", "send the dead letters to this agent id or capability instead", "TO", parse_destination),
     in_node=replay_in_node,
 )
 def replay_on_disk(
@@ -215,12 +220,14 @@ def replay_on_disk(
 
 @disk_command(
     "dead-letters purge",
-    "delete messages",
+    "delete dead letters",
     NODE,
-    Argument("letters", "a number from 'list'", "LETTER", whole_number, {"nargs": "*"}),
-    Argument("--all", "all of them", options=SWITCH | {"dest": "every"}),
+    Argument(
+        "letters", "the number of a dead letter, from 'zmesh dead-letters list'", "LETTER", whole_number, {"nargs": "*"}
+    ),
+    Argument("--all", "all dead letters", options=SWITCH | {"dest": "every"}),
     Argument("--waiting", "delete the undelivered messages of a stopped node instead", options=SWITCH),
-    Argument("--to", "with --waiting: only those for the agent with this id", "AGENT", parse_agent_id),
+    Argument("--to", "with --waiting: delete only the messages for the agent with this id", "AGENT", parse_agent_id),
     in_node=purge_in_node,
 )
 def purge_on_disk(

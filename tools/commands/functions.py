@@ -66,7 +66,9 @@ async def functions(context: CommandContext, name: str | None = None) -> Reports
         about = [f"{durable}on {_nodes(info)}", *info.description.splitlines()[:1]]
         yield Report("function", [signature_of(info), f"    {': '.join(about)}"], _fields(info))
     if not found:
-        yield Report("", ["no node serves a function: start one with 'zmesh-node --agent MODULE'"], beside_output=True)
+        yield Report(
+            "", ["no node serves any function: start a worker with 'zmesh-node --agent MODULE'"], beside_output=True
+        )
 
 
 @network_command(
@@ -86,8 +88,17 @@ async def functions(context: CommandContext, name: str | None = None) -> Reports
         "SECONDS",
         seconds,
     ),
-    Argument("--spawn", "submit a job to a durable function instead, and print its id", options=SWITCH),
-    Argument("--id", "submit the job with this id, unless it already exists", "ID", options={"dest": "job_id"}),
+    Argument(
+        "--spawn",
+        "enqueue the call as a job instead of waiting for it, and print the job id; the function must be durable",
+        options=SWITCH,
+    ),
+    Argument(
+        "--id",
+        "enqueue the job with this id, unless a job with the id already exists",
+        "ID",
+        options={"dest": "job_id"},
+    ),
     files=lambda arguments: [each.text for each in arguments["assignments"] if each.is_file],
     listed_as="results",
 )
@@ -107,7 +118,7 @@ async def call(
         return
     info = await _described(context, name)
     if info.stream and not context.is_shell:
-        raise UsageError(f"{name} is a stream, which could block this prompt: run 'zmesh call {name}' in a shell")
+        raise UsageError(f"{name} returns a stream, which could block this prompt: run 'zmesh call {name}' in a shell")
     payload = msgspec.json.encode(arguments_of(name, info.arguments, assignments, files))
     to = Capability(name, Choice.LEAST_OUTSTANDING)
     limit: dict[str, Any] = {"timeout_s": context.timeout_s}
@@ -125,7 +136,7 @@ async def call(
     except RequestTimeout as error:
         worker = None if error.agent_id is None else context.network.registry.home_of(error.agent_id)
         text = describe_timeout(name if worker is None else f"{name} on {worker}", error, limit.get("timeout_s"))
-        raise RequestTimeout(f"{text} ('zmesh call --timeout SECONDS' can wait longer)") from None
+        raise RequestTimeout(f"{text} (to wait longer, use 'zmesh call --timeout SECONDS')") from None
     except HandlerFailed as error:
         if error.error_type == "InvalidArguments":
             raise InvalidArguments(error.error_text) from None

@@ -87,7 +87,7 @@ async def list_jobs(context: CommandContext, function: str | None, state: str | 
         before = page[-1].cursor
     total = sum(getattr(each, name) for each in counts for name in ([state] if state else STATES))
     if listed == count < total:
-        yield Report("", [f"{total - listed:,} more: list them with --count"], beside_output=True)
+        yield Report("", [f"{total - listed:,} more: use --count N to list them"], beside_output=True)
     elif function is not None and every and not counts:
         yield Report("", [f"{function!r} has no jobs{nearest(function, [each.function for each in every])}"])
     elif not listed:
@@ -132,7 +132,9 @@ def _progress(status: JobStatus) -> str:
     return ("" if status.fraction is None else f"{status.fraction:.0%} ") + status.text
 
 
-@network_command("jobs show", "show a job's status, with its steps, and its question, error or result", JOB, FUNCTION)
+@network_command(
+    "jobs show", "show a job's status and steps, and its result, error or request for input", JOB, FUNCTION
+)
 async def show(context: CommandContext, job_id: str, function: str | None) -> Reports:
     job = await _job(context, job_id, function)
     status = job.found
@@ -190,7 +192,7 @@ def _advice(status: JobStatus, function: str | None) -> Iterator[str]:
     if status.state == "asking":
         schema = status.schema or {}
         words = [f"{name}=..." for name in schema.get("required", ())] or ["yes|no" if _is_bool(schema) else "VALUE"]
-        yield f"it takes {type_name(schema)}"
+        yield f"expected answer: {type_name(schema)}"
         yield from members_of(schema, 1)
         yield f"answer it with: zmesh jobs answer {shlex.join(job)} {' '.join(words)}"
     elif status.state in ("failed", "cancelled"):
@@ -222,7 +224,7 @@ async def result(context: CommandContext, job_id: str, function: str | None) -> 
     try:
         data = await job.result_json(left_s)
     except RequestTimeout as error:
-        raise RequestTimeout(f"{error} ('zmesh jobs result --timeout SECONDS' can wait longer)") from None
+        raise RequestTimeout(f"{error} (to wait longer, use 'zmesh jobs result --timeout SECONDS')") from None
     except HandlerFailed as error:
         raise PeerError(f"{job.function} raised {error.error_type}: {error.error_text}".removesuffix(": ")) from None
     described = await context.network.functions(job.function)
@@ -231,7 +233,7 @@ async def result(context: CommandContext, job_id: str, function: str | None) -> 
 
 @network_command(
     "jobs answer",
-    "answer a job that is waiting for input",
+    "send input to a job that is waiting for it",
     JOB,
     Argument(
         "words",
@@ -242,7 +244,7 @@ async def result(context: CommandContext, job_id: str, function: str | None) -> 
     FUNCTION,
     Argument(
         "--question",
-        "the question_id from 'jobs show --json': fail if the job is now asking a different question",
+        "the question_id from 'jobs show --json'; the command fails if the job has moved on to another question",
         "ID",
     ),
     files=lambda arguments: [each.text for each in map(parse_assignment, arguments["words"]) if each.is_file],

@@ -50,14 +50,14 @@ def _name(text: str) -> str:
 ARGUMENTS: Final = (
     Argument(
         "--as",
-        "the name under which other agents find the assistant",
+        "the name under which other agents find the AI assistant",
         "NAME",
         _name,
         options={"dest": "own_name", "default": "assistant"},
     ),
     Argument(
         "--group",
-        "also subscribe to this group; may be repeated",
+        "also subscribe to this group (topic); may be repeated",
         "GROUP",
         parse_group,
         options={"dest": "groups", "action": "append", "default": []},

@@ -74,7 +74,7 @@ def _route(node: NodeInfo) -> str:
 @network_command(
     "agents",
     "list the agents of the mesh",
-    Argument("--capability", "only agents with this capability", "NAME"),
+    Argument("--capability", "only agents with this capability (service name)", "NAME"),
     listed_as="agents",
 )
 async def agents(context: CommandContext, capability: str | None = None) -> Reports:
@@ -110,7 +110,7 @@ def _agent_fields(agent: AgentNode, route: RouteInfo | None) -> dict[str, object
 
 
 def _status_text(node: NodeInfo | AgentNode) -> str:
-    return f"{node.status.value}, not heard yet" if is_unheard(node) else node.status.value
+    return f"{node.status.value}, no contact yet" if is_unheard(node) else node.status.value
 
 
 # -- maintenance -------------------------------------------------------------------------------------------------------
@@ -120,7 +120,7 @@ DRAIN_TIMEOUT_S = 10.0  # short, because the prompt is blocked meanwhile; the co
 
 @network_command(
     "maintenance",
-    "turn maintenance mode on or off: in maintenance, this node receives no new load-balanced work",
+    "turn maintenance mode on or off; in maintenance mode, this node receives no new load-balanced work",
     Argument("is_on", "which", "on|off", parse_as(lambda word: bool(["off", "on"].index(word)), "on or off")),
     in_shell=False,
 )
@@ -132,9 +132,9 @@ async def maintenance(context: CommandContext, is_on: bool) -> Reports:
 
 @network_command(
     "drain",
-    "drain a node: move its work to other nodes, and wait for the rest to finish",
+    "drain a node: stop giving it new work, move work to other nodes where possible, and wait for the rest to finish",
     Argument("node", "the node's name (default: this machine's node)", "NODE", options={"nargs": "?"}),
-    Argument("--end", "put it back into service", options=SWITCH),
+    Argument("--end", "stop draining the node, and put it back into service", options=SWITCH),
 )
 async def drain(context: CommandContext, node: str | None = None, end: bool = False) -> Reports:
     if node is None and context.is_client:
@@ -151,7 +151,11 @@ async def drain(context: CommandContext, node: str | None = None, end: bool = Fa
     left = await context.network.drain(timeout_s, node_id=node)
     counts: dict[str, int] = msgspec.to_builtins(left)
     rest = ", ".join(f"{number} {what}" for what, number in counts.items() if number)
-    line = f"in maintenance; still unfinished after {timeout_s:g} s: {rest}" if left else "drained: no work is left"
+    line = (
+        f"in maintenance; still unfinished after {timeout_s:g} s: {rest}"
+        if left
+        else "drained: no work is left on the node"
+    )
     yield Report("drained", [line], {"node": node, "drained": not left, **counts})
     if left:
-        raise Incomplete(f"{node} is not drained yet: run this again, or give a longer --timeout")
+        raise Incomplete(f"{node} is not drained yet: run the command again, or give a longer --timeout")

@@ -47,7 +47,7 @@ def parse_agent_id(text: str) -> int:
     return to
 
 
-TO = Argument("to", "an agent id or a capability", "TO", parse_destination)
+TO = Argument("to", "the receiver: an agent id, or a capability (service name)", "TO", parse_destination)
 # Passed to the function as ``payload``, in bytes. In a shell these may have any encoding.
 TEXT = Argument("text", "the payload; - reads it from standard input", "TEXT", str)
 
@@ -116,7 +116,7 @@ async def request(
             try:
                 answer = await agent.request(to, payload, timeout_s=context.timeout_s)
             except RequestTimeout as error:
-                raise RequestTimeout(f"{error} ('zmesh request --timeout SECONDS' can wait longer)") from None
+                raise RequestTimeout(f"{error} (to wait longer, use 'zmesh request --timeout SECONDS')") from None
         else:
             answer = await agent.request(to, payload, idle_timeout_s=idle_timeout, on_progress=context.show_progress)
     line = f"{answer.from_agent} on {answer.sender_node or 'this node'} answers: {payload_text(answer.payload)}"
@@ -127,7 +127,7 @@ async def request(
 @network_command(
     "publish",
     "publish a message to a group (topic), and wait until its subscribers' nodes acknowledge it",
-    Argument("group", "the group's name, such as sensors.hall.temp", "GROUP"),
+    Argument("group", "the name of the group (topic), such as sensors.hall.temp", "GROUP"),
     TEXT,
     Argument(
         "--key",
@@ -138,7 +138,7 @@ async def request(
     DURABLE,
     Argument(
         "--priority",
-        "low, normal, high or critical: urgent messages overtake others",
+        "low, normal, high or critical: messages with a higher priority are delivered first",
         "LEVEL",
         options={"choices": ["low", "normal", "high", "critical"], "default": "normal"},
     ),
@@ -163,7 +163,7 @@ async def publish(
     "print broadcasts and messages until interrupted",
     Argument(
         "--group",
-        "also subscribe to this group; may be repeated; 'sensors.>' matches all groups under sensors",
+        "also subscribe to this group (topic); may be repeated; 'sensors.>' matches all groups under sensors",
         "NAME",
         options={"action": "append", "default": []},
     ),
@@ -204,21 +204,23 @@ async def listen(
 
 def _parse_group(word: str) -> str:
     if " " in word:
-        raise UsageError(f"the group name {word!r} is more than one word")
+        raise UsageError(f"invalid group name {word!r}: it must be a single word")
     return word.removeprefix("#")
 
 
-GROUP = Argument("group", "the group's name, with or without a #", "GROUP", _parse_group)
+GROUP = Argument("group", "the name of the group (topic), with or without a leading #", "GROUP", _parse_group)
 
 
-@network_command("join", "subscribe to a group, or to a wildcard: join lab, join sensors.>", GROUP, in_shell=False)
+@network_command(
+    "join", "subscribe to a group (topic) or a wildcard, as in 'join lab' or 'join sensors.>'", GROUP, in_shell=False
+)
 async def join(context: CommandContext, group: str) -> Reports:
     async with context.agent() as agent:
         await agent.join_group(group)
     yield Report("joined", [f"listening to #{group}"], {"group": group})
 
 
-@network_command("leave", "unsubscribe from a group", GROUP, in_shell=False)
+@network_command("leave", "unsubscribe from a group (topic)", GROUP, in_shell=False)
 async def leave(context: CommandContext, group: str) -> Reports:
     async with context.agent() as agent:
         await agent.leave_group(group)
@@ -237,8 +239,8 @@ def _parse_say(text: str) -> tuple[str | None, str]:
 
 @network_command(
     "say",
-    "broadcast to every agent: say hello; or publish to a group: say #lab hello",
-    Argument("words", "what to say", "TEXT", _parse_say),
+    "broadcast to every agent ('say hello'), or publish to a group ('say #lab hello')",
+    Argument("words", "the text to send", "TEXT", _parse_say),
     in_shell=False,
 )
 async def say(context: CommandContext, words: tuple[str | None, str]) -> Reports:
@@ -280,7 +282,11 @@ def why_on_disk(settings: ClientSettings, message_id: str, node: str | None) -> 
         return None
     if not accounts:
         accounts = [
-            zmesh.NodeAccount(node_id=node or "", state="unknown", detail="not in its journal, or no longer there")
+            zmesh.NodeAccount(
+                node_id=node or "",
+                state="unknown",
+                detail="the message is not in this node's journal, or has been removed from it",
+            )
         ]
     best = accounts[0]
     return [
@@ -294,7 +300,7 @@ def why_on_disk(settings: ClientSettings, message_id: str, node: str | None) -> 
     "why",
     "explain what happened to a message, given its id",
     Argument("message_id", "the message id, from 'zmesh send' or from a receipt", "ID"),
-    Argument("--node", "search only the journal of this stopped node", "NAME"),
+    Argument("--node", "search only the stored messages of this stopped node", "NAME"),
     on_disk=why_on_disk,
 )
 async def why(context: CommandContext, message_id: str, node: None = None) -> Reports:

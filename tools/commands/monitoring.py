@@ -87,8 +87,14 @@ async def ping(context: CommandContext, node: str, count: int | None = None) -> 
 @network_command(
     "bench",
     "benchmark an agent's request throughput and latency",
-    Argument("to", "an agent id or a capability", "TO", parse_destination),
-    Argument("--seconds", "duration (default: 5)", "SECONDS", seconds, {"default": 5.0, "dest": "duration"}),
+    Argument("to", "the receiver: an agent id, or a capability (service name)", "TO", parse_destination),
+    Argument(
+        "--seconds",
+        "how long to run, in seconds (default: 5)",
+        "SECONDS",
+        seconds,
+        {"default": 5.0, "dest": "duration"},
+    ),
     Argument("--at-once", "number of concurrent requests (default: 1)", "N", whole_number, {"default": 1}),
     Argument("--size", "payload size in bytes (default: 64)", "BYTES", whole_number, {"default": 64}),
 )

@@ -49,7 +49,11 @@ async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
     else:
         found = await state.contents(key)
     if not found:
-        where = "the Raft store" if is_strong else "the weak store; --strong reads from the Raft store"
+        where = (
+            "looked in the Raft store"
+            if is_strong
+            else "looked in the eventually consistent store; use --strong for the Raft store"
+        )
         raise NoSuchKey(f"the key {key!r} does not exist ({where})")
     if not is_strong and "versioned" in found:
         await state.siblings(key)  # raises ``Refused`` if it is sealed for other nodes
@@ -60,7 +64,7 @@ async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
 
 @network_command(
     "state put",
-    "write bytes under a key",
+    "set a key to a value",
     KEY,
     Argument("text", "the value; - reads it from standard input", "VALUE", str),
     Argument("--ttl", "expire the key after this time", "SECONDS", seconds),
@@ -135,12 +139,14 @@ async def _strong_changes(context: CommandContext, key: str) -> AsyncGenerator[t
 
 
 @network_command(
-    "state siblings", "print the conflicting values that concurrent writes left in a key, oldest first", KEY
+    "state siblings",
+    "list the conflicting values (siblings) that concurrent writes have left in a key, oldest first",
+    KEY,
 )
 async def siblings(context: CommandContext, key: str) -> Reports:
     found = await _state_of(context).siblings(key)
     if not found:
-        raise NoSuchKey(f"there is no versioned value under {key!r} ('zmesh state list' has all keys)")
+        raise NoSuchKey(f"there is no versioned value under {key!r} ('zmesh state list' lists all keys)")
     for report in table_reports("sibling", found, _sibling_row, _sibling_fields):
         yield report
 
@@ -156,11 +162,21 @@ def _sibling_fields(state: DistributedState) -> dict[str, object]:
 
 @network_command(
     "state counter",
-    "print a counter",
+    "print the value of a counter",
     KEY,
-    Argument("--add", "add this integer first", "N", parse_as(int, "a whole number"), {"default": 0}),
+    Argument(
+        "--add",
+        "add this integer to the counter before printing it",
+        "N",
+        parse_as(int, "a whole number"),
+        {"default": 0},
+    ),
 )
 async def counter(context: CommandContext, key: str, add: int) -> Reports:
     value = await (_state_of(context).add(key, add) if add else _state_of(context).count(key))
-    line = "added; this node is not allowed to read the total" if value is None else str(value)
+    line = (
+        "the amount was added, but the policy does not allow this node to read the total"
+        if value is None
+        else str(value)
+    )
     yield Report("counter", [line], {"key": key, "value": value})

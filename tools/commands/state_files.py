@@ -24,7 +24,7 @@ OF_COPY = (
     Argument("--node", "the stopped node (default: the only one on this machine)", "NAME"),
     Argument(
         "--strong",
-        "use the Raft store; restore it only if a majority of its voters is permanently lost",
+        "back up or restore the Raft store instead; restore it only if a majority of its voters is permanently lost",
         options=SWITCH | {"dest": "is_strong"},
     ),
 )
@@ -55,7 +55,7 @@ def restore(settings: ClientSettings, file: Path, node: str | None, is_strong: b
         replaced = zmesh.restore_state(file, files.weak)
         lines = [f"{name} now has the shared state of {file}, and will get later changes from other nodes"]
     if replaced is not None:
-        lines.append(f"its previous state was moved to {replaced}")
+        lines.append(f"the node's previous state was moved to {replaced}")
     fields = {"node_id": name, "file": str(file), "replaced": None if replaced is None else str(replaced)}
     return [Report("restored", lines, fields)]
 
@@ -89,6 +89,6 @@ def encrypt(settings: ClientSettings) -> list[Report]:
     lines = [
         f"encrypted {show_count(len(done.files), 'file')} and the audit log; new data will be encrypted too",
         f"the key is in {done.key_file}: the data cannot be read without it, so keep a copy elsewhere",
-        *(f"not encrypted, remove it by hand: {each}" for each in done.remaining),
+        *(f"this file is not encrypted, so delete it manually: {each}" for each in done.remaining),
     ]
     return [Report("encrypted", lines, msgspec.to_builtins(done))]

@@ -99,7 +99,9 @@ class CommandContext:
                     async with asyncio.timeout(SILENT_WAIT_S):
                         await self._wait_for_agent(to)
                         return
-                waiting = f"no agent has {what}{self._did_you_mean(to)}: waiting up to {self.timeout_s:g} s for one"
+                waiting = (
+                    f"no agent has {what}{self._did_you_mean(to)}: waiting up to {self.timeout_s:g} s for one to start"
+                )
                 self.show(Report("", [waiting], beside_output=True, is_for_logs=True))
                 await self._wait_for_agent(to)
                 return

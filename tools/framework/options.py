@@ -231,7 +231,7 @@ class Parser(argparse.ArgumentParser):
         if self.prog == NODE_PROGRAM:
             if word == "join" or word.startswith("zmesh1."):
                 return f": to join a mesh, write '{NODE_PROGRAM} --join STRING'"
-            return f": commands are typed after 'zmesh', or at the prompt of '{NODE_PROGRAM}'"
+            return f": run commands with 'zmesh', or at the prompt of '{NODE_PROGRAM}'"
         general = {"help", "version", *(setting.key for setting in ALL_SETTINGS)}
         own = [each.option_strings[0] for each in self._actions if each.option_strings and each.dest not in general]
         advice = [f"options are {', '.join(own)}"] if own else []
@@ -243,9 +243,9 @@ class Parser(argparse.ArgumentParser):
         if action.choices is None or value in action.choices:
             return
         if value in _FOREIGN_COMMANDS and self.prog == "zmesh":
-            advice = f"; '{_FOREIGN_COMMANDS[value]}' does that"
+            advice = f"; use '{_FOREIGN_COMMANDS[value]}' instead"
         elif value in (*COMMANDS, "admit") and self.prog == "zmesh":  # ``admit`` is in ``zmesh.tools.node``
-            advice = f"; it is typed at the prompt of '{NODE_PROGRAM}'"
+            advice = f"; that command is only available at the prompt of '{NODE_PROGRAM}'"
         elif f"{self.prog} {value}" in COMMANDS:  # typed at the node's prompt
             advice = f": run 'zmesh {self.prog} {value}' in a shell"
         else:
@@ -486,7 +486,7 @@ TOPICS = {
 }
 GROUPS = {
     "jobs": "list, inspect, answer, cancel and retry jobs",
-    "dead-letters": "list, replay or purge durable messages that a node's handlers could not process",
+    "dead-letters": "list, replay or purge dead letters: durable messages that a node's handlers could not process",
     "state": "read, write and watch shared state",
     "audit": "search, export and verify the audit log",
     "policy": "manage the access policy",

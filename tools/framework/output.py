@@ -123,7 +123,10 @@ class RegistryReports:
 
 
 def _relays_report(own: NodeInfo) -> Report:
-    relayed = f"+ this node is reached through {relays_text(own)}, because not all nodes can connect to it directly"
+    relayed = (
+        f"+ this node is now reached through the relay {relays_text(own)}, because some nodes cannot connect to it "
+        "directly"
+    )
     line = relayed if own.relays else "+ this node no longer needs a relay"
     return Report(RELAYS, [line], {"relays": list(own.relays)}, timed=True)
 
@@ -185,7 +188,7 @@ def message_report(message: AgentMessage) -> Report:
 def missed_report(missed: MissedMessages) -> Report:
     """Messages that this node will never get, and why."""
     of = "broadcasts" if missed.group is None else f"messages of #{missed.group}"
-    why = "denied by the policy" if missed.was_forbidden else "too slow, or disconnected"
+    why = "denied by the policy" if missed.was_forbidden else "this subscriber was too slow, or was disconnected"
     text = f"! missed {missed.count:,} {of} from {missed.node_id}: {why}"
     return Report("missed", [text], msgspec.to_builtins(missed), timed=True)
 
@@ -295,8 +298,8 @@ def relayed_authority_warning(relays: Sequence[str]) -> list[str]:
         return []
     machine = relays[0].partition("/")[0]
     warning = (
-        "a new machine must connect to this one to join, which only works from this network. For other networks, run "
-        f"'zmesh authority give {machine}' here, and then 'zmesh invite' on {machine}"
+        "a new machine must connect to this machine to join, and only machines on this network can. To add machines "
+        f"from other networks, run 'zmesh authority give {machine}' here, and then 'zmesh invite' on {machine}"
     )
     return [warning]
 
@@ -330,7 +333,7 @@ def decision_reports(
     yield replace(report, lines=[*report.lines[:1], *where, *report.lines[1:]], fields=fields)
     yield from warning_reports(warnings)
     if not reach.is_complete:
-        raise Incomplete(f"done, but not on all nodes. Not reached: {reach.shortfall()}")
+        raise Incomplete(f"the change was made, but not all nodes have confirmed it. Not reached: {reach.shortfall()}")
 
 
 def unreached_reports(reach: Reach) -> Iterator[Report]:

@@ -152,7 +152,7 @@ def _value(schema: Schema, given: Assignment, files: Mapping[str, bytes]) -> Any
     try:
         return msgspec.json.decode(text)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise ValueError(f"what follows := must be JSON: {error}") from None
+        raise ValueError(f"the value after := must be JSON: {error}") from None
 
 
 def is_bytes(schema: Schema) -> bool:

@@ -205,7 +205,7 @@ class NetworkConfig:
         if not 64 * KIB <= self.window_bytes <= 1024 * MIB:
             raise ConfigurationError(f"window_bytes={self.window_bytes} must be between 64 KiB and 1 GiB")
         if not 1 <= self.max_message_bytes <= 1024 * MIB:
-            raise ConfigurationError(f"max_message_bytes={self.max_message_bytes} must be between 1 and 1 GiB")
+            raise ConfigurationError(f"max_message_bytes={self.max_message_bytes} must be between 1 byte and 1 GiB")
 
 
 _FIRST_FIELDS = (  # those of the first release
@@ -598,8 +598,8 @@ def _advertised_form(text: str) -> str:
         return f"valid: an IPv6 address with a port needs brackets, as in [{host}]:{port}"
     if ports := re.fullmatch(r"(\[.+\]|[^:]+):(\d{1,5})[-:][-:\d]+", text):
         return (
-            f"HOST:PORT: give only the first external port, as in {ports[1]}:{ports[2]}; the others follow it "
-            "consecutively"
+            f"HOST:PORT: give only the first external port, as in {ports[1]}:{ports[2]}; the node uses the ports that "
+            "follow it too"
         )
     return "HOST or HOST:PORT, as in 203.0.113.5, home.example.org:17650 or [2001:db8::5]:17650"
 
@@ -899,7 +899,7 @@ COMMON_SETTINGS = (
     ),
     Setting(
         "unix_sockets",
-        "use Unix sockets instead of TCP between your nodes on this machine (default: yes)",
+        "use Unix sockets instead of TCP between nodes of the same user on this machine (default: yes)",
         ValueKind.SWITCH,
     ),
     Setting(
@@ -909,15 +909,15 @@ COMMON_SETTINGS = (
     ),
     Setting(
         "strong",
-        "use an external etcd for strong keys and locks; must be the same on all nodes (default: the built-in Raft "
-        "store)",
+        "use an external etcd cluster instead of the built-in Raft store for jobs, locks and strongly consistent "
+        "keys; must be the same on all nodes",
         metavar="etcd://HOST:PORT,...",
         parse=_validated_by(parse_etcd_address),
     ),
     Setting(
         "preset",
-        "failure detection timeouts; must be the same on all nodes: wan for slow links, patient for machines that "
-        "stall (default: lan)",
+        "preset for the failure detection timeouts: lan, wan for slow links, or patient for machines that stall; must "
+        "be the same on all nodes (default: lan)",
         choices=tuple(PRESETS),
     ),
     Setting("json", "print one JSON object per line", ValueKind.SWITCH),
@@ -928,12 +928,16 @@ COMMON_SETTINGS = (
 )
 
 _NODE_ONLY = (
-    Setting("name", "this node's name (default: the host's name, with a number if that is taken)", parse=_node_name),
+    Setting(
+        "name",
+        "this node's name (default: the host name, with a number appended if that name is taken)",
+        parse=_node_name,
+    ),
     LISTEN,
     Setting(
         "advertise",
-        "host name or address at which other nodes reach this machine, with the external port if the node's first "
-        "port is forwarded; may be repeated",
+        "the host name or address at which other nodes reach this machine; with port forwarding, add the external "
+        "port that maps to the node's first port; may be repeated",
         ValueKind.LIST,
         metavar="HOST[:PORT]",
         parse=_advertised,
@@ -952,7 +956,7 @@ _NODE_ONLY = (
     ),
     Setting(
         "voter_count",
-        "maximum number of Raft voters: 1, 3, 5, 7 or 9 (default: 5 on as many machines, 3 on one)",
+        "maximum number of Raft voters: 1, 3, 5, 7 or 9 (default: 5, or 3 if the mesh is a single machine)",
         ValueKind.COUNT,
         metavar="N",
     ),
@@ -984,7 +988,7 @@ _NODE_ONLY = (
     Setting("join", "join a mesh with this join string from 'zmesh invite'", metavar="STRING"),
     Setting(
         "agent",
-        "serve this module's functions, or one agent from it; may be repeated",
+        "serve the functions of this Python module, or one agent from it (MODULE:OBJECT); may be repeated",
         ValueKind.LIST,
         "MODULE[:OBJECT]",
     ),

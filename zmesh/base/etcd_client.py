@@ -337,7 +337,9 @@ class EtcdClient:
                 if watched.result is None:
                     raise refusal_of(endpoint, watched.error or EtcdFailure(message="nothing"))
                 if watched.result.compact_revision:
-                    raise RevisionGone("etcd has compacted those revisions, so the watch cannot resume from them")
+                    raise RevisionGone(
+                        "etcd has compacted the requested revisions, so the watch cannot resume from them"
+                    )
                 if watched.result.canceled:
                     raise refusal_of(endpoint, EtcdFailure(code=CANCELLED, message=watched.result.cancel_reason))
                 yield watched.result
@@ -397,7 +399,7 @@ REFUSALS: Final[Mapping[str, tuple[type[NetworkError], str]]] = {
     "duplicate key given in txn request": (UsageError, "write each key at most once per transaction"),
     "permission denied": (
         Refused,
-        "grant its user's role access with 'etcdctl role grant-permission ROLE readwrite --prefix zmesh/'",
+        "grant access to the role of the etcd user with 'etcdctl role grant-permission ROLE readwrite --prefix zmesh/'",
     ),
     "authentication failed, invalid user ID or password": (Refused, RIGHT_USER),
     "user name not found": (Refused, RIGHT_USER),
@@ -530,8 +532,8 @@ def _unavailable(endpoint: str, error: Exception) -> MemberUnavailable:
         return MemberUnusable(untrusted_certificate(endpoint, error))
     if isinstance(error, ssl.SSLError) or isinstance(error.__cause__, ssl.SSLError):
         advice = (
-            "check whether it runs without TLS (etcd://), or requires client certificates (which zmesh does not "
-            "support)"
+            "check whether etcd runs without TLS (then use etcd://), or requires client certificates (which zmesh "
+            "does not support)"
         )
         return MemberUnusable(Refused(f"the TLS handshake with {endpoint} failed ({error}): {advice}"))
     if isinstance(error, aiohttp.ServerDisconnectedError) or isinstance(error.__cause__, ConnectionResetError):

@@ -27,7 +27,7 @@ def name_error(name: str) -> str | None:
     """Describe the error in a name or pattern; None if it is valid."""
     tokens = name.split(".")
     if not all(tokens):
-        return "tokens between dots must not be empty"
+        return "the name must not have an empty token between dots"
     if REST in tokens[:-1]:
         return f"the wildcard {REST!r} matches all remaining tokens, so it must come last"
     return None

@@ -219,7 +219,9 @@ class Coordination:
         source = PurePath(code.co_filename).name if code is not None else ""
         name = getattr(function, "__name__", "") if name is None else name
         if not name or name == "<lambda>":
-            raise UsageError(f"{function!r:.80} has no usable name: pass name=, with the same value on all nodes")
+            raise UsageError(
+                f"cannot derive a task name from {function!r:.80}: pass name=, with the same value on all nodes"
+            )
         backoff = self._crash_backoff(name)
         wall_ms = self._runtime.wall_ms
         periodic = Periodic(name, interval_s, work, source, self._store, backoff, wall_ms, self._incidents)
@@ -288,12 +290,14 @@ class Coordination:
         self._check_joined()
         if checked_lock_name(name) in self._keyed:
             raise UsageError(
-                f"the keyed agents {name!r} are already registered on this node: use the object that keyed() returned"
+                f"the keyed agents (virtual actors) {name!r} are already registered on this node: reuse the object "
+                "that the first keyed() call returned"
             )
         is_plain = callable(factory) and not inspect.iscoroutinefunction(factory)
         if factory is not None and not is_plain:
             raise UsageError(
-                f"the factory must be a class or plain function that takes a key and its state, not {factory!r:.80}"
+                "the factory of a keyed agent must be a class or a plain function that takes a key and its state, not "
+                f"{factory!r:.80}"
             )
         check_seconds(idle_s=idle_s)
         keyed = KeyedAgents(
@@ -327,7 +331,10 @@ class Coordination:
     def _check_joined(self) -> None:
         self._thread.check()
         if self._has_left:
-            raise NotJoined("this node has left the mesh: join again, then register the work again")
+            raise NotJoined(
+                "this node has left the mesh: join again, then register its singletons, periodic tasks and keyed "
+                "agents again"
+            )
 
     def renumbered(self) -> None:
         """Offer keyed agents under the node's new incarnation: with the old one, this process counts as gone."""

@@ -184,7 +184,7 @@ class Drainer:
         if not self._runtime.access.may(node_id, Act.ADMINISTER):
             refusal = explain_refusal(node_id, Act.ADMINISTER, ANYTHING)[:MAX_DETAIL_CHARS]
         elif request.is_on:
-            logger.info("%s is draining this node", node_id)
+            logger.info("draining this node at the request of %s", node_id)
             left = asdict(await self.drain(request.timeout_ms / 1000))
         else:
             self.set(False)

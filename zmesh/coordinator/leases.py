@@ -170,7 +170,7 @@ class LeaseValidityTable:
                 if isinstance(result, BaseException):
                     raise result
         except NetworkError as error:
-            logger.debug("cannot read %s right now: %s", self._prefix, error)
+            logger.debug("cannot read %s from the Raft store right now: %s", self._prefix, error)
             raise
         return [entry for entry, is_held in zip(entries, are_held, strict=True) if not is_held]
 

@@ -92,7 +92,7 @@ class MemberEventHandler:
         except RuntimeError:
             self._notices.clear()
             self._is_scheduled = False
-            logger.debug("the loop is closed; dropped %r", notice)
+            logger.debug("the event loop is closed, so the membership event %r was dropped", notice)
 
     def _handle_queued(self) -> None:
         """A new view brings a notice for each member. Waking the loop for each would cost more than handling it."""

@@ -110,8 +110,8 @@ class Periodic:
             if not offer.is_offered or offer.is_running:
                 return
             advice = (
-                "so it will not run on this node: if it is a different task, give it a unique name with every(..., "
-                "name=...)"
+                "so it will not run on this node. If the two are different tasks, give each a unique name with "
+                "every(..., name=...)"
             )
             if theirs.interval_ms not in (0, self._interval_ms):
                 reason = (
@@ -210,7 +210,7 @@ class Periodic:
         except (Exception, asyncio.CancelledError) as error:
             if is_cancelled() or term.is_lost:
                 raise
-            logger.exception("%s has failed", self._name)
+            logger.exception("%s raised an exception", self._name)
             reason = f"{self._name} has failed: {type(error).__name__}: {error}"
             self._incidents.begin(IncidentKind.WORK_FAILED, source=self._name, reason=reason)
             if isinstance(error, LockLost):  # if that is this term, another node repeats the run

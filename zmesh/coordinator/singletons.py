@@ -87,7 +87,7 @@ class OfferRetry:
         was_refused = self._is_refused
         self._is_refused = isinstance(error, Refused)
         level = logging.WARNING if self._is_refused and not was_refused else logging.DEBUG
-        logger.log(level, "cannot register %s right now: %s", self._name, error)
+        logger.log(level, "cannot register this node as a candidate to run %s right now: %s", self._name, error)
         if self._is_refused:
             self._waited_s = await self._store.wait_after_refusal(self._waited_s)
         else:
@@ -97,7 +97,7 @@ class OfferRetry:
 def with_term(work: object) -> Work:
     """The work as a function of its term, even if it takes no argument. Raises ``UsageError``."""
     if not callable(work):
-        raise UsageError(f"the work of a singleton must be a function, not {work!r:.80}")
+        raise UsageError(f"a singleton must be a function, not {work!r:.80}")
     if inspect.isgeneratorfunction(work) or inspect.isasyncgenfunction(work):
         raise UsageError(f"{work!r:.80} is a generator function, so its body would never run: remove the 'yield'")
     try:
@@ -106,7 +106,10 @@ def with_term(work: object) -> Work:
         return work
     needed = [each for each in parameters if each.default is each.empty and each.kind is not each.VAR_KEYWORD]
     if len(needed) > 1:
-        raise UsageError(f"{work!r:.80} takes {len(needed)} arguments, but must take either one (the term) or none")
+        raise UsageError(
+            f"the singleton {work!r:.80} takes {len(needed)} arguments, but must take either one (its leadership "
+            "term) or none"
+        )
     return work if needed else lambda _term: work()
 
 
@@ -403,7 +406,7 @@ class Singleton:
         }
         for lease, process in dead.items():
             logger.info(
-                "the process %s is gone, and was removed from the candidates for the singleton %s", process, self.name
+                "the process %s has exited, and is no longer a candidate to run the singleton %s", process, self.name
             )
             await self._store.revoke(lease, ANSWER_S)
 
@@ -481,7 +484,7 @@ class Singleton:
                 others = "may have started it" if term.is_lost else "cannot start it"
                 reason = (
                     f"{self.name} is still running on this node after it was cancelled, and another node {others}: "
-                    "make it exit when it is cancelled"
+                    "make the function exit when it is cancelled"
                 )
                 self._incidents.begin(IncidentKind.WORK_GOES_ON, source=self.name, reason=reason)
         self._incidents.end(IncidentKind.WORK_GOES_ON, source=self.name)
@@ -498,7 +501,11 @@ class Singleton:
 
 def _failure_of(work: asyncio.Task[None]) -> BaseException | None:
     """The error that ended the work. During its term it is only cancelled from within, as by a task that it awaits."""
-    return asyncio.CancelledError("something that it awaited was cancelled") if work.cancelled() else work.exception()
+    return (
+        asyncio.CancelledError("a task or future that the singleton awaited was cancelled")
+        if work.cancelled()
+        else work.exception()
+    )
 
 
 def node_of(entry: KeyValue) -> str:

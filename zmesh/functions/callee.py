@@ -85,7 +85,10 @@ class Callee(NamedTuple):
             named = dict(zip(names, args, strict=False), **kwargs)
             if len(named) < len(args) + len(kwargs):
                 got = ", ".join([f"{len(args)} positional", *kwargs])
-                raise InvalidArguments(f"{self.name}: expected each of ({', '.join(names)}) once, but got {got}")
+                raise InvalidArguments(
+                    f"{self.name}: expected exactly one value for each of the parameters ({', '.join(names)}), but "
+                    f"got {got}"
+                )
             return pack_named(self.name, named)
         except InvalidArguments as error:
             error.is_of_call = True
@@ -111,8 +114,8 @@ def checked_call_options(given: CallOptions) -> dict[str, Any]:
     for name in options:
         if name not in CallOptions.__annotations__:
             raise UsageError(
-                f"remote has no option {name!r}: it takes {', '.join(CallOptions.__annotations__)}. "
-                f"The function's own arguments go to the call: remote(function)({name}=...)"
+                f"remote() has no option {name!r}: it takes {', '.join(CallOptions.__annotations__)}. Pass the "
+                f"function's own arguments in the call: remote(function)({name}=...)"
             )
     if "to" in options:
         check_destination(options["to"])

@@ -109,7 +109,7 @@ def write(value: object, as_json: bool = False) -> bytes:
     try:
         return _write_json(value) if as_json else write_quickly(value)
     except RecursionError:
-        raise Mismatch("", "nested too deeply, or contains itself") from None
+        raise Mismatch("", "the value is nested too deeply, or contains itself") from None
     except UNWRITABLE as error:
         raise Mismatch("", str(error)) from None
 
@@ -435,7 +435,7 @@ def readable(kind: Any) -> Any:
             _check_classes(kind)
             return kind
         refusal: Exception = TypeError(
-            "its constraints need pydantic, which does not support this type: use msgspec.Meta"
+            "the type's constraints need pydantic, which does not support this type: use msgspec.Meta instead"
         )
     except (TypeError, NameError, ValueError) as error:
         refusal = error
@@ -534,7 +534,9 @@ def write_array(array: Any, *, as_json: bool) -> Any:
             f"an array with the dtype {array.dtype} cannot be serialized: use numbers, datetimes or strings"
         )
     if hasattr(array, "mask"):
-        raise TypeError("a masked array would lose its mask: send its data and its mask as two arrays")
+        raise TypeError(
+            "cannot serialize a masked array, because it would lose its mask: send its data and its mask as two arrays"
+        )
     if as_json:
         return array.tolist()
     flat = sys.modules["numpy"].ascontiguousarray(array).reshape(-1).view("u1")

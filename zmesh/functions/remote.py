@@ -212,7 +212,7 @@ class BaseRemote(RemoteFunction):
         what = self.name if worker is None else f"{self.name} on {worker}"
         inherited = DEADLINE.get()
         if inherited is not None and self._functions.clock() >= inherited - MIN_QUEUED_S:
-            return f"{what} timed out: the deadline of the calling function has passed"
+            return f"{what} timed out: the deadline that it inherited from the calling function has passed"
         timeout_s = self._timeout_s(self._request_options)
         if agent_id is None:
             return f"{timed_out(what, timeout_s)}: {NO_SLOT}"
@@ -286,8 +286,8 @@ class BaseRemote(RemoteFunction):
         check_durable_name(self.name)
         if self._to != Capability(self.name, Choice.LEAST_OUTSTANDING):
             raise UsageError(
-                "to= cannot be used with jobs, which go to any free worker: omit it, or serve the function under "
-                "another name"
+                "to= cannot be used with jobs, because a job runs on any free worker: omit it, or serve the function "
+                "under another name"
             )
         payload = await self._pack(args, kwargs)
         jobs = self._functions.jobs

@@ -113,8 +113,8 @@ class FunctionService:
         others = [agent for agent in namesakes if DESCRIPTION_HASH_KEY not in agent.metadata]
         if others:
             logger.warning(
-                "agent %d has the capability %r but is not a function, and will also receive calls of this function: "
-                "use another name",
+                "agent %d is not a function, but has the capability %r, so it will also receive calls to the function "
+                "of that name: rename one of them",
                 others[0].agent_id,
                 server.name,
             )

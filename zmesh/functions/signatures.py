@@ -106,7 +106,7 @@ class Signature:
     def _type_of(self, parameter: inspect.Parameter, hint: Any) -> Any:
         if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
             stars = str(parameter).partition(parameter.name)[0]
-            remedy = "take a list or a dict instead" if stars else "remove the / after it"
+            remedy = "take a list or a dict instead" if stars else "remove the / that makes it positional-only"
             raise UsageError(f"{self.name}: callers cannot pass {stars}{parameter.name} by keyword: {remedy}")
         if _is_context(hint):
             raise UsageError(f"{self.name}: parameter {parameter.name} is a Context, so it must be the first parameter")

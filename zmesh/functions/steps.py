@@ -43,7 +43,7 @@ class Step:
         if not callable(work):
             if inspect.iscoroutine(work):
                 work.close()
-            raise UsageError(f"step takes a function and its arguments, as in step(search, topic), not {work!r:.100}")
+            raise UsageError(f"step() takes a function and its arguments, as in step(search, topic), not {work!r:.100}")
         self.call = partial(work, *args, **kwargs)
         self._args = args
         self._kwargs = kwargs

@@ -352,8 +352,8 @@ def _issuer(network: AgentNetwork) -> Callable[[], Path]:
     keystore = Keystore(network.config.home, info.mesh)
     if not keystore.has_authority():
         raise ConfigurationError(
-            f"http: only the machine that created the mesh can issue certificates: run 'zmesh certificate {hosts[0]} "
-            "> gateway.pem' there, and pass the file to this node with --http-certificate"
+            "http: only the machine that created the mesh can issue TLS certificates: run 'zmesh certificate "
+            f"{hosts[0]} > gateway.pem' there, and pass the file to this node with --http-certificate"
         )
     return lambda: keystore.issue_web_certificate(info.node_id, hosts)
 

@@ -343,8 +343,8 @@ class Agent:
             return groups.publish_at_once(agent_id, group, payload) or await groups.publish(agent_id, group, payload)
         if (sealed or durable) and key:
             raise UsageError(
-                "key cannot be used with a durable or sealed message: durable messages have no key, and the key of a "
-                "sealed message would be visible to every node that retains it"
+                "key= cannot be combined with durable=True or sealed=True: durable messages have no key, and the key "
+                "of a sealed (end-to-end encrypted) message would be visible to every node that retains it"
             )
         if not (sealed or durable or tracing.has_spans):
             return await groups.publish(agent_id, group, payload, key, None, priority)
@@ -936,7 +936,7 @@ class AgentManager:
             async with asyncio.timeout(ttl_ms / 1000):
                 return await self._append_when_possible(route, payload, label, expires_at)
         except TimeoutError:
-            text = f"its TTL of {ttl_ms} ms expired while it was blocked by backpressure from node {to_node}"
+            text = f"the message's TTL of {ttl_ms} ms expired while it was blocked by backpressure from node {to_node}"
             message_id = label[0] if label is not None else ""
             self._runtime.losses.record(
                 LossCause.EXPIRED,
@@ -993,8 +993,9 @@ class AgentManager:
             node_id = self._registry.table.last_home_of(to_agent)
         if node_id is None:
             raise UnknownAgent(
-                f"cannot seal a message for agent {to_agent}, because it is not registered on any node: wait for it "
-                f"with network.registry.wait_for_agent({to_agent}), then send again"
+                f"cannot seal (end-to-end encrypt) a message for agent {to_agent}, because that agent is not "
+                f"registered on any node: wait for it with network.registry.wait_for_agent({to_agent}), then send "
+                "again"
             )
         if self._runtime.sealer is None or not self._registry.table.supports_policies(node_id):
             raise UsageError(

@@ -27,7 +27,9 @@ MAX_ASKED: Final = 100  # nodes, about a message whose id names none
 ANSWER_S: Final = 5.0
 
 _ADVICE: Final[dict[str, str]] = {
-    LossCause.PEER_LOST: "it may have been handled: resend it if the handler is idempotent, or send with durable=True",
+    LossCause.PEER_LOST: (
+        "the message may have been handled: resend it if the handler is idempotent, or send with durable=True"
+    ),
     LossCause.UNKNOWN_AGENT: "check 'zmesh agents'; with durable=True, a message waits until its agent is running",
     LossCause.EXPIRED: "use a longer TTL, or find out what delayed the message",
     LossCause.AGENT_CLOSED: "the agent was closed with messages in its mailbox: drain a node before you stop it",
@@ -42,9 +44,12 @@ _ADVICE: Final[dict[str, str]] = {
         "the subscriber was too slow, was disconnected for too long, or was denied access to the group by the policy"
     ),
     LossCause.LAGGING_SUBSCRIBER: "the subscriber was too slow, or disconnected for too long",
-    LossCause.SUPERSEDED: "this is expected with join_group(newest=True); other subscribers were not affected",
+    LossCause.SUPERSEDED: (
+        "this is expected for a subscriber with join_group(newest=True), which skips superseded messages; other "
+        "subscribers were not affected"
+    ),
     LossCause.TOO_LARGE: "upgrade the node, or give all nodes the same max_message_bytes",
-    LossCause.REFUSED: "'zmesh policy explain' shows the rule that would allow it",
+    LossCause.REFUSED: "run 'zmesh policy explain' to see which rule would allow the message",
 }
 # If nodes report different states, the first of these counts.
 _RANKS: Final = (MessageState.HANDLED, MessageState.FAILED, MessageState.DELIVERED)

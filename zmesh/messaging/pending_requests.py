@@ -52,7 +52,9 @@ from zmesh.messaging.protocol.frames import (
 from zmesh.messaging.protocol.streams import StreamSink
 
 logger = logging.getLogger("zmesh.requests")
-TOO_LATE: Final = "the deadline of the request being handled has passed, so its caller is no longer waiting"
+TOO_LATE: Final = (
+    "the deadline of the request that this handler is processing has passed, so its caller is no longer waiting"
+)
 MAILBOX_FULL: Final = "MailboxFull"  # the error type of a FAILURE where the agent is too slow
 UNKNOWN_AGENT: Final = "UnknownAgent"  # and where the node does not have the agent
 REFUSED: Final = "Refused"  # and where the policy of the mesh does not allow the request

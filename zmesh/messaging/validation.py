@@ -103,7 +103,7 @@ def check_seconds(**named: float | None) -> None:
 def check_ahead(ahead: object) -> None:
     """Raises ``UsageError``."""
     if type(ahead) is not int or not 0 < ahead <= MAX_AHEAD:
-        raise UsageError(f"ahead={ahead!r} must be a number of items from 1 to {MAX_AHEAD}")
+        raise UsageError(f"ahead={ahead!r} (the prefetch limit) must be a number of items from 1 to {MAX_AHEAD}")
 
 
 def check_progress(on_progress: object) -> None:
@@ -191,7 +191,9 @@ def checked_key(key: str) -> str:
 def checked_last(last: int, last_values: bool) -> int:
     """How many retained messages are wanted. Raises ``UsageError``."""
     if type(last) is not int or not 0 <= last <= MAX_NUMBER:
-        raise UsageError(f"last={last!r} must be the number of retained messages to receive first")
+        raise UsageError(
+            f"last={last!r} must be a non-negative integer: the number of retained messages to receive first"
+        )
     if last_values and last:
         raise UsageError("last_values=True (all retained messages) and last=N (the newest N) cannot be combined")
     return MAX_NUMBER if last_values else last

@@ -145,7 +145,7 @@ class AgentNetwork:
         with starting():
             async with self._joining:
                 if self._node is not None:
-                    raise UsageError("this network has already joined the mesh")
+                    raise UsageError("this AgentNetwork has already joined the mesh")
                 with _explain_fd_limit():
                     node = await self._start(addresses)
             try:
@@ -684,7 +684,10 @@ class AgentNetwork:
         """
         node = self._node_on_loop
         if self.config.strong is not None:
-            raise UsageError("this node keeps strong keys in an etcd: recover that with its own tools")
+            raise UsageError(
+                "this node uses an external etcd cluster instead of the Raft store: recover the cluster with etcd's "
+                "own tools"
+            )
         await node.initial_sync.wait_until_complete()
         return await node.recovery.recover(dry_run=dry_run, timeout_s=timeout_s)
 
@@ -932,7 +935,7 @@ class AgentNetwork:
     def _joined(self) -> Node:
         if self._node is None:
             raise NotJoined(
-                "this network has not joined a mesh: await network.join_network() first, or use it in 'async with'"
+                "this AgentNetwork has not joined a mesh: await network.join_network() first, or use it in 'async with'"
             )
         return self._node
 

@@ -128,15 +128,15 @@ class OwnRecord:
             incarnation = self._home.bump_incarnation(above)
         except KeystoreError as error:
             reason = (
-                f"the mesh has a record of a later start of {name}, and a higher incarnation number could not be "
-                f"stored: {error}"
+                f"the mesh remembers a more recent run of the node {name}, and this run could not store a higher "
+                f"incarnation number (restart counter): {error}"
             )
             incidents.report(IncidentKind.RENUMBERING_FAILED, source=name, reason=reason, always=True)
             return
         reason = (
-            f"the mesh has a record of a later start of {name}, so the clock may have been set back, or the key "
-            f"directory restored. The node continues with incarnation number {incarnation} instead of {before}: check "
-            "the clock"
+            f"the mesh remembers a more recent run of the node {name}, so the clock may have been set back, or the "
+            f"key directory restored. The node continues with incarnation number (restart counter) {incarnation} "
+            f"instead of {before}: check the clock"
         )
         incidents.report(IncidentKind.RENUMBERED, source=name, reason=reason, always=True)
 

@@ -144,7 +144,7 @@ class PeerCache:
     def _report_alone(self, waited_s: float) -> None:
         addresses = f"{len(self._remembered)} address{'es' if len(self._remembered) > 1 else ''}"
         reason = (
-            f"no peers found within {waited_s:g} s, including at the {addresses} where they were last seen: start "
+            f"no peers found within {waited_s:g} s, not even at the {addresses} where they were last seen: start "
             "another node, or pass the address of a running one with --bootstrap tcp://HOST:PORT; still searching"
         )
         self._report(IncidentKind.NOBODY_FOUND, reason)

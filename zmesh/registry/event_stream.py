@@ -84,8 +84,8 @@ class _Watcher(Generic[T]):
         while not self.events:
             if self._has_missed:
                 raise NetworkError(
-                    f"this watcher fell {WATCHER_QUEUE_EVENTS} events behind: start a new watch, which begins with a "
-                    "snapshot"
+                    f"this registry watcher fell {WATCHER_QUEUE_EVENTS} events behind, and was closed: start a new "
+                    "watch, which begins with a snapshot"
                 )
             if self._has_ended:
                 return False

@@ -115,7 +115,7 @@ class Registry:
         await self._wait_with_warning(lambda: self.home_of(agent_id) is not None, timeout_s, error_text)
         agent = self.agent(agent_id)
         if agent is None:
-            raise UnknownAgent(f"agent {agent_id} appeared, but has gone again")
+            raise UnknownAgent(f"agent {agent_id} was registered, but was removed again before this call returned")
         return agent
 
     async def wait_for_capability(self, capability: str, timeout_s: float = 10.0) -> AgentNode:

@@ -111,7 +111,7 @@ def signer_of(certificate: bytes, mesh_id: str, authority_public: bytes) -> tupl
     try:
         _, verified, keys = prove(certificate, mesh_id, authority_public)
     except CertificateRefused as refusal:
-        raise ProtocolViolation("forged_ruling", f"its signer's certificate is invalid: {refusal}") from None
+        raise ProtocolViolation("forged_ruling", f"the signer's certificate is invalid: {refusal}") from None
     if verified.issuer or AUTHORITY_ROLE not in verified.roles:
         raise ProtocolViolation("forged_ruling", f"{verified.name} is not a CA of the mesh")
     return verified.signing_public, keys.public_keys[0]

@@ -66,7 +66,7 @@ def limits_of(may: Sequence[str]) -> Policy:
     try:
         sentences = [parse_sentence(f"{prefix}{each}", nobody) for each in may]
     except UsageError as error:
-        form = "write 'ask summarize' or 'read news/>', for example"
+        form = "write a permission such as 'ask summarize' (call that function) or 'read news/>'"
         raise UsageError(str(error).replace(prefix, "").replace(SENTENCE_FORM, form)) from None
     return Policy((), [Grant(EVERYONE, sentence.act, sentence.target) for sentence in sentences])
 

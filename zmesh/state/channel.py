@@ -141,7 +141,7 @@ class Channel:
         for payload in group.payloads:
             receive = self._receivers.get(payload[0]) if payload else None
             if receive is None:
-                raise ProtocolViolation("malformed_state", "a shared state message is for an unknown service")
+                raise ProtocolViolation("malformed_state", "received a shared state message for an unknown service")
             receive(outbox.origin.node_id, payload[1:])
         return 0
 

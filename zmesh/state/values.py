@@ -369,7 +369,10 @@ def encode_value(value: Any) -> bytes:
     except (TypeError, OverflowError, ValueError, RecursionError) as error:
         raise UsageError(f"{reprlib.repr(value)} cannot be serialized ({error}): use {PLAIN_DATA}") from None
     if (part := _converted(value)) is not None:
-        raise UsageError(f"{part!r:.80} would not be deserialized as a {type(part).__name__}: use {PLAIN_DATA}")
+        raise UsageError(
+            f"{part!r:.80} cannot be stored, because it would not be deserialized as a {type(part).__name__}: use "
+            f"{PLAIN_DATA}"
+        )
     if len(data) > VALUE_BYTES:
         raise MessageTooLarge(f"a value of {len(data)} bytes exceeds the limit of {VALUE_BYTES}: split it into parts")
     return data
@@ -566,7 +569,9 @@ class Document:
     async def __aenter__(self) -> pycrdt.Doc[Any]:
         """Raises ``ConfigurationError`` if pycrdt is missing, and ``UsageError`` if this object is open already."""
         if self._doc is not None:
-            raise UsageError(f"this object already has {self.key!r} open: create another one with state.document()")
+            raise UsageError(
+                f"this object already has the document {self.key!r} open: create another object with state.document()"
+            )
         try:
             import pycrdt  # an extra: only programs with documents need it
         except ImportError:

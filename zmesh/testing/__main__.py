@@ -88,7 +88,7 @@ def _parser() -> argparse.ArgumentParser:
     many = commands.add_parser("soak", help="run many seeds on all cores and write a report")
     many.add_argument("subjects", nargs="*", default=list(SUBJECTS), help=what)
     _add_range(many, 1000)
-    many.add_argument("--report", type=Path, help="a directory for soak.json and soak.txt")
+    many.add_argument("--report", type=Path, help="the directory for the reports soak.json and soak.txt")
     many.set_defaults(command=_soak)
 
     again = commands.add_parser(
@@ -152,7 +152,7 @@ def _run(arguments: argparse.Namespace) -> int:
         shrunk = shrink(outcome, run)
         before = len(scenario.faults)
         after = len(shrunk.outcome.scenario.faults)
-        print(f"shrunk in {shrunk.trials} trials: {before} faults became {after}")
+        print(f"shrunk the scenario from {before} faults to {after} in {shrunk.trials} trials")
         outcome = shrunk.outcome
     if arguments.save is not None:
         arguments.save.write_text(to_json(outcome.scenario) + "\n", encoding="utf-8")
@@ -166,7 +166,7 @@ def _print_outcome(outcome: Outcome, arguments: argparse.Namespace) -> None:
         return
     seed = outcome.scenario.seed
     statistics = outcome.statistics
-    print(f"{arguments.subject}: seed {seed} passed; settled in {outcome.settled_s:.2f} s, trace {outcome.digest}")
+    print(f"{arguments.subject}: seed {seed} passed; converged in {outcome.settled_s:.2f} s, trace {outcome.digest}")
     print(f"  {len(outcome.scenario.faults)} faults, {statistics.events:,} events, {statistics.sent:,} messages")
 
 

@@ -824,7 +824,7 @@ def check_causality(operations: Iterable[Operation], *, converges: bool = True) 
         return Verdict(Answer.VIOLATED, causes.unexplained[0], causes.unexplained[1])
     cycle = causes.graph.cycle(("cause",))
     if cycle is not None:
-        return _violation(causes, cycle, "a cause comes after its effect")
+        return _violation(causes, cycle, "the history has a causal cycle: an operation depends on a later one")
     reads = [n for n, operation in enumerate(causes.operations) if isinstance(operation.call, Get)]
     for read in reads:
         verdict = _check_read(causes, read)

@@ -82,7 +82,9 @@ def resolve(name: str) -> type[Subject]:
     """The subject of that name, or at ``module:Class``. Raises ``UsageError``."""
     module_name, _, class_name = SUBJECTS.get(name, name).partition(":")
     if not class_name:
-        raise UsageError(f"unknown subject {name}: give module:Class, or one of zmesh's own: {', '.join(SUBJECTS)}")
+        raise UsageError(
+            f"unknown test subject {name}: give module:Class, or one of zmesh's own: {', '.join(SUBJECTS)}"
+        )
     try:
         found = getattr(importlib.import_module(module_name), class_name)
     except (ImportError, AttributeError) as error:
@@ -93,7 +95,7 @@ def resolve(name: str) -> type[Subject]:
             ) from None
         raise UsageError(f"cannot load the subject {name}: {error}") from error
     if not (isinstance(found, type) and issubclass(found, Subject)):
-        raise UsageError(f"{name} is not a subject: it must be a subclass of zmesh.testing.Subject")
+        raise UsageError(f"{name} is not a test subject: it must be a subclass of zmesh.testing.Subject")
     return found
 
 
@@ -340,7 +342,7 @@ class Shrunk(Struct, frozen=True):
 @exported_from("zmesh.testing")
 def shrink(outcome: Outcome, run: Callable[[Scenario], Outcome], *, max_trials: int = MAX_TRIALS) -> Shrunk:
     """Look for a smaller scenario that fails in the same way. ``run`` runs one."""
-    require(outcome.is_failure, "a trial that did not fail cannot be shrunk")
+    require(outcome.is_failure, "cannot shrink a scenario that did not fail")
     search = _Search(outcome, run, max_trials)
     while search.improve():
         pass
@@ -510,11 +512,11 @@ def _errors_of(fault: Fault, own_kinds: Collection[str], names: list[str]) -> It
         if name not in names:
             yield f"there is no host {name!r}; its hosts: {', '.join(names)}"
     if fault.kind == "disconnect" and len(fault.hosts) != 2:
-        yield "disconnect needs two hosts"
+        yield "the fault 'disconnect' needs two hosts"
     if fault.kind in own_kinds:
         return
     if fault.kind in KINDS and fault.kind not in OF_ANY and not fault.hosts:
-        yield f"{fault.kind} needs a host"
+        yield f"the fault {fault.kind!r} needs a host"
     if fault.kind in ("old_disk", "clock_back") and fault.amount < 0.0:
         yield (
             f"amount={fault.amount} is the number of seconds by which {fault.kind} goes back, and must not be negative"
@@ -550,7 +552,7 @@ def soak_text(report: SoakReport) -> str:
     lines = [
         f"{report.subject}: {done}; {report.revision}, {report.python}",
         f"  {simulated}, {report.cpu_s:.1f} s CPU time, {report.wall_s:.1f} s wall time",
-        f"  {speed}; slowest to settle: {report.slowest_settled_s:.2f} s",
+        f"  {speed}; slowest to converge: {report.slowest_settled_s:.2f} s",
     ]
     for row in report.failures[:SHOWN_FAILURES]:
         lines += [f"  FAILED seed {row.seed}: {row.failure}", f"    again:  {replay_command(report.subject, row.seed)}"]

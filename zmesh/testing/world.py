@@ -577,7 +577,9 @@ class Host:
             return
         self._spins += 1
         if self._spins > SPIN_LIMIT:
-            self.world.fail(self, f"its deadline is not advancing: {SPIN_LIMIT} timeouts at {now}")
+            self.world.fail(
+                self, f"the state machine's next deadline is not advancing: it timed out {SPIN_LIMIT} times at {now}"
+            )
 
 
 # -- programs on hosts -------------------------------------------------------------------------------------------------
@@ -860,7 +862,7 @@ class Network:
         """End rules. They must be the very objects that were applied."""
         for rule in rules:
             found = [i for i, in_force in enumerate(self._rules) if in_force is rule]
-            require(found, "cannot lift a rule that is not active")
+            require(found, "cannot remove a network fault rule that is not active")
             self._forget(self._rules.pop(found[0]))
             self._refresh(rule)
 

@@ -194,7 +194,7 @@ class TlsStream:
 
     async def _receive_more(self) -> None:
         if not self._allowed:
-            raise ValueError("it sent too much data before authenticating")
+            raise ValueError("the peer sent too much data before authenticating")
         received = await self._loop.sock_recv(self._socket, self._allowed) or _hung_up()
         self._allowed -= len(received)
         self.received.write(received)

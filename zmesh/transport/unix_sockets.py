@@ -207,7 +207,7 @@ class PacketReader:
         elif self._memory is not None:
             self._take_from_memory(self._memory, number, data_bytes, attachment_bytes)
         else:
-            raise ProtocolViolation("malformed_frame", "a frame refers to memory that was never shared")
+            raise ProtocolViolation("malformed_frame", "a frame refers to shared memory that the peer never sent")
 
     def _take_from_memory(self, memory: SharedMemoryReader, slot: int, data_bytes: int, attachment_bytes: int) -> None:
         # Copy the frame before decoding it, because the sender could change it meanwhile.

@@ -282,7 +282,7 @@ async def test_crowded_keys_hold_up_no_other_and_keep_the_order_of_their_request
     crowd += [node.call(agents.request, f"busy {number}", b"2".ljust(200_000)) for number in range(6)]
     await asyncio.sleep(0.5)
     await ask(node, agents, key=NEIGHBOUR, timeout_s=0.5)
-    with pytest.raises(zmesh.RequestTimeout, match="other requests from this node are waiting for it too"):
+    with pytest.raises(zmesh.RequestTimeout, match="other requests from this node are also queued for that agent"):
         await ask(node, agents, timeout_s=0.1)
     await asyncio.gather(*crowd)
     assert [order for order in rooms.handled if order in orders] == orders

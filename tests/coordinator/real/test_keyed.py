@@ -116,7 +116,7 @@ async def test_misuse_raises_an_error(home: Path) -> None:
     async with Mesh(home) as mesh:
         a = await mesh.node("a", timings=QUICK)
         accounts = await a.coordinator.keyed("nobody")
-        with pytest.raises(zmesh.RequestTimeout, match="no node that hosts 'nobody'"):
+        with pytest.raises(zmesh.RequestTimeout, match="no node that hosts the keyed agents 'nobody'"):
             await accounts.request("x", timeout_s=0.1)
         for key in ("", "\ud800"):
             with pytest.raises(zmesh.UsageError, match="1 to 255 bytes"):

@@ -555,7 +555,13 @@ async def forbid_the_first_host(mesh: Workplace) -> None:
 
 def test_work_moves_away_from_a_node_that_a_new_policy_forbids_to_do_it(caplog: pytest.LogCaptureFixture) -> None:
     play(forbid_the_first_host)
-    assert caplog.text.count("cannot register scheduler right now: the mesh policy does not allow first to lock") == 1
+    assert (
+        caplog.text.count(
+            "cannot register this node as a candidate to run scheduler right now: the mesh policy does not allow "
+            "first to lock"
+        )
+        == 1
+    )
 
 
 @pytest.mark.slow

@@ -161,7 +161,9 @@ def test_an_agent_that_fails_is_a_problem_with_its_last_error_as_text(served: Se
     expect(page.locator("#failures")).to_contain_text(f"ValueError: {SCRIPT}")
     assert page.locator("main img").count() == 0
     visit(page, f"{served.url}/#{new_token(served.home, 'onlooker', '--may', 'ask echo')}")
-    expect(page.locator("#problems")).to_contain_text("agent failing; only a token that may 'administer'")
+    expect(page.locator("#problems")).to_contain_text(
+        "agent failing; details are only shown to tokens with the 'administer'"
+    )
     expect(page.locator("#problems")).not_to_contain_text("ValueError")
     for _ in range(100):  # the other tests share this node
         ask("work")

@@ -321,7 +321,7 @@ async def test_a_stream_of_a_client_fails_if_it_does_not_wait_for_its_reader(des
     reading = asyncio.ensure_future(read())
     item = json.dumps({"op": "item", "id": (await client.next())["id"], "text": "x" * size})
     await client.socket.send("\n".join([item] * (count + 1)))
-    with pytest.raises(HandlerFailed, match="wait for 'taken'"):
+    with pytest.raises(HandlerFailed, match="wait for a 'taken' message"):
         await asyncio.wait_for(reading, 1.0)
     assert len(items) == count
 

@@ -76,7 +76,7 @@ async def test_a_journal_that_cannot_be_read_at_the_start_is_opened_later(mesh):
     await (await Sender.on(a)).send(9, b"waits")
     a.host.disk.conditions.read_error = 1.0
     await a.start()
-    assert "messages are on hold until then" in a.incidents("journal_failed")[0]
+    assert "messages are on hold until the journal can be opened" in a.incidents("journal_failed")[0]
     await a.agent(9, handler=(worker := Worker()))
     a.host.disk.conditions.read_error = 0.0
     await mesh.until(lambda: worker.done == [b"waits"], 6.0)

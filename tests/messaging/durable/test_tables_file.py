@@ -139,7 +139,7 @@ def test_a_number_that_cannot_be_is_refused(tmp_path: Path) -> None:
     with opened(tmp_path / "j") as journal:
         outbox = OutboxTable(journal)
         for number in (0, MAX_NUMBER + 1):
-            with pytest.raises(InternalError, match="a number from 1"):
+            with pytest.raises(InternalError, match="a sequence number is outside the range"):
                 outbox.append([replace(outgoing(1), first=number, last=number)])
         outbox.append([outgoing(MAX_NUMBER)])
         settle(journal)

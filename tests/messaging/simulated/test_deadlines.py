@@ -133,7 +133,9 @@ async def test_nothing_is_asked_once_the_deadline_has_passed(mesh: SimulatedMesh
     with contextlib.suppress(zmesh.RequestTimeout):  # an answer given at the deadline may come before it is noticed
         await seven.request(9, b"", timeout_s=0.5)
     await until(lambda: said, "the handler has asked")
-    assert said == ["the deadline of the request being handled has passed, so its caller is no longer waiting"]
+    assert said == [
+        "the deadline of the request that this handler is processing has passed, so its caller is no longer waiting"
+    ]
 
 
 # -- keepalives --------------------------------------------------------------------------------------------------------

@@ -49,7 +49,7 @@ def test_another_node_at_the_address_is_not_taken_for_it() -> None:
     stranger = Contact("c", 1, (), 7650, "")
     assert machine.answered(0.1, dials["10.0.0.1"], stranger, "10.0.0.1") == [CloseDial(dials["10.0.0.1"])]
     effects = machine.answered(0.2, dials["10.0.0.2"], stranger, "10.0.0.2")
-    assert effects == [CloseDial(dials["10.0.0.2"]), DialFailed("b", "c answered instead")]
+    assert effects == [CloseDial(dials["10.0.0.2"]), DialFailed("b", "a different node, c, answered at that address")]
 
 
 def test_a_node_that_does_not_answer_is_given_up_once() -> None:

@@ -237,11 +237,11 @@ def test_a_cut_off_last_entry_is_noticed_too(founder, claim):
 @pytest.mark.parametrize(
     ("changed", "at_ms", "complaint"),
     [
-        ({"node_id": "vault"}, NOW, "witness signed in the name of vault"),
-        ({"mesh_id": "0" * 32}, NOW, "witness signed in the name of witness"),
+        ({"node_id": "vault"}, NOW, "signed by witness, but names vault"),
+        ({"mesh_id": "0" * 32}, NOW, "signed by witness, but names witness"),
         ({"signing_seed": bytes(32)}, NOW, "the signature of witness is invalid"),
-        ({}, NOW - YEAR_MS, "no valid certificate at that time"),
-        ({}, NOW + 20 * YEAR_MS, "no valid certificate at that time"),
+        ({}, NOW - YEAR_MS, "no valid certificate at the time of signing"),
+        ({}, NOW + 20 * YEAR_MS, "no valid certificate at the time of signing"),
     ],
 )
 def test_a_false_countersignature_is_refused_and_spoils_the_log(founder, claim, changed, at_ms, complaint):

@@ -57,7 +57,7 @@ def problems(text: str) -> list[tuple[int, str]]:
         ('"control.>"', '"control.#"', 11, "write '>'"),
         ('"control.>"', '"control.door*"', 11, "a whole token"),
         ('"control.>"', '"#control"', 11, "without '#'"),
-        ("may.publish-to = ", "may.send-to = ", 11, "is not a party"),
+        ("may.publish-to = ", "may.send-to = ", 11, "wildcards are not allowed here"),
         ("may.publish-to", "may.do", 11, "everything"),
         ("may.publish-to", "may.read", 11, "no machine is allowed to store the keys that hub may read"),
         ("may.publish-to", "may.write", 11, 'may.read = [">"] and may.write = [">"]'),

@@ -252,7 +252,7 @@ async def test_the_policy_can_want_values_sealed(home: Path) -> None:
         for level in (ConsistencyLevel.EVENTUAL, ConsistencyLevel.STRONG):
             for node in (a, b):
                 with pytest.raises(
-                    Refused, match=r"requires the value of 'secrets/door' to be sealed: .* readers=\['desk'\]"
+                    Refused, match=r"requires the value of 'secrets/door' to be sealed .* readers=\['desk'\]"
                 ):
                     await node.state.put("secrets/door", SECRET, consistency=level, timeout_s=PATIENCE_S)
             await a.state.put(f"secrets/{level.name}", SECRET, readers=["a"], consistency=level, timeout_s=PATIENCE_S)
@@ -294,7 +294,7 @@ async def test_the_policy_can_want_what_is_published_sealed(home: Path) -> None:
         await reader.join_group("alarms.fire", last=10)
         for agent in (sender, tampered):
             with pytest.raises(
-                Refused, match=r"'alarms.fire' to be sealed: use agent.publish\('alarms.fire', payload, sealed=True"
+                Refused, match=r"'alarms.fire' to be sealed .*: use agent.publish\('alarms.fire', payload, sealed=True"
             ):
                 await agent.publish("alarms.fire", OPEN)
         await sender.publish("news", OPEN)
@@ -423,10 +423,10 @@ async def test_what_a_group_cannot_seal_is_said(home: Path) -> None:
     async with Mesh(home) as mesh:
         desk = await mesh.node("desk")
         agent, worker = await desk.register_agent(1), await desk.register_agent(2)
-        with pytest.raises(UsageError, match="key cannot be used with"):
+        with pytest.raises(UsageError, match="key= cannot be combined with"):
             await agent.publish("news", SECRET, key="door", sealed=True)
         await worker.join_group("jobs", queue="workers")
-        with pytest.raises(UsageError, match=r"cannot seal messages to group .* it has queue groups"):
+        with pytest.raises(UsageError, match=r"cannot seal .* messages to group .* it has queue groups"):
             await agent.publish("jobs", SECRET, sealed=True)
 
 

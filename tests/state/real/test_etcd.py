@@ -235,7 +235,7 @@ async def test_what_was_read_before_a_compaction_is_not_made_up(etcd: Etcd, monk
             await administer(etcd, "kv/compaction", {"revision": now.mod_revision})
 
         LosesAnswers(monkeypatch, compact)
-        with pytest.raises(MinorityPartition, match="its result is lost because etcd has since been compacted"):
+        with pytest.raises(MinorityPartition, match="its result is lost because etcd has since compacted its history"):
             await one.transact(Txn((), (Get("k"), Put("k", b"2"))), PATIENCE_S)
         after = await one.value("k", PATIENCE_S)
         assert after is not None

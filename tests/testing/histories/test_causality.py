@@ -176,7 +176,7 @@ BROKEN: dict[str, tuple[str, list[tuple[str, Any, Any]]]] = {
     "a message that nobody sent": ("never written or sent", [("q", Receive("m"), None)]),
     "what failed": ("a failed operation", [("p", Put("A", -1), FAILED), ("q", Get("A"), -1)]),
     "each reads what the other writes later": (
-        "a cause comes after its effect",
+        "the history has a causal cycle",
         [("p", Get("A"), -1), ("p", Put("B", -2), None), ("q", Get("B"), -2), ("q", Put("A", -1), None)],
     ),
     "what was deleted comes back": (

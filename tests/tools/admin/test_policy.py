@@ -135,7 +135,7 @@ def test_a_policy_is_in_force_on_all_machines_and_can_be_asked_and_removed(house
     assert lines_of(guest, "policy", "explain", "guests", "publish", "to", "lobby")[1].startswith("  line 7: ")
     assert lines_of(hub, "policy", "remove") == ["gone on hub, phone"]
     assert lines_of(guest, "request", "echo", "hello") == ["hello"]
-    assert lines_of(guest, "policy", "show") == ["there is no policy: every node may do everything"]
+    assert lines_of(guest, "policy", "show") == ["there is no access policy, so every node is allowed to do everything"]
 
 
 def test_observe_refuses_nothing_and_lists_what_would_be_refused(house: tuple[Path, Path]) -> None:

@@ -88,7 +88,7 @@ def test_a_certificate_for_another_machine_is_of_the_mesh_that_browsers_trust(tm
 def test_whoever_gives_a_role_that_limits_nothing_is_warned(tmp_path: Path) -> None:
     assert run_here("zmesh", "init", home=tmp_path).returncode == 0
     _, told = make_on_disk(ClientSettings(home=tmp_path), "anna", 60.0, ["guest"], [])
-    assert "the mesh has no policy" in told.lines[1]
+    assert "the mesh has no access policy" in told.lines[1]
 
 
 def test_a_role_that_the_policy_does_not_name_is_warned_of(tmp_path: Path) -> None:

@@ -215,7 +215,7 @@ def test_an_id_that_nobody_has_is_reported(filled: Path) -> None:
     with node_here(filled, "--name", "desk"):
         said = run_via_node("dead-letters", "replay", "1", "--to", "999888", "--node", "desk", home=filled)
         assert said.stdout == b"1 sent to agent 999888\n"
-        assert b"no agent has the id 999888 right now" in said.stderr
+        assert b"no agent with the id 999888 is running" in said.stderr
 
 
 def test_those_of_a_users_own_program_are_handled_while_it_runs_and_that_is_logged(filled: Path) -> None:
@@ -367,7 +367,7 @@ def test_a_node_that_does_not_exist_or_has_nothing_is_reported(filled: Path) -> 
     assert b"no node 'dsek' with stored messages on this machine (known: desk" in ended.stderr
     ended = run_here("zmesh", "why", message_id + "f", "--node", "desk", home=filled)
     assert (ended.returncode, ended.stdout) == (4, b"")
-    assert b"not in its journal, or no longer there" in ended.stderr
+    assert b"not in this node's journal" in ended.stderr
     with node_here(filled, "--name", "desk"):
         ended = run_here("zmesh", "why", message_id, "--node", "desk", home=filled)
         assert ended.returncode == 2

@@ -160,7 +160,7 @@ def test_module_offers_its_own_marked_functions_and_not_those_that_it_calls(tmp_
         ("users_a.py", "def shout(m): ...", "users_a:shuot", "did you mean 'shout'"),
         ("users_a.py", "\n1 / 0", "users_a.py", r"ZeroDivisionError.*users_a.py, line 2\)"),
         ("users_a.py", "", "users_b.py", "there is no file"),
-        ("queue.py", "", "queue", "another module named 'queue' hides .*: rename"),
+        ("queue.py", "", "queue", "another module named 'queue' shadows .*: rename"),
     ],
 )
 @pytest.mark.usefixtures("forgetting_imports")

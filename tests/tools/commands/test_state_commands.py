@@ -61,7 +61,10 @@ def test_what_is_put_is_there_for_the_next_command_byte_for_byte(home: Path, zme
     assert zmesh_run("state", "delete", "photo") == (0, b"the key did not exist\n", "")
     code, output, told = zmesh_run("state", "get", "photo")
     assert (code, output) == (4, b"")
-    assert told == "zmesh: the key 'photo' does not exist (the weak store; --strong reads from the Raft store)\n"
+    assert told == (
+        "zmesh: the key 'photo' does not exist (looked in the eventually consistent store; use --strong for the "
+        "Raft store)\n"
+    )
 
 
 def test_counters_and_whatever_else_is_there_is_shown(zmesh_run: Run) -> None:
@@ -123,7 +126,9 @@ def test_strong_keys_are_others(zmesh_run: Run) -> None:
     assert zmesh_run("state", "list", "--strong")[:2] == (0, b"boss  strong  ann\n")
     assert zmesh_run("state", "watch", "boss", "--strong", "--count", "1")[1].endswith(b"boss  ann\n")
     assert zmesh_run("state", "delete", "boss", "--strong")[:2] == (0, b"deleted\n")
-    assert zmesh_run("state", "get", "boss", "--strong")[2].endswith("the key 'boss' does not exist (the Raft store)\n")
+    assert zmesh_run("state", "get", "boss", "--strong")[2].endswith(
+        "the key 'boss' does not exist (looked in the Raft store)\n"
+    )
     assert zmesh_run("state", "put", "guest", "bob", "--strong", "--ttl", "0.1")[0] == 0
 
     (status,) = events(zmesh_run("raft", "status", "--json"))

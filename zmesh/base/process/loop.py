@@ -112,7 +112,7 @@ class LoopThread:
             return
         if self._process is not LoopThread.current_process:
             raise UsageError(
-                "this network belongs to the parent process, and cannot be used after a fork: join again in this "
+                "this AgentNetwork belongs to the parent process, and cannot be used after a fork: join again in this "
                 "process, or make the call in the parent"
             )
         if loop.is_running() and threading.get_ident() == self.ident:

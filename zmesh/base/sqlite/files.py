@@ -59,7 +59,7 @@ def create(connection: sqlite3.Connection, schema: Schema, *, is_successor: bool
         connection.execute(statement)
     renew_id(connection)
     if is_successor:
-        mark_damaged(connection, range(schema.parts), "the file before this one was set aside")
+        mark_damaged(connection, range(schema.parts), "the previous file was corrupt, and was moved aside")
     connection.execute(f"PRAGMA user_version = {schema.version}")
     connection.execute("COMMIT")
 
@@ -399,7 +399,7 @@ def read_marks(connection: sqlite3.Connection, parts: int) -> dict[int, str]:
     for part, reason, checksum in connection.execute("SELECT part, reason, checksum FROM marks").fetchall():
         if not isinstance(reason, bytes) or _checksum(part, reason) != checksum:
             connection.execute("DELETE FROM marks")
-            mark_damaged(connection, range(parts), "a record of earlier corruption is itself corrupt")
+            mark_damaged(connection, range(parts), "the journal's record of earlier corruption is itself corrupt")
             return read_marks(connection, parts)
         found[part] = reason.decode()
     return found

@@ -168,7 +168,7 @@ class Journal:
             raise self._refusal.with_traceback(None)
         self._has_claimed = True
         if not self._reserve.covers(size, may_use_headroom=may_use_headroom):
-            error = sqlite3.OperationalError("the reserved disk space would be used up")
+            error = sqlite3.OperationalError("the write would use up the reserved disk space")
             error.sqlite_errorcode = sqlite3.SQLITE_FULL
             raise error
 
@@ -262,7 +262,9 @@ class Journal:
         try:
             self._call(_raise, error)
         except Exception:  # there is no event loop, or it is closed
-            logger.error("the journal %s continues after an unexpected error", self.path, exc_info=error)
+            logger.error(
+                "unexpected error in the writer thread of the journal %s; it keeps running", self.path, exc_info=error
+            )
 
     def _step(self) -> None:
         group, self._is_ending = self._collect()
@@ -515,7 +517,12 @@ class Journal:
         try:
             self._call(self._run_callbacks, finished, reports)
         except RuntimeError as error:  # the event loop is closed, and with it all waiting callers
-            logger.warning("%d results of the journal %s could not be delivered: %s", len(finished), self.path, error)
+            logger.warning(
+                "%d write results of the journal %s could not be reported to their callers: %s",
+                len(finished),
+                self.path,
+                error,
+            )
 
     def _run_callbacks(self, finished: list[JournalTask[Any]], reports: list[JournalLoss]) -> None:
         for task in finished:
@@ -720,7 +727,9 @@ class DependentWrites:
 
     def _do(self, number: int, work: Callable[[sqlite3.Connection], T], connection: sqlite3.Connection) -> T:
         if number > self._failed:
-            raise JournalError("this journal write depends on an earlier one that failed: retry both")
+            raise JournalError(
+                "this journal write was skipped, because it depends on an earlier write that failed: retry both"
+            )
         try:
             return work(connection)
         except Exception as error:

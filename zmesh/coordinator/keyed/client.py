@@ -232,7 +232,7 @@ class KeyedAgents:
     @property
     def _own_agent(self) -> Agent:
         if self._agent is None:
-            raise UsageError(f"{self.name!r} has not started yet")
+            raise UsageError(f"the keyed agents {self.name!r} have not started yet")
         return self._agent
 
     # -- the window of a key -------------------------------------------------------------------------------------------
@@ -335,9 +335,11 @@ class KeyedAgents:
         if self._store.absence:
             return RequestTimeout(f"{agent} did not answer {within}: {self._store.absence}")
         if (node := self.node_of(key)) is None:
-            return RequestTimeout(f"no node that hosts {self.name!r} took ownership of the key {key!r} {within}")
+            return RequestTimeout(
+                f"no node that hosts the keyed agents {self.name!r} took ownership of the key {key!r} {within}"
+            )
         others = (
-            "; other requests from this node are waiting for it too"
+            "; other requests from this node are also queued for that agent"
             if self._open.get(key, 0) >= KEY_WINDOW_BYTES
             else ""
         )

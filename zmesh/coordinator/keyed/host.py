@@ -104,7 +104,8 @@ class KeyedHost:
                 self.reconcile()
                 await term.lost()
                 logger.warning(
-                    "this node could not renew its lease, so its keyed agents of %r were stopped", self._name
+                    "this node could not renew its lease, so it has stopped its keyed agents (virtual actors) of %r",
+                    self._name,
                 )
             except NetworkError as error:
                 await retry.pause(error)
@@ -209,7 +210,7 @@ class KeyedHost:
         try:
             await self._store.transact(Txn(free, puts), ANSWER_S)
         except NetworkError as error:
-            logger.debug("could not acquire key slots of %r: %s", self._name, error)
+            logger.debug("this node could not take ownership of its share of the keys of %r: %s", self._name, error)
             await asyncio.sleep(RETRY_S)
 
     async def _serve_later(self, numbers: Sequence[int]) -> None:
@@ -238,7 +239,9 @@ class KeyedHost:
             except LeaseGone:
                 return  # the other node is gone, and nothing has changed: keep the slot
             except NetworkError as error:  # the transaction may have taken effect, and does so only once
-                logger.debug("could not hand over key slot %d of %r: %s", number, self._name, error)
+                logger.debug(
+                    "could not hand over key partition %d of %r to another node: %s", number, self._name, error
+                )
                 await asyncio.sleep(RETRY_S)
         # the table does not show the change yet, but this node must not use the slot any more
         if slot.revision == revision:

@@ -288,7 +288,8 @@ class KeyedRunner:
             self._report_failure(running, error)
         elif (took_s := self._clock() - turn.began_at) >= self._stop_s:
             what = (
-                f"had not replied after {took_s:.0f} s, when its caller gave up: check what the handler is waiting for"
+                f"had still not replied after {took_s:.0f} s, when its caller timed out: check what the handler is "
+                "waiting for"
             )
             self._report(IncidentKind.KEYED_HUNG, running, what)
 

@@ -243,7 +243,7 @@ class Execution(Invocation):
                 self._data_keys[entry.key] = recorded.step
                 self._unreplayed[entry.key] = recorded.result
         if arguments is None:
-            raise InvalidArguments(f"{self._store.function}: the job has no arguments")
+            raise InvalidArguments(f"{self._store.function}: the job's stored arguments are missing")
         return arguments
 
     async def _call_function(self, payload: bytes) -> bytes:
@@ -379,7 +379,7 @@ class Execution(Invocation):
         This bypasses ``_write_status``, whose own write may be the one that is stalled.
         """
         key = self._keys.status + self.job_id
-        self._blocked_reason = f"it is waiting for space to store a step or its result: {error}"[:MAX_TEXT_CHARS]
+        self._blocked_reason = f"the job is waiting for space to store a step or its result: {error}"[:MAX_TEXT_CHARS]
         # Set before the write, since the write may succeed without a reply.
         self._stored_record = replace(self._stored_record, obstacle=self._blocked_reason)
         status = Put(key, write_record(replace(self._stored_record, changed_ms=self._runtime.wall_ms())))

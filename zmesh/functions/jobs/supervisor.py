@@ -177,6 +177,6 @@ class WorkerSupervisor:
             await asyncio.wait([closing], timeout=self._runtime.with_min_wait(CLEANUP_S) / CLEANUP_WAITS)
         if not closing.done():
             logger.warning(
-                "this node is shutting down although a job is ignoring its cancellation; that job's further steps "
+                "this node is shutting down, but a job has ignored its cancellation: any further steps of that job "
                 "will not be recorded"
             )

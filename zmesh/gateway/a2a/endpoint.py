@@ -105,7 +105,9 @@ async def card(request: Request) -> Response:
 
 
 def _card(request: Request, name: str, info: FunctionInfo | None) -> Json:
-    text = usage = "Send a token with the request for this card, or ask for the extended card, to see what it does."
+    text = usage = (
+        "Send a token with the request for this card, or request the extended card, to see what this agent does."
+    )
     inputs = [TEXT, DATA]
     outputs = [TEXT, DATA]
     version = "unknown"

@@ -204,7 +204,8 @@ def answer_in(parts: Sequence[Part], schema: object) -> bytes:
     for part in _files(parts):
         if not _takes_file(schema):
             raise A2AError(
-                A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, "the question does not accept a file: send text or data"
+                A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED,
+                "the task's request for input does not accept a file: send text or data",
             )
         return _encoded(_file_value(part, schema))
     for part in parts:
@@ -279,7 +280,11 @@ def _file_value(part: Part, schema: object) -> object:
             return content | {"filename": part.filename, "media_type": part.media_type}
         if "raw" in content and each.get("contentEncoding") == "base64":
             return content["raw"]
-    advice = "the gateway does not fetch URLs: send the file as raw" if part.raw is None else "send the file as a url"
+    advice = (
+        "the gateway does not fetch URLs: send the file's content in the part's `raw` field"
+        if part.raw is None
+        else "send the file in the part's `url` field"
+    )
     raise A2AError(A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, advice)
 
 
@@ -289,7 +294,7 @@ def _standard_base64(raw: str) -> str:
     try:
         base64.b64decode(standard, validate=True)
     except (binascii.Error, ValueError):
-        raise A2AError(A2AErrorCode.INVALID_PARAMS, "the raw content of a part must be base64") from None
+        raise A2AError(A2AErrorCode.INVALID_PARAMS, "the `raw` field of a part must be base64") from None
     return standard
 
 

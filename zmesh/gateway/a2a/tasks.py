@@ -121,7 +121,7 @@ class FunctionTasks:
                 "the task belongs to another context: send the task's own contextId, or none",
             )
         if status.state is not JobState.ASKING:
-            advice = "send a message without a taskId" if status.has_ended else "wait until it requires input"
+            advice = "send a message without a taskId" if status.has_ended else "wait until the task requires input"
             raise A2AError(
                 A2AErrorCode.UNSUPPORTED_OPERATION,
                 f"the task is {status.state}, and is not waiting for input: {advice}",

@@ -37,7 +37,7 @@ class ResultParams(QueryParams, frozen=True):
 
 
 class AnswerParams(QueryParams, frozen=True):
-    question_id: Annotated[str | None, Meta(description="fail if the job is now asking a different question")] = None
+    question_id: Annotated[str | None, Meta(description="fail if the job has moved on to another question")] = None
 
 
 class Spawned(Struct, frozen=True):

@@ -51,7 +51,7 @@ def _add_jobs(paths: dict[str, Any], info: FunctionInfo, suffix: str, call: dict
         parameters = [each for each in general["parameters"] if each["name"] != "function"]
         return general | {"operationId": name + suffix, "tags": ["functions"], "parameters": parameters}
 
-    done = {"200": {"description": "its result", "content": {"application/json": {"schema": result}}}}
+    done = {"200": {"description": "the job's result", "content": {"application/json": {"schema": result}}}}
     paths[path] = {"post": own(spawn, "spawn") | {"requestBody": call["requestBody"]}}
     paths[f"{path}/{{id}}/result"] = {"get": own(wait, "result_of") | {"responses": wait["responses"] | done}}
 
@@ -81,7 +81,7 @@ def _operation(info: FunctionInfo, name: str, schemas: _Schemas, problem: object
         "description": more,
         "requestBody": {"required": True, "content": {"application/json": {"schema": arguments}}},
         "responses": {
-            "200": {"description": "its items" if info.stream else "its result", "content": plain | events},
+            "200": {"description": "its items" if info.stream else "the job's result", "content": plain | events},
             **{status: {"description": words, "content": problem} for status, words in failures.items()},
         },
     }

@@ -197,7 +197,8 @@ class StreamParams(RequestParams, frozen=True):
 
 
 Priority = Annotated[
-    Literal["low", "normal", "high", "critical"], Meta(description="higher-priority messages overtake others")
+    Literal["low", "normal", "high", "critical"],
+    Meta(description="messages with a higher priority are delivered first"),
 ]
 
 
@@ -214,7 +215,7 @@ class SendParams(ChoiceParams, frozen=True):
             )
         ),
     ] = "sent"
-    timeout_s: Annotated[Seconds, Meta(description="how long to wait for that")] = 10.0
+    timeout_s: Annotated[Seconds, Meta(description="how long to wait for the state that `until` selects")] = 10.0
     priority: Priority = "normal"
     ttl_ms: Annotated[
         int, Meta(ge=0, description="drop the message if it is not delivered within this time; 0 means no limit")
@@ -352,7 +353,9 @@ class PublishParams(QueryParams, frozen=True):
 class ListenParams(QueryParams, frozen=True):
     last: Annotated[int, Meta(ge=0, description="start with this many retained messages")] = 0
     last_values: Annotated[bool, Meta(description="start with the last retained message of each key")] = False
-    newest: Annotated[bool, Meta(description="conflate: after each event, skip to the newest message")] = False
+    newest: Annotated[
+        bool, Meta(description="skip superseded messages: after each event, send only the newest message")
+    ] = False
 
 
 class Message(msgspec.Struct, frozen=True, kw_only=True):
@@ -565,7 +568,10 @@ async def value(request: Request, params: StrongParams) -> Response:
         kinds = await _state_of(request).contents(key)
         found = [kinds["versioned"]] if "versioned" in kinds else list(kinds.values())  # the value that ``put`` wrote
     if not found:
-        raise KeyNotFound(f"the key {key!r} does not exist" + ("" if params.strong else ", unless it is a strong key"))
+        raise KeyNotFound(
+            f"the key {key!r} does not exist"
+            + ("" if params.strong else " in the eventually consistent store: for the Raft store, add ?strong=true")
+        )
     return (
         payload_response(request, found[0], headers)
         if isinstance(found[0], bytes)
@@ -580,7 +586,7 @@ def _condition(request: Request, params: StrongParams) -> int | None:
     if wanted is None and unwanted is None:
         return None
     if not params.strong:
-        raise UsageError("conditional writes are only supported for strong keys: add ?strong=true")
+        raise UsageError("conditional writes are only supported in the Raft store: add ?strong=true")
     if unwanted == "*":
         return 0
     if wanted is None:

@@ -49,7 +49,7 @@ MAX_WAIT_S: Final = 600.0
 MAX_MESSAGES: Final = 20  # that one call reads
 MAX_REPEATED: Final = 200  # that are kept while one answer after the other is late
 DEFAULT_TIMEOUT_S: Final = 60.0
-ALONE: Final = "no other machine was found: run 'zmesh-node' on this one to see how to join a mesh"
+ALONE: Final = "no other machine was found: run 'zmesh-node' on this machine to see how to join a mesh"
 MAX_LISTED: Final = 200
 MAX_PUBLISHED: Final = 1000  # messages of groups that wait for the assistant; then the oldest are dropped
 MAX_PUBLISHED_BYTES: Final = 8 * 1024 * 1024  # the same in bytes
@@ -57,8 +57,8 @@ MAX_HELD: Final = 1000  # unread direct messages, not counting durable ones; fur
 MAX_HELD_BYTES: Final = 256 * 1024  # the same in bytes. Each holds credit that the other agents of the node need too
 CLIENT_TIMEOUT_S: Final = 1.0  # every client waits this long; a later answer may come after its timeout
 REPEATED: Final = (
-    "your last 'read' returned the messages in 'repeated' after a wait, so you may have missed them. Ignore those "
-    "whose numbers you have already seen. Pass 'seen' to get each message once"
+    "the messages in 'repeated' were already returned by your last 'read', but are repeated in case that result did "
+    "not reach you. Ignore those whose numbers you have already seen. Pass 'seen' to get each message once"
 )
 
 _call: ContextVar[ToolRequest] = ContextVar("call")  # of the running tool
@@ -132,8 +132,8 @@ class AssistantInbox:
             size = len(message.payload)
             if self._held and (len(self._held) >= MAX_HELD or sum(self._held.values()) + size > MAX_HELD_BYTES):
                 raise InboxFull(
-                    f"this assistant has {len(self._held)} unread messages, which is its limit: send later, or send a "
-                    "durable message"
+                    f"this assistant has reached its limit of {len(self._held)} unread messages: send later, or send "
+                    "a durable message"
                 )
             self._held[self._next] = size
         entry = self._entries[self._next] = InboxMessage(self._next, message)
@@ -271,13 +271,16 @@ _PARAMETER_DESCRIPTIONS: Final = {
     "arguments": "the function's arguments by name, as 'describe' shows them",
     "timeout_s": f"how long to wait for the answer, in seconds; {MAX_WAIT_S:g} at most",
     "wait_s": f"how long to wait if there is nothing yet, in seconds; {MAX_WAIT_S:g} at most",
-    "seen": "the number of the last message that you got, or 0: later ones are returned again if they were lost",
+    "seen": (
+        "the number of the last message that you received, or 0; later messages are returned again, in case they were "
+        "lost"
+    ),
     "message": "the number of the message, as 'read' returned it",
     "job": "the id of a job; without it, your newest jobs are listed",
     "answer": "the answer to the job's question: a string, or JSON that matches the question's schema",
     "question_id": "the id of the question that you are answering, so that the answer cannot go to a later question",
     "cancel": "true cancels the job",
-    "group": "a name with dots, such as team.backend",
+    "group": "the name of a group (topic), such as team.backend",
     "key": "the key",
     "prefix": "only keys with this prefix",
 }

@@ -30,7 +30,7 @@ MAX_SHOWN_CHARS: Final = 4000  # of the items that came before a failure
 MAX_SUMMARY_CHARS: Final = 300
 ITEM_REPORT_INTERVAL_S: Final = 0.25  # between two notifications about the items of a stream
 STARTS_JOB: Final = (
-    "Each call starts a job. If you get its id, follow it with the tool 'job', and do not call this again."
+    "Each call starts a job. If the result is a job id, poll it with the tool 'job' instead of calling this tool again."
 )
 
 
@@ -38,7 +38,9 @@ def parse_patterns(text: str) -> list[str]:
     """Parse names and patterns of functions, with commas between them. Raises ``UsageError``."""
     patterns = [each.strip() for each in text.split(",") if each.strip()]
     if not 0 < len(patterns) <= MAX_PATTERNS:
-        raise UsageError(f"name 1 to {MAX_PATTERNS} functions, as in 'summarize,shop.*', or all with '*'")
+        raise UsageError(
+            f"give 1 to {MAX_PATTERNS} function names or patterns, as in 'summarize,shop.*', or '*' for all functions"
+        )
     return patterns
 
 

@@ -37,7 +37,9 @@ MAX_LISTED_JOBS: Final = 20  # in a list, which must leave room in a model's con
 FOLLOW: Final = (
     "the job continues in the background: call the tool 'job' with this id and wait_s to get its result or its question"
 )
-ANSWER: Final = "call the tool 'job' with 'answer' and 'question_id'. If it is for your user to decide, ask them first"
+ANSWER: Final = (
+    "to answer, call the tool 'job' with 'answer' and 'question_id'. If the decision is your user's, ask them first"
+)
 FIELD: Final = "answer"  # the only one of a form, if a question wants no class of simple fields
 
 _TASK_STATES: Final = {"asking": "input_required", "done": "completed", "failed": "failed", "cancelled": "cancelled"}

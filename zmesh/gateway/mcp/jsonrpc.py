@@ -38,8 +38,8 @@ LIST_CHANGED: Final[dict[str, object]] = {"jsonrpc": "2.0", "method": "notificat
 TOOL_POLL_S: Final = 1.0  # between checks of a listening client's tools, which also change with its rights
 SERVER_INFO: Final = {"name": "zmesh", "version": __version__}
 INSTRUCTIONS: Final = (
-    "You are an agent of a mesh, with other agents: programs, services and assistants on several machines. See who is "
-    "there with 'who', and read your messages now and then: others may wait for your answer."
+    "You are an agent in a mesh of programs, services and assistants on several machines. List the other agents with "
+    "'who', and call 'read' regularly: other agents may be waiting for your answer."
 )
 NOT_JSON = -32700
 INVALID_REQUEST = -32600
@@ -196,7 +196,7 @@ def check(message: Message, version: str = "") -> bool:
         raise RpcError(INVALID_PARAMS, f"a {CURRENT} request must have {VERSION} and {CAPABILITIES} in its _meta")
     is_for_tasks = method == LISTEN and "taskIds" in _object_in(message["params"], "notifications")
     if (is_for_tasks or method in TASK_METHODS) and not _has_tasks(message):
-        text = f"{method} needs the extension {TASKS} among the client's capabilities: or use the tool 'job'"
+        text = f"{method} needs the extension {TASKS} in the client's capabilities: declare it, or use the tool 'job'"
         raise RpcError(MISSING_CAPABILITY, text, {"requiredCapabilities": {"extensions": {TASKS: {}}}})
     return True
 

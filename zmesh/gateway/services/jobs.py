@@ -49,7 +49,9 @@ class ClientJobs:
             raise unknown_function(self.rights, function) from None
         status = await job.status()
         if not self._is_visible(status):
-            raise UsageError(f"the job id {job.id!r} is already used by a program in the mesh: choose another one")
+            raise UsageError(
+                f"the job id {job.id!r} is already in use by a job that this token cannot access: choose another id"
+            )
         return ClientJob(self, job, status)
 
     async def job(self, job_id: str, function: str | None = None) -> ClientJob:

@@ -38,7 +38,7 @@ MAX_AGENTS: Final = 1000  # in one view
 LONGEST_S: Final = 10.0  # shown for durations above the last bucket of ``Durations``
 UNANSWERED_S: Final = 2.0  # two samples in a row
 RECENT_S: Final = 5.0  # the longest time between two samples for a rate
-WITHHELD: Final = "only a token that may 'administer' shows the details"
+WITHHELD: Final = "details are only shown to tokens with the 'administer' permission"
 
 
 class NodeRates(Struct, frozen=True, kw_only=True):

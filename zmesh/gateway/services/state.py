@@ -143,7 +143,7 @@ class ClientState:
         """The versioned value of a key that ``watch`` has yielded. The watch continues if this is refused."""
         found = await self._state.get(key)
         if not self.may_read(key):
-            raise Refused(f"reading the key {key!r} is no longer allowed")
+            raise Refused(f"this client no longer has permission to read the key {key!r}")
         return found
 
     async def watch_strong(self, key: str) -> AsyncGenerator[bytes | None]:
@@ -200,7 +200,8 @@ class ClientState:
             if self.may_read(key):
                 raise
             raise Refused(
-                f"{key!r} accepts no more concurrent values until a client that may read it has overwritten them"
+                f"the key {key!r} has too many conflicting concurrent values: a client with read permission must "
+                "overwrite them before more writes are accepted"
             ) from None
         await self._state.flushed()
         if not self.may_read(key):

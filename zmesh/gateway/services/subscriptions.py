@@ -141,7 +141,9 @@ class ClientSubscriptions:
         return [(OFFER, each) for each in self._capabilities] + [(SUBSCRIBE, each) for each in self._groups]
 
     def _pause(self, act: str, target: str, refusal: Refused) -> None:
-        reason = self.paused[act, target] = f"{refusal}. {target!r} is paused until that is allowed"
+        reason = self.paused[act, target] = (
+            f"{refusal}. Updates for {target!r} are paused until the permission is restored"
+        )
         self._on_pause(reason)
 
     def _update_agent(self) -> None:

@@ -328,7 +328,7 @@ class WebSocketConnection:
             try:
                 session.receive(_content(event))
                 if session.buffer.size > MAX_BUFFERED_BYTES + BUFFER_BYTES:
-                    text = "this client sends requests, but does not read or acknowledge the answers"
+                    text = "the client keeps sending requests without reading or acknowledging the responses"
                     raise ConnectionClosing(CLOSE_SLOW, "BufferFull", text)
             except Unauthenticated as error:
                 raise ConnectionClosing.because(error) from None

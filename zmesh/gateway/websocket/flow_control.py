@@ -261,7 +261,10 @@ class ClientWork:
     def add(self, item: bytes) -> None:
         """Store an item from the client. Raises ``UsageError`` if the client does not wait for the reader."""
         if len(self._items) >= STREAM_AHEAD or (self._items and self._size + len(item) > STREAM_BYTES):
-            raise UsageError(f"this stream is more than {STREAM_AHEAD} items or 1 MiB ahead: wait for 'taken'")
+            raise UsageError(
+                f"flow control: the client sent more than {STREAM_AHEAD} stream items or 1 MiB without "
+                "acknowledgement: wait for a 'taken' message before sending more"
+            )
         self._items.append(item)
         self._size += len(item)
         self._wakeup.set()

@@ -486,7 +486,9 @@ class JsonCodec:
         try:
             text = received if isinstance(received, str) else received.decode()
         except UnicodeDecodeError as error:
-            raise msgspec.DecodeError(f"{error}: connect with the subprotocol {MSGPACK_PROTOCOL} for bytes") from None
+            raise msgspec.DecodeError(
+                f"{error}: to send binary data, connect with the subprotocol {MSGPACK_PROTOCOL}"
+            ) from None
         return (text,) if "\n" not in text else [line for line in text.split("\n") if line]
 
     def message(self, lines: Sequence[Line]) -> dict[str, object]:
@@ -510,9 +512,9 @@ class MsgpackCodec:
         try:
             return self._decode(cast("bytes", line))  # ``split`` returns bytes
         except RecursionError:
-            raise msgspec.DecodeError(f"the op is {TOO_DEEP}") from None
+            raise msgspec.DecodeError(f"the WebSocket message is {TOO_DEEP}") from None
         except UnicodeError as error:
-            raise msgspec.DecodeError(f"a string in the op is not valid UTF-8: {error}") from None
+            raise msgspec.DecodeError(f"a string in the WebSocket message is not valid UTF-8: {error}") from None
 
     def split(self, received: Line) -> Sequence[Line]:
         data = received if isinstance(received, bytes) else received.encode()
@@ -524,7 +526,7 @@ class MsgpackCodec:
             try:
                 unpacker.skip()
             except msgpack.StackError:
-                raise msgspec.DecodeError(f"the op at byte {begin} is {TOO_DEEP}") from None
+                raise msgspec.DecodeError(f"the WebSocket message at byte {begin} is {TOO_DEEP}") from None
             except (msgpack.OutOfData, ValueError) as error:
                 raise msgspec.DecodeError(f"there is no complete MessagePack object at byte {begin}") from error
             lines.append(data[begin : unpacker.tell()])

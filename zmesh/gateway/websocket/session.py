@@ -269,7 +269,7 @@ class ClientSession:
 
     def _begin(self, request: Any, perform: Callable[[ClientSession, Any], Awaitable[Reply]]) -> None:
         if request.id in self._tasks:
-            text = f"id {request.id} is already in use: use increasing ids, and never reuse one"
+            text = f"the request id {request.id} is already in use: use increasing ids, and never reuse one"
             self._emit(op.ErrorOp("UsageError", text, request.id))
         elif len(self._tasks) >= MAX_OPEN:
             text = (

@@ -556,7 +556,7 @@ class DurableInbox:
                 self._refuse(span)
                 continue
             else:
-                self._record_loss(LossCause.EXPIRED, span, "its TTL expired before it was handled")
+                self._record_loss(LossCause.EXPIRED, span, "the message's TTL expired before it was handled")
                 self._report_outcome(span, RemovalCause.EXPIRED.value, "")
             self._end(span)
 

@@ -192,8 +192,8 @@ class Recipients:
         unsent = {copy: copies.pop(copy) for copy in list(copies) if not self.may_hear(copy.to_agent, group)}
         if not (copies or older):
             raise UnknownAgent(
-                f"cannot publish durably to group {group!r}: it has no other authorized subscriber, and had none at "
-                "this node's last durable publish. Subscribe an agent first"
+                f"cannot publish a durable message to group {group!r}: it has no other subscriber that the policy "
+                "allows, now or at this node's last durable publish. Subscribe an agent first"
             )
         self._durable.check_room(sum(map(len, copies.values())))  # all of them are stored, or none
         publish = partial(self._durable.publish, from_agent, group, is_sealed=is_sealed, priority=int(priority))
@@ -221,8 +221,8 @@ class Recipients:
                 node_id = self._node_of_member(to_agent) or self._registry.table.last_home_of(to_agent)
                 if node_id is None:
                     raise UsageError(
-                        f"cannot seal a message for agent {to_agent}: its node is no longer known, so there is no key "
-                        "to encrypt the message with"
+                        f"cannot seal (end-to-end encrypt) a message for agent {to_agent}: its node is no longer "
+                        "known, so there is no key to encrypt the message with"
                     )
                 sealed = sealer.seal(data, [node_id], purpose_of_message(from_agent, to_agent))
             except UsageError as error:

@@ -480,8 +480,7 @@ def resent_span(letter: StoredSpan, to_agent: int, wall_ms: int, target: str = "
     """A dead letter as it is sent to another agent. Raises ``UsageError`` for one that is sealed."""
     if letter.message_type >= SEALED:
         raise UsageError(
-            f"message {letter.message_id} is sealed: only agent {letter.to_agent} can read it, because it is "
-            "end-to-end encrypted"
+            f"message {letter.message_id} is sealed (end-to-end encrypted), so only agent {letter.to_agent} can read it"
         )
     return StoredSpan(
         to_agent,
@@ -535,7 +534,9 @@ class Renumberer:
         """A node has other messages under the numbers from ``first`` to ``last``. Raises ``ProtocolViolation``."""
         if last > MAX_CONFLICT:
             raise ProtocolViolation(
-                "impossible_kept", f"the receiver claims to have messages up to sequence number {last}"
+                "impossible_kept",
+                f"the receiver acknowledged durable messages up to sequence number {last}, which this node has not "
+                "sent",
             )
         sequence = to_agent, priority
         if sequence in self._conflicts:
@@ -545,8 +546,8 @@ class Renumberer:
             self._set_paused(sequence, is_paused=False)
             return
         reason = (
-            f"node {node_id} has durable messages from this node that are missing from this node's journal, so this "
-            "node's disk was rolled back. Messages accepted since then will be renumbered and delivered"
+            f"this node's disk appears to have been rolled back: node {node_id} has received durable messages that "
+            "are missing from this node's journal. Messages stored since the rollback will be renumbered and delivered"
         )
         self._runtime.incidents.report(IncidentKind.DISK_SET_BACK, source=node_id, reason=reason)
         if not self._conflicts:

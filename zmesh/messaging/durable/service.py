@@ -138,7 +138,7 @@ class DurableMessages:
             try:
                 await self._open()
             except JournalError as error:
-                reason = f"{error}; durable messages are on hold until then"
+                reason = f"{error}; durable messages are on hold until the journal can be opened"
                 self._incidents.begin(IncidentKind.JOURNAL_FAILED, source=str(self._storage), reason=reason)
                 self._runtime.tasks.supervise("opening the journal", self.keep_opening)
 
@@ -160,8 +160,8 @@ class DurableMessages:
                 return self.outbox, self.inbox
             if self._storage is None:
                 raise JournalError(
-                    "durable messages need a data directory, and this node has none (client nodes never do): send "
-                    "without durable=True"
+                    "durable messages need a data directory, and this node has none (a client node never has one): "
+                    "send without durable=True"
                 )
             self._journal, outbox, inbox = await in_thread(self._read, self._storage)
             self.outbox = outbox
@@ -433,7 +433,8 @@ class DurableMessages:
         if self.inbox is not None:
             reason = (
                 f"the durable inbox is full ({self._inbox_limit_bytes} bytes, durable_inbox_limit_bytes), so new "
-                "messages wait at their senders: make sure that the agents are handling messages, or raise the limit"
+                "messages wait at their senders: make sure that this node's agents are handling messages, or raise "
+                "the limit"
             )
             self._full_at = self._runtime.clock()
             self._incidents.begin(IncidentKind.INBOX_FULL, source=str(self._storage), reason=reason)
@@ -819,8 +820,8 @@ async def report_messages_elsewhere(journals: Callable[[], Mapping[str, Path]], 
         reason = (
             f"{path} has unsent durable messages, but node {name!r} is not running: start it under that name "
             f"(node_id={name!r}, --name {name}), and give every node that sends durable messages a fixed name. If the "
-            f"receiver is gone for good, find it with 'zmesh dead-letters list --waiting --node {name}', and delete "
-            f"its messages with 'zmesh dead-letters purge --waiting --node {name} --to ID'"
+            f"receiver is permanently gone, find it with 'zmesh dead-letters list --waiting --node {name}', and "
+            f"delete its messages with 'zmesh dead-letters purge --waiting --node {name} --to ID'"
         )
         incidents.report(IncidentKind.MESSAGES_ELSEWHERE, source=name, reason=reason)
 

@@ -180,7 +180,13 @@ class Shipper:
                 self.receipts.acked(span)
             else:
                 self._spans.delete_soon(stored)
-                self._lose(span, stored, LossCause.EXPIRED, "expired", "its TTL expired before the receiver stored it")
+                self._lose(
+                    span,
+                    stored,
+                    LossCause.EXPIRED,
+                    "expired",
+                    "the message's TTL expired before the receiver stored it",
+                )
 
     def _assign(self, span: SentSpan, node_id: str) -> None:
         """Record that the node of the chosen agent has stored these work items."""

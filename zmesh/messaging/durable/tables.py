@@ -350,7 +350,7 @@ class InboxTable(SpanTable):
         sequences = self._table.sequences
         rows = []
         for span in spans:
-            check(len(span.journal_id) == JOURNAL_ID_BYTES, "a journal id of 16 bytes")
+            check(len(span.journal_id) == JOURNAL_ID_BYTES, "a journal id does not have 16 bytes")
             key = _INBOX_KEY.pack(span.journal_id, span.to_agent, span.priority)
             rows.append(pack_row(sequences.id_of(key), span))
             self._producers.record(key, span, span.follows)
@@ -552,7 +552,7 @@ class ProducerTable:
                 )
             else:
                 connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))  # it was read as bytes
-                detail = "the epochs of a message stream were corrupt, and have been reset"
+                detail = "the recovery metadata (epochs) of a durable message stream was corrupt, and has been reset"
                 self._journal.report_loss(JournalLoss("repaired_stream", detail))
         return found
 
@@ -627,7 +627,7 @@ class MemberTable:
                 found[group, queue] = {member.agent_id: member for member in _members_decoder.decode(value)}
             else:
                 connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))  # it was read as bytes
-                detail = f"the stored member list of {name!r} was corrupt, and will be fetched again"
+                detail = f"the stored subscriber list of {name!r} was corrupt, and will be fetched again"
                 self._journal.report_loss(JournalLoss("corrupt_members", detail))
         return found
 
@@ -872,7 +872,7 @@ class MessageTable:
         """Store a row that was taken from this table before."""
         connection.execute(self._insert, packed)
         span = unpack_head(packed[0], packed[1])
-        check(span is not None, "a row that was checked when it was taken")
+        check(span is not None, "a journal row is corrupt, although it was verified when it was read")
         return cast("StoredSpan", span)
 
     def delete(self, connection: sqlite3.Connection, rows: Iterable[int]) -> int:
@@ -907,7 +907,7 @@ class SequenceNumbers:
     """
 
     def __init__(self, table: str) -> None:
-        check(table in SEQUENCE_TABLES, "a table of streams that the schema has")
+        check(table in SEQUENCE_TABLES, "the journal's schema has no such table of streams")
         self._tables = (table, f"{table}_copy")
         self._write = [_WRITE.format(name) for name in self._tables]
         self._ids: dict[bytes, int] = {}
@@ -940,8 +940,8 @@ class SequenceNumbers:
             sequence = self._next
             if sequence > MAX_SEQUENCES:
                 raise JournalError(
-                    f"the journal has reached its limit of {MAX_SEQUENCES:,} streams (one per agent and priority): "
-                    "once it is empty, move the file away, and a new one will be created"
+                    f"the journal has reached its limit of {MAX_SEQUENCES:,} message streams (one per agent and "
+                    "priority): when all its messages are delivered, move the file away, and a new one will be created"
                 )
             self._enter(key, sequence)
         return sequence
@@ -1059,7 +1059,7 @@ def pack_row(sequence: int, span: StoredSpan) -> Row:
 
     Raises ``struct.error`` if a number is out of range.
     """
-    check(0 < span.first <= span.last <= MAX_NUMBER, "a number from 1 to 2^43 - 1")
+    check(0 < span.first <= span.last <= MAX_NUMBER, "a sequence number is outside the range 1 to 2^43 - 1")
     row = span.row = sequence << NUMBER_BITS | span.last
     payloads = span.payloads or []
     senders = span.senders

@@ -237,5 +237,5 @@ def _remedy(agent: int, encoded_target: str) -> str:
     except msgspec.DecodeError:  # "" for a message to the agent itself
         return f"an agent with the id {agent}"
     if isinstance(target, GroupQueue):
-        return f"a member of queue {target.name!r} of group {target.pattern!r}"
+        return f"a subscriber in the queue group {target.name!r} of group {target.pattern!r}"
     return f"an agent with the capability {target.name!r}"

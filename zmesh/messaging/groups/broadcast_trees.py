@@ -287,7 +287,7 @@ class BroadcastTrees:
                 self._unverified[frame.origin] = sender
                 return False
             return True
-        reason = f"it forwarded a broadcast without a valid signature from {frame.origin}"
+        reason = f"the peer forwarded a broadcast without a valid signature from {frame.origin}"
         self._runtime.refuse(sender, ProtocolViolation("forged_broadcast", reason))
         return False
 
@@ -361,8 +361,8 @@ class BroadcastTrees:
             self.machine.hold_back(node_id)
             prefix = self._origin_of(self._runtime.node_id, self._runtime.incarnation).id_prefix
             detail = (
-                "the node accepted no broadcasts for 5 s, so senders stopped waiting for it; it counts the messages "
-                "that it misses"
+                "the node accepted no broadcasts for 5 s, so senders stopped waiting for it; that node counts the "
+                "broadcasts that it misses"
             )
             position = self.machine.own.expected
             self._runtime.losses.record(LossCause.LAGGING_SUBSCRIBER, prefix, position, detail=detail, to_node=node_id)
@@ -420,7 +420,9 @@ class BroadcastTrees:
         )
         self._local_members.report_missed(BROADCAST_TOPIC, origin, lost.first, lost.count)
         logger.warning(
-            "lost %d broadcast(s) from node %s: no neighbour has them buffered any more", lost.count, lost.origin
+            "lost %d broadcast(s) from node %s: no peer still has them buffered for retransmission",
+            lost.count,
+            lost.origin,
         )
 
     def _origin_of(self, node_id: str, incarnation: int) -> Origin:

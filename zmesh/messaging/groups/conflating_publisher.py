@@ -91,7 +91,7 @@ class LatestMessages:
 def detail_of(cause: LossCause, whom: str) -> str:
     if cause is LossCause.SUPERSEDED:
         return f"replaced by a newer message, because {whom} subscribes to the newest message only"
-    return f"too many groups and keys had a pending message for {whom}"
+    return f"dropped, because too many groups and keys had a pending message for {whom}"
 
 
 class ConflationBuffer:

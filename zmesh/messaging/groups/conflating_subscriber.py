@@ -449,7 +449,7 @@ class ConflatingSubscribers:
         messages = round_.messages
         if not _fits_topic(round_) or (body is not None and len(messages) != 1):
             raise ProtocolViolation(
-                "malformed_note", "a batch of conflated messages contains messages that were not requested"
+                "malformed_note", "a newest=True subscription received messages that it did not request"
             )
         if body is not None:
             round_ = replace(round_, messages=[replace(messages[0], payload=body)])
@@ -460,7 +460,9 @@ class ConflatingSubscribers:
         round_ = decode_unicast(data)
         may_publish = self._runtime.access.may_publish
         if not isinstance(round_, ConflatedRound) or not _fits_topic(round_):
-            raise ProtocolViolation("malformed_frame", "a conflated frame does not match its subscription")
+            raise ProtocolViolation(
+                "malformed_frame", "a frame for a newest=True subscription does not match that subscription"
+            )
         if round_.incarnation == incarnation and round_.topic in self.by_topic:
             feed = self._feed(node_id, incarnation, round_.topic, round_.priority)
             known = [one for one in round_.messages if may_publish(node_id, one.group, one.from_agent) is not None]

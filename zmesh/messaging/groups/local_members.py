@@ -121,7 +121,7 @@ def opened_record(runtime: NodeContext, origin: Origin, record: RetainedMessage)
     elif runtime.access.may_publish_unsealed(origin.node_id, origin.group):
         return record
     else:
-        detail = "the policy requires it to be sealed"
+        detail = "the policy requires the message to be sealed (end-to-end encrypted)"
     record_loss = partial(runtime.losses.record, from_node=origin.node_id, from_agent=record.from_agent)
     record_loss(LossCause.REFUSED, origin.id_prefix, record.number, detail=detail)
     return None
@@ -355,7 +355,9 @@ class LocalMembers:
                 return frame
             first = frame.first
             for record_group in frame.record_groups:
-                self._refuse(origin, record_group, first, "the policy requires it to be sealed")
+                self._refuse(
+                    origin, record_group, first, "the policy requires the message to be sealed (end-to-end encrypted)"
+                )
                 first += len(record_group.payloads)
             return None
         (record_group,) = frame.record_groups

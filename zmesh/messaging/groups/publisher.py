@@ -97,8 +97,8 @@ def check_sealable(group: str, *, has_queues: bool, older: Sequence[str]) -> Non
     """Raises ``UsageError`` if a message to a group cannot be sealed. ``older`` are members of earlier versions."""
     if has_queues:
         raise UsageError(
-            f"cannot seal messages to group {group!r}, because it has queue groups, whose messages may be redelivered "
-            "to any member: use agent.send(Capability(...), sealed=True)"
+            f"cannot seal (end-to-end encrypt) messages to group {group!r}, because it has queue groups, whose "
+            "messages may be redelivered to any member: use agent.send(Capability(...), sealed=True)"
         )
     if older:
         raise UsageError(
@@ -261,7 +261,7 @@ class Groups:
         if group is None and len(payload) > ATTACHMENT_BYTES:
             raise MessageTooLarge(
                 f"the payload has {len(payload)} bytes, but a broadcast can have at most {ATTACHMENT_BYTES}: publish "
-                "large messages to a group"
+                "large messages to a group (topic) instead"
             )
         if group is not None and len(payload) > max_bytes - QUEUED_BYTES and self._queues.exist_for(group):
             room = max_bytes - len(group.encode()) - GROUP_NAME_BYTES - 2
@@ -457,7 +457,10 @@ class Groups:
         feeds = await self._subscribe(agent_id, checked_group(group), last, is_conflated)
         older = [feed.node_id for feed in feeds if not feed.supports_conflation]
         if is_conflated and last and older:
-            text = "group %r: %s runs an older version of zmesh, so newest=True does not receive its retained messages"
+            text = (
+                "group %r: the publisher on %s runs an older version of zmesh, so a subscriber with newest=True does "
+                "not receive its retained messages"
+            )
             logger.warning(text, group, older[0])
         replays = self.subscriptions.replays
         wait_s = self._runtime.with_min_wait(GROUP_TIMEOUT_S)
@@ -981,7 +984,7 @@ class Publisher:
             return None
         if (node_id := self.conflating_publisher.waits_for(group_of(topic) or "", number)) is not None:
             return report_with(
-                MessageState.QUEUED, f"it is the newest message, and is waiting for node {node_id} to fetch it"
+                MessageState.QUEUED, f"this is the newest message, and is waiting for node {node_id} to fetch it"
             )
         if found is None or found.is_acknowledged(number):
             return report_with(MessageState.DELIVERED, "published, and received by all subscribed nodes")

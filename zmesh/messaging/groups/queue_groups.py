@@ -247,7 +247,7 @@ class Queues:
 
     def _lose(self, message: QueuedMessage, error: NetworkError) -> None:
         group, queue = message.queue
-        text = f"queue {queue!r} of group {group!r} has no member left to handle the message ({error})"
+        text = f"the queue group {queue!r} of group {group!r} has no subscriber left to handle the message ({error})"
         prefix = message.outbox.receipt_prefix if message.outbox is not None else ""
         self._runtime.losses.record(
             LossCause.UNKNOWN_AGENT, prefix, message.number, detail=text, from_agent=message.from_agent

@@ -175,8 +175,8 @@ class SlowConsumers:
         topic = late[0][1].topic
         name = f"group {topic[1:-1].decode(errors='replace')!r}" if len(topic) > 2 else "the broadcast"
         reason = (
-            f"agent {consumer.agent_id} is a slow consumer of {name}, and may miss messages: read its messages, give "
-            "it a handler, register it with Overflow.DROP_OLDEST, or close it"
+            f"agent {consumer.agent_id} is a slow consumer of {name}, and may miss messages: read from the agent, "
+            "give it a handler, register it with Overflow.DROP_OLDEST, or close it"
         )
         self._runtime.incidents.begin(IncidentKind.LAGGING_AGENT, source=f"agent {consumer.agent_id}", reason=reason)
         if any(source.serves_other_nodes or self._receivers(credit.topic) > 1 for source, credit in late):

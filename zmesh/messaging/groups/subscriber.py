@@ -402,7 +402,7 @@ class Subscriptions:
         if len(peer.feeds) >= CROWDED_FEEDS:
             self._forget_idle(peer)
         if len(peer.feeds) >= MAX_TOPICS_PER_PEER:
-            reason = f"it publishes to more than {MAX_TOPICS_PER_PEER} groups"
+            reason = f"the node publishes to more than {MAX_TOPICS_PER_PEER} groups, which is the limit"
             self._runtime.incidents.report(IncidentKind.TOO_MANY_GROUPS, source=peer.node_id, reason=reason)
             return None
         try:

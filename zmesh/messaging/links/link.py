@@ -836,10 +836,11 @@ class InboundSession:
         """Move the payloads from the attachment to their records. Raises ``ProtocolViolation``."""
         sizes = frame.bundle
         if not sizes:
-            raise ProtocolViolation("malformed_frame", "invalid frame: an attachment belongs to no message")
+            raise ProtocolViolation("malformed_frame", "invalid frame: an attached payload belongs to no message")
         if sum(sizes) != len(attachment):
             raise ProtocolViolation(
-                "malformed_frame", "invalid frame: a bundle whose size differs from that of its attachment"
+                "malformed_frame",
+                "invalid frame: the size of a message bundle differs from the size of its attached payload",
             )
         self.reassembly.check_total(max(sizes))
         left = iter(sizes)
@@ -883,7 +884,10 @@ class InboundSession:
             outbox.origin.id_prefix,
             first,
             record_count(record_group),
-            detail=f"its TTL of {ttl_ms} ms expired: it waited {age_ms} ms for a connection or in this node's queue",
+            detail=(
+                f"the message's TTL of {ttl_ms} ms expired: it waited {age_ms} ms for a connection or in this node's "
+                "queue"
+            ),
             from_node=self._node_id,
             from_agent=record_group.from_agent,
             to_agent=record_group.to_agent,
@@ -1203,7 +1207,8 @@ class LinkTable:
         """Replace a link whose session the peer has refused, and report what was not acknowledged."""
         self.close(
             link.node_id,
-            f"node {link.node_id} rejected this session: it has restarted, or a message exceeded its size limit",
+            f"node {link.node_id} rejected this node's session: that node has restarted, or a message exceeded its "
+            "size limit",
         )
         return self._new_link(link.node_id, 0)  # 0: of whichever incarnation answers
 

@@ -311,7 +311,11 @@ class DeliveryStatus:
         elif self.location_of(origin, number):
             self._runtime.losses.watched.add(origin, number, on_outcome)
         elif loss_log.may_have_forgotten(origin.id_prefix, number):
-            on_outcome(FORGOTTEN, "the message was either handled or lost; its node no longer has a record of which")
+            on_outcome(
+                FORGOTTEN,
+                "the outcome of the message is unknown: the receiver's node no longer has a record of whether it was "
+                "handled or lost",
+            )
         else:
             on_outcome(HANDLED, "")
 

@@ -236,7 +236,7 @@ class _TaskBody(msgspec.Struct, eq=False):
             self.coroutine.close()
 
     def __await__(self) -> Generator[Any, Any, None]:
-        raise TypeError("the body of a spare task cannot be awaited")
+        raise TypeError("an internal placeholder task of zmesh cannot be awaited")
 
 
 class ResponseSender:
@@ -456,7 +456,7 @@ class ReadMessages:
             return
         outbox = message._reply_to
         message._reply_to = None
-        logger.error("the asyncio task that had read %s has failed", for_log(message), exc_info=error)
+        logger.error("the asyncio task that received %s raised an exception", for_log(message), exc_info=error)
         self._fail(outbox, message, *describe_error(error))
 
     def take_all(self) -> list[ReceivedMessage]:

@@ -967,7 +967,9 @@ class FailureReporter:
         deadline = message._deadline = batch.deadline
         if deadline is not None and now > deadline:
             self._failures.given_up(deadline, int(batch.is_wanted(message)))  # else it was counted when it was given up
-            self._lose(LossCause.EXPIRED, [message], "its deadline passed while it was in the agent's mailbox")
+            self._lose(
+                LossCause.EXPIRED, [message], "the request's deadline passed while it was in the agent's mailbox"
+            )
             return False
         if batch.stream_state is not None:
             message._stream_state = batch.stream_state.pop(message._number, None)
@@ -990,7 +992,7 @@ class FailureReporter:
             messages = list(batch.messages)
             if batch.reply_to is not None:
                 self._failures.given_up(batch.deadline, sum(map(batch.is_wanted, messages)))
-            self._lose(LossCause.EXPIRED, messages, "its TTL expired in the agent's mailbox")
+            self._lose(LossCause.EXPIRED, messages, "the message's TTL expired in the agent's mailbox")
         return left
 
     def in_time(
@@ -999,7 +1001,7 @@ class FailureReporter:
         """Yield the messages that have not expired by the time that they are needed."""
         for message in messages:
             if clock() > deadline:
-                self._lose(LossCause.EXPIRED, [message], "its TTL expired before it reached the handler")
+                self._lose(LossCause.EXPIRED, [message], "the message's TTL expired before it reached the handler")
             else:
                 yield message
 

@@ -290,7 +290,7 @@ class MailboxBackpressure(Generic[S]):
             self._urgent -= count
             self._urgent_bytes -= size
         if self.queued < 0 or self.queued_bytes < 0:
-            check(False, "more messages were released than were received")
+            check(False, "flow control released more messages than were received")
         if not self.held:
             return []
         if self.queued > self._limit // 2 or self.queued_bytes > self._limit_bytes // 2:

@@ -392,7 +392,7 @@ class RequestPlan:
         return self._ask(now)
 
     def ended(self, now: float, attempt: int, outcome: AttemptOutcome) -> Sequence[PlanEffect]:
-        check(attempt in self._open, "an attempt ended twice, or was never started")
+        check(attempt in self._open, "a load-balanced request was reported as finished twice, or was never started")
         del self._open[attempt]
         self._ended[attempt] = outcome
         if outcome is AttemptOutcome.ANSWERED:

@@ -437,7 +437,7 @@ class DurableSender:
         for span, size, expires_at in spans:
             sequence = self._sequence(span.to_agent, span.priority)
             if span.first <= sequence.newest:
-                check(False, f"{span} comes after number {sequence.newest} of its stream")
+                check(False, f"{span} is out of order: its stream is already at sequence number {sequence.newest}")
             sequence.newest = span.last
             entry = OutboxEntry(span, size + RECORD_BYTES * span.length, expires_at)
             sequence.waiting.append(entry)
@@ -828,8 +828,8 @@ def ended_text(attempts: int, allowed: int) -> str:
     """Explain why a message that was read from the journal gets no further attempt."""
     if attempts > allowed:
         return (
-            f"the message had already had {attempts} attempts before this process started, and durable_attempts is "
-            f"{allowed}"
+            f"the message was attempted {attempts} times before this process started, and the limit "
+            f"(durable_attempts) is {allowed}"
         )
     return f"the process exited during attempt {attempts}"
 
@@ -891,7 +891,7 @@ class DurableReceiver:
         for span in spans:
             sequence = self.sequences.get(span.sequence)
             if sequence is None or span.last > sequence.last:
-                raise InternalError(f"{span} is beyond the last of its stream")
+                raise InternalError(f"{span} is beyond the last sequence number of its stream")
             # A reassignable message waits for its sender's answer: another node may have made the dead letter.
             if span.attempts >= self._attempts and not span.is_reassignable:
                 effects.append(MakeDeadLetter(span, ended_text(span.attempts, self._attempts), span.attempts))
@@ -1339,7 +1339,7 @@ class DurableReceiver:
         sequence = self.sequences.get(span.sequence)
         pending = sequence.out if sequence is not None else None
         if sequence is None or pending is None or pending.span.last != span.last:
-            raise InternalError(f"{span} has ended, but was never delivered")
+            raise InternalError(f"{span} was marked as finished, but was never delivered")
         return sequence, pending
 
     def _take_back(self, sequence: InboundSequence, pending: PendingSpan | None = None) -> None:

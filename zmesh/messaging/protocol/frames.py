@@ -339,7 +339,7 @@ def _check_version(version: int) -> None:
 
 def _check_header(frame: ReceivedFrame) -> None:
     if frame.flags & ~KNOWN_FLAGS:
-        raise ProtocolViolation("malformed_frame", f"unknown flags {frame.flags:#x}")
+        raise ProtocolViolation("malformed_frame", f"invalid frame: unknown flags {frame.flags:#x}")
     if bool(frame.record_groups) == bool(frame.flags & FLAG_PROBE or not frame.first):
         raise ProtocolViolation(
             "malformed_frame", "a frame has records but no sequence number, or a sequence number but no records"
@@ -366,12 +366,13 @@ def _check_correlations(record_group: RecordGroup) -> None:
     correlations = record_group.correlations
     if correlations is None or not _HAS_CORRELATIONS[record_group.kind]:
         raise ProtocolViolation(
-            "malformed_frame", "correlation ids must be present in request-related records, and only in those"
+            "malformed_frame",
+            "invalid frame: a correlation id is missing from a request or reply, or present in another kind of record",
         )
     if len(correlations) != (len(record_group.payloads) or 1):  # a record group without payloads has a part
         raise ProtocolViolation("malformed_frame", "invalid frame: the columns of a batch have different lengths")
     if record_group.kind is _STREAM and min(correlations) < 0:
-        raise ProtocolViolation("malformed_frame", "stream request has a negative offset")
+        raise ProtocolViolation("malformed_frame", "invalid frame: a stream request has a negative offset")
 
 
 def _check_part(record_group: RecordGroup, record_groups: int) -> None:
@@ -436,7 +437,7 @@ def decode_failure(payload: bytes) -> tuple[str, str]:
     try:
         failure = _failure_decoder.decode(payload)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise ProtocolViolation("malformed_frame", f"failure record: {error}") from None
+        raise ProtocolViolation("malformed_frame", f"invalid failure record: {error}") from None
     return failure.error_type, failure.error_text
 
 
@@ -1040,10 +1041,10 @@ def decode_retained(data: bytes | memoryview) -> RetainedPage:
     try:
         page = _retained_decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise ProtocolViolation("malformed_frame", f"retained page: {error}") from None
+        raise ProtocolViolation("malformed_frame", f"invalid page of retained messages: {error}") from None
     if page.version != WIRE_VERSION:
         raise ProtocolViolation(
-            "wrong_version", f"unsupported wire version: received a retained page of version {page.version}"
+            "wrong_version", f"unsupported wire version: received a page of retained messages of version {page.version}"
         )
     numbers = [page.first - 1, *(record.number for record in page.records), page.until]
     if any(after <= before for before, after in pairwise(numbers)):
@@ -1079,7 +1080,7 @@ def decode_credit(payload: bytes) -> Credit:
     try:
         return _credit_decoder.decode(payload)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise ProtocolViolation("malformed_frame", f"credit record: {error}") from None
+        raise ProtocolViolation("malformed_frame", f"invalid flow-control credit record: {error}") from None
 
 
 def encode_progress(fraction: float | None, text: str) -> bytes:
@@ -1103,7 +1104,7 @@ def decode_progress(payload: bytes) -> Progress | None:
     try:
         return _progress_decoder.decode(payload)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise ProtocolViolation("malformed_frame", f"progress record: {error}") from None
+        raise ProtocolViolation("malformed_frame", f"invalid progress record: {error}") from None
 
 
 def encode_watch(interval_ms: int) -> bytes:
@@ -1115,4 +1116,4 @@ def decode_watch(payload: bytes) -> int:
     try:
         return _watch_decoder.decode(payload).interval_ms
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise ProtocolViolation("malformed_frame", f"watch record: {error}") from None
+        raise ProtocolViolation("malformed_frame", f"invalid watch record: {error}") from None

@@ -158,7 +158,7 @@ class ReceiveSession:
         """Record that handlers have taken ``size`` bytes, which can be granted as credit again."""
         self.consumed_bytes += size
         if self.consumed_bytes > self.received_bytes:
-            check(False, "more was consumed than was received")
+            check(False, "flow control consumed more data than was received")
         self._unreported_bytes += size
         if self._unreported_bytes >= self._ack_bytes:
             self.ack_at = now
@@ -262,7 +262,7 @@ class SendSession:
         if ack > self.next_record:
             raise ProtocolViolation(
                 "impossible_ack",
-                f"acknowledgement of record {ack}, but only records below {self.next_record} were sent",
+                f"the peer acknowledged record {ack}, but only records below {self.next_record} were sent",
             )
         if limit > self.limit:
             self.limit = limit
@@ -277,7 +277,9 @@ class SendSession:
             if self.acked != ack:
                 end = held[0].first + held[0].count
                 raise ProtocolViolation(
-                    "impossible_ack", f"acknowledgement of record {ack}, in the middle of the frame that ends at {end}"
+                    "impossible_ack",
+                    f"the peer acknowledged record {ack}, which is in the middle of the frame that ends at record "
+                    f"{end}",
                 )
             self._probe_wait_s = PROBE_WAIT.first_s
             self._probe_at = now + PROBE_WAIT.first_s if held else None

@@ -91,5 +91,5 @@ def decode_unicast(data: bytes) -> UnicastMessage:
     try:
         message: UnicastMessage = _decoder.decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-        raise ProtocolViolation("malformed_note", f"unicast message: {error}") from None
+        raise ProtocolViolation("malformed_note", f"invalid unicast message: {error}") from None
     return message

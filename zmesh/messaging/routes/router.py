@@ -188,7 +188,7 @@ class Router:
         if excluding or (publisher is not None and publisher in left):
             left = [one for one in left if one not in excluding and one is not publisher]
         if not left:
-            raise UnknownAgent(f"queue {queue[1]!r} of group {queue[0]!r} has no members left")
+            raise UnknownAgent(f"the queue group {queue[1]!r} of group {queue[0]!r} has no subscribers left")
         return pool.chooser.choose(
             self._punctual(pool, left) if self.slow_peers.nodes else left, Choice.LEAST_OUTSTANDING
         )
@@ -317,7 +317,11 @@ class Router:
         else:
             self._broken[destination] = None
             self._statistics.breakers_opened += 1
-            logger.warning("%s is failing too often: load-balanced requests will avoid it for a while", where)
+            logger.warning(
+                "%s is failing too often: the circuit breaker is open, so load-balanced requests will avoid it for a "
+                "while",
+                where,
+            )
 
     def _catch_up(self, choice: Choice) -> None:
         if self._sending:

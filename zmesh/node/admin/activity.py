@@ -37,8 +37,10 @@ from zmesh.security.propagation import Unreached
 
 MICROSECONDS: Final = 1_000_000
 REPORT_BYTES: Final = INLINE_BYTES - 64  # a report is one record
-WITHHELD: Final = "the policy does not allow this node to 'administer': run 'zmesh doctor' on that machine for details"
-TOO_MANY: Final = f"only {MAX_REPORTED} nodes are queried: run the command on that machine"
+WITHHELD: Final = (
+    "the policy does not give this node the 'administer' permission: run 'zmesh doctor' on that machine for details"
+)
+TOO_MANY: Final = f"not queried, because of the limit of {MAX_REPORTED} nodes: run the command on that machine"
 
 T = TypeVar("T")
 
@@ -167,7 +169,9 @@ class MeshActivity:
             return Unreached(name, "off", "offline or unreachable")
         if not report.losses and not self._runtime.access.may_some(self._own, Act.ADMINISTER):  # a refusal is empty
             return Unreached(
-                name, "refused", "the policy does not allow this node to 'administer': run the command on that machine"
+                name,
+                "refused",
+                "the policy does not give this node the 'administer' permission: run the command on that machine",
             )
         known = frozenset(LossCause)  # a later version may have more causes
         losses = [each for each in reversed(report.losses) if each.cause in known]

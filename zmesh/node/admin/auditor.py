@@ -438,7 +438,7 @@ class Auditor:
         problem = (await self.check()).problem
         for each in self._runtime.incidents.problems():  # the witness that has shown the damage may be away now
             if problem is None and each.kind == IncidentKind.AUDIT_CHANGED:
-                problem = AuditProblem(0, "", f"a witness reported: {each.reason}")
+                problem = AuditProblem(0, "", f"a node that countersigns this log reported: {each.reason}")
         await in_thread(end_log, self._files, signed, problem, self._runtime.wall_ms())
         self._end_alarm()
 
@@ -461,7 +461,11 @@ class Auditor:
         answers = await asyncio.gather(*(self.witness.send_reset(name, signed) for name in others))
         away = [each for each in self._registry.nodes(NodeStatus.DISCONNECTED) if not (each.is_client or each.has_left)]
         later = [
-            Unreached(each.node_id, "off", "it will be notified the next time it is asked about the log")
+            Unreached(
+                each.node_id,
+                "off",
+                "offline: it will learn of the new audit log the next time it is asked to countersign it",
+            )
             for each in away
         ]
         accepted = tuple(name for name, answer in zip(others, answers, strict=True) if answer is None)

@@ -169,7 +169,10 @@ class MeshInventory:
                 await in_thread(inventory.note_contacts, contacts, self._runtime.wall_ms(), slack_ms)
                 await self._prune(inventory)
         except KeystoreError as error:
-            reason = f"the last-seen times in 'zmesh machines' will be out of date: {error}"
+            reason = (
+                "cannot save the machine inventory, so the last-seen times in 'zmesh machines' will be out of date: "
+                f"{error}"
+            )
             self._runtime.incidents.begin(IncidentKind.INVENTORY_NOT_STORED, source=own, reason=reason)
         else:
             self._runtime.incidents.end(IncidentKind.INVENTORY_NOT_STORED, source=own)

@@ -135,16 +135,16 @@ class MeshPolicy:
             incidents.end(IncidentKind.POLICY_NOT_UNDERSTOOD, source=author)
         if isinstance(enforced, PolicyError):
             reason = (
-                "this version of zmesh cannot parse the mesh policy, so it keeps enforcing the previous one: "
-                f"{enforced}"
+                "this version of zmesh cannot parse the new mesh policy, so this node keeps enforcing the previous "
+                f"one: {enforced}"
             )
             incidents.begin(IncidentKind.POLICY_NOT_UNDERSTOOD, source=order.by, reason=reason)
             self._access.end_waiting()
             return
         if isinstance(observed, PolicyError):
             reason = (
-                "this version of zmesh cannot parse the observed (dry-run) policy, so it counts no violations: "
-                f"{observed}"
+                "this version of zmesh cannot parse the observed (dry-run) policy, so this node counts no violations "
+                f"of it: {observed}"
             )
             incidents.begin(IncidentKind.POLICY_NOT_UNDERSTOOD, source=order.by, reason=reason)
             observed = None
@@ -158,7 +158,7 @@ class MeshPolicy:
         else:
             what = "allows everything"
         beside = ", and another is observed" if enforced and observed else ""
-        logger.info("policy %d of %s %s%s", order.number, order.by, what, beside)
+        logger.info("policy %d, signed by %s, %s%s", order.number, order.by, what, beside)
 
     def _rights_changed(self) -> None:
         self._agent_manager.policy_changed()
@@ -183,7 +183,7 @@ class MeshPolicy:
         """See ``AgentNetwork.explain_policy``."""
         policy = self._access.policy
         if policy is None:
-            raise UsageError("there is no policy: every node may do everything")
+            raise UsageError("there is no access policy, so every node is allowed to do everything")
         sentence = parse_sentence(question, policy)
         is_present = sentence.who not in policy.parties and sentence.who in self._registry.names()
         return sentence, ask_policy(policy, sentence, self._access.actor_of(sentence.who) if is_present else None)

@@ -121,8 +121,8 @@ class Witness:
                 self._write_entry(AuditEvent.COUNTERSIGNED, node_id, f"entry {end.number}", proof=proof)
                 return True
             reason = (
-                f"{node_id} has countersigned entry {checkpoint.number} of a different audit log of this node, or of "
-                "this log before it was modified: run `zmesh audit verify`"
+                f"{node_id} has countersigned entry {checkpoint.number} of this node's audit log, but the log has "
+                "since been modified or replaced: run `zmesh audit verify`"
             )
             self._runtime.incidents.begin(
                 IncidentKind.AUDIT_CHANGED, source=machine_of(self._runtime.node_id), reason=reason
@@ -167,7 +167,9 @@ class Witness:
             return Unreached(node_id, "silent", "it did not answer")
         if report.refusal is None:
             return Unreached(
-                node_id, "earlier_version", "it runs an older version of zmesh, and will report the new log once"
+                node_id,
+                "earlier_version",
+                "it runs an older version of zmesh, so it will report the new audit log as modified once",
             )
         return Unreached(node_id, "refused", report.refusal) if report.refusal else None
 
@@ -185,7 +187,7 @@ class Witness:
             try:
                 checkpoint = read_checkpoint(proof, identity.mesh_id, identity.authority_public)
             except ProtocolViolation as violation:
-                logger.warning("ignored an invalid countersignature: %s", violation)
+                logger.warning("ignored an invalid audit log countersignature: %s", violation)
                 continue
             if checkpoint.node == node_id or (machine_of(checkpoint.node), checkpoint.log) == (node_id, log):
                 found.append((checkpoint, proof))
@@ -399,7 +401,9 @@ def _read_signed(files: AuditFiles, mesh_id: str, authority_public: bytes) -> Si
                 elif entry.event is AuditEvent.ACCEPTED and entry.node:
                     signed.end(read_log_reset(entry.proof, mesh_id, authority_public).reset)
             except ProtocolViolation as violation:
-                logger.warning("a countersignature in the audit log is corrupt: %s", violation)
+                logger.warning(
+                    "a countersignature (another node's signature) in the audit log is corrupt: %s", violation
+                )
     except KeystoreError as error:
-        logger.warning("cannot read earlier countersignatures: %s", error)
+        logger.warning("cannot read the stored audit log countersignatures: %s", error)
     return signed

@@ -92,14 +92,16 @@ class DialBackService:
         if incarnation != contact.incarnation:
             if not relays_of(contact):
                 return ""
-            failure = "as it reports itself"
+            failure = "according to that node's own report"
         if relays := [via.relay for via in relays_of(contact) if via.relay != own.node_id]:
             remedy = (
                 f"this node cannot connect through its relay {relays[0]}: make all ten ports of that node reachable "
                 "from here"
             )
         elif own.relay_part != RelayPart.OFFERS:
-            remedy = "this node does not relay: start it, or another node that both can reach, without --no-relay"
+            remedy = (
+                "this node is not a relay: restart it without --no-relay, or start another node that both can reach"
+            )
         elif self._offset:
             port = own.introduction_port + self._offset
             remedy = f"it cannot reach this node's relay: open port {port} in this machine's firewall"
@@ -116,7 +118,8 @@ class DialBackService:
         self._offset = offset
         if not offset:
             reason = (
-                "this node cannot act as a relay, because the ports at offsets 5 to 8 from its first port are in use"
+                "this node cannot act as a relay, because its relay ports (its first port + 5 to + 8) are in use: "
+                "free them, or listen on another port"
             )
             self._incidents.report(IncidentKind.RELAY_FULL, source=own, reason=reason)
         return offset

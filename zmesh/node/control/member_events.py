@@ -92,7 +92,8 @@ class MemberNotices:
         if (record.node_id, record.incarnation, record.certificate) != stated:
             raise ProtocolViolation(
                 "forged_record",
-                f"the record is of {record.node_id}, which does not match the stated node, incarnation or certificate",
+                f"the membership record of {record.node_id} does not match the node, incarnation or certificate that "
+                "it was sent with",
             )
         member.alive = alive
         member.record = record

@@ -233,7 +233,9 @@ class MembershipDriver:
         if sender in self.plane_state.expelled:
             return
         if admitted is None:
-            reason = f"{sender} was unresponsive for too long, and must repeat the handshake"
+            reason = (
+                f"{sender} was unresponsive for too long, so its messages are ignored until it repeats the handshake"
+            )
             self._incidents.report(IncidentKind.UNKNOWN_SENDER, source=sender, reason=reason)
             return
         if admitted.not_after_ms < now_ms():
@@ -621,7 +623,7 @@ class MembershipDriver:
         try:
             self._notices.record(alive, record)
         except ProtocolViolation as violation:
-            reason = f"dropped the membership record of {alive.node_id}: {violation}"
+            reason = f"dropped an invalid membership record of {alive.node_id}: {violation}"
             self._incidents.report(IncidentKind(violation.reason), source=alive.node_id, reason=reason)
         else:
             known = self._notices.record_of(alive.node_id)
@@ -681,7 +683,7 @@ class Outgoing:
             try:
                 self._encoded = (message, encode_membership(message))
             except MessageTooLarge as error:
-                reason = f"cannot send membership updates to a neighbour: {error}"
+                reason = f"cannot send membership updates to a peer: {error}"
                 self._incidents.report(IncidentKind.VIEW_TOO_LARGE, source=self._node_id, reason=reason)
                 self._encoded = (message, encode_membership(ViewUpdate(0, 0)))
             if isinstance(message, ViewUpdate):

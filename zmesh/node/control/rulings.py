@@ -55,8 +55,7 @@ class MemberRulings:
         except KeystoreError as error:
             self._is_stored = False
             reason = (
-                "revocations, roles and the policy cannot be stored, so they apply on this node only until it "
-                f"restarts: {error}"
+                f"cannot store revocations, roles and the policy, so this node will lose them when it restarts: {error}"
             )
             self._incidents.begin(IncidentKind.RULINGS_NOT_STORED, source=self._own, reason=reason)
         else:

@@ -222,7 +222,9 @@ def _copy_journals(
     for client in clients.values():
         client.ask(FinishCopies(), None)
     if not all([client.ask(ReleaseCopies(), bool) for client in clients.values()]):  # noqa: C419  # all must be asked
-        raise _Disturbed("a node was too slow to take its snapshot at the same time as the others: try again")
+        raise _Disturbed(
+            "the backup cannot get a consistent snapshot, because one node took too long to take its own: try again"
+        )
     for path, stamp in unchanged.items():
         if not _is_same(path, copies[path]) or _stamp(path) != stamp:
             raise _Disturbed(
@@ -260,8 +262,8 @@ def _connect(
             clients[folder] = stack.enter_context(closing(client))
         except NoFileService as error:
             silent[folder] = (
-                f"the node {node.node_id!r} is writing to its files, and cannot be asked for a snapshot: {error}. "
-                "Stop it first"
+                f"the node {node.node_id!r} is writing to its files, and did not provide a snapshot of them: {error}. "
+                "Stop the node first"
             )
     return clients, silent
 

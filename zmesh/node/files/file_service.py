@@ -327,7 +327,7 @@ class FileClient:
                 self._connection.connect(address)
             if PeerProcess.of(self._connection).uid == os.geteuid() and self._file.read(len(GREETING)) == GREETING:
                 return
-            reason = "it only serves its own user, and only a few commands at a time"
+            reason = "the node only accepts commands from the user that runs it, and only a few at a time"
         except (TimeoutError, BlockingIOError):
             reason = f"it did not respond within {greeting_s:g} s, because it is suspended or blocked by a handler"
         except OSError:

@@ -328,6 +328,6 @@ def _explain(name: str, left: Forbidden) -> str:
         kept.append("a replica of the Raft store, of which it may still be a member")
     return (
         f"the files of the stopped node {name} contain data that the policy does not allow its machine to read: "
-        f"{', and '.join(kept)}. Run 'zmesh-node --name {name}' on that machine for a minute, with its --home and "
-        "--mesh, while a node that may read and write everything is running"
+        f"{', and '.join(kept)}. To remove that data, run 'zmesh-node --name {name}' on that machine for a minute, "
+        "with its --home and --mesh, while a node that may read and write everything is running"
     )

@@ -68,7 +68,9 @@ def advertised_hosts(listen_host: str, advertise: Sequence[str] = ()) -> tuple[s
     """
     given = tuple(dict.fromkeys(advertise))
     if len(given) > MAX_HOSTS:
-        raise ConfigurationError(f"advertise has {len(given)} hosts, but a node can advertise at most {MAX_HOSTS}")
+        raise ConfigurationError(
+            f"the setting advertise has {len(given)} hosts, but a node can advertise at most {MAX_HOSTS}"
+        )
     if given:
         return given
     if listen_host not in WILDCARDS:
@@ -87,17 +89,19 @@ def why_unusable(listen_host: str, advertise: Sequence[tuple[str, int | None]]) 
         if host in interfaces.values() or _LIKE_AN_INTERFACE.fullmatch(host):
             found = best_first(address for address, name in interfaces.items() if name == host)
             address = f"its address, {found[0]}" if found else "an address"
-            return f"advertise takes a host, but {host!r} is a network interface: give {address}, {leave_out}"
+            return (
+                f"the setting advertise takes a host, but {host!r} is a network interface: give {address}, {leave_out}"
+            )
         if _NO_HOST.fullmatch(host):
             return (
-                f"advertise would treat {host!r} as a host name: give the address that other nodes connect to, "
-                f"{leave_out}"
+                f"the setting advertise would treat {host!r} as a host name: give the address that other nodes "
+                f"connect to, {leave_out}"
             )
     is_only_local = all(is_loopback(host.lower()) and port is None for host, port in advertise)
     if advertise and is_only_local and not is_loopback(listen_host):
         return (
-            f"advertise has only {advertise[0][0]!r}, which other machines cannot reach: give an address that they "
-            f"can, {leave_out}. To accept only local connections, use --listen tcp://127.0.0.1:7650"
+            f"the setting advertise has only {advertise[0][0]!r}, which other machines cannot reach: give an address "
+            f"that they can reach, {leave_out}. To accept only local connections, use --listen tcp://127.0.0.1:7650"
         )
     return ""
 

@@ -152,7 +152,7 @@ class MdnsDiscovery:
             self._state = f"failed: {reason}"
             self._failed(
                 f"mDNS discovery is off ({reason}), so nodes on this network will not be found automatically: give "
-                "one of them as a bootstrap address"
+                "one of them as a bootstrap address (--bootstrap)"
             )
 
     async def _open(self) -> None:

@@ -236,7 +236,7 @@ class FailureDetector:
         for node_id, neighbour in before.items():
             member = state.view.members.get(node_id)
             if node_id not in self._neighbours and member is not None:
-                self._clear(neighbour, member, "other nodes monitor it now")
+                self._clear(neighbour, member, "other nodes have taken over monitoring its heartbeats")
         self.plan()
 
     def plan(self) -> None:

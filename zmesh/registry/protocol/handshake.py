@@ -293,7 +293,7 @@ class Dialler:
             self._finish(target, contact.node_id)
             self._effects.append(DialSucceeded(contact, host, port))
         elif target is not None:
-            self._fail_dial(target, dial, f"{contact.node_id} answered instead")
+            self._fail_dial(target, dial, f"a different node, {contact.node_id}, answered at that address")
         return self._end()
 
     def rejected(self, now: float, dial: int, code: str, reason: str) -> list[DialEffect]:
@@ -360,7 +360,7 @@ class Dialler:
     # -- steps ---------------------------------------------------------------------------------------------------------
 
     def _begin(self, now: float) -> None:
-        check(now >= self._now, f"time went back from {self._now} to {now}")
+        check(now >= self._now, f"the monotonic time went back from {self._now} to {now}")
         self._now = now
         self._effects = []
 

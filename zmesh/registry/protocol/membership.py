@@ -496,8 +496,8 @@ class Membership:
         reason = f"{sender} refused this node: a running node is already named {name}; choose another name"
         if kind is IncidentKind.SUPERSEDED:
             reason = (
-                f"{sender} has a record of a later start of {name}: the clock may have been set back, or another node "
-                "uses the name"
+                f"{sender} remembers a more recent run of the node {name}: the clock may have been set back, or "
+                "another node uses the same name"
             )
         state.report(kind, source=sender, reason=reason)
 
@@ -536,7 +536,7 @@ class Membership:
         """Start an input. If the input is late, this process did not run, and that time is nobody's silence."""
         state = self.state
         if now < state.now:  # checked first: formatting two floats costs more than most inputs
-            check(False, f"time went back from {state.now} to {now}")
+            check(False, f"the monotonic time went back from {state.now} to {now}")
         state.now = now
         state.effects = []
         late_s = now - max(self._due, self.excused_at)  # a delay is excused once, however many messages follow

@@ -102,7 +102,7 @@ def read_log_reset(proof: bytes, mesh_id: str, authority_public: bytes) -> Signe
     if not is_signed or not is_genuine(signer.signing_public, CONTEXT + body, signature):
         raise ProtocolViolation("forged_checkpoint", f"this audit log reset was not signed by {signer.name}")
     if not (reset.machine + reset.user + reset.reason).isprintable():
-        raise ProtocolViolation("malformed_checkpoint", "it contains control characters")
+        raise ProtocolViolation("malformed_checkpoint", "the reset record contains control characters")
     return SignedLogReset(reset, certificate, proof)
 
 

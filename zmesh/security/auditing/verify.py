@@ -89,15 +89,15 @@ def read_checkpoint(proof: bytes, mesh_id: str, authority_public: bytes) -> Chec
     try:
         _, verified, _ = prove(signed.certificate, mesh_id, authority_public)
     except CertificateRefused as refusal:
-        raise ProtocolViolation("forged_checkpoint", f"its signer's certificate is invalid: {refusal}") from None
+        raise ProtocolViolation("forged_checkpoint", f"the signer's certificate is invalid: {refusal}") from None
     if (checkpoint.mesh_id, checkpoint.witness) != (mesh_id, verified.name):
         raise ProtocolViolation(
             "forged_checkpoint",
-            f"the audit checkpoint names the wrong signer or mesh: {verified.name} signed in the name of "
+            f"the audit checkpoint names the wrong signer or mesh: it is signed by {verified.name}, but names "
             f"{checkpoint.witness}",
         )
     if not verified.not_before_ms - CLOCK_GRACE_MS <= checkpoint.at_ms <= verified.not_after_ms:
-        raise ProtocolViolation("forged_checkpoint", f"{verified.name} had no valid certificate at that time")
+        raise ProtocolViolation("forged_checkpoint", f"{verified.name} had no valid certificate at the time of signing")
     if not is_genuine(verified.signing_public, CONTEXT + signed.body, signed.signature):
         raise ProtocolViolation("forged_checkpoint", f"the signature of {verified.name} is invalid")
     return checkpoint

@@ -97,20 +97,20 @@ def encode_chain(links: Sequence[SignedCertificate]) -> bytes:
 def decode_chain(data: bytes) -> list[SignedCertificate]:
     """The certificates of a chain. None of them has been verified. Raises ``CertificateRefused`` (malformed)."""
     if len(data) > MAX_CHAIN_BYTES:
-        raise _malformed(f"it has {len(data)} bytes, but the limit is {MAX_CHAIN_BYTES}")
+        raise _malformed(f"the certificate chain has {len(data)} bytes, but the limit is {MAX_CHAIN_BYTES}")
     try:
         links = [_decode_link(link) for link in _decode_links(data)]
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise _malformed(str(error)) from None
     if encode_chain(links) != data:
-        raise _malformed("it is not canonically encoded")
+        raise _malformed("the certificate chain is not canonically encoded")
     return links
 
 
 def _decode_link(link: _SignedBody) -> SignedCertificate:
     certificate = Certificate(*msgspec.structs.astuple(_decode_body(link.body)))
     if _encode_body(certificate) != link.body:
-        raise _malformed("it is not canonically encoded")
+        raise _malformed("the certificate chain is not canonically encoded")
     return SignedCertificate(certificate, SIGNED_CONTEXT + link.body, link.signature)
 
 

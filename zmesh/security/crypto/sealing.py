@@ -99,7 +99,7 @@ class Sealer:
         """
         identity = self._identity()
         if not identity.signing_seed:
-            raise UsageError("a simulated node has no keys, so it cannot seal data")
+            raise UsageError("a simulated node has no keys, so it cannot seal (end-to-end encrypt) data")
         if isinstance(readers, str) or not isinstance(readers, Collection) or set(map(type, readers)) - {str}:
             raise UsageError(f"readers must be a list of node names, such as readers=['desk'], not {readers!r:.80}")
         if not 1 <= len(readers) <= MAX_READERS:
@@ -166,7 +166,7 @@ class Sealer:
         try:
             _, verified, _ = prove(envelope.certificate, identity.mesh_id, identity.authority_public)
         except CertificateRefused as refusal:
-            raise Refused(f"its sender's certificate is invalid: {refusal}") from None
+            raise Refused(f"the sender's certificate is invalid: {refusal}") from None
         is_in_time = verified.not_before_ms - CLOCK_GRACE_MS <= envelope.at_ms <= verified.not_after_ms
         if verified.name != envelope.sender or not is_in_time:
             raise Refused(f"it claims to be sealed by {envelope.sender}, but the certificate has another name")

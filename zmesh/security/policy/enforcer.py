@@ -581,24 +581,25 @@ def explain_refusal(who: str, act: Act, target: str, policy: Policy | None = Non
 def explain_unsealed_message(group: str) -> str:
     """The error for a message to a group that must be sealed and is not."""
     return (
-        f"the mesh policy requires messages to the group {group!r} to be sealed: use agent.publish({group!r}, "
-        "payload, sealed=True)"
+        f"the mesh policy requires messages to the group {group!r} to be sealed (end-to-end encrypted): use "
+        f"agent.publish({group!r}, payload, sealed=True)"
     )
 
 
 def explain_unsealed(key: str) -> str:
     """The error for a value that must be sealed and is not."""
     return (
-        f"the mesh policy requires the value of {key!r} to be sealed: list the nodes that may read it, as in "
-        f"state.put({key!r}, data, readers=['desk'])"
+        f"the mesh policy requires the value of {key!r} to be sealed (end-to-end encrypted): list the nodes that may "
+        f"read it, as in state.put({key!r}, data, readers=['desk'])"
     )
 
 
 def explain_refused_message(who: str, to_agent: int) -> str:
     """The error text for a refused message to an agent. It does not reveal whether the agent exists."""
     return (
-        f"the mesh policy does not allow {machine_of(who)} to send to agent {to_agent}: it needs may.ask for a "
-        "capability that the agent has and its machine may offer, or may.send-to for a party that the agent belongs to"
+        f"the mesh policy does not allow {machine_of(who)} to send to agent {to_agent}: grant may.ask (call) for one "
+        "of the agent's capabilities that its machine may offer (serve), or may.send-to for a policy section that "
+        "includes the agent"
     )
 
 
@@ -651,7 +652,7 @@ class PausedWatches:
         if paused not in self._paused:
             self._paused[paused] = what
             self._counts[what] += 1
-            reason = f"the {what} is paused until it is allowed again: {refusal}"
+            reason = f"the {what} is paused until the policy allows it again: {refusal}"
             self._incidents.begin(IncidentKind.PAUSED_BY_POLICY, source=what, reason=reason)
 
     def end(self, paused: Hashable) -> None:

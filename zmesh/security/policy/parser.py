@@ -269,7 +269,9 @@ class _Reader:
                 self._report((name,), f"{name!r} is outside any [section]: {advice}")
         if not self._grants and not self.problems:
             self._report(
-                (), f"the policy is empty, so it would deny everything: add [{EVERYONE}] with may.ask, for example"
+                (),
+                f"the policy is empty, so it would deny everything: add a section such as [{EVERYONE}] with a rule "
+                "such as may.ask",
             )
         self._check_names()
         policy = Policy(
@@ -291,7 +293,7 @@ class _Reader:
             self._report(
                 path,
                 f'write {AUDIT_FAILS} = "{_REFUSE}" to deny all requests while the audit log cannot be written, or '
-                f'"{_CONTINUE}"',
+                f'"{_CONTINUE}" to keep serving them',
             )
         self._needs_audit = value == _REFUSE
 
@@ -450,7 +452,7 @@ class _Reader:
             elif grant.act in NODE_ACTS and party is not None and party.capabilities:
                 text = (
                     f"[{grant.party}] selects agents by capability, and any agent can claim any capability: grant "
-                    f"'{grant.act}' to a party that is defined by nodes or roles"
+                    f"'{grant.act}' in a section that selects by nodes or roles instead"
                 )
             else:
                 continue
@@ -508,4 +510,4 @@ def _unknown(key: str, known: Iterable[str], hint: str, before: str = "") -> str
 
 
 def _nobody_offers(capability: str, offered: Iterable[str]) -> str:
-    return f"no party has may.offer for {capability!r}{nearest_name(capability, offered)}"
+    return f"no section grants may.offer (permission to serve) for {capability!r}{nearest_name(capability, offered)}"

@@ -77,7 +77,9 @@ def parse_sentence(text: str, policy: Policy, line: int = 0) -> PolicySentence:
     if bool(target) != needs_target:
         raise UsageError(f"{text!r:.200} {'says too much' if target else 'does not say what'}: {SENTENCE_FORM}")
     if act is Act.SEND and target not in policy.parties:
-        raise UsageError(f"unknown party {target!r}{nearest_name(target, policy.parties)}")
+        raise UsageError(
+            f"unknown party {target!r}{nearest_name(target, policy.parties)}: the policy has no such section"
+        )
     problem = target_problem(act, target) if target and act is not Act.SEND else ""
     if problem:
         raise UsageError(problem)
@@ -97,7 +99,7 @@ def actor_named(who: str, policy: Policy) -> Actor:
     if is_named(who, policy):
         return Actor(who)
     nodes = {node for party in policy.parties.values() for node in party.nodes}
-    raise UsageError(f"the policy has no party or node named {who!r}{nearest_name(who, [*policy.parties, *nodes])}")
+    raise UsageError(f"the policy has no section or node named {who!r}{nearest_name(who, [*policy.parties, *nodes])}")
 
 
 @exported_from("zmesh.security")
@@ -171,7 +173,7 @@ def example_problem(example: PolicySentence, policy: Policy) -> str:
         return (
             ""
             if answer.is_allowed
-            else f"the example {str(example)!r} fails: no rule allows it; {answer.missing} would"
+            else f"the example {str(example)!r} fails: no rule allows it; the rule {answer.missing} would"
         )
     if not answer.grants:
         return ""
@@ -193,7 +195,11 @@ def target_problem(act: Act, target: str) -> str:
     if act in GROUP_ACTS and target.startswith("#"):
         return f"write the group's name without '#': {target[1:] or '>'!r}"
     if act is Act.SEND:
-        return f"{target!r} is not a party: wildcards are not allowed here" if is_pattern(words) else ""
+        return (
+            f"{target!r} must be the name of a policy section: wildcards are not allowed here"
+            if is_pattern(words)
+            else ""
+        )
     if act is Act.LOCK and "/" in target:
         return (
             f"a lock name cannot contain a slash: use {target.replace('/', '.')!r}, both in the policy and in your code"

@@ -240,7 +240,10 @@ def check_period_within(leaf: Certificate, issuer: Certificate, longest_ms: int)
 
 def check_delegated_roles(leaf: Certificate, issuer: Certificate) -> None:
     if not set(leaf.roles) <= set(issuer.roles):
-        raise _refuse(RefusalReason.FORGED, f"{issuer.name!r} gave {leaf.name!r} a role that it does not have itself")
+        raise _refuse(
+            RefusalReason.FORGED,
+            f"the issuer {issuer.name!r} gave {leaf.name!r} a role that the issuer itself does not have",
+        )
 
 
 def check_started(certificate: Certificate, now_ms: int) -> None:

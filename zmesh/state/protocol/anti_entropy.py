@@ -612,7 +612,7 @@ class AntiEntropy:
     def release(self, now: float, number: int) -> None:
         """End one user's use of the shard."""
         copy = self.copies[number]
-        check(copy.uses, f"shard {number} is released more often than it was observed")
+        check(copy.uses, f"shard {number} was released more often than it was acquired")
         copy.uses -= 1
         copy.used_until = now + self._settings.linger_s
 

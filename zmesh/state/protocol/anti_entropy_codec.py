@@ -51,7 +51,7 @@ def _decode_context(_: type, value: object) -> CausalContext:
     """Raises ``msgspec.ValidationError``, and ``ValueError`` for a span that ends before it begins."""
     found = msgspec.convert(value, list[_ReplicaContext])
     if any(first > last for each in found for first, last in each.spans):
-        raise ValueError("a span that ends before it begins")
+        raise ValueError("invalid range of updates: its end is before its start")
     vector = {each.replica_id: each.last for each in found if each.last}
     return CausalContext(vector, {each.replica_id: each.spans for each in found if each.spans})
 

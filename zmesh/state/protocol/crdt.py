@@ -453,7 +453,7 @@ class Shard:
         """End a commit that is on the disk."""
         log = self._committing
         self._committing = None
-        check(log is not None, "a commit ended that had not begun")
+        check(log is not None, "a commit was reported as finished, but had not been started")
         if log is None:
             return Committed((), ())
         self.committed_context = self._committing_context
@@ -466,7 +466,7 @@ class Shard:
         """End a commit that may not be on the disk: its changes go into the next one, and none of them is amended."""
         log = self._committing
         self._committing = None
-        check(log is not None, "a commit failed that had not begun")
+        check(log is not None, "a commit was reported as failed, but had not been started")
         if log is not None:
             log.follow(self._changes)
             self._changes = log

@@ -86,7 +86,9 @@ def _check_entries(message: Append) -> None:
     term = message.previous_term
     for batch in message.batches:
         if not term <= batch.term <= message.term:
-            reason = f"an entry of term {batch.term} after {term}, in term {message.term}"
+            reason = (
+                f"a Raft message of term {message.term} has an entry of term {batch.term} after an entry of term {term}"
+            )
             raise ProtocolViolation("malformed_raft", reason)
         term = batch.term
         if batch.kind is EntryKind.CONFIGURATION:

@@ -233,7 +233,7 @@ class KeyValueStore:
     def apply(self, index: int, command: Command) -> Result:
         """Apply the log's entry ``index``. The same log gives the same answers on every replica."""
         if index <= self.applied:
-            check(False, f"entry {index} is applied after {self.applied}")
+            check(False, f"Raft log entry {index} was applied out of order, after entry {self.applied}")
         self.applied = index
         result: Result = _APPLY[type(command)](self, command)
         return result

@@ -261,7 +261,7 @@ class EtcdStore(StrongStore):
             history = await self._ask(question, deadline - self.clock())
         except RevisionGone:
             raise MinorityPartition(
-                "the request succeeded, but its result is lost because etcd has since been compacted"
+                "the request succeeded, but its result is lost because etcd has since compacted its history"
             ) from None
         return recovered_result(operations, self._keys.answers(history.responses), succeeded, written.mod_revision)
 

@@ -778,9 +778,9 @@ class StrongServer:
 def _reads_of(data: bytes) -> tuple[Read, ...]:
     command = decode_request(data)
     if not isinstance(command, Txn) or command.compares or command.else_:
-        raise ProtocolViolation("malformed_strong", "a malformed read request")
+        raise ProtocolViolation("malformed_strong", "malformed Raft read request")
     if not _are_reads(command.then):
-        raise ProtocolViolation("malformed_strong", "a read request contains a write")
+        raise ProtocolViolation("malformed_strong", "a Raft read request contains a write")
     return command.then
 
 

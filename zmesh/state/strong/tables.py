@@ -73,7 +73,10 @@ class RaftLog:
         rows = []
         end = 0
         for batch in entries:
-            check(batch.payloads and end in (0, batch.first), "entries in the order of their indexes")
+            check(
+                batch.payloads and end in (0, batch.first),
+                "Raft log entries are empty, or are not in the order of their indexes",
+            )
             rows.append(_pack_entries(batch))
             end = batch.end
         is_plain = len(rows) == 1 and hard_state is None and not truncate_from
@@ -275,7 +278,7 @@ def append(
         follows = 1 + snapshot_end(connection)
         end = rows[-1][0] + _HEAD.unpack(rows[-1][1])[2]
         follows = rows[0][0] if rows[0][0] <= follows <= end else follows
-    check(rows[0][0] == follows, f"entry {follows} of the log stored next, and not {rows[0][0]}")
+    check(rows[0][0] == follows, f"expected to store Raft log entry {follows} next, but got entry {rows[0][0]}")
     _INSERT.run(connection, rows)
 
 
@@ -472,7 +475,7 @@ class SnapshotTable:
 
     def append(self, data: bytes, done: Done[None] | None = None) -> None:
         """Write the next piece."""
-        check(len(data) <= MAX_PIECE_BYTES, "a piece of a snapshot of at most 1 MiB")
+        check(len(data) <= MAX_PIECE_BYTES, "a Raft snapshot chunk is larger than 1 MiB")
         piece = self._pieces
         self._pieces = self._pieces + 1
         self._submit(partial(self._append, self._draft, piece, data), done)
@@ -504,7 +507,7 @@ class SnapshotTable:
         draft.number = free[0]
 
     def _append(self, draft: _Draft, piece: int, data: bytes, connection: sqlite3.Connection) -> None:
-        check(draft.number, "a snapshot that was begun")
+        check(draft.number, "a chunk was written to a Raft snapshot that was never started")
         self._journal.claim(len(data), may_use_headroom=True)  # only a snapshot frees the room of deleted values
         row = draft.number << _PIECE_BITS | piece
         connection.execute("INSERT INTO pieces VALUES (?, ?, ?)", (row, data, _checksum(row, data)))
@@ -512,7 +515,10 @@ class SnapshotTable:
     def _finish(self, draft: _Draft, snapshot: StoredSnapshot, connection: sqlite3.Connection) -> None:
         number = draft.number
         ((count,),) = connection.execute(_COUNT, _rows_of(number)).fetchall()
-        check(number and count == snapshot.pieces, "a snapshot that was begun, with all its pieces")
+        check(
+            number and count == snapshot.pieces,
+            "a Raft snapshot was finished, but was never started or is missing chunks",
+        )
         old, present = read_snapshot(connection)
         begin = (0, 0) if present is None else (present.last_index, present.last_term)
         if begin[0] > snapshot.last_index:

@@ -69,9 +69,9 @@ class RollbackRecovery:
     def _report_rollback(self) -> None:
         self._has_reported = True
         reason = (
-            "this node's files are older than its last run, as after a virtual machine is rolled back to a snapshot: "
-            "the lost shared state is being fetched from other nodes. In future, restore backups made by 'zmesh state "
-            "backup' instead"
+            "this node's files are out of date, as after a virtual machine is rolled back to a snapshot: the lost "
+            "shared state is being fetched from other nodes. In future, restore backups made by 'zmesh state backup' "
+            "instead"
         )
         self._incidents.report(IncidentKind.DISK_SET_BACK, source="", reason=reason)
 
@@ -119,9 +119,9 @@ class RollbackRecovery:
             return True
         if self._is_behind:
             reason = (
-                "this node's disk is empty or was rolled back, so it does not count towards QUORUM until it has "
-                f"caught up with {', '.join(sorted(awaited))}: start those nodes. If one is permanently lost, start a "
-                "new node with its name; data that only it had is lost"
+                "this node's disk is empty or was rolled back, so it does not count towards QUORUM reads and writes "
+                f"until it has caught up with {', '.join(sorted(awaited))}: start those nodes. If one is permanently "
+                "lost, start a new node with its name; data that only it had is lost"
             )
             self._incidents.begin(IncidentKind.DISK_SET_BACK, source=QUORUMS, reason=reason)
         return False

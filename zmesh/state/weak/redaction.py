@@ -210,9 +210,10 @@ class DiskRedactor:
             keys = [key for key in self._unreadable.staying() if not self._access_check.may_write(key)]
         if keys:
             reason = (
-                f"this node still stores shared keys that it is not allowed to read ({len(keys)}), because no node "
-                "that may store everything has a copy: start one. If one is running, temporarily apply a policy that "
-                "lets this node read and write everything, then reapply the current one"
+                f"this node still stores shared keys that it is not allowed to read ({len(keys)}), because no other "
+                "node has a copy: start a node that the policy allows to read and write all keys. If one is running, "
+                "temporarily apply a policy that lets this node read and write everything, then reapply the current "
+                "one"
             )
             self._incidents.begin(IncidentKind.FORBIDDEN_STATE_KEPT, source=WEAK_STORE, reason=reason)
         else:

@@ -90,7 +90,7 @@ class Shards:
             put.append(_pack_row(first, context))
             for key, blob in items.items():
                 row_key = first + key.encode()
-                check(len(row_key) > 1, "a key that is not empty")
+                check(len(row_key) > 1, "a key is empty")
                 if blob is None:
                     gone.append((row_key,))
                 else:
@@ -148,7 +148,7 @@ def _read_marker(connection: sqlite3.Connection) -> bytes:
 
 
 def _first(shard: int) -> bytes:
-    check(0 <= shard < SHARDS, "a shard from 0 to 63")
+    check(0 <= shard < SHARDS, "a shard number is outside the range 0 to 63")
     return bytes((shard,))
 
 

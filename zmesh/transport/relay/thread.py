@@ -228,7 +228,7 @@ class RelayThread:
     def find_relay(self, relay: str, offset: int) -> ControlAddress:
         route = self._route_to(relay)
         if route is None or route.path.relay or route.port - 1 + offset > 65_535:
-            raise ConnectionAbortedError("this node has no direct route to the target")
+            raise ConnectionAbortedError("this relay has no direct route to the target node")
         return replace(route, port=route.port - 1 + offset)
 
     async def take_call(self, connection: socket.socket, port: int, tunnel: Tunnel) -> None:

@@ -194,7 +194,7 @@ async def test_a_member_whose_node_ignores_the_policy_counts_as_nobody(home):
         await a.apply_policy(POLICY)
         node_of(b).access.install(None)
         await member.join_group("secrets")
-        with pytest.raises(zmesh.UnknownAgent, match="no other authorized subscriber"):
+        with pytest.raises(zmesh.UnknownAgent, match="no other subscriber that the policy allows"):
             await publisher.publish("secrets", b"", durable=True)
 
 

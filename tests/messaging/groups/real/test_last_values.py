@@ -222,7 +222,7 @@ async def test_wrong_wishes_are_told(home: Path) -> None:
         a = await mesh.node("a")
         agent = await a.register_agent(1)
         for wrong in (-1, 1.5, True, "5"):
-            with pytest.raises(zmesh.UsageError, match="must be the number of retained messages"):
+            with pytest.raises(zmesh.UsageError, match="the number of retained messages"):
                 await agent.join_group("log", last=wrong)
         with pytest.raises(zmesh.UsageError, match="cannot be combined"):
             await agent.join_group("log", last=5, last_values=True)

@@ -492,7 +492,7 @@ def test_a_message_tried_more_often_than_allowed_now_is_a_dead_letter() -> None:
     tried = row(8, attempts=5)
     (bury,) = DurableReceiver(random.Random(1), 3).restore(0.0, {SEQUENCE: 9}, [tried])
     assert bury == MakeDeadLetter(
-        tried, "the message had already had 5 attempts before this process started, and durable_attempts is 3", 5
+        tried, "the message was attempted 5 times before this process started, and the limit (durable_attempts) is 3", 5
     )
 
 

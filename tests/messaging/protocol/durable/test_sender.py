@@ -279,7 +279,7 @@ def test_a_node_cannot_acknowledge_what_was_never_sent(
 
 def test_numbers_go_up(machine: DurableSender) -> None:
     append(machine, 1, 2)
-    with pytest.raises(InternalError, match="comes after"):
+    with pytest.raises(InternalError, match="is out of order"):
         append(machine, 2)
 
 

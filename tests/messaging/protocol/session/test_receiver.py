@@ -116,7 +116,7 @@ def test_the_limit_is_what_handlers_have_let_go_of_and_the_window(session: Recei
 
 def test_nothing_is_let_go_of_that_has_not_come(session: ReceiveSession) -> None:
     session.receive(0.0, 1, 1, 10)
-    with pytest.raises(InternalError, match="more was consumed than was received"):
+    with pytest.raises(InternalError, match="consumed more data than was received"):
         session.consumed(0.0, 11)
 
 

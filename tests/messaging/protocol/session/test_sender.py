@@ -52,7 +52,7 @@ def test_an_old_ack_is_ignored(session: SendSession) -> None:
 @pytest.mark.parametrize("ack", [5, 6, 1 << 63])
 def test_an_ack_of_what_was_never_sent_is_refused(session: SendSession, ack: int) -> None:
     commit(session, 3)
-    with pytest.raises(ProtocolViolation, match="acknowledgement of record") as refused:
+    with pytest.raises(ProtocolViolation, match="the peer acknowledged record") as refused:
         session.receive(0.0, ack, 0, False)
     assert refused.value.reason == "impossible_ack"
     assert session.acked == 1

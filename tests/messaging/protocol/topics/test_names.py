@@ -65,7 +65,7 @@ def test_which_names_are_patterns() -> None:
 
 @pytest.mark.parametrize("name", ["", ".", "a.", ".a", "a..b"])
 def test_no_token_is_empty(name: str) -> None:
-    assert "must not be empty" in (name_error(name) or "")
+    assert "must not have an empty token" in (name_error(name) or "")
 
 
 @pytest.mark.parametrize("name", [">.a", "a.>.b", ">.>"])

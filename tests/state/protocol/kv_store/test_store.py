@@ -109,7 +109,7 @@ def test_an_operation_sees_those_before_it(log: Log) -> None:
 
 def test_no_entry_is_applied_twice(log: Log) -> None:
     log.put("a")
-    with pytest.raises(InternalError, match="entry 1 is applied after 1"):
+    with pytest.raises(InternalError, match="entry 1 was applied out of order, after entry 1"):
         log.store.apply(1, Txn((), ()))
     log.store.apply(7, Txn((), ()))
     assert log.store.applied == 7, "entries between belong to the log itself"

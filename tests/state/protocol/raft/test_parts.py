@@ -124,7 +124,7 @@ def test_entries_of_a_file_are_runs_again() -> None:
 def test_a_log_that_would_go_back_to_an_earlier_term_is_a_bug() -> None:
     log = Log()
     log.append(3, EntryKind.COMMAND, [b"x"])
-    with pytest.raises(InternalError, match="term 2 after term 3"):
+    with pytest.raises(InternalError, match="entry of term 2 after one of term 3"):
         log.append(2, EntryKind.COMMAND, [b"y"])
 
 

@@ -31,7 +31,7 @@ class ChangeResult(enum.Enum):
 
     STARTED = "started"  # the change is complete when ``configuration`` is the requested one and committed
     DONE = "done"  # these are already the members
-    NOT_LEADING = "not the leader"
+    NOT_LEADING = "this node is not the Raft leader"
     BUSY = "busy"  # another change is not complete, or this leader has committed nothing yet
     BEHIND = "behind"  # a new voter is no learner yet, or lacks much of the log
 
@@ -252,7 +252,8 @@ class Leader:
         if match > self.state.log.last_index:
             raise ProtocolViolation(
                 "impossible_match",
-                f"the Raft follower {peer.name} claims that it has {match} of {self.state.log.last_index} log entries",
+                f"the Raft follower {peer.name} claims to have {match} log entries, but the leader has only "
+                f"{self.state.log.last_index}",
             )
         if peer.matched(match):
             self.advance_commit(now)

@@ -65,7 +65,7 @@ class RaftState:
             end = first + len(batch.payloads)
             known = max(self.log.last_index + 1 - first, 0)  # entries that the snapshot contains
             if known < len(batch.payloads):
-                check(first <= self.log.last_index + 1, f"the file is missing the entries before {first}")
+                check(first <= self.log.last_index + 1, f"the Raft log file is missing the entries before {first}")
                 self.append(batch.term, batch.kind, batch.payloads[known:])
             first = end
 
@@ -110,7 +110,7 @@ class RaftState:
 
     def truncate(self, first: int) -> None:
         """Drop entries that the leader does not have, including their configurations."""
-        check(first > self.commit, f"entry {first} is committed, but another leader has a conflicting entry")
+        check(first > self.commit, f"Raft log entry {first} is committed, but another leader has a conflicting entry")
         self.log.truncate(first)
         self.disk.truncated(first)
         while self.configurations[-1][0] >= first:
@@ -218,7 +218,10 @@ class Log:
 
     def append(self, term: int, kind: EntryKind, payloads: list[bytes]) -> None:
         if not self._kinds or self._kinds[-1] != (term, kind):
-            check(term >= self.last_term, f"term {term} after term {self.last_term}")
+            check(
+                term >= self.last_term,
+                f"cannot append a Raft log entry of term {term} after one of term {self.last_term}",
+            )
             self._firsts.append(self.last_index + 1)
             self._kinds.append((term, kind))
         self._payloads += payloads
@@ -230,7 +233,7 @@ class Log:
         """Drop the entries from ``first`` on."""
         check(
             self.base_index < first <= self.last_index,
-            f"cannot truncate the log at entry {first}, which does not exist",
+            f"cannot truncate the Raft log at entry {first}, which does not exist",
         )
         at = first - self.base_index - 1
         self.size_bytes -= sum(map(len, self._payloads[at:]))
@@ -244,7 +247,7 @@ class Log:
     def compact(self, index: int) -> None:
         """Drop the entries up to ``index``: a snapshot has them."""
         term = self.term_at(index)
-        check(term is not None, f"the log has no entry {index} to begin after")
+        check(term is not None, f"cannot compact the Raft log up to entry {index}, which does not exist")
         gone = index - self.base_index
         self.size_bytes -= sum(map(len, self._payloads[:gone]))
         del self._payloads[:gone]

@@ -273,7 +273,7 @@ class Raft:
         """Follow the leader of this term, as soon as it sends a message."""
         state = self.state
         role = self._role
-        check(term >= state.term, f"the term went back from {state.term} to {term}")
+        check(term >= state.term, f"the Raft term went back from {state.term} to {term}")
         if term > state.term:
             state.term = term
             state.vote = ""
@@ -418,7 +418,7 @@ class Raft:
             state.send(sender, Rejected(state.group_id, state.term, 0, 0, 0, 0))
             return None
         if term > state.term or not isinstance(role, Follower):
-            check(term > state.term or not isinstance(role, Leader), f"{sender} is a second leader in term {term}")
+            check(term > state.term or not isinstance(role, Leader), f"{sender} is a second Raft leader in term {term}")
             role = self.become_follower(now, term)
         role.hear(now, sender)
         return None if self._snapshot_receiver.is_installing else role
