@@ -405,6 +405,25 @@ def test_a_node_that_moves_is_followed(pair: tuple[Node, Node]) -> None:
     assert set(a.kinds("b")[1:]) == {"changed"}
 
 
+def test_the_welcome_of_a_replaced_process_is_an_incident_only_from_another_machine(mesh: Mesh) -> None:
+    with Node(mesh.identity("a"), machine="desk") as a, Node(mesh.identity("b"), machine="desk") as b:
+        b.dial(a)
+        wait_until_all_see_all(a, b)
+        earlier = b.record.incarnation - 1000
+        with (
+            Node(b.identity, incarnation=earlier, machine="desk") as local,
+            Node(b.identity, incarnation=earlier, machine="laptop") as remote,
+        ):
+
+            def reports_of(node: Node) -> list[str]:
+                return [each.kind for each in a.incidents() if each.source.endswith(f":{node.port}")]
+
+            a.dial(local)
+            a.dial(remote)
+            wait_for(lambda: reports_of(local) and "superseded" in reports_of(remote), "both dials have failed")
+            assert "superseded" not in reports_of(local)
+
+
 def test_a_second_node_of_the_same_name_gets_that_reason(pair: tuple[Node, Node], mesh: Mesh) -> None:
     a, b = pair
     with Node(b.identity, incarnation=b.record.incarnation - 1000, timings=EAGER) as older:

@@ -778,12 +778,8 @@ class HandshakeClient:
             self._refuse(dial, address, IncidentKind.REFUSED_CERTIFICATE, reason)
         elif refused == "self":
             self._do(self._dialler.rejected(self._clock(), dial, "self", OWN_ADDRESS))
-        elif refused and self._membership.machine.ended_in(contact) == contact.incarnation:
-            # Its ``Left`` has overtaken its welcome.
+        elif refused == "superseded" and self._has_exited(contact):
             self._do(self._dialler.rejected(self._clock(), dial, "", f"{contact.node_id} has left the mesh"))
-        elif refused == "superseded" and contact.machine == self._membership.record.machine:
-            # Short programs of one machine reuse names, and the list of local nodes may still name one that is ending.
-            self._do(self._dialler.rejected(self._clock(), dial, refused, f"{contact.node_id} has been replaced"))
         elif refused:
             self._refuse(dial, address, IncidentKind(refused), f"{contact.node_id}: {_WHY[refused]}", refused)
         elif self._admission_delay.must_wait(self._clock(), contact.node_id):
@@ -793,6 +789,14 @@ class HandshakeClient:
             self._do(self._dialler.answered(self._clock(), dial, contact, address[0]))
             self._proved.clear()
             self._welcomed(welcome)
+
+    def _has_exited(self, superseded: Contact) -> bool:
+        """Whether the process has exited since it sent its welcome, which is not worth an incident.
+
+        Either its ``Left`` has overtaken the welcome, or it ran on this machine, where a name has one holder at a time.
+        """
+        has_left = self._membership.machine.ended_in(superseded) == superseded.incarnation
+        return has_left or (bool(superseded.machine) and superseded.machine == self._membership.record.machine)
 
     def _refuse(self, dial: int, address: tuple[str, int], kind: IncidentKind, reason: str, code: str = "") -> None:
         where = shown_address(*address)
