@@ -299,6 +299,16 @@ async def test_a_member_cannot_speak_for_another(home: Path) -> None:
             assert heard[0].message_id.startswith("evil:")
 
 
+async def send_garbage_once_accepted(network: zmesh.AgentNetwork, port: int) -> None:
+    """libzmq closes a connection as soon as it sees garbage, and then the node can no longer read its address."""
+    listener = node_of(network).control.loop.listeners[0]
+    await until(lambda: listener.connections == 0, "the members have closed their connections to this port")
+    with socket.create_connection(("127.0.0.1", port)) as stranger:
+        await until(lambda: listener.connections == 1, "the node has read the address")
+        stranger.sendall(b"GET / HTTP/1.1\r\n\r\n")
+        await until(lambda: told(network, "127.0.0.1") == ["malformed_handshake"], "the garbage is reported")
+
+
 @in_loop
 async def test_strangers_disturb_nobody(home: Path, tmp_path: Path) -> None:
     """Plain ZeroMQ clients and garbage on all four ports, and a node of another mesh."""
@@ -309,6 +319,7 @@ async def test_strangers_disturb_nobody(home: Path, tmp_path: Path) -> None:
             context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
             with ExitStack() as stack:
                 stack.callback(context.term)
+                await send_garbage_once_accepted(a, base)
                 for port, kind in zip(
                     range(base, base + 4), (zmq.DEALER, zmq.DEALER, zmq.DEALER, zmq.SUB), strict=True
                 ):
