@@ -11,7 +11,7 @@ import logging
 import resource
 import shutil
 from collections import Counter
-from collections.abc import AsyncIterator, Container, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -22,7 +22,7 @@ import zmesh
 from zmesh.base.config import PORTS_PER_NODE, parse_peer_address
 from zmesh.base.model import NodeStatus, show_count
 from zmesh.base.process.portability import open_descriptors
-from zmesh.errors import JournalError, NetworkError, RequestTimeout, UsageError
+from zmesh.errors import JournalError, KeystoreError, NetworkError, RequestTimeout, UsageError
 from zmesh.tools.framework.command_socket import describe_unresponsive_node
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
@@ -35,7 +35,9 @@ if TYPE_CHECKING:
 CONNECT_TIMEOUT_S: Final = 3.0
 ANSWER_TIMEOUT_S: Final = 5.0
 ASKED_AT_ONCE: Final = 100  # nodes
+PROBED_AT_ONCE: Final = 16  # machines, with four connections each
 NAMED_NODES: Final = 8
+UP: Final = (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
 UNUSED_PREFIX: Final = "~doctor/"  # of strong keys; every node may read it
 WITHOUT_STORE: Final = "until then, jobs, strong keys, locks, singletons and keyed agents are unavailable"
 MIN_DISK_BYTES: Final = 256 * 1024 * 1024
@@ -60,6 +62,11 @@ class Finding(Struct, frozen=True):
     is_well: bool | None  # None: it could not be checked, which is no fault
     text: str
     advice: str = ""
+    details: tuple[str, ...] = ()  # further observations with the same cause, which do not count as faults
+    missing: tuple[str, ...] = ()  # the nodes that this finding reports as missing
+
+    def summary(self) -> str:
+        return f"{self.text}: {self.advice}" if self.advice else self.text
 
     def report(self) -> Report:
         if self.is_well is None:
@@ -71,7 +78,9 @@ class Finding(Struct, frozen=True):
         lines = [f"{mark}  {self.text}"]
         if self.advice:
             lines.append(f"    {self.advice}")
-        return Report("finding", lines, {"ok": self.is_well, "text": self.text, "advice": self.advice or None})
+        lines += [f"    - {detail}" for detail in self.details]
+        fields = {"ok": self.is_well, "text": self.text, "advice": self.advice or None, "details": list(self.details)}
+        return Report("finding", lines, fields)
 
 
 class FaultsFound(NetworkError):
@@ -144,9 +153,12 @@ async def doctor(context: CommandContext, addresses: Sequence[str] = ()) -> Repo
 
 async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIterator[Finding]:
     store, dialled = await asyncio.gather(strong_store(network), dialling(network))
+    found = members(network)
+    probed: list[Finding] = []
+    for first in range(0, len(found), PROBED_AT_ONCE):
+        probed += await asyncio.gather(*(_with_probe(network, each) for each in found[first : first + PROBED_AT_ONCE]))
     for finding in (
-        *members(network),
-        store,
+        *merge_lost_voters(probed, store, _lost_voters(network)),
         *dialled,
         *discovery_findings(network),
         *local_findings(str(network.config.home)),
@@ -163,25 +175,53 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
         if is_elsewhere and not await asyncio.to_thread(_still_wait, network, incident.source):
             continue
         yield incident_finding(incident)
-    silent = [
-        node
-        for node in network.registry.nodes()
-        if node.status is not NodeStatus.ACTIVE
-        and node.address
-        and not (node.has_left or node.relay or node.is_ephemeral)
-    ]
-    for address in dict.fromkeys((*addresses, *map(node_address, silent))):
-        found = await ports_of([address])
-        for finding in found:
+    for address in dict.fromkeys(addresses):
+        for finding in await _probe(network, address):
             yield finding
-        if all(finding.is_well for finding in found):
-            for finding in await other_mesh(network, address):
-                yield finding
+
+
+async def _probe(network: AgentNetwork, address: str) -> list[Finding]:
+    """Check the ports at an address, and whether the node that responds there belongs to this mesh."""
+    found = await ports_of([address])
+    if all(finding.is_well for finding in found):
+        found += await other_mesh(network, address)
+    return found
+
+
+async def _with_probe(network: AgentNetwork, finding: Finding) -> Finding:
+    """Add to a finding about missing nodes what responds at the last address of one of them."""
+    for node in network.registry.nodes():
+        if node.node_id in finding.missing and node.address and not node.relay:
+            found = await _probe(network, node_address(node))
+            return replace(finding, details=tuple(each.summary() for each in found))
+    return finding
+
+
+def _lost_voters(network: AgentNetwork) -> set[str]:
+    """The machines that vote in the Raft store, as far as this machine knows, and on which no node is up."""
+    voters: Sequence[str] = ()
+    with suppress(KeystoreError):  # the findings are then not merged
+        voters = keystore_of(network.config.with_changes(mesh=network.info().mesh)).remembered_voters()
+    up = [node.node_id for node in network.registry.nodes() if node.status in UP and not node.is_client]
+    return set(map(_machine_of, voters)) - set(map(_machine_of, up))
+
+
+def merge_lost_voters(members: Sequence[Finding], store: Finding, lost: Container[str]) -> list[Finding]:
+    """List these findings and then the store's. If that is a fault, it includes those of the ``lost`` machines."""
+    if store.is_well is not False:
+        return [*members, store]
+    causes = [each for each in members if each.missing and _machine_of(each.missing[0]) in lost]
+    details = tuple(detail for each in causes for detail in (each.text, *each.details))
+    return [*(each for each in members if each not in causes), replace(store, details=details)]
+
+
+def _machine_of(node_id: str) -> str:
+    return node_id.partition("/")[0]
 
 
 async def problems(network: AgentNetwork, *, is_store_absent: bool = False) -> list[Finding]:
     """Ask every node for its lasting faults. Nodes that are silent or gone are left to ``members``."""
-    nodes = [node for node in network.registry.nodes() if node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)]
+    nodes = [node for node in network.registry.nodes() if node.status in UP]
     answers: list[NodeActivity | Finding | None] = []
     for first in range(0, len(nodes), ASKED_AT_ONCE):
         answers += await asyncio.gather(*(_ask(network, node) for node in nodes[first : first + ASKED_AT_ONCE]))
@@ -287,21 +327,13 @@ def _local_nodes(network: AgentNetwork) -> set[str]:
 def members(network: AgentNetwork) -> list[Finding]:
     """Check which nodes are up, and which are missing. A node that has shut down gracefully is not a fault."""
     others = [node for node in network.registry.nodes() if not (node.is_self or node.is_client or node.has_left)]
-    advice = (
-        "check that its machine is on and its node is running; if so, run 'zmesh doctor' there too, and check for a "
-        "firewall. If the machine is gone for good, run 'zmesh forget MACHINE'"
-    )
     reasons = {problem.source: problem.reason for problem in _one_way_problems(network)}
-    findings = [
-        Finding(
-            False,
-            f"{node.node_id} is {node.status.value}, last seen {node_route(node)}",
-            reasons.get(node.node_id, advice),
-        )
-        for node in others
-        if node.status not in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE) and not node.is_ephemeral
-    ]
-    up = [node.node_id for node in others if node.status in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)]
+    missing: dict[str, list[NodeInfo]] = {}  # by machine
+    for node in others:
+        if node.status not in UP and not node.is_ephemeral:
+            missing.setdefault(_machine_of(node.node_id), []).append(node)
+    findings = [_missing_finding(nodes, reasons) for nodes in missing.values()]
+    up = [node.node_id for node in others if node.status in UP]
     local = _local_nodes(network).intersection(up)
     present = len(up)
     if network.config.client and local:
@@ -325,6 +357,20 @@ def members(network: AgentNetwork) -> list[Finding]:
             )
         )
     return findings
+
+
+def _missing_finding(nodes: Sequence[NodeInfo], reasons: Mapping[str, str]) -> Finding:
+    """One finding for all missing nodes of a machine. ``reasons`` has the known causes, by node."""
+    first, *more = sorted(nodes, key=lambda node: node.node_id)
+    text = f"{first.node_id} is {first.status.value}, last seen {node_route(first)}"
+    if more:
+        text += f"; also missing: {_some([node.node_id for node in more])}"
+    advice = (
+        "check that its machine is on and its node is running; if so, run 'zmesh doctor' there too, and check for a "
+        f"firewall. If the machine is gone for good, run 'zmesh forget {_machine_of(first.node_id)}'"
+    )
+    names = tuple(node.node_id for node in (first, *more))
+    return Finding(False, text, next((reasons[name] for name in names if name in reasons), advice), missing=names)
 
 
 async def strong_store(network: AgentNetwork) -> Finding:

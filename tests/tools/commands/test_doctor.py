@@ -29,7 +29,7 @@ from tests.tools.programs import (
 from zmesh import Incident
 from zmesh.security.crypto.certificates import why_revoked
 from zmesh.security.protocol.rulings import Ruling, Standing
-from zmesh.tools.commands.doctor import incident_finding, latest_incidents
+from zmesh.tools.commands.doctor import Finding, incident_finding, latest_incidents, merge_lost_voters
 
 
 def findings(output: bytes) -> dict[str, tuple[bool, str | None]]:
@@ -101,8 +101,24 @@ def test_a_program_that_has_ended_is_a_fault_only_if_it_did_not_say_so(tmp_path:
             desk.expect(partial(about, "node_died", "dies"))
         said = run_via_node("doctor", "--json", home=tmp_path).stdout
     faults = [text for text, (is_well, _) in findings(said).items() if not is_well]
-    assert [text for text in faults if "ends" in text] == []
+    assert [text for text in faults if "ends" in text or "nothing is listening" in text] == []
+    assert b"nothing is listening" in said
     assert "check that its machine is on and its node is running" in advice_on(said, "dies is disconnected")
+
+
+def test_lost_voters_and_the_store_that_needs_them_are_one_fault() -> None:
+    voter = Finding(False, "b is disconnected", details=("nothing is listening",), missing=("b", "b/2"))
+    other = Finding(False, "c is disconnected", missing=("c",))
+    store = Finding(False, "the Raft store is unavailable")
+    first, merged = merge_lost_voters([voter, other], store, {"b"})
+    assert first == other
+    assert merged.report().lines == [
+        "!!  the Raft store is unavailable",
+        "    - b is disconnected",
+        "    - nothing is listening",
+    ]
+    well = Finding(True, "the Raft store is responding")
+    assert merge_lost_voters([voter], well, {"b"}) == [voter, well]
 
 
 def test_without_a_node_it_says_to_start_one(tmp_path: Path) -> None:
