@@ -47,7 +47,7 @@ class Node:
     async def start(cls, name: str, home: Path, *more: str) -> Node:
         """Start the process. It finds free ports by itself."""
         arguments = ["--name", name, "--home", str(home / name), "--listen", "tcp://127.0.0.1"]
-        arguments += ["--no-mdns", "--json", "--log-level", "error", *more]
+        arguments += ["--no-mdns", "--json", *more]
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "zmesh.tools.node", *arguments),
             stdin=asyncio.subprocess.PIPE,

@@ -133,4 +133,6 @@ class Joiner:
             return  # it has answered, and admits this node together with others that are still starting
         addresses = ", ".join(seeds)
         reason = f"no node responded at {addresses} within {self._timeout_s:g} s; still trying"
+        if self._config.bootstrap and self._home.is_alone():
+            reason += ". This machine has created its own mesh: to join another one, use a string from 'zmesh invite'"
         self._incidents.report(IncidentKind.NOBODY_ANSWERED, source=addresses, reason=reason, always=True)

@@ -200,15 +200,6 @@ def test_a_running_node_can_take_a_higher_incarnation_than_others_remember(keyst
     again.release()
 
 
-def test_a_node_that_founds_a_mesh_although_it_was_given_addresses_is_warned(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    take_identity(NetworkConfig(home=tmp_path / "alone")).claim.release()
-    assert "has created its own mesh" not in caplog.text
-    take_identity(NetworkConfig(home=tmp_path / "told", bootstrap=("tcp://10.0.0.5:7650",))).claim.release()
-    assert "has created its own mesh, although it was given the bootstrap addresses tcp://10.0.0.5:7650" in caplog.text
-
-
 class Running:
     """A node of a key directory, as far as renewal is concerned."""
 

@@ -71,3 +71,11 @@ async def test_a_node_that_gets_no_answer_reports_it_and_keeps_asking(
     assert f"no node responded at {SILENT} within {waited_s} s" in incident.reason
     await mesh.network("late", preset=preset).join_network()
     await early.registry.wait_for_nodes(2, PATIENCE_S)
+
+
+@simulated
+async def test_a_machine_whose_bootstrap_address_is_silent_learns_that_it_has_its_own_mesh(mesh: SimulatedMesh) -> None:
+    early = mesh.network("early", bootstrap=(SILENT,))
+    await early.join_network()
+    (incident,) = inspect_node(early).incidents_of("nobody_answered")
+    assert "This machine has created its own mesh" in incident.reason
