@@ -12,6 +12,7 @@ from tests.released.surface import RELEASES
 from tests.support.processes import start
 from tests.support.real_fixtures import source_of
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop
+from zmesh.node.network import node_of
 
 
 def expected_from(node_id):
@@ -38,6 +39,8 @@ async def test_a_node_of_the_last_release_works_in_todays_mesh(tmp_path: Path, e
             imported = await asyncio.to_thread(old.stdout.readline)
             assert imported.decode().startswith(str(source))
             assert await new.use() == expected_from("old")
+            candidates = node_of(new.network).state_host.weak.shard_map.find_candidates()
+            assert [each.node for each in candidates] == ["new", "old"], "both versions must place shards alike"
             assert json.loads(await asyncio.to_thread(old.stdout.readline)) == expected_from("new")
         finally:
             old.kill()

@@ -474,7 +474,8 @@ class StateHost:
         peers: InitialSync,
     ) -> None:
         """``announce`` publishes this node's role in the strong store in its record."""
-        storage = credentials.state
+        is_on_ephemeral = is_ephemeral(credentials.identity.certificate)
+        storage = None if is_on_ephemeral else credentials.state  # without a file, it reuses replica ids as clients do
         runtime = plane.runtime
         self._runtime = runtime
         self._links = plane.links
@@ -496,6 +497,7 @@ class StateHost:
             peers.wait,
             runtime.access,
             runtime.timers,
+            is_ephemeral=is_on_ephemeral,
         )
         self.past = CausalPast()
         self.channel.listen(Service.CAUSES, self._receive_causes)

@@ -156,10 +156,11 @@ class EpochFollower:
         """Read the epoch, and return the store's revision. A replica answers no quorum before it knows an epoch."""
         done = await self._strong.read((Get(EPOCH_KEY), Get(f"{SERIAL_PREFIX}{self._own}")), ANSWER_S)
         epoch, serial = (() if isinstance(found, int) else found.items for found in done.answers)
-        if not self._is_checked and not self._is_client:
+        if not self._is_checked:  # on an ephemeral machine too, which an earlier version may have made a replica
             self._is_checked = True
             self._recovery.check_serial(int(serial[0].value) if serial else 0)
-            if epoch:  # so that a disk from before this start is noticed, whatever this node acknowledges next
+            # so that a disk from before this start is noticed, whatever this node acknowledges next
+            if epoch and not self._is_client:
                 await self._publish_serial(ANSWER_S)
         self._take(epoch)
         return done.revision

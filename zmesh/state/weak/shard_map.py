@@ -6,7 +6,9 @@ from collections.abc import Mapping, Sequence
 from itertools import chain, zip_longest
 
 from zmesh.base.model import NodeStatus
+from zmesh.base.records import NodeRecord
 from zmesh.registry.registry import Registry
+from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.state.protocol.anti_entropy import NOBODY
 from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.protocol.placement import Epoch, Placement, PlacementCandidate
@@ -40,13 +42,23 @@ class ShardMap:
     # -- nodes, as the registry lists them now -------------------------------------------------------------------------
 
     def find_candidates(self) -> list[PlacementCandidate]:
-        """The nodes that are up and may store shards, sorted by name."""
-        records = sorted(self._registry.records_up(), key=lambda record: record.node_id)
-        return [
-            PlacementCandidate(record.node_id, record.zone)
-            for record in records
-            if not record.client and self._access_check.may_replicate(record.node_id)
-        ]
+        """The nodes that are up and may store shards, sorted by name.
+
+        All replicas of a shard could vanish together if they were on ephemeral machines. So those are candidates only
+        while no other node is up, or while a node of an earlier version is: all nodes must compute the same placement.
+        """
+        records = sorted(self._eligible_records(), key=lambda record: record.node_id)
+        if all(record.sparse_heartbeats for record in records):  # which came in the same version as ephemeral machines
+            records = [record for record in records if not is_ephemeral(record.certificate)] or records
+        return [PlacementCandidate(record.node_id, record.zone) for record in records]
+
+    def is_any_disk_up(self) -> bool:
+        """Whether a node is up that may store shards, and is not on an ephemeral machine."""
+        return not all(is_ephemeral(record.certificate) for record in self._eligible_records())
+
+    def _eligible_records(self) -> list[NodeRecord]:
+        records = self._registry.records_up()
+        return [each for each in records if not each.client and self._access_check.may_replicate(each.node_id)]
 
     def excluded_nodes(self) -> list[str]:
         """The nodes that are up, and that the policy does not allow to store shards."""

@@ -43,6 +43,15 @@ VERIFY_S: Final = 1.0  # how long the first writer after a restart waits for tha
 HAND_OVER_S: Final = 10.0  # how long a leaving node waits until those that are up have its writes; its file keeps them
 MAX_TTL_S: Final = 100 * 365 * 86_400.0
 
+NOT_STORED_FOR_CLIENT: Final = (
+    "no node has stored this client's writes yet, so they will be lost when the client exits: start a node, and wait "
+    "again"
+)
+NOT_STORED_FOR_EPHEMERAL: Final = (
+    "no permanent machine has stored the writes of this ephemeral machine yet, so they can still be lost: start a node "
+    "on a permanent machine, and wait again"
+)
+
 
 class WeakStore:
     """The store behind the consistency levels EVENTUAL, CAUSAL and QUORUM. Used on the event loop's thread.
@@ -70,11 +79,17 @@ class WeakStore:
         others_met: Callable[[], Awaitable[None]],
         access: AccessControl,
         timers: Timers,
+        *,
+        is_ephemeral: bool = False,
     ) -> None:
-        """``others_met`` waits until this node knows which other nodes there are."""
+        """``others_met`` waits until this node knows which other nodes there are.
+
+        ``is_ephemeral``: the node is on an ephemeral machine.
+        """
         self._strong = strong
         self._own = own
         self._is_client = is_client
+        self._is_visitor = is_client or is_ephemeral  # its writes are safe only once another node has stored them
         self._clock = clock
         self.wall_ms = wall_ms
         self._storage = storage
@@ -94,7 +109,7 @@ class WeakStore:
         self.epochs = EpochFollower(
             strong,
             own,
-            is_client,
+            self._is_visitor,
             self.shard_map,
             self._recovery,
             registry.incarnation_of,
@@ -231,7 +246,7 @@ class WeakStore:
         await self.open()
         shard = self.shard(use)
         if use.writable is None:
-            if self._is_client or self._clock() < self._restarting_until:
+            if self._is_visitor or self._clock() < self._restarting_until:
                 await self._wait_for_first_copy(use)
                 shard = self.shard(use)
             if use.number in self._recovery.unverified:
@@ -319,14 +334,11 @@ class WeakStore:
             except TimeoutError:
                 if self.committer.disk_error is not None:
                     raise JournalError(f"{self.committer.disk_error}; retrying until this node stops") from None
-        if not self._is_client:
+        if not self._is_visitor:
             return
         is_replicated = await self.replicator.wait_until_replicated(await self.open(), CLIENT_S, is_needed=True)
-        if not is_replicated or not self.shard_map.find_candidates():
-            raise MinorityPartition(
-                "no node has stored this client's writes yet, so they will be lost when the client exits: start a "
-                "node, and wait again"
-            )
+        if not is_replicated or not self.shard_map.is_any_disk_up():
+            raise MinorityPartition(NOT_STORED_FOR_CLIENT if self._is_client else NOT_STORED_FOR_EPHEMERAL)
 
     # -- quorums -------------------------------------------------------------------------------------------------------
 
@@ -453,7 +465,7 @@ class WeakStore:
         self.replicator.update_placement(force=True)  # other nodes may have joined a moment ago
         has_written = any(copy.shard.last_counter for copy in self.copies.values())
         machine = await self.open()
-        await self.replicator.wait_until_replicated(machine, HAND_OVER_S, is_needed=self._is_client and has_written)
+        await self.replicator.wait_until_replicated(machine, HAND_OVER_S, is_needed=self._is_visitor and has_written)
         self.replicator.leave()
 
     async def close(self, error: NetworkError) -> None:
