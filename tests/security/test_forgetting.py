@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 import zmesh
 from zmesh.base.model import now_ms
@@ -152,3 +153,42 @@ def test_the_audit_logs_of_ephemeral_machines_displace_no_others_at_a_witness() 
         checkpoint = Checkpoint(mesh_id="", witness="hub", node=name, log=name, number=1, hash="", at_ms=0)
         logs.add("key", checkpoint, b"proof", is_ephemeral=name != "server")
     assert [name for name in names if logs.logs_of(name)] == ["server", *names[-MAX_EPHEMERAL_LOGS:]]
+
+
+def test_the_release_of_an_ephemeral_name_is_the_first_ruling_to_make_room(tmp_path: Path) -> None:
+    issuer = Issuer(tmp_path)
+    for name in ("laptop", "lamp"):
+        keys = NodeKeys.generate()
+        issuer.authority.issue(name, keys.curve_public, keys.signing_public, issuer.now)
+        issuer.keystore.administration().forget(name, {}, issuer.now + 1)
+    issuer.now += 200 * DAY_MS
+    for name in ("lamp", "worker", "worker"):
+        issuer.admit(name)
+        issuer.prune()
+    rulings = sorted(issuer.keystore.rulings().in_force(), key=lambda ruling: (ruling.until_ms, ruling.name))
+    assert [ruling.name for ruling in rulings] == ["worker/released", "lamp/released", "laptop/released"]
+
+
+def test_forgetting_a_voter_warns_about_the_store(tmp_path: Path) -> None:
+    issuer = Issuer(tmp_path)
+    issuer.keystore.remember_voters(["server", "lamp/2"])
+    warnings = {}
+    for name in ("lamp", "laptop"):
+        issuer.admit(name)
+        warnings[name] = issuer.keystore.administration().forget(name, {}, issuer.now).warnings
+    assert warnings["laptop"] == ()
+    assert ["zmesh raft recover" in warning for warning in warnings["lamp"]] == [True]
+
+
+def test_a_machine_that_joins_again_under_another_name_stops_using_the_nodes_of_the_old_one(tmp_path: Path) -> None:
+    """They may have a Raft replica, which would run on two machines under one name."""
+    issuer = Issuer(tmp_path / "server")
+    keystore = Keystore(tmp_path / "old", "mesh")
+    keystore.save_enrolled(issuer.admit("lamp"))
+    keystore.claim("lamp/2", client=False, now_ms=issuer.now).release()
+    issuer.prune()
+    issuer.admit("lamp")
+    again = replace(issuer.admit("lamp"), rulings=issuer.keystore.rulings().data())
+    keystore.save_enrolled(again)
+    assert keystore.names() == ["lamp-2"]
+    assert (tmp_path / "old" / "mesh" / "nodes" / "lamp+2" / "incarnation").exists()

@@ -685,21 +685,26 @@ def take_identity(config: NetworkConfig, is_abandoned: Callable[[], bool] = lamb
         keystore = Keystore(config.home, config.mesh_name)
         if not config.client and keystore.ensure(now_ms()):
             logger.info("created the mesh %r in %s", config.mesh_name, config.home)
-            if config.bootstrap:
-                logger.warning(
-                    "this machine has created its own mesh, although it was given the bootstrap addresses %s: to join "
-                    "their mesh, run 'zmesh invite' on the machine that created it, then use --join STRING --mesh "
-                    "ANOTHER-NAME here",
-                    ", ".join(config.bootstrap),
-                )
     node_id = config.node_id
     if node_id is not None and not config.client:
         node_id = _name_on_ephemeral(keystore, node_id)
     if "node_id" in config.found_elsewhere and node_id in [node.node_id for node in keystore.running()]:
         node_id = None  # another node of this machine uses the same variable or file
     claim = keystore.claim(node_id, client=config.client, now_ms=now_ms())
+    try:
+        _check_not_forgotten(keystore, claim.identity)
+    except BaseException:
+        claim.release()
+        raise
     joined_at = (*invitation.addresses, *config.bootstrap) if invitation is not None else ()
     return KeystoreHome(keystore, claim, joined_at)
+
+
+def _check_not_forgotten(keystore: Keystore, identity: Identity) -> None:
+    """Unlike a revocation, this is never undone, so the node would run without ever reaching another one."""
+    rulings = keystore.rulings()
+    if rulings.is_forgotten(identity.certificate):
+        raise InvitationError(Verifier(*rulings.mesh, rulings).revocation_of(identity.certificate))
 
 
 @contextlib.contextmanager
@@ -722,7 +727,7 @@ def _enrol(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is
     is_member = keystore.is_member_by(invitation, now_ms())
     if is_member and _ephemeral_machine(keystore) is not None:
         if not keystore.running() and _was_forgotten(keystore, invitation, is_abandoned):
-            _ask(keystore, invitation, config, is_abandoned, has_lost_name=True)
+            _join_again(keystore, invitation, config, is_abandoned)
         return
     if is_member and config.node_id in (None, *keystore.names()):
         if keystore.may_enrol_again(now_ms()):
@@ -732,7 +737,23 @@ def _enrol(keystore: Keystore, invitation: Invitation, config: NetworkConfig, is
                 "this machine is already a member of the mesh %r, so the join string is not needed", invitation.mesh
             )
         return
-    _ask(keystore, invitation, config, is_abandoned)
+    if not is_member and _is_known_as_forgotten(keystore):
+        _join_again(keystore, invitation, config, is_abandoned)
+    else:
+        _ask(keystore, invitation, config, is_abandoned)
+
+
+def _is_known_as_forgotten(keystore: Keystore) -> bool:
+    return keystore.exists() and any(map(keystore.rulings().is_forgotten, keystore.inventory().own.values()))
+
+
+def _join_again(
+    keystore: Keystore, invitation: Invitation, config: NetworkConfig, is_abandoned: Callable[[], bool]
+) -> None:
+    try:
+        _ask(keystore, invitation, config, is_abandoned, has_lost_name=True)
+    except InvitationError as error:
+        raise InvitationError(f"the mesh has forgotten this machine, and it could not join again: {error}") from None
 
 
 def _ephemeral_machine(keystore: Keystore) -> tuple[str, bytes] | None:

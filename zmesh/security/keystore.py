@@ -279,7 +279,7 @@ class Keystore:
         """The object that makes rulings about members. Raises ``KeystoreError`` as ``authority`` does."""
         authority = self.authority()
         inventory = self.inventory()  # with rulings of its own: one that the disk refuses must not stay in memory
-        return Administration(authority, inventory.rulings, list(inventory.own), inventory)
+        return Administration(authority, inventory.rulings, list(inventory.own), inventory, self.remembered_voters)
 
     def inventory(self) -> Inventory:
         """What this machine knows of all machines and invitations."""
@@ -574,8 +574,28 @@ class Keystore:
             enrolled.rulings, lambda violation: logger.warning("ignored an invalid record from the CA: %s", violation)
         ):
             rulings.store()
+        self._retire_forgotten_names(rulings)
         rulings.note_members({enrolled.name: enrolled.certificate})
         write_private(self._home / JOINED_LAST, self._name.encode())
+
+    def _retire_forgotten_names(self, rulings: Rulings) -> None:
+        """Stop using the nodes of names that this machine has lost, and keep their files.
+
+        Another machine may have such a name now, and a Raft replica of that name must not run on both.
+        """
+        with self._nodes.guard():
+            names = self._nodes.names()
+            machines = filter(None, (self._nodes.load(name) for name in names if "/" not in name))
+            for lost in [each.name for each in machines if rulings.is_forgotten(each.certificate)]:
+                for name in reversed(names):  # the machine's own comes last, since it shows that the others are lost
+                    if name.partition("/")[0] == lost:
+                        self._nodes.retire(name)
+                logger.warning(
+                    "this machine is no longer called %r: the files in %s are not used any more, including any durable "
+                    "messages that were not delivered",
+                    lost,
+                    self._nodes.path(lost),
+                )
 
     def _mesh(self) -> MeshFile:
         if not self.exists():
@@ -844,6 +864,10 @@ class NodeStore:
         make_directory(self.path(node.name))
         content = IdentityFile(node.name, node.keys.curve_secret, node.keys.signing_seed, node.certificate)
         save(self.path(node.name) / "identity.msgpack", content)
+
+    def retire(self, name: str) -> None:
+        """Delete a node's keys, so that it is no longer listed. Its other files stay."""
+        remove(self.path(name) / "identity.msgpack")
 
     def try_lock(self, name: str) -> FileLock | None:
         """Take the lock of a running node. None if another process has it. Call this under the guard."""

@@ -15,9 +15,10 @@ import pytest
 import zmesh
 from tests.security.real.test_audit import entries
 from tests.security.real.test_revoked import incidents, sees
-from tests.support.real_meshes import config, in_loop, until
+from tests.support.real_meshes import PATIENCE_S, config, in_loop, until
 from tests.tools.programs import node_here, run, run_here, run_via_node, start_node
 from zmesh.base.records import StrongPart, VoterPreference
+from zmesh.node.network import node_of
 from zmesh.security import AuditEvent, Keystore, PolicyError
 
 
@@ -198,3 +199,58 @@ async def test_the_peer_cache_has_no_addresses_of_ephemeral_machines(tmp_path: P
         own = server.info().addresses
         await server.leave_network()
         assert set(Keystore(tmp_path / "server", "default").remembered()) - set(own) == set(lamp.info().addresses)
+
+
+@in_loop
+async def test_a_machine_that_knows_that_it_was_forgotten_does_not_start(tmp_path: Path) -> None:
+    async with site_in(tmp_path) as (site, server):
+        join = server.invite()
+        laptop = await site.start("laptop", "laptop", join)
+        await until(lambda: sees(server, "laptop"), "the server sees it")
+        await server.forget("laptop")
+        await until(lambda: incidents(laptop, "revoked"), "it has learnt that it was forgotten")
+        await laptop.leave_network()
+        with pytest.raises(zmesh.InvitationError, match="the machine laptop was forgotten"):
+            await site.start("laptop", "laptop")
+        with pytest.raises(zmesh.InvitationError, match=r"has forgotten this machine.*already used"):
+            await site.start("laptop", "laptop", join)
+        await site.start("laptop", "laptop", server.invite())
+        await until(lambda: sees(server, "laptop"), "it is back")
+
+
+def replicas_at(node: zmesh.AgentNetwork) -> list[str]:
+    return [candidate.node for candidate in node_of(node).state_host.weak.shard_map.find_candidates()]
+
+
+@in_loop
+async def test_ephemeral_machines_hold_no_replicas_of_weak_state_while_a_permanent_one_is_up(tmp_path: Path) -> None:
+    async with site_in(tmp_path) as (site, server):
+        join = server.invite(machines=2, ephemeral=True)
+        first, second = [await site.start(name, name, join) for name in ("first", "second")]
+        for node in (server, first, second):
+            await node.registry.wait_for_nodes(3, PATIENCE_S)
+            assert replicas_at(node) == ["server"]
+        await first.state.register("plan").set(b"go")
+        await first.state.flushed()
+        assert await server.state.register("plan").value() == b"go"
+
+        await server.leave_network()
+        await until(lambda: replicas_at(first) == replicas_at(second) == ["first", "second"], "they stand in")
+        await first.state.register("note").set(b"hi")
+        with pytest.raises(zmesh.MinorityPartition, match="no permanent machine has stored"):
+            await first.state.flushed()
+        assert await second.state.register("note").value() == b"hi"
+
+
+@in_loop
+async def test_ephemeral_machines_that_write_one_after_another_share_a_replica_id(tmp_path: Path) -> None:
+    """Each replica id stays in a shard for ever."""
+    async with site_in(tmp_path) as (site, server):
+        join = server.invite(machines=3, ephemeral=True)
+        for name in ("first", "second", "third"):
+            runner = await site.start(name, name, join)
+            await runner.state.counter("runs").add(1)
+            await runner.leave_network()
+        assert await server.state.counter("runs").value() == 3
+        (shard,) = [copy.shard for copy in node_of(server).state_host.weak.copies.values() if copy.shard.items("runs")]
+        assert len(shard.items("runs")) == 1

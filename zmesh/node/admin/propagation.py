@@ -99,14 +99,16 @@ class PropagationCheck:
         return Reach(tuple(sorted(set(reached))), tuple(sorted(unreached, key=lambda each: each.node_id)))
 
     def is_awaited(self, node_id: str) -> bool:
-        """Whether a command is incomplete without this node. An ephemeral machine is awaited only while it is heard."""
+        """Whether a command is incomplete without this node.
+
+        A machine that is ephemeral, forgotten or revoked is awaited only while it is heard.
+        """
         table = self._registry.table
         is_absent = node_id in table.nodes and (table.is_gone(node_id) or table.is_suspected(node_id))
-        certificate = self._registry.certificate_of(node_id) or b""
-        if is_absent and is_ephemeral(certificate):
+        if is_absent and is_ephemeral(self._registry.certificate_of(node_id)):
             return False
         with suppress(KeystoreError):
-            return not (is_absent and self._home.open_rulings().is_forgotten(certificate))
+            return not (is_absent and self._revocation_of(node_id))
         return True
 
     async def absent(self, nodes: Collection[str], concerns: Callable[[str], bool] = lambda machine: True) -> set[str]:

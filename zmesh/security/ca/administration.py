@@ -5,7 +5,7 @@ Each decision is signed on this machine, and stored beside its keys. The nodes t
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -25,6 +25,7 @@ from zmesh.security.ca.authority import (
     parse_join_string,
     with_mark,
 )
+from zmesh.security.ca.former_names import EPHEMERAL_LIFE_MS
 from zmesh.security.ca.inventory import (
     Inventory,
     InvitationStatus,
@@ -111,9 +112,18 @@ class Administration:
     """
 
     def __init__(
-        self, authority: Authority, rulings: Rulings, own: Sequence[str], inventory: Inventory | None = None
+        self,
+        authority: Authority,
+        rulings: Rulings,
+        own: Sequence[str],
+        inventory: Inventory | None = None,
+        voters: Callable[[], Sequence[str]] = tuple,
     ) -> None:
-        """``own`` has the names of this machine's nodes. The first one is the machine's own."""
+        """``own`` has the names of this machine's nodes. The first one is the machine's own.
+
+        ``voters`` returns the last known voters of the Raft store.
+        """
+        self._voters = voters
         self._authority = authority
         self._rulings = rulings
         self._own = own
@@ -199,7 +209,7 @@ class Administration:
         if self._inventory is not None:
             with suppress(KeystoreError):  # the ruling decides, and a running node tries again
                 self._inventory.prune((), 0, now_ms)
-        return Outcome((ruling,), warnings=self._warnings_about_name(name))
+        return Outcome((ruling,), warnings=(*self._warnings_about_name(name), *self._warnings_about_vote(name)))
 
     def _name_to_forget(self, who: str, certificates: Mapping[str, bytes], now_ms: int) -> str:
         known = {*self._authority.names(), *(each.name for each in self._records(now_ms).machines)}
@@ -213,6 +223,10 @@ class Administration:
     def release_name(self, name: str, successor: bytes, now_ms: int) -> Ruling:
         """Cancel the certificates that were issued for a name so far, except those for the keys ``successor``."""
         release = NameRelease.of(name, successor)
+        # A full book drops the rulings that end first. Those for the reused names of ephemeral machines can be many,
+        # and must displace neither a revocation nor the release of a permanent machine's name.
+        until_ms = now_ms + (EPHEMERAL_LIFE_MS if successor else NODE_LIFE_MS)
+        earlier = self._rulings.release_of(name, successor, 0) if successor else None
         ruling = Ruling(
             mesh_id=self._authority.mesh_id,
             subject=release.subject,
@@ -221,10 +235,20 @@ class Administration:
             name=f"{name}/released",
             by=self._own[0] if self._own else "",
             at_ms=now_ms,
-            until_ms=now_ms + NODE_LIFE_MS,  # earlier than that of revocations, so a full book drops releases first
+            until_ms=until_ms if earlier is None else max(until_ms, earlier.until_ms),
             certificate=msgspec.msgpack.encode(release),
         )
         return self._sign(ruling)
+
+    def _warnings_about_vote(self, name: str) -> tuple[str, ...]:
+        with suppress(KeystoreError):  # the decision is made already
+            if any(voter.partition("/")[0] == name for voter in self._voters()):
+                warning = (
+                    f"{name} is a voter of the Raft store. It is replaced automatically if a majority of the voters is "
+                    "running. If a majority is gone for good, run 'zmesh raft recover'"
+                )
+                return (warning,)
+        return ()
 
     def _warnings_about_name(self, name: str) -> tuple[str, ...]:
         signed = self._rulings.policy

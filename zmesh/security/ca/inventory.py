@@ -140,11 +140,12 @@ class Inventory:
 
     def _all_records(self, now_ms: int) -> InventoryRecords:
         first = next(iter(self.own), "")
+        stored = self._file.read()  # first: ``prune`` empties the ledger first, whose entries alone look permanent
         issued = self._ledger.read().entries()
         invitations = tuple(replace(each, by=first) for each in issued.invitations)
         met = self._entries_of(self.rulings.members())
         own = [replace(each, home=first) if each.name != first else each for each in self._entries_of(self.own)]
-        return combined((self._file.read(), InventoryRecords((*issued.machines, *met, *own), invitations)), now_ms)
+        return combined((stored, InventoryRecords((*issued.machines, *met, *own), invitations)), now_ms)
 
     def note_contacts(self, heard: Iterable[tuple[str, bytes, str, int]], now_ms: int, slack_ms: int = 0) -> None:
         """Store that nodes were heard. Each has its name, its certificate, its software and the time.

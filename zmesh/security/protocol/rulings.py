@@ -178,7 +178,7 @@ class RulingBook:
         if known is not None:
             self._drop(known)
         self._put(signed)
-        if signed.signer is None and signed.ruling.standing is not Standing.AUTHORITY:
+        if signed.signer is None and signed.ruling.standing is not Standing.AUTHORITY and self._other_count:
             self._drop_void()
         return self._make_room(signed)
 
