@@ -108,7 +108,7 @@ async def register(
         if ECHO in agent.capabilities:
             await agent.close()
             raise UsageError(
-                f"the name {ECHO!r} is taken by the built-in agent of zmesh-node: rename the function, or write "
+                f"the name {ECHO!r} is reserved for the built-in agent of zmesh-node: rename the function, or write "
                 "@zmesh.function(name=...)"
             )
     except UsageError as error:

@@ -157,7 +157,7 @@ def test_a_node_keeps_file_descriptors_for_itself(worker, monkeypatch, caplog):
         with zmesh.connect(config(worker.home, None)) as mesh:
             assert mesh.remote(share)(2) == 1
             assert repr(mesh) == "<BlockingClient, joined>"
-    assert "300 clients are attached" in caplog.text
+    assert "300 clients are connected" in caplog.text
 
 
 @pytest.mark.slow
@@ -169,7 +169,7 @@ def test_a_connection_has_at_most_16384_open_requests(make_worker, caplog):
     worker.serve(hang)
     with dial(worker, HELLO + b"".join(call(number, "hang") for number in range(1, 16_386))) as connection:
         assert len(list(replies(connection))) <= 1
-    assert "16,384 requests are open" in caplog.text
+    assert "the limit of 16,384 open requests" in caplog.text
 
 
 def test_the_policy_holds_for_the_functions_of_the_node_itself(worker):

@@ -90,7 +90,7 @@ async def apply(context: CommandContext, file: Path, observed: bool = False) -> 
             yield report
         return
     if file.name != POLICY.name:
-        raise UsageError("give a file or --observed, not both")
+        raise UsageError("give a policy file or --observed, not both")
     await context.wait_for_sync()
     if not (text := (await context.network.policy_status()).observed_text):
         raise UsageError(NONE_OBSERVED)
@@ -114,7 +114,7 @@ async def apply(context: CommandContext, file: Path, observed: bool = False) -> 
 )
 async def observe(context: CommandContext, file: Path | None, stop: bool = False) -> Reports:
     if file is not None and stop:
-        raise UsageError("give a file or --stop, not both")
+        raise UsageError("give a policy file or --stop, not both")
     if file is not None:
         text = await asyncio.to_thread(read_file, file)
         for report in await put_in_force(context, text, str(file), "observed", observe=True):

@@ -17,7 +17,7 @@ def _known(shell: str) -> str:
     return SHELLS[SHELLS.index(shell)]
 
 
-SHELL = Argument("shell", "which shell", "|".join(SHELLS), parse_as(_known, "bash, zsh or fish"))
+SHELL = Argument("shell", "the shell to print the script for", "|".join(SHELLS), parse_as(_known, "bash, zsh or fish"))
 
 
 @disk_command("completion", "print a tab completion script for your shell", SHELL)

@@ -87,7 +87,12 @@ async def replay(context: CommandContext, which: tuple[int | None, int | Capabil
 @network_command(
     "purge",
     "delete one dead letter or all of them, as in 'purge 3' or 'purge all'",
-    Argument("letter", "which", "N|all", lambda word: None if word == "all" else whole_number(word)),
+    Argument(
+        "letter",
+        "a number from 'dead-letters', or all",
+        "N|all",
+        lambda word: None if word == "all" else whole_number(word),
+    ),
     in_shell=False,
 )
 async def purge(context: CommandContext, letter: int | None) -> Reports:

@@ -74,7 +74,7 @@ async def functions(context: CommandContext, name: str | None = None) -> Reports
 @network_command(
     "call",
     "call a function, and print its result",
-    Argument("name", "the function", "NAME"),
+    Argument("name", "the name of the function", "NAME"),
     Argument(
         "assignments",
         "NAME=VALUE, or positional values; @FILE reads a value from a file, @- from standard input",

@@ -121,7 +121,7 @@ DRAIN_TIMEOUT_S = 10.0  # short, because the prompt is blocked meanwhile; the co
 @network_command(
     "maintenance",
     "turn maintenance mode on or off; in maintenance mode, this node receives no new load-balanced work",
-    Argument("is_on", "which", "on|off", parse_as(lambda word: bool(["off", "on"].index(word)), "on or off")),
+    Argument("is_on", "the new mode", "on|off", parse_as(lambda word: bool(["off", "on"].index(word)), "on or off")),
     in_shell=False,
 )
 async def maintenance(context: CommandContext, is_on: bool) -> Reports:

@@ -39,7 +39,7 @@ from zmesh.tools.framework.output import (
 if TYPE_CHECKING:
     from zmesh import AgentNetwork, Loss, Statistics
 
-COUNT = Argument("--count", "stop after N", "N", whole_number)
+COUNT = Argument("--count", "stop after N lines", "N", whole_number)
 INTERVAL_S: Final = 1.0
 HEADER_EVERY: Final = 20  # lines of ``top``
 

@@ -112,7 +112,7 @@ async def list_keys(context: CommandContext, prefix: str, is_strong: bool) -> Re
 async def watch(context: CommandContext, prefix: str, count: int | None, is_strong: bool) -> Reports:
     """Print the present values, then each change, until ``count`` lines are printed."""
     if is_strong and not prefix:
-        raise UsageError("specify the key to watch: 'zmesh state watch KEY --strong'")
+        raise UsageError("with --strong, specify the key to watch: 'zmesh state watch KEY --strong'")
     shown = 0
     changes = _strong_changes(context, prefix) if is_strong else _changes(context, prefix)
     async with contextlib.aclosing(changes):

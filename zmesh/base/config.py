@@ -916,7 +916,7 @@ COMMON_SETTINGS = (
     ),
     Setting(
         "preset",
-        "preset for the failure detection timeouts: lan, wan for slow links, or patient for machines that stall; must "
+        "failure detection timeouts: choose wan for slow links, or patient for machines that stall; must "
         "be the same on all nodes (default: lan)",
         choices=tuple(PRESETS),
     ),

@@ -84,7 +84,7 @@ class BaseBlockingRemote:
     def _map(self, columns: tuple[Iterable[Any], ...], fixed: dict[str, Any]) -> Generator[Any]:
         if not columns or not all(isinstance(column, Iterable) for column in columns):
             raise UsageError(
-                "map takes a plain (not async) iterable for each parameter, and fixed arguments by keyword"
+                "map() takes a plain (not async) iterable for each parameter, and fixed arguments by keyword"
             )
         return self._results(zip(*columns, strict=False), fixed)
 
@@ -225,7 +225,7 @@ class BlockingJob(Generic[R]):
         try:
             data = write(value)
         except Mismatch as error:
-            raise InvalidArguments(f"cannot serialize the answer to the job's question: {error}") from None
+            raise InvalidArguments(f"cannot serialize the answer to the job's request for input: {error}") from None
         self._ask(Op.JOB_ANSWER, data, question_id=question_id)
 
     def cancel(self) -> bool:

@@ -35,8 +35,8 @@ class Stub:
         check_durable_name(self.name)
         if self.options.to not in (None, Capability(self.name, Choice.LEAST_OUTSTANDING)):
             raise UsageError(
-                "to= cannot be used with jobs, which go to any free worker: omit it, or serve the function under "
-                "another name"
+                "to= cannot be used with jobs, because a job runs on any free worker: omit it, or serve the function "
+                "under another name"
             )
         signature = self.callee.signature
         if signature is None or not self.callee.marks.durable:

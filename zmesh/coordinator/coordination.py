@@ -296,8 +296,8 @@ class Coordination:
         is_plain = callable(factory) and not inspect.iscoroutinefunction(factory)
         if factory is not None and not is_plain:
             raise UsageError(
-                "the factory of a keyed agent must be a class or a plain function that takes a key and its state, not "
-                f"{factory!r:.80}"
+                "the factory of a keyed agent (virtual actor) must be a class or a plain function that takes a key and "
+                f"its state, not {factory!r:.80}"
             )
         check_seconds(idle_s=idle_s)
         keyed = KeyedAgents(

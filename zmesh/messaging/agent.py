@@ -999,7 +999,8 @@ class AgentManager:
             )
         if self._runtime.sealer is None or not self._registry.table.supports_policies(node_id):
             raise UsageError(
-                f"node {node_id} runs an older version of zmesh that cannot decrypt sealed messages: upgrade it"
+                f"node {node_id} runs an older version of zmesh that cannot decrypt sealed (end-to-end encrypted) "
+                "messages: upgrade it"
             )
         data = checked_payload(payload, self._runtime.max_message_bytes)
         data = self._runtime.sealer.seal(data, [node_id], purpose_of_message(from_agent, to_agent))

@@ -139,9 +139,9 @@ def unsealed(runtime: NodeContext, sender: str, payloads: Sequence[bytes], purpo
     A payload is accepted only from the node that has sealed it. So nobody can resend a payload that he found on a disk.
     """
     if runtime.sealer is None:
-        raise Refused("this node has no keys to decrypt it")
+        raise Refused("this node has no keys for end-to-end encryption")
     opened = [runtime.sealer.open(payload, purpose) for payload in payloads]
     for each in opened:
         if each.node_id != sender:
-            raise Refused(f"it was sealed by {each.node_id}, but sent by {sender}")
+            raise Refused(f"the message was sealed (end-to-end encrypted) by {each.node_id}, but sent by {sender}")
     return [each.data for each in opened]

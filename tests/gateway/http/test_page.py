@@ -101,20 +101,20 @@ def test_a_node_that_is_cut_off_is_named_until_it_is_back(served: Served, page: 
 
 
 def test_an_agent_is_asked_by_the_form(page: Page) -> None:
-    page.get_by_role("tab", name="Ask").click()
+    page.get_by_role("tab", name="Request").click()
     page.get_by_label("To", exact=True).fill("echo")
     page.get_by_label("Message", exact=True).fill("grüß dich")
-    page.get_by_role("button", name="Ask", exact=True).click()
+    page.get_by_role("button", name="Send request", exact=True).click()
     expect(page.locator("#answer pre")).to_have_text("grüß dich")
     page.get_by_label("To", exact=True).fill("nobody")
-    page.get_by_role("button", name="Ask", exact=True).click()
+    page.get_by_role("button", name="Send request", exact=True).click()
     expect(page.locator("#answer")).to_contain_text("no active agent has the capability 'nobody'")
 
 
 def test_the_agent_of_a_token_is_shown_without_a_capability(page: Page) -> None:
-    page.get_by_role("tab", name="Ask").click()
+    page.get_by_role("tab", name="Request").click()
     page.get_by_label("To", exact=True).fill("echo")
-    page.get_by_role("button", name="Ask", exact=True).click()
+    page.get_by_role("button", name="Send request", exact=True).click()
     page.get_by_role("tab", name="Agents").click()
     expect(page.locator("#agents tr", has_text="kind: gateway").first.locator("td").first).to_have_text("\N{EN DASH}")
 
@@ -140,8 +140,8 @@ def test_what_several_nodes_of_the_machine_have_seen_is_one_line_of_its_log(serv
 def test_texts_of_the_mesh_stay_text(page: Page) -> None:
     page.get_by_role("tab", name="Agents").click()
     expect(page.get_by_role("cell", name=SCRIPT, exact=True)).to_be_visible()
-    page.get_by_role("button", name="Ask agent 13", exact=True).click()
-    page.get_by_role("button", name="Ask", exact=True).click()
+    page.get_by_role("button", name="Request to agent 13", exact=True).click()
+    page.get_by_role("button", name="Send request", exact=True).click()
     expect(page.locator("#answer pre")).to_have_text(SCRIPT)
     assert page.locator("main img").count() == 0
     assert page.title() != "taken"
@@ -198,7 +198,7 @@ def test_all_that_the_command_prints_can_be_pasted(served: Served, window: Page)
     page = visit(window, served.url)
     made = run("zmesh", "token", home=served.home)
     page.get_by_label("Token", exact=True).fill((made.stdout + made.stderr).decode())
-    page.get_by_role("button", name="Show the mesh").click()
+    page.get_by_role("button", name="Open the dashboard").click()
     expect(page.get_by_role("button", name="desk: active")).to_be_visible()
 
 

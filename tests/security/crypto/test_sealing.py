@@ -72,7 +72,7 @@ def test_nobody_else_does_not_even_the_sender(members: Members) -> None:
 
 def test_it_counts_for_one_purpose(members: Members) -> None:
     sealed = members.sealer("desk").seal(DATA, ["lamp"], "value of door")
-    with pytest.raises(Refused, match="for 'value of door', not for 'value of safe'"):
+    with pytest.raises(Refused, match="for the purpose 'value of door', not for 'value of safe'"):
         members.sealer("lamp").open(sealed, "value of safe")
 
 
@@ -94,14 +94,14 @@ def test_a_stranger_cannot_seal_in_the_name_of_a_member(members: Members, claim:
 
 def test_a_member_cannot_seal_in_the_name_of_another(members):
     sealed = members.sealer("relay", node_id="desk").seal(DATA, ["lamp"], "notes")
-    with pytest.raises(Refused, match="claims to be sealed by desk, but the certificate has another name"):
+    with pytest.raises(Refused, match="signed and encrypted by desk, but the sender's certificate has another name"):
         members.sealer("lamp").open(sealed, "notes")
 
 
 def test_a_seal_with_the_certificate_of_another_is_refused(members):
     of_desk = members.locks["desk"].identity.certificate
     sealed = members.sealer("relay", node_id="desk", certificate=of_desk).seal(DATA, ["lamp"], "notes")
-    with pytest.raises(Refused, match="it was modified after desk sealed it"):
+    with pytest.raises(Refused, match="the data was modified after desk sealed"):
         members.sealer("lamp").open(sealed, "notes")
 
 
@@ -110,7 +110,7 @@ def test_a_seal_from_outside_the_life_of_its_certificate_is_refused(members, sea
     desk, lamp = members.locks["desk"].identity, members.locks["lamp"].identity
     times = iter([NOW, sealed_ms])  # to check the reader's certificate, and to date the seal
     sealer = Sealer(lambda: desk, verifier_of(desk), lambda name: lamp.certificate, lambda: next(times))
-    with pytest.raises(Refused, match="but the certificate has another name"):
+    with pytest.raises(Refused, match="but the sender's certificate has another name"):
         members.sealer("lamp").open(sealer.seal(DATA, ["lamp"], "notes"), "notes")
 
 
@@ -119,7 +119,7 @@ def test_nothing_is_sealed_for_a_key_that_is_not_the_readers_now(members):
     with pytest.raises(UsageError, match="cannot seal data for 'relay': it was stolen"):
         members.sealer("desk").seal(DATA, ["lamp", "relay"], "notes")
     members.locks["safe"] = members.locks["lamp"]
-    with pytest.raises(UsageError, match="its certificate belongs to 'lamp'"):
+    with pytest.raises(UsageError, match="that node's certificate belongs to 'lamp'"):
         members.sealer("desk").seal(DATA, ["safe"], "notes")
     members.now_ms = NOW + 20 * YEAR_MS
     with pytest.raises(UsageError, match=r"cannot seal data for 'lamp'.*expired"):
@@ -160,7 +160,7 @@ def test_mistakes_are_explained(members: Members) -> None:
         with pytest.raises(UsageError, match="readers must be a list of node names"):
             sealer.seal(DATA, readers, "notes")
     for data in (b"", DATA, MAGIC, MAGIC + b"x" * 100, b"x" + sealer.seal(DATA, ["desk"], "notes")[1:]):
-        with pytest.raises(Refused, match="it is not sealed, or was modified"):
+        with pytest.raises(Refused, match=r"is not sealed .*, or was modified"):
             sealer.open(data, "notes")
 
 

@@ -120,7 +120,7 @@ async def test_what_one_node_has_sealed_another_cannot_send(home: Path) -> None:
         sealed = node_of(a).sealer.seal(SECRET, ["b"], purpose_of_message(7, 2))
         runtime = node_of(b).plane.runtime
         assert unsealed(runtime, "a", [sealed], purpose_of_message(7, 2)) == [SECRET]
-        with pytest.raises(Refused, match="it was sealed by a, but sent by thief"):
+        with pytest.raises(Refused, match=r"the message was sealed .* by a, but sent by thief"):
             unsealed(runtime, "thief", [sealed], purpose_of_message(7, 2))
         with pytest.raises(Refused, match=", not for 'message from agent 7 to agent 3'"):
             unsealed(runtime, "a", [sealed], purpose_of_message(7, 3))
@@ -146,7 +146,7 @@ async def test_replicas_keep_a_sealed_value_and_cannot_read_it(home: Path) -> No
             found = await lamp.state.get(key, consistency=level, timeout_s=PATIENCE_S)
             assert found is not None
             assert found.data == SECRET
-            with pytest.raises(Refused, match=f"the value of '{key}' is sealed: it was sealed by desk for lamp, desk"):
+            with pytest.raises(Refused, match=f"value of '{key}'.*: the data was sealed by desk for lamp, desk"):
                 await relay.state.get(key, consistency=level, timeout_s=PATIENCE_S)
         assert found_on_disk(home) == []
         with pytest.raises(UsageError, match=r"readers=\['desk'\]"):

@@ -111,7 +111,7 @@ def test_functions_are_served_beside_the_running_node_and_called_without_its_com
 def test_function_with_the_name_of_the_nodes_own_agent_is_refused(tmp_path):
     (tmp_path / "users_echo.py").write_text("import zmesh\n@zmesh.function\ndef echo(text: str): ...")
     done = run_here("zmesh-node", "--agent", "users_echo", home=tmp_path)
-    assert (done.returncode, b"'echo' is taken by the built-in agent" in done.stderr) == (2, True)
+    assert (done.returncode, b"'echo' is reserved for the built-in agent" in done.stderr) == (2, True)
 
 
 # -- what a module offers ----------------------------------------------------------------------------------------------

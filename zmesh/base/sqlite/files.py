@@ -84,7 +84,7 @@ def read_id(connection: sqlite3.Connection) -> bytes:
     for value, checksum in connection.execute("SELECT value, checksum FROM meta WHERE name = 'journal_id'"):
         if isinstance(value, bytes) and crc32(value) == checksum:
             return value
-    raise Unreadable("its journal id is corrupt")
+    raise Unreadable("the journal's id is corrupt")
 
 
 def renew_id(connection: sqlite3.Connection) -> None:

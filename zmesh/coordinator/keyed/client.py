@@ -232,7 +232,7 @@ class KeyedAgents:
     @property
     def _own_agent(self) -> Agent:
         if self._agent is None:
-            raise UsageError(f"the keyed agents {self.name!r} have not started yet")
+            raise UsageError(f"the keyed agents (virtual actors) {self.name!r} have not started yet")
         return self._agent
 
     # -- the window of a key -------------------------------------------------------------------------------------------

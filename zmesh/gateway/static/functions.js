@@ -92,7 +92,7 @@ export class FunctionsTab {
 
   #describe(info) {
     this.#chosen = info;
-    const where = info.nodes.length ? `Served by ${info.nodes.join(", ")}.` : "No node serves it now.";
+    const where = info.nodes.length ? `Served by ${info.nodes.join(", ")}.` : "No node currently serves this function.";
     $("spawn").hidden = !info.durable;
     write($("function-name"), info.name);
     write($("function-text"), info.description.replace(/(?<=\S)\n(?=[^\s*-])/g, " ")); // paragraphs and lists stay
@@ -171,7 +171,7 @@ export class FunctionsTab {
 class Outcome {
   #began = performance.now();
   #count = 0;
-  #state = element("p", { class: "note", role: "status" }, "Waiting for the answer …");
+  #state = element("p", { class: "note", role: "status" }, "Waiting for the result …");
   #bar = element("progress", { "aria-label": "Progress" });
   #value = element("pre", { tabindex: 0, hidden: "" });
   #isScrolling = false;

@@ -18,7 +18,7 @@ const errorOf = (job) => [job.error_type, job.error_text].filter(Boolean).join("
 const progressOf = ({ fraction, text: words }) => [fraction !== null && `${Math.round(fraction * 100)} %`, words].filter(Boolean).join(": ");
 
 function stateOf(job) {
-  if (job.obstacle) return ["troubled", job.obstacle.startsWith("no worker") ? "no worker" : "no space"];
+  if (job.obstacle) return ["troubled", job.obstacle.startsWith("no worker") ? "no worker" : "storage full"];
   return job.state === "running" && job.wakes_ms ? ["queued", "sleeping"] : [job.state, job.state];
 }
 
@@ -315,8 +315,8 @@ class JobDetail {
     const isOpen = !ENDED.includes(job.state);
     const facts = [
       `A job of ${job.function}, started ${moment(job.created_ms)} by ${job.owner ? `the token ${job.owner} at ` : ""}${job.caller}.`,
-      job.node && job.state !== "queued" && `${isOpen ? "It is" : "It ran"} on ${job.node}${job.starts > 1 ? `, attempt ${job.starts}` : ""}.`,
-      !isOpen && `It ended after ${duration(job.changed_ms - job.created_ms)}.`,
+      job.node && job.state !== "queued" && `${isOpen ? "Running" : "Ran"} on ${job.node}${job.starts > 1 ? `, attempt ${job.starts}` : ""}.`,
+      !isOpen && `Finished after ${duration(job.changed_ms - job.created_ms)}.`,
       ...Object.entries(job.tags).map(([name, value]) => `${name}: ${value}.`),
       job.trace_id && `Trace ${job.trace_id}.`,
     ];
@@ -385,8 +385,8 @@ function showSteps(job, steps, until) {
   $("job-axis").hidden = !all.length;
   write($("job-axis").firstChild, moment(from));
   write($("job-axis").lastChild, `+ ${duration(to - from)}`);
-  const none = ENDED.includes(job.state) ? "It has recorded no steps." : "It has recorded no step yet.";
-  const notes = [!all.length && none, isCut && `These are its last ${plural(steps.length, "step")}.`, isShortened && all.length > 1 && "Long waits are not drawn to scale."];
+  const none = ENDED.includes(job.state) ? "This job recorded no steps." : "This job has not recorded any steps yet.";
+  const notes = [!all.length && none, isCut && `Showing the last ${plural(steps.length, "step")}.`, isShortened && all.length > 1 && "Long waits are not drawn to scale."];
   write($("job-steps-note"), notes.filter(Boolean).join(" "));
 }
 

@@ -28,7 +28,7 @@ async function call(path, options = {}) {
   const headers = { ...options.headers, Authorization: `Bearer ${used}` };
   const answer = await fetch(path, { ...options, headers, cache: "no-store" });
   if (answer.ok) return answer;
-  const problem = await answer.json().catch(() => ({ text: `the gateway answers ${answer.status}` }));
+  const problem = await answer.json().catch(() => ({ text: `the gateway responded with status ${answer.status}` }));
   if (answer.status === 401 && used === token) signOut("This token is invalid, expired or revoked.");
   throw Object.assign(new Error(problem.text), { problem });
 }
@@ -169,12 +169,12 @@ function showTables() {
 function cut({ node_id, status: { missing, has_majority: hasMajority } }) {
   if (!missing.length)
     return hasMajority === false
-      ? "Strong keys, locks and elections are unavailable: a majority of the Raft voters is unreachable."
+      ? "The Raft store has no quorum, so jobs, strong keys, locks and elections are unavailable: a majority of its voters is unreachable."
       : "";
   const since = clock(Math.min(...missing.map((each) => each.since_ms)));
   const strong = {
-    true: " Strong keys and locks are available on this side.",
-    false: " Strong keys and locks are only available on the other side.",
+    true: " The Raft store (jobs, strong keys and locks) is available on this side of the partition.",
+    false: " The Raft store (jobs, strong keys and locks) is only available on the other side of the partition.",
   };
   return `Network partition since ${since}: ${node_id} cannot reach ${missing.map((each) => each.node_id).join(", ")}.${strong[hasMajority] ?? ""}`;
 }
@@ -214,7 +214,7 @@ function healthOf({ info, problems, is_unanswered: isUnanswered }) {
 }
 
 const UNANSWERED =
-  "It sends heartbeats, but does not respond: its event loop is blocked, or messages to or from it are not getting through.";
+  "The node sends heartbeats, but does not respond: its event loop is blocked, or the network is dropping its messages.";
 
 /** The problems of all nodes. One that several nodes have in the same words is listed once. */
 function problemsOf({ node_id: gateway, nodes, agents, jobs_without_worker: jobs }) {
@@ -595,8 +595,8 @@ const AGENT_COLUMNS = [
       .join(", "),
   ),
   button(
-    () => "Ask",
-    ({ info }) => `Ask agent ${info.agent_id}`,
+    () => "Request",
+    ({ info }) => `Request to agent ${info.agent_id}`,
     ({ info }) => {
       $("to").value = info.agent_id;
       open("ask");
@@ -622,7 +622,7 @@ function showAgents({ agents, agent_count }) {
   write(
     $("agent-note"),
     found.length > MOST_LISTED
-      ? `These are ${MOST_LISTED} of ${plural(wanted ? found.length : agent_count, "agent")}: filter to find others.`
+      ? `Showing ${MOST_LISTED} of ${plural(wanted ? found.length : agent_count, "agent")}: filter to find others.`
       : "",
   );
   const names = [...new Set(agents.flatMap(({ info }) => info.capabilities))].sort();
@@ -660,7 +660,7 @@ async function post(operation, show) {
   const buttons = $("question").querySelectorAll("button");
   const began = performance.now();
   buttons.forEach((each) => (each.disabled = true));
-  $("answer").replaceChildren(element("p", { class: "note" }, "Waiting for the answer …"));
+  $("answer").replaceChildren(element("p", { class: "note" }, "Waiting for the reply …"));
   try {
     const answer = await call(`v1/${operation}/${encodeURIComponent($("to").value.trim())}`, {
       method: "POST",
@@ -682,17 +682,17 @@ async function showAnswer(answer, took) {
   );
   const type = answer.headers.get("Content-Type");
   if (type === "application/octet-stream") {
-    return [head, element("p", {}, `${plural((await answer.arrayBuffer()).byteLength, "byte")} that are not text.`)];
+    return [head, element("p", {}, `${plural((await answer.arrayBuffer()).byteLength, "byte")} of binary data.`)];
   }
   const said = await answer.text();
   const shown = type === "application/json" ? indented(said) : said;
-  return [head, shown ? element("pre", { tabindex: 0 }, shown) : element("p", {}, "The answer is empty.")];
+  return [head, shown ? element("pre", { tabindex: 0 }, shown) : element("p", {}, "The reply is empty.")];
 }
 
 async function showReceipt(answer) {
   const { message_id: id } = await answer.json();
   const outcome = element("p");
-  const ask = element("button", { type: "button", class: "plain" }, "What happened to it?");
+  const ask = element("button", { type: "button", class: "plain" }, "Check delivery status");
   ask.addEventListener("click", async () => {
     const found = await read(`v1/why/${encodeURIComponent(id)}`).catch((error) => ({
       state: error.message,
@@ -721,7 +721,7 @@ $("payload").addEventListener("keydown", (event) => {
 
 const value = (each) =>
   each.encoding === "base64"
-    ? `${plural(atob(each.payload).length, "byte")} that are not text`
+    ? `${plural(atob(each.payload).length, "byte")} of binary data`
     : (each.payload ?? JSON.stringify(each.value));
 
 async function loadState() {
@@ -769,10 +769,10 @@ async function loadLeaders() {
   const { strong, holders } = await read("v1/leaders");
   const leads = strong?.leader
     ? `${strong.leader} is the leader (term ${strong.term}). The store holds ${plural(strong.keys, "key")}.`
-    : "There is no leader: strong keys, locks and elections wait until a majority of these nodes is available.";
+    : "There is no Raft leader: jobs, strong keys, locks and elections are unavailable until a majority of the voters is reachable.";
   const none = strong
-    ? "Not created yet: the first strong key, lock or election creates it."
-    : "An external server holds it.";
+    ? "The Raft store is created when a job, strong key, lock or election is first used."
+    : "This mesh uses an external etcd cluster instead of the Raft store.";
   write($("strong-store"), strong?.voters.length ? leads : none);
   const members = strong
     ? [...strong.voters.map((each) => [each, "voter"]), ...strong.learners.map((each) => [each, "learner"])]

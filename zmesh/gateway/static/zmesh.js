@@ -270,7 +270,7 @@ class Session {
     const timer =
       timeoutMs !== undefined &&
       setTimeout(() => {
-        this.cancel(call, new MeshError("RequestTimeout", `no answer came within ${timeoutMs} ms`));
+        this.cancel(call, new MeshError("RequestTimeout", `no reply within ${timeoutMs} ms`));
       }, timeoutMs + GRACE_MS);
     const forget = () => {
       signal?.removeEventListener("abort", abort);
@@ -288,7 +288,7 @@ class Session {
     } else if (this.#calls.delete(call.op.id)) {
       this.tell({ op: "cancel", id: call.op.id });
     }
-    call.reject(reason ?? new MeshError("Cancelled", "it was cancelled"));
+    call.reject(reason ?? new MeshError("Cancelled", "the call was cancelled"));
     this.#sendQueued();
   }
 
@@ -338,7 +338,7 @@ class Session {
     try {
       token = await this.#token();
     } catch (error) {
-      this.#lastProblem = `there is no token: ${error.message ?? error}`;
+      this.#lastProblem = `could not get a token: ${error.message ?? error}`;
       this.#connectLater();
       return;
     }
@@ -431,7 +431,7 @@ class Session {
     clearTimeout(this.#renewing);
     clearInterval(this.#watchdog);
     if (!bye) this.#tried = (this.#tried + 1) % this.#options.urls.length;
-    this.#lastProblem = bye ? bye.text : wasOpen ? "the connection broke" : noAnswerFrom(this.#options.urls[0]);
+    this.#lastProblem = bye ? bye.text : wasOpen ? "the connection to the gateway was lost" : noAnswerFrom(this.#options.urls[0]);
     const error = new MeshError(bye?.error ?? "NotConnected", this.#lastProblem);
     if (wasOpen) this.#listener.disconnected(error);
     if (code === TOKEN_REFUSED) this.#refusedTokens += typeof this.#options.token === "function" ? 1 : MOST_REFUSED;

@@ -103,7 +103,7 @@ def check_sealable(group: str, *, has_queues: bool, older: Sequence[str]) -> Non
     if older:
         raise UsageError(
             f"node {older[0]} subscribes to group {group!r}, but runs an older version of zmesh that cannot decrypt "
-            "sealed messages: upgrade it"
+            "sealed (end-to-end encrypted) messages: upgrade it"
         )
 
 

@@ -378,11 +378,11 @@ def _check_correlations(record_group: RecordGroup) -> None:
 def _check_part(record_group: RecordGroup, record_groups: int) -> None:
     total, offset = record_group.part or (0, 0)
     if record_group.payloads or offset >= total:
-        raise ProtocolViolation("malformed_frame", "invalid frame: an attachment lies outside its message")
+        raise ProtocolViolation("malformed_frame", "invalid frame: an attached payload lies outside its message")
     if record_groups > 1:
         # Each record group would get the attachment, so that a small frame could fill the memory.
         raise ProtocolViolation(
-            "malformed_frame", "invalid frame: a message with an attachment must be alone in its frame"
+            "malformed_frame", "invalid frame: a message with an attached payload must be alone in its frame"
         )
 
 

@@ -121,7 +121,7 @@ class ClientServer:
         try:
             listener = bind_privately(path)
         except OSError as error:
-            logger.warning("clients cannot attach to this node, because %s cannot be created: %s", path, error)
+            logger.warning("local clients cannot connect to this node, because %s cannot be created: %s", path, error)
             return
         descriptor = listener.fileno()
         self._listener.callback(path.unlink, missing_ok=True)
@@ -161,7 +161,9 @@ class ClientServer:
         if len(self._connections) >= limit:
             if not self._has_warned:
                 logger.warning(
-                    "%d clients are attached, and further ones start their own nodes: raise 'ulimit -n'", limit
+                    "%d clients are connected to this node, which is its limit, so further clients start their own "
+                    "nodes: raise 'ulimit -n'",
+                    limit,
                 )
             self._has_warned = True
             return False
@@ -189,7 +191,7 @@ class ClientServer:
         }
         names = [name for name, differs in differences.items() if differs]
         if names:
-            return f"this node has another {', '.join(names)}"
+            return f"this node's configuration differs from the client's in {', '.join(names)}"
         self.runtime.access.guests.add(self._functions.caller().agent_id)
         return ""
 
@@ -336,9 +338,13 @@ class ClientConnection(asyncio.Protocol):
         if self._server.is_closing:  # the client learns from CLOSING that this request has not run
             return
         if request.id <= self._last_id:
-            raise ProtocolViolation("malformed_frame", f"request {request.id} follows {self._last_id}")
+            raise ProtocolViolation(
+                "malformed_frame", f"request id {request.id} is not greater than the previous id, {self._last_id}"
+            )
         if len(self._open) >= MAX_OPEN_REQUESTS:
-            raise ProtocolViolation("malformed_frame", f"{MAX_OPEN_REQUESTS:,} requests are open")
+            raise ProtocolViolation(
+                "malformed_frame", f"the client has exceeded the limit of {MAX_OPEN_REQUESTS:,} open requests"
+            )
         self._last_id = request.id
         self._open[request.id] = request.op, self._server.runtime.loop.create_task(self._serve(request))
         if self._heartbeat is None:
@@ -375,7 +381,7 @@ class ClientConnection(asyncio.Protocol):
             kind = ReplyKind.RESEND if is_withdrawn else ReplyKind.FAILURE
             data = encode(Failure.of(error))
         except Exception:
-            logger.exception("a request of a client has failed")
+            logger.exception("unexpected error while handling the request of a local client")
             kind = ReplyKind.FAILURE
             data = encode(Failure.of(InternalError("internal error in this machine's node: its log has the traceback")))
         if self._open.pop(request.id, None) is not None:
@@ -447,7 +453,7 @@ class ClientConnection(asyncio.Protocol):
         if len(self._unread) > MAX_UNREAD_REPLIES and self._unread_bytes > max_bytes:
             logger.warning(
                 "this node closed the connection of a client that has not read %d results (%d MiB) of its own calls: "
-                "that client should make fewer calls at a time, for example with a lower 'ahead'",
+                "that client should make fewer calls at a time, for example with a lower 'ahead' (prefetch limit)",
                 len(self._unread),
                 self._unread_bytes >> 20,
             )

@@ -123,8 +123,8 @@ class Sealer:
         certificate = self._certificate_of(node_id)
         if certificate is None:
             raise UsageError(
-                f"cannot seal data for {node_id!r}: no such node is known. If this node has just joined, await "
-                "network.wait_for_news() first"
+                f"cannot seal data for {node_id!r}: no such node is known, so there is no key to encrypt it with. If "
+                "this node has just joined, await network.wait_for_news() first"
             )
         if reason := self.revocation_of(node_id):
             raise UsageError(f"cannot seal data for {node_id!r}: {reason}")
@@ -133,24 +133,32 @@ class Sealer:
         except CertificateRefused as refusal:
             raise UsageError(f"cannot seal data for {node_id!r}: {refusal}") from None
         if verified.name != node_id:
-            raise UsageError(f"cannot seal data for {node_id!r}: its certificate belongs to {verified.name!r}")
+            raise UsageError(f"cannot seal data for {node_id!r}: that node's certificate belongs to {verified.name!r}")
         return PublicKey(z85_decode(verified.curve_public))
 
     def open(self, sealed: bytes, purpose: str) -> Unsealed:
         """Decrypt data that was sealed for this node and purpose. Raises ``Refused`` with the reason if it cannot."""
         envelope = self._checked(sealed)
         if envelope.purpose != purpose:
-            raise Refused(f"it was sealed by {envelope.sender} for {envelope.purpose!r}, not for {purpose!r}")
+            raise Refused(
+                f"the data was sealed (encrypted) by {envelope.sender} for the purpose {envelope.purpose!r}, not for "
+                f"{purpose!r}"
+            )
         identity = self._identity()
         wrapped = next((key for name, key in envelope.readers if name == identity.node_id), None)
         if wrapped is None:
             names = ", ".join(name for name, _ in envelope.readers[:10])
-            raise Refused(f"it was sealed by {envelope.sender} for {names}, not for {identity.node_id}")
+            raise Refused(
+                f"the data was sealed by {envelope.sender} for {names}, not for {identity.node_id}, so this node "
+                "cannot decrypt it"
+            )
         try:
             key = SealedBox(PrivateKey(z85_decode(identity.curve_secret))).decrypt(wrapped)
             return Unsealed(SecretBox(key).decrypt(envelope.ciphertext), envelope.sender, envelope.at_ms)
         except (CryptoError, ValueError):
-            raise Refused(f"it was sealed by {envelope.sender} for a different key of {identity.node_id}") from None
+            raise Refused(
+                f"the data was sealed (encrypted) by {envelope.sender} for a different key of {identity.node_id}"
+            ) from None
 
     def _checked(self, sealed: bytes) -> _Envelope:
         """Decode sealed data, and check that a member has signed it. Raises ``Refused``."""
@@ -161,7 +169,7 @@ class Sealer:
                 raise ValueError
             envelope = _decode(body)
         except (msgspec.MsgspecError, ValueError, RecursionError):
-            raise Refused("it is not sealed, or was modified") from None
+            raise Refused("the data is not sealed (end-to-end encrypted), or was modified") from None
         identity = self._identity()
         try:
             _, verified, _ = prove(envelope.certificate, identity.mesh_id, identity.authority_public)
@@ -169,9 +177,12 @@ class Sealer:
             raise Refused(f"the sender's certificate is invalid: {refusal}") from None
         is_in_time = verified.not_before_ms - CLOCK_GRACE_MS <= envelope.at_ms <= verified.not_after_ms
         if verified.name != envelope.sender or not is_in_time:
-            raise Refused(f"it claims to be sealed by {envelope.sender}, but the certificate has another name")
+            raise Refused(
+                f"the data claims to be signed and encrypted by {envelope.sender}, but the sender's certificate has "
+                "another name"
+            )
         if not is_genuine(verified.signing_public, SIGNED_CONTEXT + body, signature):
-            raise Refused(f"it was modified after {envelope.sender} sealed it")
+            raise Refused(f"the data was modified after {envelope.sender} sealed (encrypted) it")
         return envelope
 
 

@@ -309,7 +309,7 @@ def _row_before(connection: sqlite3.Connection, index: int) -> StoredEntries | N
     for row in connection.execute(_BEFORE, (index,)).fetchall():
         batch = _unpack_entries(*row)
         if batch is None:
-            raise Unreadable(f"its log entries from {row[0]} onwards have checksum mismatches")
+            raise Unreadable(f"the Raft log entries from {row[0]} onwards have checksum mismatches")
         return batch
     return None
 
@@ -328,11 +328,13 @@ def read_entries(connection: sqlite3.Connection, after: int) -> list[StoredEntri
         elif batch.end > after + 1:
             _add(found, batch, after)
     if damaged:
-        raise Unreadable(f"its log has checksum mismatches (rows: {len(damaged)}), the first at entry {damaged[0]}")
+        raise Unreadable(
+            f"the Raft log has checksum mismatches (rows: {len(damaged)}), the first at entry {damaged[0]}"
+        )
     if found and (found[0].first != after + 1 or any(one.end != later.first for one, later in pairwise(found))):
-        raise Unreadable("entries of its log are missing")
+        raise Unreadable("entries of the Raft log are missing")
     if any(one.term > later.term for one, later in pairwise(found)):
-        raise Unreadable("entries of its log have lower terms than the entries before them")
+        raise Unreadable("entries of the Raft log have lower terms than the entries before them")
     return found
 
 
@@ -403,7 +405,7 @@ def read_hard_state(connection: sqlite3.Connection) -> tuple[StoredHardState | N
     copies = [_unpack_hard_state(*row[0]) if row else None for row in rows]
     sound = [copy for copy in copies if copy is not None]
     if not sound:
-        raise Unreadable("both copies of its term and vote are corrupt")
+        raise Unreadable("both copies of the Raft term and vote are corrupt")
     best = max(sound, key=lambda state: (state.term, state.vote != "", state.commit))
     if copies == [best, best]:
         return best, False
@@ -549,7 +551,7 @@ def read_snapshot(connection: sqlite3.Connection) -> tuple[int, StoredSnapshot |
     """The present snapshot with its number, or (0, None). Raises ``Unreadable``."""
     for number, head, checksum in connection.execute("SELECT number, head, checksum FROM snapshot").fetchall():
         if not isinstance(head, bytes) or crc32(head) != checksum or _SNAPSHOT_HEAD.unpack_from(head)[0] != number:
-            raise Unreadable("its snapshot header has a checksum mismatch")
+            raise Unreadable("the header of the Raft snapshot has a checksum mismatch")
         _, index, term, pieces = _SNAPSHOT_HEAD.unpack_from(head)
         return number, StoredSnapshot(index, term, head[_SNAPSHOT_HEAD.size :], pieces)
     return 0, None
@@ -566,7 +568,7 @@ def _read_piece(connection: sqlite3.Connection, row: int) -> bytes:
     for data, checksum in connection.execute("SELECT data, checksum FROM pieces WHERE row = ?", (row,)).fetchall():
         if isinstance(data, bytes) and _checksum(row, data) == checksum:
             return data
-    raise Unreadable(f"chunk {row & (1 << _PIECE_BITS) - 1} of its snapshot is corrupt or missing")
+    raise Unreadable(f"chunk {row & (1 << _PIECE_BITS) - 1} of the Raft snapshot is corrupt or missing")
 
 
 def _delete_pieces(connection: sqlite3.Connection, number: int) -> None:

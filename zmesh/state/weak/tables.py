@@ -196,7 +196,7 @@ def _damaged(rows: Iterator[tuple[Any, Any, Any]]) -> tuple[dict[int, None], int
             is_unsure = True
             continue
         if row_key < before:
-            raise Unreadable("its keys are out of order")
+            raise Unreadable("the keys in the shared state file are out of order")
         if is_unsure:
             shards |= dict.fromkeys(range(before[0], row_key[0] + 1))
         if not is_whole:
