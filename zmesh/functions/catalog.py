@@ -116,6 +116,12 @@ class Catalog:
             if name in (None, version[0]) and may_offer(node.node_id, version[0])
         )
 
+    def has_new_worker(self, name: str, within_s: float) -> bool:
+        """Whether an active node has begun to serve a function within this time, by the two nodes' wall clocks."""
+        now_ms = self._runtime.wall_ms()
+        new = {each.node_id for each in self.workers(name) if abs(now_ms - each.since_ms) < 1000 * within_s}
+        return any(node.node_id in new for node in self._registry.nodes(NodeStatus.ACTIVE))
+
     def unknown(self, name: str) -> UnknownFunction:
         error = unknown_function(name, {worker.version[0] for worker in self.workers()} - {name})
         why = self._registry.table.why_missing()

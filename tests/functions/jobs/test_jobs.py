@@ -78,6 +78,29 @@ async def test_a_job_outlives_its_caller_and_waits_for_a_worker(mesh):
 
 
 @simulated
+async def test_a_worker_that_is_still_registering_is_not_reported_as_missing(mesh):
+    desk = await mesh.node("desk")
+    job = await desk.remote(double).spawn(Order("tea"))
+    assert "no worker is accepting" in (await job.status()).obstacle
+    await desk.serve(double)
+    status = await job.status()  # its lease and its key take two writes, which this read overtakes
+    assert (status.state, status.obstacle) == (JobState.QUEUED, "")
+
+
+@simulated
+async def test_a_function_that_is_not_durable_counts_as_a_starting_worker_for_only_ten_seconds(mesh):
+    desk = await mesh.node("desk")
+    job = await desk.remote(double).spawn(Order("tea"))
+    await desk.serve(lambda: None, name="double")
+    with pytest.raises(zmesh.RequestTimeout, match="it is queued"):
+        await job.result(9)
+    assert not desk.past_incidents()
+    with pytest.raises(zmesh.RequestTimeout, match="no worker is accepting"):
+        await job.result(5)
+    assert [each.kind for each in desk.past_incidents()] == [zmesh.IncidentKind.JOBS_WAITING]
+
+
+@simulated
 async def test_a_job_says_at_once_that_the_last_worker_was_killed(mesh):
     desk = await mesh.node("desk")
     await desk.remote(double).spawn(Order("first"))  # creates the store

@@ -44,7 +44,7 @@ class JobIndex:
     async def counts(self) -> JobCounts:
         workers = await self._refresh()
         counts = {state.value: len(self._buckets.get(tag, ())) for tag, state in STATE_BY_TAG.items()}
-        if not workers:
+        if self._store.blocked_reason:
             counts["queued"] += counts["running"]
             counts["running"] = 0
         queued = self._matching(self._jobs.values(), JobState.QUEUED, None)

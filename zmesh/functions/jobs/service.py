@@ -191,7 +191,8 @@ class Jobs:
             if len(self._stores) >= MAX_STORES:  # those in use stay with their users
                 self._stores.clear()
             limit_bytes = self._node.config.durable_limit_bytes
-            self._stores[function] = JobStore(function, self._strong, self._processes, self._runtime, limit_bytes)
+            store = JobStore(function, self._strong, self._processes, self._catalog, self._runtime, limit_bytes)
+            self._stores[function] = store
         return self._stores[function]
 
     async def _synced_store(self, function: str) -> JobStore:

@@ -16,6 +16,7 @@ from zmesh.base.model import message_sources
 from zmesh.coordinator.processes import ProcessDirectory
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import InvalidArguments, MinorityPartition, NetworkError, NotJoined, UnknownJob, WrongJobState
+from zmesh.functions.catalog import Catalog
 from zmesh.functions.jobs.backlog import JobBacklog
 from zmesh.functions.jobs.records import (
     JobKeys,
@@ -53,6 +54,9 @@ from zmesh.state.strong.store import StrongStore
 # The store is held in memory, so unfinished jobs and ended jobs each get only a quarter of ``durable_limit_bytes``.
 LIMIT_DIVISOR: Final = 4
 WORKER_CHECK_INTERVAL_S: Final = 2.0  # while a caller waits for a job
+REGISTRATION_S: Final = (
+    10.0  # from the announcement of a function until its worker is in the store, which it may create
+)
 VALIDATION_TIMEOUT_S: Final = 2.0  # for the worker to accept or reject an answer
 TIMELINE_STEPS: Final = 100  # the latest steps of a job that ``Job.steps`` lists
 _PUBLIC_FIELDS: Final = JobStatus.__struct_fields__
@@ -89,7 +93,13 @@ class JobStore:
     """
 
     def __init__(
-        self, function: str, strong: StrongStore, processes: ProcessDirectory, runtime: NodeContext, limit_bytes: int
+        self,
+        function: str,
+        strong: StrongStore,
+        processes: ProcessDirectory,
+        catalog: Catalog,
+        runtime: NodeContext,
+        limit_bytes: int,
     ) -> None:
         self.function = function
         self.strong = strong
@@ -101,7 +111,9 @@ class JobStore:
         self.latest_revision = 0  # of the last change of a status that this node has made or seen
         self._processes = processes
         self._tasks = runtime.tasks
+        self._catalog = catalog
         self._workers: frozenset[str] = frozenset()  # as of the last read
+        self._lacks_workers = False  # that read has found none, and none was about to register
         self._waiters: dict[str, dict[_StatusWaiter, None]] = {}  # by the key of a status
         self._watch_task: asyncio.Task[None] | None = None
         self._is_watching = False  # the watch is established
@@ -203,16 +215,17 @@ class JobStore:
 
     def _update_workers(self, entries: Sequence[KeyValue]) -> None:
         """Workers revoke the leases of dead workers. The last one stays listed until its lease expires: skip it."""
-        had_workers = bool(self._workers)
         names = (entry.key.removeprefix(self.keys.worker) for entry in entries)
         self._workers = frozenset(name for name in names if not self._processes.has_ended(name.rpartition(" ")[0]))
-        if had_workers != bool(self._workers) and self._is_watching:
+        lacked_workers = self._lacks_workers
+        self._lacks_workers = not (self._workers or self._catalog.has_new_worker(self.function, REGISTRATION_S))
+        if lacked_workers != self._lacks_workers and self._is_watching:
             self._wake_waiters()
 
     @property
     def blocked_reason(self) -> str:
-        """Why no job can run, as of the last read; "" if there is a worker."""
-        if self._workers:
+        """Why no job can run, as of the last read; "" if there is a worker, or one is starting."""
+        if not self._lacks_workers:
             return ""
         return (
             f"no worker is accepting jobs of {self.function!r}: start one with 'zmesh-node --agent MODULE'. If one is "
