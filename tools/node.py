@@ -75,6 +75,7 @@ from zmesh.tools.framework.terminal import Lines, StopRequest, is_interactive, p
 from zmesh.tools.node_agents import Application, echo_definition, load_application
 from zmesh.tools.node_lifecycle import finish_running_work, register, running, served_names, user_traceback
 from zmesh.tools.node_log import NodeLog
+from zmesh.tools.shutdown_watchdog import limiting_shutdown
 from zmesh.tools.store_process import StoreProcess
 from zmesh.tools.workers import reloader
 
@@ -141,7 +142,11 @@ def _main(argv: Sequence[str] | None) -> int:
         with log.capturing(), _printing_user_traceback():
             with starting():
                 application = Application() if settings.has_workers else load_application(settings.agent)
-            zmesh.run(_run(config, _Program(settings, application, _server_settings(settings), log, stop)))
+            program = _Program(settings, application, _server_settings(settings), log, stop)
+            runs_user_code = bool(settings.agent) and not settings.has_workers
+            watchdog = limiting_shutdown(stop, config.grace_period_s, "zmesh-node")
+            with watchdog if runs_user_code else contextlib.nullcontext():
+                zmesh.run(_run(config, program))
     if console.loss is not None:
         output_lost(console.loss)
     console.end()

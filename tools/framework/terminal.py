@@ -272,6 +272,8 @@ class StopRequest:
 
     def __init__(self, signums: Sequence[signal.Signals], *, restarts_on_hangup: bool = False) -> None:
         self.restart = asyncio.Event()
+        # Called for each request, with whether it hurries. Signal handlers call them even if the loop is blocked.
+        self.on_request: list[Callable[[bool], None]] = []
         self._signums = signums
         self._restarts_on_hangup = restarts_on_hangup
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -298,12 +300,18 @@ class StopRequest:
 
     def set(self) -> None:
         """Ask the program to stop."""
+        self._notify(is_hurried=False)
         self._event.set()
 
     def hurry(self) -> None:
         """Ask the program to stop without waiting for running work."""
+        self._notify(is_hurried=True)
         self._event.set()
         self._hurried.set()
+
+    def _notify(self, *, is_hurried: bool) -> None:
+        for callback in list(self.on_request):
+            callback(is_hurried)
 
     async def wait(self) -> None:
         """Wait until the program should stop."""
@@ -328,7 +336,9 @@ class StopRequest:
             os._exit(ExitCode.INTERRUPTED)
         self._signum = signum
         limit_start(signum)
-        self._call_on_loop(self.hurry if is_second and signum == signal.SIGTERM else self.set)
+        is_hurried = is_second and signum == signal.SIGTERM
+        self._notify(is_hurried=is_hurried)
+        self._call_on_loop(self.hurry if is_hurried else self.set)
 
     def _call_on_loop(self, callback: Callable[[], None]) -> None:
         # A signal handler runs between any two bytecodes, so it must not change the loop's objects directly.

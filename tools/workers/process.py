@@ -92,6 +92,10 @@ class WorkerProcess:
         return self.ready is not None and not (self.is_stopping or self.has_exited)
 
     @property
+    def has_failed(self) -> bool:
+        return self.failure is not None or bool(self._exit_code)
+
+    @property
     def exit_reason(self) -> str:
         """Why it has ended, to follow its name in a sentence."""
         if self.failure is not None:
@@ -126,6 +130,7 @@ class WorkerProcess:
         match message:
             case Forked(pid):
                 self.pid = pid
+                self._interrupt_import()
             case Loaded():
                 self.loaded = message
             case Ready():
@@ -173,6 +178,17 @@ class WorkerProcess:
     def request_stop(self, *, skips_grace_period: bool = False) -> None:
         self.is_stopping = True
         self.send(Stop(skips_grace_period))
+        self._interrupt_import()
+
+    def _interrupt_import(self) -> None:
+        """A worker reads no messages while it imports the user's code, which can take minutes."""
+        if self.is_stopping and self.loaded is None:
+            self._signal(signal.SIGTERM)
+
+    def _signal(self, signum: signal.Signals) -> None:
+        if self.pid and not self.has_exited:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, signum)
 
     async def kill_after(self, timeout_s: float) -> bool:
         """Wait for the exit, and kill the process after ``timeout_s``. Returns whether it had to be killed."""
@@ -180,9 +196,7 @@ class WorkerProcess:
             await asyncio.wait_for(self.wait_until_exited(), timeout_s)
         if self.has_exited:
             return False
-        if self.pid:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(self.pid, signal.SIGKILL)
+        self._signal(signal.SIGKILL)
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self.wait_until_exited(), KILL_TIMEOUT_S)
         return True

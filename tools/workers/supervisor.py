@@ -21,6 +21,7 @@ from zmesh.tools.framework.options import NodeSettings, keystore_of
 from zmesh.tools.framework.terminal import StopRequest, cancelled, unless
 from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S
 from zmesh.tools.node_log import NodeLog
+from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
 from zmesh.tools.workers.channel import Join, Load, Ready
 from zmesh.tools.workers.process import ForkServer, WorkerFailed, WorkerProcess
 from zmesh.tools.workers.reloader import changed_files, source_directories
@@ -29,7 +30,7 @@ FIRST_BACKOFF_S: Final = 0.5
 MAX_BACKOFF_S: Final = 30.0
 STABLE_S: Final = 30.0  # a worker that has served for this long has left its crash loop
 CRASH_LOOP_EXITS: Final = 3  # in a row
-STOP_MARGIN_S: Final = STOP_TIMEOUT_S + 10.0  # after the grace period: for shutdown code, and to leave the mesh
+KILL_MARGIN_S: Final = STOP_MARGIN_S + 2.0  # after the grace period; a worker's own watchdog says where it hangs
 HURRIED_STOP_S: Final = STOP_TIMEOUT_S  # for a worker without a grace period
 MAX_PREFIX_CHARS: Final = 18  # a node's name has at most 31 characters after the slash
 WORKERS_AT_USUAL_PORTS: Final = 65  # the range from 7650 has room for 100 nodes; further workers take random ports
@@ -260,9 +261,13 @@ class Supervisor:
     async def _stop_worker(self, worker: WorkerProcess, *, skips_grace_period: bool) -> None:
         worker.request_stop(skips_grace_period=skips_grace_period)
         has_grace = worker.ready is not None and not skips_grace_period
-        timeout_s = self._network.config.grace_period_s + STOP_MARGIN_S if has_grace else HURRIED_STOP_S
+        timeout_s = self._network.config.grace_period_s + KILL_MARGIN_S if has_grace else HURRIED_STOP_S
         if await worker.kill_after(timeout_s):
-            self._report("worker_stopped", worker, f"did not stop within {timeout_s:g} s: killed", logging.WARNING)
+            reason = f"did not stop within {timeout_s:g} s: killed"
+            self._report("worker_stopped", worker, reason, logging.WARNING, reason=reason)
+        elif worker.ready is not None and worker.has_failed:
+            reason = worker.exit_reason
+            self._report("worker_stopped", worker, f"did not stop cleanly: it {reason}", logging.WARNING, reason=reason)
         elif worker.ready is not None:
             self._report("worker_stopped", worker, "has stopped")
 

@@ -28,6 +28,7 @@ from zmesh.tools.framework.terminal import StopRequest, cancelled
 from zmesh.tools.node_agents import Application, load_application
 from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S, finish_running_work, running, served_names, user_traceback
 from zmesh.tools.node_log import NodeLog
+from zmesh.tools.shutdown_watchdog import limiting_shutdown
 from zmesh.tools.workers import channel
 from zmesh.tools.workers.channel import Drain, Drained, FatalError, Forked, Join, Load, Loaded, Ready, Stop
 
@@ -91,8 +92,10 @@ def _load_and_serve(supervisor: socket.socket, load: Load) -> None:
         supervisor.sendall(channel.encode(Loaded(bool(fixed), has_handlers)))
         stop = StopRequest([signal.SIGTERM])
         signal.signal(signal.SIGTERM, stop.receive)
-        worker = WorkerNode(AgentNetwork(settings.network_config()), application, log, stop)
-        zmesh.run(worker.run(supervisor.dup()))
+        config = settings.network_config()
+        worker = WorkerNode(AgentNetwork(config), application, log, stop)
+        with limiting_shutdown(stop, config.grace_period_s, load.label):
+            zmesh.run(worker.run(supervisor.dup()))
 
 
 class WorkerNode:

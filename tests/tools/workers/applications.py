@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 import textwrap
 from pathlib import Path
 from typing import Any
@@ -37,6 +38,16 @@ def write_app(home: Path, source: str = "", version: int = 1) -> None:
 
 def supervisor(home: Path, workers: int, *arguments: str, more: dict[str, str] | None = None) -> Program:
     return start_node(home, "--name", "desk", "--agent", "app", "--workers", str(workers), *arguments, more=more)
+
+
+def impatient_supervisor(home: Path, *arguments: str, **constants: float) -> Program:
+    """A supervisor of one worker with shorter times: its processes are real, so the clock cannot be virtual."""
+    program = (
+        "import sys; from zmesh.tools import node; from zmesh.tools.workers import supervisor; "
+        f"vars(supervisor).update({constants!r}); sys.exit(node.main())"
+    )
+    options = ["--json", "--name", "desk", "--agent", "app", "--workers", "1", *arguments]
+    return Program([sys.executable, "-c", program, *options], home=home)
 
 
 def notes(home: Path) -> list[str]:

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.tools.programs import Program, command, run_here, run_via_node, soon, start_node
+from tests.tools.programs import PATIENCE_S, Program, command, run_here, run_via_node, soon, start_node
 from tests.tools.workers.applications import (
     call,
     events,
+    impatient_supervisor,
     is_running,
     notes,
     parent_of,
@@ -21,8 +22,9 @@ from tests.tools.workers.applications import (
     write_app,
 )
 from zmesh.base.config import NAME_PATTERN
+from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
 from zmesh.tools.workers.reloader import source_directories
-from zmesh.tools.workers.supervisor import backoff_s, worker_prefix
+from zmesh.tools.workers.supervisor import KILL_MARGIN_S, STABLE_S, backoff_s, worker_prefix
 
 HANG = """
 async def hang():
@@ -60,6 +62,89 @@ def test_workers_serve_the_module_and_a_killed_one_is_restarted(tmp_path: Path) 
 
 def test_backoff_doubles_from_half_a_second_to_30_seconds() -> None:
     assert [backoff_s(exits) for exits in (1, 2, 3, 6, 7, 10_000)] == [0.5, 1.0, 2.0, 16.0, 30.0, 30.0]
+
+
+def test_the_times_that_other_tests_shorten_are_as_documented() -> None:
+    assert (STABLE_S, STOP_MARGIN_S, KILL_MARGIN_S) == (30.0, 20.0, 22.0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("stable_s", "last_delay_s"), [(0.1, 0.5), (600.0, 1.0)], ids=["stable", "too short"])
+def test_backoff_is_reset_when_a_worker_has_served_for_long_enough(
+    tmp_path: Path, stable_s: float, last_delay_s: float
+) -> None:
+    def has_crash_loop() -> bool:
+        return b"crash loop" in run_via_node("doctor", home=tmp_path).stdout
+
+    failing_once = """
+    @zmesh.lifespan
+    async def lifespan(network):
+        if not os.path.exists("notes.txt"):
+            note("failing")
+            raise OSError("the database is down")
+        await until("go")
+        yield
+    """
+    write_app(tmp_path, failing_once)
+    with impatient_supervisor(tmp_path, STABLE_S=stable_s, CRASH_LOOP_EXITS=1) as node:
+        node.event("incident", kind="worker_crash_loop")
+        assert has_crash_loop()
+        (tmp_path / "go").touch()
+        pid = node.event("worker_started")["pid"]
+        soon(lambda: has_crash_loop() == (stable_s > PATIENCE_S), "the crash loop does not end")
+        os.kill(pid, signal.SIGKILL)
+        assert [event["restart_in_s"] for event in events(node, "worker_exited", 2)] == [0.5, last_delay_s]
+
+
+@pytest.mark.slow
+def test_a_worker_that_does_not_stop_is_killed_after_its_grace_period(tmp_path: Path) -> None:
+    write_app(tmp_path)
+    with impatient_supervisor(tmp_path, "--grace-period-s", "0.5", KILL_MARGIN_S=0.25) as node:
+        pid = node.event("worker_started")["pid"]
+        os.kill(pid, signal.SIGSTOP)
+        node.signal(signal.SIGTERM)
+        assert node.event("worker_stopped", pid=pid)["reason"] == "did not stop within 0.75 s: killed"
+        assert node.wait()[0] == 0
+        assert not is_running(pid)
+
+
+@pytest.mark.slow
+def test_a_worker_that_is_still_importing_is_stopped_without_waiting(tmp_path: Path) -> None:
+    write_app(tmp_path, "note(os.getpid())\ntime.sleep(1000)")
+    with impatient_supervisor(tmp_path, HURRIED_STOP_S=1000.0) as node:
+        (pid,) = soon(lambda: notes(tmp_path), "the import does not begin")
+        node.signal(signal.SIGTERM)
+        assert node.wait() == (0, "")
+        assert not is_running(int(pid))
+
+
+@pytest.mark.slow
+def test_a_rolling_restart_waits_for_the_health_check_of_the_new_worker(tmp_path: Path) -> None:
+    warming_up = """
+    def is_warm():
+        note(VERSION)
+        return VERSION == 1 or os.path.exists("go")
+
+    class Model:
+        health = zmesh.HealthCheck(is_warm, interval_s=0.05, timeout_s=60.0)
+
+        @zmesh.function
+        def predict(self) -> int:
+            return VERSION
+
+    model = Model()
+    """
+    write_app(tmp_path, warming_up)
+    with supervisor(tmp_path, 1) as node:
+        old = node.event("worker_started")["pid"]
+        write_app(tmp_path, warming_up, version=2)
+        node.signal(signal.SIGHUP)
+        soon(lambda: notes(tmp_path).count("2") >= 30, "the new worker is not checked")
+        assert call(tmp_path, "predict") == 1
+        assert [event["pid"] for event in events(node, "worker_started")] == [old]
+        (tmp_path / "go").touch()
+        node.event("workers_restarted")
+        assert call(tmp_path, "predict") == 2
 
 
 def test_the_workers_of_two_supervisors_have_different_valid_names() -> None:
