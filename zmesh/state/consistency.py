@@ -19,7 +19,7 @@ from zmesh.state.protocol.anti_entropy import QuorumRefused, ReadAnswer, ReadAns
 from zmesh.state.protocol.crdt import SHARDS, CausalContext, Dot, Shard
 from zmesh.state.protocol.kv_store import Delete, Get, Put, ReadResult, Txn
 from zmesh.state.protocol.placement import QuorumTally
-from zmesh.state.strong.store import StrongStore
+from zmesh.state.strong.store import DefaultTimeout, StrongStore
 from zmesh.state.values import Versioned
 from zmesh.state.weak.replicator import QuorumAnswer
 from zmesh.state.weak.store import WeakStore
@@ -288,6 +288,8 @@ class Quorum(Eventual):
         """Ask the replicas, and repeat it with a new ticket until a majority has answered."""
         store = self._store
         attempt_s = ASK_AGAIN.first_s
+        if isinstance(timeout_s, DefaultTimeout):
+            await store.epochs.create_store(timeout_s)
         async with self._within(use, timeout_s):
             while True:
                 await store.open()

@@ -92,7 +92,8 @@ class Job(Generic[R]):
         began = store.strong.clock()
         seen = None
         with suppress(MinorityPartition):  # a job that has ended gives its result at once, however short the timeout
-            seen = await store.snapshot(self.id, min(store.timeout_s, max(MIN_READ_TIMEOUT_S, timeout_s or 0.0)))
+            longest_s = float(store.timeout_s)  # not a ``DefaultTimeout``, which could outlast ``timeout_s``
+            seen = await store.snapshot(self.id, min(longest_s, max(MIN_READ_TIMEOUT_S, timeout_s or 0.0)))
         if seen is not None and seen.record.has_ended:
             record = seen.record
             result = seen.result

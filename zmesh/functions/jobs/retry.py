@@ -16,10 +16,10 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.coordinator.retry import QUICK_BACKOFF, StoreRetry, retry_until_available
 from zmesh.errors import MinorityPartition, NetworkError, NotJoined, PeerLost, Refused
 from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Txn
-from zmesh.state.strong.store import StrongStore
+from zmesh.state.strong.store import TIMEOUT_S, StrongStore
 
 logger = logging.getLogger("zmesh.jobs")
-STORE_TIMEOUT_S: Final = 5.0  # for one request to the strong store
+STORE_TIMEOUT_S: Final = TIMEOUT_S  # for one request to the strong store
 MAX_TXN_OPERATIONS: Final = 112  # etcd accepts somewhat fewer than the mesh's own store
 FULL_DISK_BACKOFF: Final = Backoff(5.0, 30.0)  # each write that does not fit disturbs all users of the store
 STALLED_S: Final = 5.0  # for how long a write may fail without an incident, as during an election

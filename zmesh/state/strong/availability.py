@@ -24,6 +24,11 @@ CHECK_S: Final = 1.0  # between two checks of a store that is in doubt
 OPENING_S: Final = 10.0  # how long voters may be up before they have opened their files
 INFORMANTS: Final = 3  # the nodes that are asked whether there is a store, if no member is up
 USUAL_VOTERS: Final = 3  # the maximum that a leader of an earlier version chooses
+NO_REPLICA: Final = (
+    "no node with a replica of the Raft store was found. If this node has just joined, or a slow disk is still "
+    "creating the store, try again. Otherwise, start a node that had a replica or, in a new mesh, a node on the "
+    "machine that created the mesh"
+)
 
 
 def explain_missing(missing: Sequence[str]) -> str:
@@ -75,7 +80,7 @@ class QuorumMonitor:
         self._has_failed = False  # the last check
         self._check_at = 0.0
         self._is_checking = False
-        self._memberless_since = inf  # since when the voters are up, and none of them holds the store
+        self._memberless_since = inf  # since when the voters are up, and too few of them hold the store
 
     def start(self) -> None:
         with suppress(KeystoreError):  # then errors name fewer machines, until a member is met
@@ -99,6 +104,24 @@ class QuorumMonitor:
     def is_starting(self) -> bool:
         """Whether a node is up that runs a known voter, or will as soon as it has opened the file."""
         return any(map(self._placement.current.has_heir, self.known))
+
+    def explain_startup(self) -> str:
+        """What a request is waiting for if running nodes are about to create the store or take it over; else ""."""
+        if self.is_to_be_created:
+            return NO_REPLICA
+        if moving := self._awaited_voters():
+            return f"the Raft store is starting: no process has opened the replica {', '.join(moving)} yet"
+        return ""
+
+    def _awaited_voters(self) -> list[str]:
+        """The voters that running nodes should take over, if a majority is up with them, but not without them."""
+        placement = self._placement.current
+        moving = [name for name in self.known if name not in placement.hosts and placement.has_heir(name)]
+        running = len(set(self.known).intersection(self.members_up()))
+        return moving if running <= len(self.known) // 2 < running + len(moving) else []
+
+    def _is_unopened(self) -> bool:
+        return not self.members_up() or bool(self._awaited_voters())
 
     def members_up(self) -> list[str]:
         """The names of the members whose replicas run."""
@@ -158,7 +181,7 @@ class QuorumMonitor:
             return explain_missing(missing)
         if self._is_leaderless():
             return self.explain()
-        if self._clock() - self._memberless_since > OPENING_S and not self.members_up():
+        if self._clock() - self._memberless_since > OPENING_S and self._is_unopened():
             return (
                 f"the Raft store is unavailable: its voters ({', '.join(self.known)}) are running, but none can open "
                 "its replica. Run 'zmesh doctor' on their machines; if the files are lost, run 'zmesh raft recover'"
@@ -227,7 +250,7 @@ class QuorumMonitor:
             self._changed_at = now
         self._save_voters_soon()
         is_missed = bool(self.missing(()))
-        is_memberless = not members and not is_missed and bool(self.known) and self._peers.is_complete()
+        is_memberless = self._is_unopened() and not is_missed and bool(self.known) and self._peers.is_complete()
         self._memberless_since = min(self._memberless_since, now) if is_memberless else inf
         if not members:  # a check would ask a node to create the store
             self._has_failed = is_missed

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from itertools import count
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -53,11 +53,12 @@ from zmesh.state.protocol.kv_store import (
     Txn,
     TxnDone,
 )
-from zmesh.state.strong.availability import QuorumMonitor, explain_missing
+from zmesh.state.strong.availability import NO_REPLICA, QuorumMonitor, explain_missing
 from zmesh.state.strong.store import (
     REFUSED_RETRY,
     TIMEOUT_S,
     ChangesGone,
+    DefaultTimeout,
     StrongMember,
     StrongStatus,
     StrongStore,
@@ -71,6 +72,7 @@ IN_FLIGHT: Final = 1000  # running commands of one session; the store remembers 
 ANSWER_S: Final = 1.0  # for the answer of one member, which may be stalled
 ELECTION_S: Final = 3.0  # how long to wait for a leader before the operation fails; most elections are shorter
 STATUS_RETRY_S: Final = 0.05
+STARTUP_S: Final = 25.0  # the most that is added to a default timeout while the store is starting
 
 
 Check = Callable[[Txn], None]
@@ -135,16 +137,15 @@ class StrongClient(StrongStore):
         if absence := self.absence:
             raise MinorityPartition(f"{absence}; nothing was changed")
 
-    def _extended(self, timeout_s: float) -> float:
-        """Extend the default timeout for what a first call may have to wait for.
+    def _deadline(self, timeout_s: float) -> Deadline:
+        """The deadline of a call. A timeout that the user has chosen is never extended.
 
-        Creating the store takes about 40 fsyncs, and a new node behind a NAT must first get its relays.
+        A default timeout allows for what a first call may have to wait for: creating the store takes about 40 fsyncs,
+        its replica may then move to another process, and a new node behind a NAT must first get its relays.
         """
-        if timeout_s != TIMEOUT_S:  # a limit that the program has chosen holds
-            return timeout_s
-        if self._quorum_monitor.is_to_be_created:
-            timeout_s = max(timeout_s, self._least_wait_s)
-        return timeout_s + self._quorum_monitor.relay_setup_s()
+        if not isinstance(timeout_s, DefaultTimeout):
+            return self._requests.deadline(timeout_s)
+        return self._requests.deadline(timeout_s + self._quorum_monitor.relay_setup_s(), STARTUP_S)
 
     # -- transactions and reads ----------------------------------------------------------------------------------------
 
@@ -162,7 +163,7 @@ class StrongClient(StrongStore):
         self._check(txn)
         if self.absence:
             await self._fail_for_absence()
-        request = self._requests.submit(SubmitReads, encode_command(txn), self._extended(timeout_s))
+        request = self._requests.submit(SubmitReads, encode_command(txn), self._deadline(timeout_s))
         result = decode_result(await request.future)
         if isinstance(result, TxnDone):
             return result
@@ -175,7 +176,7 @@ class StrongClient(StrongStore):
         """
         if self.absence:
             await self._fail_for_absence()
-        deadline = self.clock() + self._extended(timeout_s)
+        deadline = self._deadline(timeout_s)
         async with self._slots:
             while True:
                 session = await self._open_session(deadline)
@@ -192,7 +193,7 @@ class StrongClient(StrongStore):
                     )
 
     async def _execute_in(
-        self, session: _Session, command: Txn | GrantLease | RevokeLease, deadline: float
+        self, session: _Session, command: Txn | GrantLease | RevokeLease, deadline: Deadline
     ) -> tuple[Result, int]:
         number = session.next
         session.next = session.next + 1
@@ -200,16 +201,21 @@ class StrongClient(StrongStore):
         try:
             answered = next(iter(session.open))
             data = encode_command(SessionCommand(session.lease.lease_id, number, answered, command))
-            request = self._requests.submit(SubmitCommands, data, deadline - self.clock())
+            request = self._requests.submit(SubmitCommands, data, deadline)
             return decode_result(await request.future), request.sent
         finally:
             del session.open[number]
 
-    async def _open_session(self, deadline: float) -> _Session:
+    async def _open_session(self, deadline: Deadline) -> _Session:
         session = self._session
         if session is not None and not session.is_over:
             return session
-        async with self._opening:
+        try:
+            async with asyncio.timeout(self._requests.longest_wait_s(deadline)):
+                await self._opening.acquire()  # its holder may have a longer timeout
+        except TimeoutError:
+            raise self._requests.timeout_error(is_sent=self._exists()) from None
+        try:
             session = self._session
             if session is None or session.is_over:
                 lease = await self._grant(SESSION_S, deadline)
@@ -217,15 +223,15 @@ class StrongClient(StrongStore):
                 self._session = session
                 self.held_leases.hold(lease, session.end)
             return session
+        finally:
+            self._opening.release()
 
-    async def _grant(self, ttl_s: float, deadline: float) -> HeldLease:
+    async def _grant(self, ttl_s: float, deadline: Deadline) -> HeldLease:
         """Get a lease outside of a session. If the command takes effect twice, the unused lease expires."""
         if self.absence:
             await self._fail_for_absence()
         asked_at = self.clock()
-        request = self._requests.submit(
-            SubmitCommands, encode_command(GrantLease(int(ttl_s * 1000))), deadline - asked_at
-        )
+        request = self._requests.submit(SubmitCommands, encode_command(GrantLease(int(ttl_s * 1000))), deadline)
         result = decode_result(await request.future)
         if isinstance(result, LeaseGranted):
             return HeldLease(result.lease, ttl_s, asked_at)
@@ -234,7 +240,11 @@ class StrongClient(StrongStore):
     # -- leases --------------------------------------------------------------------------------------------------------
 
     async def grant(self, ttl_s: float, timeout_s: float, lost: Callable[[], None]) -> HeldLease:
-        lease = await self._grant(ttl_s, self.clock() + self._extended(timeout_s))
+        deadline = self._deadline(timeout_s)
+        started_at = self._requests.store_started_at
+        lease = await self._grant(ttl_s, deadline)
+        if self._requests.store_started_at != started_at and self.clock() >= lease.renew_at:
+            lease = await self._grant(ttl_s, deadline)  # the wait for the store has used up much of the first lease
         self.held_leases.hold(lease, lost)
         return lease
 
@@ -504,6 +514,13 @@ UNKNOWN: Final = "if this was a write, it may or may not have taken effect"
 MemberRequest = SubmitCommands | SubmitReads | RenewLeases | DescribeGroup | ManageGroup
 
 
+class Deadline(NamedTuple):
+    """When a call times out, by the clock of ``GroupRequests``. All requests of the call share it."""
+
+    at: float
+    latest: float  # the call may last until then if it has to wait for the store to start
+
+
 class GroupRequests:
     """Sends requests to the leader, or to other members if it does not answer, until their timeout.
 
@@ -519,12 +536,14 @@ class GroupRequests:
         members: Callable[[], Sequence[str]],
         missing: Callable[[Sequence[str]], Sequence[str]],
         absence: Callable[[], str] = str,
+        startup: Callable[[], str] = str,
     ) -> None:
         """``members`` returns the nodes that may know the leader, the likeliest first. ``send`` may lose a message.
 
         ``missing(voters)`` returns the voters that are gone if the others are no majority, and otherwise nothing.
         ``missing(())`` returns all known members if all of them are gone. A request fails at once if every member that
-        is up reports that it lacks a majority, or as soon as ``absence`` returns a reason.
+        is up reports that it lacks a majority, or as soon as ``absence`` returns a reason. ``startup`` returns a
+        reason while the store is being created, or is moving to another process.
         """
         self._loop = loop
         self._clock = clock
@@ -533,6 +552,9 @@ class GroupRequests:
         self._thread = LoopThread(loop)
         self.missing = missing
         self._absence = absence
+        self._startup = startup
+        self._is_store_starting = False
+        self.store_started_at = -NEVER  # when a request last had to wait for that
         self._leader = ""
         self._tickets = count(1)
         self._attempts: dict[int, _Attempt] = {}
@@ -554,11 +576,19 @@ class GroupRequests:
 
     # -- commands and reads --------------------------------------------------------------------------------------------
 
-    def submit(self, kind: type[SubmitCommands | SubmitReads], data: bytes, timeout_s: float) -> GroupRequest:
+    def deadline(self, timeout_s: float, grace_s: float = 0.0) -> Deadline:
+        """The deadline of a call that begins now."""
+        at = self._clock() + timeout_s
+        return Deadline(at, at + grace_s)
+
+    def longest_wait_s(self, deadline: Deadline) -> float:
+        return deadline.latest - self._clock()
+
+    def submit(self, kind: type[SubmitCommands | SubmitReads], data: bytes, deadline: Deadline) -> GroupRequest:
         """Send a command or read. Its ``future`` gets the result, or ``MinorityPartition``."""
         self.check_open()
         self._thread.check()
-        request = GroupRequest(data, self._clock() + timeout_s, self._loop.create_future())
+        request = GroupRequest(data, deadline, self._loop.create_future())
         request.is_call = True
         if self._probe is not None:
             # Not at once: a program that tries again in a loop would keep the node from ever finding the leader.
@@ -606,18 +636,35 @@ class GroupRequests:
     def _unanswered_of(self, requests: list[GroupRequest]) -> list[GroupRequest]:
         now = self._clock()
         members = self.members() if not self._leader else ()
+        was_starting = self._is_store_starting  # this process may have been stalled since the last call
+        self._is_store_starting = not self._leader and bool(self._startup())
+        if was_starting or self._is_store_starting:
+            self.store_started_at = now
         for request in requests:
             if request.future.done():
                 continue
-            if self._is_closed is not None or now >= request.deadline:
-                if self._probe is None and now - request.alone_since >= ELECTION_S:
+            if self._is_closed is not None or self._has_expired(request.deadline, now):
+                if self._probe is None and now - request.alone_since >= ELECTION_S and not self._is_store_starting:
                     self._seek_leader()
                 is_sent = request.sent > 0 or bool(self._leader)
-                error = self._is_closed or self._absent(is_sent)
-                request.future.set_exception(error or (_no_room(request) if request.failures else _no_answer(is_sent)))
+                request.future.set_exception(self.timeout_error(is_sent, request))
             elif not self._leader:
                 self._fail_without_majority(request, members)
         return [request for request in requests if not request.future.done()]
+
+    def _has_expired(self, deadline: Deadline, now: float) -> bool:
+        """A store that has just started gets a whole default timeout to elect a leader and answer."""
+        return now >= deadline.at and now >= min(deadline.latest, self.store_started_at + TIMEOUT_S)
+
+    def timeout_error(self, is_sent: bool, request: GroupRequest | None = None) -> NetworkError:
+        """The error for a call whose deadline has passed, with the most specific reason that is known."""
+        if error := self._is_closed or self._absent(is_sent):
+            return error
+        if request is not None and request.failures:
+            return _no_room(request)
+        if startup := self._startup():
+            return MinorityPartition(f"{startup}; {UNKNOWN if is_sent else 'nothing was changed'}")
+        return _no_answer(is_sent)
 
     def _fail_without_majority(self, request: GroupRequest, members: Sequence[str]) -> None:
         """Fail a request before its deadline if it is known that no leader can be elected."""
@@ -748,7 +795,7 @@ class GroupRequests:
 
     def ask_who_leads(self, timeout_s: float) -> asyncio.Future[bytes]:
         """Send an empty read. Members other than the leader answer with the names of the voters."""
-        request = GroupRequest(encode_command(Txn((), ())), self._clock() + timeout_s, self._loop.create_future())
+        request = GroupRequest(encode_command(Txn((), ())), self.deadline(timeout_s), self._loop.create_future())
         return self._collect(request, SubmitReads).future
 
     @property
@@ -759,7 +806,7 @@ class GroupRequests:
     def _seek_leader(self) -> None:
         """Send empty reads until a leader answers."""
         if self._is_closed is None:
-            self._probe = GroupRequest(encode_command(Txn((), ())), NEVER, self._loop.create_future())
+            self._probe = GroupRequest(encode_command(Txn((), ())), self.deadline(NEVER), self._loop.create_future())
             self._probe.future.add_done_callback(self._sought)
             self._collect(self._probe, SubmitReads)
 
@@ -877,7 +924,7 @@ class GroupRequest:
         "sent",
     )
 
-    def __init__(self, data: bytes, deadline: float, future: asyncio.Future[bytes]) -> None:
+    def __init__(self, data: bytes, deadline: Deadline, future: asyncio.Future[bytes]) -> None:
         self.data = data
         self.deadline = deadline
         self.future = future
@@ -896,7 +943,7 @@ class GroupRequest:
         self.failing_since = min(self.failing_since, now)
         is_hopeless = 2 * sum(name in self.failures for name in voters) > len(voters)
         if is_hopeless and len(self.data) > LARGE_BYTES and now - self.failing_since >= FULL_S:
-            self.deadline = now
+            self.deadline = Deadline(now, now)
 
 
 class _Attempt:
@@ -934,11 +981,7 @@ def _first_batch(requests: list[GroupRequest]) -> list[GroupRequest]:
 
 def _no_answer(is_sent: bool) -> MinorityPartition:
     if not is_sent:
-        return MinorityPartition(
-            "no node with a replica of the Raft store was found. If this node has just joined, or a slow disk is "
-            "still creating the store, try again. Otherwise, start a node that had a replica or, in a new mesh, a "
-            "node on the machine that created the mesh; nothing was changed"
-        )
+        return MinorityPartition(f"{NO_REPLICA}; nothing was changed")
     return MinorityPartition(
         "the Raft store did not respond in time: a majority of its voters is unreachable, or they have no leader; "
         f"{UNKNOWN}"

@@ -175,7 +175,13 @@ class StrongService:
             self._replica_changed,
         )
         self._requests: GroupRequests = GroupRequests(
-            self._loop, clock, self._send, self.members, quorum_monitor.missing, lambda: quorum_monitor.absence
+            self._loop,
+            clock,
+            self._send,
+            self.members,
+            quorum_monitor.missing,
+            lambda: quorum_monitor.absence,
+            quorum_monitor.explain_startup,
         )
         self._watches = WatchClient(
             self._loop, self._send, self.members, self._check, PausedWatches(incidents), self._own

@@ -387,7 +387,15 @@ class HeldLeases:
 
 T = TypeVar("T")
 
-TIMEOUT_S: Final = 5.0
+
+class DefaultTimeout(float):
+    """A timeout that the user has not chosen, and that may therefore be extended while the store is starting.
+
+    Any other number is a strict limit, even if it has the same value or was computed from this one.
+    """
+
+
+TIMEOUT_S: Final[float] = DefaultTimeout(5.0)
 MAX_TTL_S: Final = 10 * 365 * 24 * 3600
 
 
@@ -647,7 +655,7 @@ def _checked_ttl(ttl_s: object) -> float:
 # if it refuses any token lower than the highest that it has seen (Kleppmann, "How to do distributed locking", 2016).
 
 TTL_S: Final = 10.0
-ANSWER_S: Final = 5.0  # timeout of a single request
+ANSWER_S: Final = TIMEOUT_S  # timeout of a single request
 RELEASE_S: Final = 1.0  # to release a lock; after that it is tried again in the background
 HELD: Final = {
     "~lock": "the lock",
