@@ -154,7 +154,7 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     more_addresses: Annotated[tuple[tuple[Host, Port], ...], Meta(max_length=MAX_HOSTS)] = ()
     # As a member of the strong store: the other members that it reaches only through a relay.
     relayed_members: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()
-    strong_group: Annotated[bytes, Meta(max_length=64)] = b""  # the id of its Raft group, if a recovery created that
+    strong_group: Annotated[bytes, Meta(max_length=64)] = b""  # the id of its Raft group, while it runs a replica
     sparse_heartbeats: bool = False  # it exchanges heartbeats with few of its neighbours, and polls the others
     # The members of the strong store whose replicas it runs. None if it can only run its own, as earlier versions do.
     replicas: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] | None = None

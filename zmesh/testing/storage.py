@@ -37,7 +37,7 @@ from zmesh.state.protocol.raft import (
     grouped,
     numbered,
 )
-from zmesh.state.strong.disk import OnWritten
+from zmesh.state.strong.disk import LockHolder, OnWritten
 from zmesh.state.weak.disk import ID_CHARS, changes_of, restore
 from zmesh.state.weak.rollback_detection import OnDone
 from zmesh.testing.world import Host
@@ -399,13 +399,17 @@ class SimulatedReplicaStorage:
         owners = [each for each in self._host.world.hosts.values() if machine_of(each.identity) == machine]
         return {owner.identity: SimulatedReplicaStorage(self._host, owner) for owner in owners}
 
-    def try_lock(self) -> bool:
+    def try_lock(self, node_id: str) -> bool:
         if self._owner.replica_lock is not None:
             holder, run = self._owner.replica_lock
             if holder.is_up and holder.run == run:
                 return False
         self._owner.replica_lock = self._holder
         return True
+
+    def lock_holder(self) -> LockHolder | None:
+        lock = self._owner.replica_lock
+        return LockHolder(lock[0].identity, 0) if lock is not None else None
 
     def unlock(self) -> None:
         if self._owner.replica_lock == self._holder:

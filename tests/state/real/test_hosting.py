@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from pathlib import Path
 
 import pytest
@@ -44,7 +45,9 @@ async def stand_in(mesh: Mesh) -> zmesh.AgentNetwork:
 async def test_the_owner_of_a_replica_does_not_open_it_while_another_node_runs_it(tmp_path: Path) -> None:
     async with Mesh(tmp_path) as mesh:
         second = await stand_in(mesh)
-        assert not ReplicaFileStorage(tmp_path / second.config.mesh_name / "nodes/desk/strong.sqlite").try_lock()
+        storage = ReplicaFileStorage(tmp_path / second.config.mesh_name / "nodes/desk/strong.sqlite")
+        assert not storage.try_lock("desk/3")
+        assert str(storage.lock_holder()) == f"desk/2 (pid {os.getpid()})"
         owner = await mesh.node("desk")
         await plan(owner).put(b"again")
         assert (replicas_on(owner), replicas_on(second)) == ((), ("desk",))
@@ -74,6 +77,12 @@ async def test_a_backup_has_the_replica_that_another_node_is_writing(tmp_path: P
     restore_machine(tmp_path / "backup", tmp_path / "new", None, None)
     async with Mesh(tmp_path / "new") as mesh:
         assert await plan(await mesh.node("desk/3")).get() == b"again"
+
+
+@pytest.mark.parametrize("content", [b"", b"desk", b"desk x", b"\xff 1", b"\x1b[2J 1", b"a b c"])
+def test_a_lock_file_with_other_content_names_no_holder(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / "strong.lock").write_bytes(content)
+    assert ReplicaFileStorage(tmp_path / "strong.sqlite").lock_holder() is None
 
 
 def test_a_message_between_members_has_the_bytes_of_the_specification() -> None:

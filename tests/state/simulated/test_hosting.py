@@ -15,6 +15,7 @@ from tests.support.directed import DirectedMesh, DirectedNode, directed
 from zmesh.node.own_record import OwnRecord
 from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.recovery import recovered_id
+from zmesh.testing.storage import SimulatedReplicaStorage
 
 TAKEOVER_S = 2.0  # docs/concepts/machines.md
 
@@ -45,6 +46,14 @@ async def stop(node: DirectedNode, how: str) -> None:
     if how == "leaves":
         await node.leave()
     node.host.kill()
+
+
+def refuse_replicas(patch: pytest.MonkeyPatch, name: str) -> None:
+    """Keep a node from taking the lock of any replica."""
+    try_lock = SimulatedReplicaStorage.try_lock
+    patch.setattr(
+        SimulatedReplicaStorage, "try_lock", lambda storage, node_id: node_id != name and try_lock(storage, node_id)
+    )
 
 
 async def three_machines(mesh: DirectedMesh) -> list[DirectedNode]:
@@ -170,19 +179,79 @@ async def test_a_better_host_gets_the_replica_and_a_blocked_program_cannot_stall
     assert await get(better) == b"go"
 
 
-@directed
-async def test_a_replica_returns_from_a_better_host_that_is_blocked_and_moves_later(mesh: DirectedMesh) -> None:
-    program = await mesh.node("desk", preset="patient")
+async def count_releases(node: DirectedNode, for_s: float) -> int:
+    releases = 0
+    had_replica = True
+    for _ in range(int(for_s * 2)):
+        await asyncio.sleep(0.5)
+        releases += had_replica and not replicas_on(node)
+        had_replica = bool(replicas_on(node))
+    return releases
+
+
+@partial(directed, longest_s=400.0)
+async def test_a_replica_is_not_released_for_a_better_host_until_that_responds(
+    mesh: DirectedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program = await mesh.node("desk")
     await put(program, b"go")
-    better = await mesh.node("desk/store", preset="patient")
-    better.host.pause()
+    with monkeypatch.context() as patch:  # its event loop is blocked, while its control thread sends heartbeats
+        refuse_replicas(patch, "desk/store")
+        send = Channel.send
+        patch.setattr(
+            Channel,
+            "send",
+            lambda channel, node_id, *rest, **options: (
+                node_id == "desk/store" or send(channel, node_id, *rest, **options)
+            ),
+        )
+        better = await mesh.node("desk/store")
+        assert await count_releases(program, 200.0) == 0
+    await mesh.until(lambda: replicas_on(better) == ("desk",), 70.0, "the replica has moved")
+
+
+@partial(directed, longest_s=400.0)
+async def test_a_replica_returns_from_a_better_host_that_does_not_take_it_and_is_offered_ever_less_often(
+    mesh: DirectedMesh, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program = await mesh.node("desk")
+    await put(program, b"go")
+    refuse_replicas(monkeypatch, "desk/store")
+    await mesh.node("desk/store")
     await mesh.until(lambda: not replicas_on(program), 1.0, "the replica is released")
     reading = get(program)
     await asyncio.sleep(0.7)
     assert not replicas_on(program), "the better host has a second to take it"
     assert await reading == b"go"
-    better.host.resume()
-    await mesh.until(lambda: replicas_on(better) == ("desk",), 6.0, "the replica has moved")
+    assert await count_releases(program, 240.0) == 5, "after about 4, 12, 28, 60 and 124 s"
+
+
+@pytest.mark.parametrize("heir_starts", ["before", "afterwards"])
+@directed
+async def test_a_suspended_process_that_keeps_the_replica_is_named(mesh: DirectedMesh, heir_starts: str) -> None:
+    first = await mesh.node("desk")
+    worker = await mesh.node("desk/worker-1", voter=False)
+    await put(first, b"go")
+    host = await mesh.node("desk/2")
+    await stop(first, "is killed")
+    await put(worker, b"go")
+    if heir_starts == "before":
+        await first.start()
+    await asyncio.sleep(1.0)
+    host.host.pause()
+    if heir_starts == "afterwards":
+        await first.start()
+    await asyncio.sleep(20.0)
+    with pytest.raises(zmesh.MinorityPartition, match=r"desk is locked by desk/2, .* resume it or kill it"):
+        await get(first)
+    with pytest.raises(zmesh.MinorityPartition, match="last ran in desk/2: if that process is suspended"):
+        await get(worker)
+    (problem,) = [each for each in first.network.problems() if each.kind == "strong_failed"]
+    assert "locked by desk/2" in problem.reason
+    host.host.resume()
+    await asyncio.sleep(5.0)
+    assert await get(first) == b"go"
+    assert not first.network.problems()
 
 
 @pytest.mark.parametrize("how", ["is killed", "leaves"])

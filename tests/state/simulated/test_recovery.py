@@ -4,15 +4,23 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 import zmesh
 from tests.support.directed import DirectedMesh, DirectedNode, directed
+from tests.support.real_meshes import node_of
 from zmesh import IncidentKind
+from zmesh.base.records import StrongPart
+from zmesh.messaging.protocol.frames import ReplicaState
+from zmesh.node.admin.recovery import RecoveryService
+from zmesh.node.own_record import OwnRecord
 from zmesh.security.policy.enforcer import AccessControl
 from zmesh.state.protocol.kv_store import KeyValueStore
 from zmesh.state.protocol.recovery import leaped, recovered_id, supersedes
+from zmesh.state.strong import replica_lifecycle
 
 SETTLE_S = 15.0
 patiently_directed = partial(directed, longest_s=600.0)
@@ -194,6 +202,69 @@ async def test_recovery_needs_the_right_to_administer(mesh: DirectedMesh, monkey
     monkeypatch.setattr(AccessControl, "check", lambda *_: None)  # the replica's node must not rely on the caller's
     with pytest.raises(zmesh.NetworkError, match="a has refused the recovery"):
         await guest.call(guest.network.recover_store)
+
+
+@pytest.mark.parametrize("claim", ["a later log", "the lost replicas"])
+@patiently_directed
+async def test_recovery_ignores_a_node_that_may_not_hold_the_store(
+    mesh: DirectedMesh, monkeypatch: pytest.MonkeyPatch, claim: str
+) -> None:
+    a, *_ = await servers(mesh, "abc")
+    guest = await mesh.node("guest", voter=False)
+    await a.call(a.network.apply_policy, b'[servers]\nnodes = ["a", "b", "c"]\nmay.do = "everything"\n')
+    mesh.kill("b", "c")
+    await asyncio.sleep(SETTLE_S)
+    names = ("guest",) if claim == "a later log" else ("b", "c")
+    change = OwnRecord.change
+    serve = RecoveryService._serve
+    (state,) = await a.call(serve, node_of(a.network).recovery, "a", None)
+
+    def change_falsely(own: OwnRecord, **changes: Any) -> None:
+        false = {"strong": StrongPart.MEMBER, "replicas": names} if own.current.node_id == "guest" else {}
+        change(own, **(changes | false))
+
+    async def serve_falsely(service: RecoveryService, caller: str, source: ReplicaState | None) -> list[ReplicaState]:
+        if service is node_of(guest.network).recovery:
+            return [replace(state, name=name, last_index=state.last_index + 1) for name in names]
+        return await serve(service, caller, source)
+
+    monkeypatch.setattr(OwnRecord, "change", change_falsely)
+    monkeypatch.setattr(RecoveryService, "_serve", serve_falsely)
+    await guest.agent(7)  # this changes its record
+    await asyncio.sleep(1.0)
+    done = await a.call(a.network.recover_store)
+    assert (done.source, done.survivors, done.lost_voters) == ("a", ("a",), ("b", "c"))
+    assert await get(a, "plan") == b"go"
+
+
+async def restore_as_new_store(node: DirectedNode) -> None:
+    """Make a node the only voter of an unrelated group, as ``zmesh state restore --strong`` does."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(replica_lifecycle, "recovered_id", lambda *_: b"restored, 16 B..")
+        (lifecycle,) = node_of(node.network).state_host.lifecycles.values()
+        await node.call(lifecycle.recover, 0)
+
+
+@patiently_directed
+async def test_a_replica_of_an_earlier_recovery_does_not_hide_a_restored_store(mesh: DirectedMesh) -> None:
+    a, b, c = await servers(mesh, "abc")
+    mesh.kill("a", "b")
+    await asyncio.sleep(SETTLE_S)
+    await c.call(c.network.recover_store)
+    await asyncio.gather(a.start(), b.start())
+    await asyncio.sleep(3 * SETTLE_S)
+    assert await voters(a) == ["a", "b", "c"]
+    mesh.kill("b", "c")
+    await restore_as_new_store(a)
+    await put(a, "plan", b"restored")
+    await c.start()
+    client = await mesh.node("client", client=True)
+    await asyncio.sleep(SETTLE_S)
+    assert await get(client, "plan") == b"restored"
+    with pytest.raises(zmesh.UsageError, match="the Raft store works"):
+        await client.call(client.network.recover_store)
+    with pytest.raises(zmesh.UsageError, match=r"the Raft store works|a, c belong to different Raft stores"):
+        await c.call(c.network.recover_store)
 
 
 def test_a_later_recovery_supersedes_an_earlier_one_even_with_a_clock_that_is_behind() -> None:

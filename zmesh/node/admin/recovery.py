@@ -102,22 +102,27 @@ class RecoveryService:
 
     async def _choose_source(self) -> tuple[str, ReplicaState, list[str]]:
         """The node to recover on, its replica, and the names of all replicas. Raises ``UsageError``."""
-        from zmesh.state.protocol.recovery import recovered_at_ms  # see ``zmesh/state/lazy_start.py``
+        from zmesh.state.protocol.recovery import origin_of, recovered_at_ms  # see ``zmesh/state/lazy_start.py``
 
         doubt_until = self._runtime.clock() + DOUBT_S
         while True:
-            hosts = [record for record in self._registry.records_up() if record.strong is StrongPart.MEMBER]
+            hosts = self._trusted_hosts()
             if not hosts:
                 raise UsageError(NOTHING_TO_RECOVER)
             if await self._is_store_usable():
                 raise UsageError("the Raft store works, because a majority of its voters is reachable: nothing to do")
-            answers = await asyncio.gather(*map(self._survey, hosts))
+            answers = await asyncio.gather(*(self._survey(record, names) for record, names in hosts))
             if None in answers:  # that node may have the best log, or may have died a moment ago
                 await asyncio.sleep(POLL_S)
                 continue
             found = [each for answer in answers for each in answer or ()]
             if not found:
                 raise UsageError(NOTHING_TO_RECOVER)
+            if len({origin_of(state.group_id) for _, state in found}) > 1:
+                raise UsageError(
+                    f"the replicas on {', '.join(sorted(dict(found)))} belong to different Raft stores, as they do "
+                    "after 'zmesh state restore --strong': stop the nodes of the store that you do not want to keep"
+                )
             host, source = max(
                 found, key=lambda each: (recovered_at_ms(each[1].group_id), each[1].last_term, each[1].last_index)
             )
@@ -134,13 +139,25 @@ class RecoveryService:
                 return host, source, survivors
             await asyncio.sleep(POLL_S)
 
+    def _trusted_hosts(self) -> list[tuple[NodeRecord, list[str]]]:
+        """The nodes that run replicas and may hold the store, each with the members that it may speak for."""
+        from zmesh.state.strong.placement import ReplicaPlacement, may_hold_store  # see ``zmesh/state/lazy_start.py``
+
+        access = self._runtime.access
+        placement = ReplicaPlacement(self._registry.records_up(), access)
+        return [
+            (record, [name for name, hosts in placement.hosts.items() if record.node_id in hosts])
+            for record in placement.nodes.values()
+            if record.strong is StrongPart.MEMBER and may_hold_store(record, access)
+        ]
+
     async def _is_store_usable(self) -> bool:
         with suppress(MinorityPartition):
             await self._state_host().strong.client.read((), READ_S)
             return True
         return False
 
-    async def _survey(self, record: NodeRecord) -> list[tuple[str, ReplicaState]] | None:
+    async def _survey(self, record: NodeRecord, members: Sequence[str]) -> list[tuple[str, ReplicaState]] | None:
         """The replicas of a node, each with the node's name; None if it does not answer."""
         if record.replicas is None:
             raise UsageError(
@@ -149,7 +166,8 @@ class RecoveryService:
             )
         with suppress(TimeoutError, PeerLost):
             async with asyncio.timeout(SURVEY_S):
-                return [(record.node_id, state) for state in await self._ask(record.node_id, None)]
+                states = await self._ask(record.node_id, None)
+                return [(record.node_id, state) for state in states if state.name in members]
         return None
 
     async def _ask(self, node_id: str, source: ReplicaState | None) -> Sequence[ReplicaState]:
@@ -192,20 +210,13 @@ class RecoveryService:
         state = lifecycle.describe() if lifecycle is not None else None
         if lifecycle is None or state is None or state.group_id != source.group_id:
             raise UsageError(f"the replica {source.name} has moved, or was recovered meanwhile: run the command again")
-        running = [name for record in self._registry.records_up() for name in _running_on(record)]
+        running = [name for _, names in self._trusted_hosts() for name in names]
         if state.has_leader or _has_majority(state, running):
             raise UsageError(_majority_is_up(state, running))
         await lifecycle.recover(self._runtime.wall_ms())
         lost = ", ".join(_lost_voters(state, running))
         detail = f"at revision {state.revision}, without the voters {lost}"
         self._auditor.record(AuditEvent.STORE_RECOVERED, caller, source.name, outcome="done", detail=detail)
-
-
-def _running_on(record: NodeRecord) -> Sequence[str]:
-    """The members whose replicas run on a node."""
-    if record.strong is not StrongPart.MEMBER:
-        return ()
-    return (record.node_id,) if record.replicas is None else record.replicas
 
 
 def _has_majority(state: ReplicaState, up: Sequence[str]) -> bool:

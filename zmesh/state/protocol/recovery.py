@@ -31,15 +31,16 @@ def recovered_at_ms(group_id: bytes) -> int:
 
 def recovered_id(group_id: bytes, now_ms: int) -> bytes:
     """The id of the group that supersedes this one."""
-    return _origin(group_id) + max(now_ms, recovered_at_ms(group_id) + 1).to_bytes(TIME_BYTES)
+    return origin_of(group_id) + max(now_ms, recovered_at_ms(group_id) + 1).to_bytes(TIME_BYTES)
 
 
 def supersedes(group_id: bytes, other: bytes) -> bool:
     """Whether the first group is a later recovery of the same store."""
-    return _origin(group_id) == _origin(other) and recovered_at_ms(group_id) > recovered_at_ms(other)
+    return origin_of(group_id) == origin_of(other) and recovered_at_ms(group_id) > recovered_at_ms(other)
 
 
-def _origin(group_id: bytes) -> bytes:
+def origin_of(group_id: bytes) -> bytes:
+    """The id of the store's first group, which all its recoveries share."""
     return group_id.ljust(ORIGIN_BYTES, b"\0")[:ORIGIN_BYTES]
 
 

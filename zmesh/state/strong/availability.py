@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Final
@@ -40,6 +40,14 @@ def explain_missing(missing: Sequence[str]) -> str:
     )
 
 
+def explain_locked(member: str, holder: str) -> str:
+    """The error text for a replica that no node can take over from the process ``holder``."""
+    return (
+        f"the Raft replica {member} is locked by {holder}, which is not responding. If that process is suspended, for "
+        "example by Ctrl-Z or a debugger, resume it or kill it"
+    )
+
+
 class QuorumMonitor:
     """Tracks whether a majority of the voters is up, so that calls fail fast if not. Used on the event loop's thread.
 
@@ -61,6 +69,8 @@ class QuorumMonitor:
     ) -> None:
         """``check`` sends an empty read. ``is_leaderless`` returns whether requests have found no leader for long."""
         self.voters: Sequence[str] = ()
+        self.lock_holders: Mapping[str, str] = {}  # by member that this node cannot take over: who has its lock
+        self._last_hosts: dict[str, str] = {}  # by known member: the node that runs it, or ran it last
         self._own = own
         self._registry = registry
         self._placement = placement
@@ -110,7 +120,17 @@ class QuorumMonitor:
         if self.is_to_be_created:
             return NO_REPLICA
         if moving := self._awaited_voters():
-            return f"the Raft store is starting: no process has opened the replica {', '.join(moving)} yet"
+            starting = f"the Raft store is starting: no process has opened the replica {', '.join(moving)} yet"
+            return starting + self._name_last_host(moving[0])
+        return ""
+
+    def _name_last_host(self, member: str) -> str:
+        """A further sentence for an error, about the process that may still have a replica's lock; or ""."""
+        if member in self.lock_holders:
+            return f". It is locked by {self.lock_holders[member]}: if that process is suspended, resume it or kill it"
+        host = self._last_hosts.get(member, "")
+        if host and host not in self._placement.current.nodes:
+            return f". It last ran in {host}: if that process is suspended, resume it or kill it"
         return ""
 
     def _awaited_voters(self) -> list[str]:
@@ -182,9 +202,14 @@ class QuorumMonitor:
         if self._is_leaderless():
             return self.explain()
         if self._clock() - self._memberless_since > OPENING_S and self._is_unopened():
+            awaited = self._awaited_voters()
+            if awaited and awaited[0] in self.lock_holders:
+                return f"the Raft store is unavailable: {explain_locked(awaited[0], self.lock_holders[awaited[0]])}"
+            last_host = self._name_last_host(awaited[0]) if awaited else ""
             return (
                 f"the Raft store is unavailable: its voters ({', '.join(self.known)}) are running, but none can open "
-                "its replica. Run 'zmesh doctor' on their machines; if the files are lost, run 'zmesh raft recover'"
+                f"its replica{last_host}. Run 'zmesh doctor' on their machines; if the files are lost, run 'zmesh raft "
+                "recover'"
             )
         return ""
 
@@ -249,6 +274,10 @@ class QuorumMonitor:
         if members != before or voters != self.voters:
             self._changed_at = now
         self._save_voters_soon()
+        hosts = self._placement.current.hosts
+        self._last_hosts = {
+            name: hosts[name][-1] if name in hosts else self._last_hosts.get(name, "") for name in self.known
+        }
         is_missed = bool(self.missing(()))
         is_memberless = self._is_unopened() and not is_missed and bool(self.known) and self._peers.is_complete()
         self._memberless_since = min(self._memberless_since, now) if is_memberless else inf

@@ -6,12 +6,14 @@ the small files beside it from which a node notices that it has lost its log. ``
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
+from zmesh.base.config import NAME_PATTERN
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.threads import in_thread
 from zmesh.base.sqlite.files import JournalLoss, delete_file, set_aside
@@ -90,6 +92,14 @@ class ReplicaDisk(Protocol):
         """Commit everything, and close. Blocks."""
 
 
+class LockHolder(NamedTuple):
+    node_id: str
+    pid: int  # 0 in a simulation
+
+    def __str__(self) -> str:
+        return f"{self.node_id} (pid {self.pid})" if self.pid else self.node_id
+
+
 class ReplicaStorage(Protocol):
     """The location of a ``ReplicaDisk``, which may not exist yet. Its ``str`` is shown to the user."""
 
@@ -99,8 +109,11 @@ class ReplicaStorage(Protocol):
     def of_all_nodes(self) -> Mapping[str, ReplicaStorage]:
         """The storage of each node of this home directory, by name. Raises ``KeystoreError``."""
 
-    def try_lock(self) -> bool:
+    def try_lock(self, node_id: str) -> bool:
         """Take the lock that a process must hold to use this storage, if it is free. Raises ``KeystoreError``."""
+
+    def lock_holder(self) -> LockHolder | None:
+        """The process that has last taken the lock, for messages to the user; None if that is not known."""
 
     def unlock(self) -> None:
         """Free the lock, as the end of the process does too."""
@@ -306,7 +319,8 @@ class ReplicaFileStorage:
         """``path`` is ``MESH/nodes/NAME/strong.sqlite``."""
         self._path = path
         self._histories = path.with_name("strong.histories")
-        self._lock = FileLock(path.with_name("strong.lock"))
+        self._lock_path = path.with_name("strong.lock")
+        self._lock = FileLock(self._lock_path)
         self._founder_marker = path.parent.parent.parent / "strong.founded"
 
     def __str__(self) -> str:
@@ -319,8 +333,20 @@ class ReplicaFileStorage:
         nodes = NodeStore(self._path.parent.parent)
         return {name: ReplicaFileStorage(StateFiles.of(nodes.path(name)).strong) for name in nodes.names()}
 
-    def try_lock(self) -> bool:
-        return self._lock.try_acquire()
+    def try_lock(self, node_id: str = "") -> bool:
+        """A caller that will not run the replica passes no name."""
+        if not self._lock.try_acquire():
+            return False
+        with suppress(OSError):  # the disk may be full, and only error messages need this
+            self._lock_path.write_text(f"{node_id} {os.getpid()}\n", encoding="utf-8")
+        return True
+
+    def lock_holder(self) -> LockHolder | None:
+        with suppress(OSError, ValueError):
+            node_id, pid = self._lock_path.read_text(encoding="utf-8").split()
+            if NAME_PATTERN.fullmatch(node_id):
+                return LockHolder(node_id, int(pid))
+        return None
 
     def unlock(self) -> None:
         self._lock.release()

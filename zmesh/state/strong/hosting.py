@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -26,7 +27,7 @@ from zmesh.state.protocol.kv_codec import (
     decode_strong,
     encode_member_message,
 )
-from zmesh.state.strong.availability import QuorumMonitor
+from zmesh.state.strong.availability import QuorumMonitor, explain_locked
 from zmesh.state.strong.disk import ReplicaStorage
 from zmesh.state.strong.placement import PlacementCache, ReplicaPlacement, may_stand_in
 from zmesh.state.strong.replica import StrongServer
@@ -35,18 +36,22 @@ from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettin
 logger = logging.getLogger("zmesh.strong")
 
 PRECEDENCE_S: Final = 1.0  # how long a free replica is left to a better host
-OFFER_AGAIN: Final = Backoff(4.0, 60.0)  # before a replica is released again for a better host that has not taken it
+ASK_AGAIN: Final = Backoff(4.0, 60.0)  # before a better host that did not respond is asked again
+OFFER_AGAIN: Final = Backoff(4.0, 3600.0)  # before a replica is released again for a host that has not taken it
 LEADERLESS_S: Final = 3.0  # then all replicas of the home are started, because the known voters may be outdated
+LOCKED_S: Final = 8.0  # then a process that has a replica's lock, but does not run the replica, is reported
 REOPEN_S: Final = 2.0  # between two attempts to open another node's file
 HAND_OVER_S: Final = 0.5  # how long a leader that stops waits for another member to take over
 
 
-class _Handover(NamedTuple):
-    """The last time that a replica was released for a better host."""
+@dataclass
+class _Offer:
+    """The attempts to hand a replica to one better host."""
 
     incarnation: int  # of that host
-    at: float
-    backoff_s: float
+    next_at: float = 0.0
+    ask_again_s: float = 0.0
+    offer_again_s: float = 0.0
 
 
 class HostedReplica:
@@ -91,8 +96,9 @@ class ReplicaHost:
         quorum_monitor: QuorumMonitor,
         has_met: Callable[[], bool],
         changed: Callable[[], None],
+        responds: Callable[[str], Awaitable[bool]],
     ) -> None:
-        """``changed`` is called when a replica has started or stopped."""
+        """``changed`` is called when a replica has started or stopped. ``responds`` pings a node's event loop."""
         self.hosted: dict[str, HostedReplica] = {}
         self.is_waiting = False  # for a lock, a file, or the time to start further replicas
         self.damaged: dict[str, None] = {}  # as the leader: members that have asked to be removed from the group
@@ -106,6 +112,7 @@ class ReplicaHost:
         self._quorum_monitor = quorum_monitor
         self._has_met = has_met
         self._changed = changed
+        self._responds = responds
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks(incidents)
         self._hosts: Mapping[str, tuple[str, ...]] = {}  # of the placement that the replicas were last told of
@@ -113,7 +120,8 @@ class ReplicaHost:
         self._stored: list[str] = []  # those of them that have a replica
         self._scanned_for: object = None  # the nodes and hosts at the last scan of the directory
         self._free_since: dict[str, float] = {}  # by member that should run here, and that no node runs
-        self._offers: dict[tuple[str, str], _Handover] = {}  # by member and better host
+        self._offers: dict[tuple[str, str], _Offer] = {}  # by member and better host
+        self._locked_out: dict[str, ReplicaStorage] = {}  # members whose lock another process had at the last attempt
         self._releasing: dict[str, asyncio.Task[None]] = {}
         self._foreign: dict[str, None] = {}  # members of another group, which are left alone
         self._leaderless_since = inf
@@ -150,11 +158,13 @@ class ReplicaHost:
         """Lock a member of this home directory, without opening its file. None if this node cannot have it."""
         if name in self.hosted:
             return self.hosted[name]
+        self._locked_out.pop(name, None)
         storage = self._settings.storage if name == self._own else self._home.get(name)
         if storage is None or self._is_leaving or len(self.hosted) >= MAX_VOTERS:
             return None
         try:
-            if not storage.try_lock():
+            if not storage.try_lock(self._own):
+                self._locked_out[name] = storage
                 return None
         except KeystoreError as error:
             reason = f"this node cannot run the Raft replica: {error}"
@@ -216,17 +226,31 @@ class ReplicaHost:
         primary = self.primary
         is_led = any(record.voters for record in placement.nodes.values()) or bool(primary and primary.standing[1])
         self._leaderless_since = inf if is_led else min(self._leaderless_since, now)
-        for hosted in list(self.hosted.values()):
-            if hosted.name not in self._releasing and self._should_release(now, hosted, own, candidates):
-                self._releasing[hosted.name] = self._tasks.spawn(self._release(hosted), "releasing a Raft replica")
+        self._release_or_offer(now, own, candidates)
         self._reopen(now)
         free = [name for name in self._stored if self._is_free(name) and self._may_host(own, name)]
         self._free_since = {name: self._free_since.get(name, now) for name in self._needed(now, free)}
         for name, since in self._free_since.items():
             if now - since >= PRECEDENCE_S or not self._better_hosts(own, name):
                 self._resume(name)
+        self._report_locks(now)
         is_opening = len(self.names) < len(self.hosted) and any(name in self._stored for name in self.hosted)
         self.is_waiting = bool(self._free_since) or is_opening or (bool(free) and not is_led)
+
+    def _report_locks(self, now: float) -> None:
+        """Name the process that keeps the lock of a needed replica without running it, as a suspended one does."""
+        self._locked_out = {name: each for name, each in self._locked_out.items() if name in self._free_since}
+        locked = {}
+        for name, storage in self._locked_out.items():
+            holder = storage.lock_holder()
+            if holder is not None and holder.node_id not in self.placement.nodes:  # else it is still opening the file
+                locked[name] = str(holder)
+        for name in self._quorum_monitor.lock_holders.keys() - locked.keys():
+            self._incidents.end(IncidentKind.STRONG_FAILED, source=name)
+        for name, process in locked.items():
+            if now - self._free_since[name] > LOCKED_S:
+                self._incidents.begin(IncidentKind.STRONG_FAILED, source=name, reason=explain_locked(name, process))
+        self._quorum_monitor.lock_holders = locked
 
     def _scan(self, placement: ReplicaPlacement, own: NodeRecord, storage: ReplicaStorage) -> None:
         """Read the home directory again if a node of this machine has come or gone, or a replica has."""
@@ -293,36 +317,57 @@ class ReplicaHost:
 
     # -- releasing replicas --------------------------------------------------------------------------------------------
 
-    def _should_release(self, now: float, hosted: HostedReplica, own: NodeRecord, candidates: Container[str]) -> bool:
-        name = hosted.name
-        is_needed = name in candidates or name in self._quorum_monitor.known
-        if name != self._own:
-            if hosted.lifecycle.is_vacant:  # the owner needs the lock to join the group again
-                return True
-            if self._is_of_another_group(hosted):
-                self._foreign[name] = None
-                return True
-            is_surplus = self._leaderless_since == inf and not is_needed and name in self.placement.hosts
-            # A machine that has lost the right to hold the store keeps running it, to hand it over.
-            is_forbidden = not self._access.may_replicate_state(self._own) and machine_of(name) == machine_of(self._own)
-            if is_surplus or not (is_forbidden or self._may_host(own, name)):
-                return True
-        if not is_needed or not hosted.lifecycle.has_file:
-            return False
-        return any([self._offer(now, name, host) for host in self._better_hosts(own, name)])  # noqa: C419 - all get it
+    def _release_or_offer(self, now: float, own: NodeRecord, candidates: Container[str]) -> None:
+        for hosted in list(self.hosted.values()):
+            if hosted.name in self._releasing:
+                continue
+            is_needed = hosted.name in candidates or hosted.name in self._quorum_monitor.known
+            if self._must_release(hosted, own, is_needed=is_needed):
+                self._begin_release(hosted)
+            elif is_needed and hosted.lifecycle.has_file:
+                for host in self._better_hosts(own, hosted.name):
+                    self._offer(now, hosted, host)
 
-    def _offer(self, now: float, name: str, host: str) -> bool:
-        """Whether to release a replica for a better host now. One that is blocked must not cause constant outages."""
-        incarnation = self.placement.nodes[host].incarnation
-        last = self._offers.get((name, host))
-        if last is None or last.incarnation != incarnation:
-            backoff_s = OFFER_AGAIN.first_s
-        elif now >= last.at + last.backoff_s:
-            backoff_s = OFFER_AGAIN.longer(last.backoff_s)
-        else:
+    def _must_release(self, hosted: HostedReplica, own: NodeRecord, *, is_needed: bool) -> bool:
+        """Whether this node has to stop running another node's replica, even if no better host is up."""
+        name = hosted.name
+        if name == self._own:
             return False
-        self._offers[name, host] = _Handover(incarnation, now, backoff_s)
-        return True
+        if hosted.lifecycle.is_vacant:  # the owner needs the lock to join the group again
+            return True
+        if self._is_of_another_group(hosted):
+            self._foreign[name] = None
+            return True
+        is_surplus = self._leaderless_since == inf and not is_needed and name in self.placement.hosts
+        # A machine that has lost the right to hold the store keeps running it, to hand it over.
+        is_forbidden = not self._access.may_replicate_state(self._own) and machine_of(name) == machine_of(self._own)
+        return is_surplus or not (is_forbidden or self._may_host(own, name))
+
+    def _offer(self, now: float, hosted: HostedReplica, host: str) -> None:
+        """Begin to hand a replica to a better host, unless an earlier attempt was too recent."""
+        incarnation = self.placement.nodes[host].incarnation
+        offer = self._offers.get((hosted.name, host))
+        if offer is None or offer.incarnation != incarnation:
+            offer = _Offer(incarnation)
+            self._offers[hosted.name, host] = offer
+        if now >= offer.next_at:
+            offer.next_at = inf
+            self._tasks.spawn(self._release_if_responsive(hosted, host, offer), "offering a Raft replica")
+
+    async def _release_if_responsive(self, hosted: HostedReplica, host: str, offer: _Offer) -> None:
+        """Each release interrupts the store and restarts its lease timers, so a blocked host must not cause one."""
+        if not await self._responds(host):
+            offer.ask_again_s = ASK_AGAIN.longer(offer.ask_again_s)
+            offer.next_at = self._clock() + offer.ask_again_s
+            return
+        offer.offer_again_s = OFFER_AGAIN.longer(offer.offer_again_s)
+        offer.next_at = self._clock() + offer.offer_again_s
+        if self.hosted.get(hosted.name) is hosted and host in self.placement.nodes and not self._is_leaving:
+            self._begin_release(hosted)
+
+    def _begin_release(self, hosted: HostedReplica) -> None:
+        if hosted.name not in self._releasing:
+            self._releasing[hosted.name] = self._tasks.spawn(self._release(hosted), "releasing a Raft replica")
 
     def _retire_superseded(self, placement: ReplicaPlacement) -> None:
         """Stop the replicas that a recovery has left behind, before they can elect a leader among themselves."""
@@ -378,7 +423,7 @@ class ReplicaHost:
             if hosted.name not in self.hosted or hosted.name in self._releasing:
                 continue
             if self._other_hosts(hosted.name):
-                self._releasing[hosted.name] = self._tasks.spawn(self._release(hosted), "releasing a Raft replica")
+                self._begin_release(hosted)
             else:
                 await self._stop(hosted)
         if self._releasing:
@@ -387,6 +432,7 @@ class ReplicaHost:
     async def close(self) -> None:
         """Close the files for the next start. A file that fails to close stays locked until the process ends."""
         await self.leave()
+        await self._tasks.close()
         for hosted in list(self.hosted.values()):
             await hosted.lifecycle.close()
             hosted.storage.unlock()

@@ -15,7 +15,7 @@ from zmesh.base.records import NodeRecord, StrongPart, VoterPreference
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.security.policy.enforcer import AccessControl, machine_of
-from zmesh.state.protocol.recovery import recovered_at_ms
+from zmesh.state.protocol.recovery import is_recovered, supersedes
 from zmesh.state.strong.voters import VoterPlan
 
 
@@ -28,9 +28,7 @@ class ReplicaPlacement:
         self.recovered = [  # the members of such groups, as far as they may hold the store
             record
             for record in self.nodes.values()
-            if record.strong_group
-            and access.may_replicate_state(record.node_id)
-            and not is_ephemeral(record.certificate)
+            if is_recovered(record.strong_group) and may_hold_store(record, access)
         ]
         self.has_earlier_versions = any(record.replicas is None for record in self.nodes.values())
         self.hosts: dict[str, tuple[str, ...]] = {}  # by member; two while the record of its last host is outdated
@@ -60,12 +58,12 @@ class ReplicaPlacement:
         After a recovery, these are only the members of the latest group: a former voter that returns has outdated keys.
         """
         records = (self._record_as(member) for member in self.hosts)
-        latest_ms = max((recovered_at_ms(record.strong_group) for record in self.recovered), default=0)
-        return [
-            record
-            for record in records
-            if record.strong is StrongPart.MEMBER and recovered_at_ms(record.strong_group) >= latest_ms
-        ]
+        return [record for record in records if record.strong is StrongPart.MEMBER and not self._is_superseded(record)]
+
+    def _is_superseded(self, record: NodeRecord) -> bool:
+        """Earlier versions do not name their group. A store that was restored from a backup has an unrelated one."""
+        group_id = record.strong_group
+        return any(not group_id or supersedes(each.strong_group, group_id) for each in self.recovered)
 
     def _record_as(self, member: str) -> NodeRecord:
         record = self.nodes[self.host_of(member)]
@@ -148,6 +146,11 @@ class PlacementCache:
         if records != self._placement.records:
             self._placement = ReplicaPlacement(records, self._access)
         return self._placement
+
+
+def may_hold_store(record: NodeRecord, access: AccessControl) -> bool:
+    """Whether to believe what a node says about the store's group and log."""
+    return access.may_replicate_state(record.node_id) and not is_ephemeral(record.certificate)
 
 
 def _replicas_of(record: NodeRecord) -> tuple[str, ...]:

@@ -49,7 +49,6 @@ from zmesh.state.protocol.kv_codec import (
 )
 from zmesh.state.protocol.kv_store import Put, Range, ReadResult, Txn
 from zmesh.state.protocol.raft import ChangeResult, Configuration, RaftStatus
-from zmesh.state.protocol.recovery import is_recovered
 from zmesh.state.strong.access_check import PLACING, StrongAccessCheck, needs_of
 from zmesh.state.strong.availability import MEETING_S, QuorumMonitor
 from zmesh.state.strong.client import GroupRequests, StrongClient, WatchClient
@@ -173,6 +172,7 @@ class StrongService:
             quorum_monitor,
             self._has_met,
             self._replica_changed,
+            self._responds,
         )
         self._requests: GroupRequests = GroupRequests(
             self._loop,
@@ -234,10 +234,17 @@ class StrongService:
     def _announce_replicas(self) -> None:
         replicas = self._host.names
         part = self.part if self.replica is None else StrongPart.MEMBER
-        group_id = self._group_id if is_recovered(self._group_id) else b""
+        group_id = self._group_id
         if (replicas, part, group_id) != self._announced_replicas:
             self._announced_replicas = replicas, part, group_id
             self._announce(replicas=replicas, strong=part, strong_group=group_id)
+
+    async def _responds(self, node_id: str) -> bool:
+        """Whether a node's event loop answers. Its heartbeats continue while that is blocked."""
+        with suppress(NetworkError):
+            await self._requests.ask(DescribeGroup, TIMEOUT_S, node_id)
+            return True
+        return False
 
     def _host_of(self, member: str) -> str:
         return self._own if member in self._host.names else self._placement.current.host_of(member)
