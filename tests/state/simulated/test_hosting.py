@@ -195,16 +195,15 @@ async def test_a_replica_is_not_released_for_a_better_host_until_that_responds(
 ) -> None:
     program = await mesh.node("desk")
     await put(program, b"go")
+    send = Channel.send
+
+    def send_to_others(channel: Channel, node_id: str, service: Service, payload: bytes, **options: Any) -> None:
+        if node_id != "desk/store":
+            send(channel, node_id, service, payload, **options)
+
     with monkeypatch.context() as patch:  # its event loop is blocked, while its control thread sends heartbeats
         refuse_replicas(patch, "desk/store")
-        send = Channel.send
-        patch.setattr(
-            Channel,
-            "send",
-            lambda channel, node_id, *rest, **options: (
-                node_id == "desk/store" or send(channel, node_id, *rest, **options)
-            ),
-        )
+        patch.setattr(Channel, "send", send_to_others)
         better = await mesh.node("desk/store")
         assert await count_releases(program, 200.0) == 0
     await mesh.until(lambda: replicas_on(better) == ("desk",), 70.0, "the replica has moved")

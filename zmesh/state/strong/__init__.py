@@ -13,6 +13,7 @@ can replace the group. Raft and the key-value state machine are in ``state/proto
 - ``hosting``: takes and releases the replicas of this home directory, and routes their messages
 - ``replica``: drives Raft, applies its log, and answers clients
 - ``replica_lifecycle``: starts and removes the replica, and keeps a damaged or rolled-back one from voting
+- ``histories``: saves and exchanges the data that reveals a rolled-back disk
 - ``voters``: which nodes should be members, and which should vote
 - ``access_check``: the mesh's policy for requests
 - ``disk``: the interface of a replica's disk, and its implementation in a file

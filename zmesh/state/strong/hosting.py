@@ -173,6 +173,7 @@ class ReplicaHost:
         server = StrongServer(self._clock)
         lifecycle = ReplicaLifecycle(
             replace(self._settings, own=name, storage=storage),
+            storage,
             lambda receiver, service, payload: self.send(name, receiver, service, payload),
             server,
             self._clock,

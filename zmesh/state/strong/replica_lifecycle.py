@@ -2,7 +2,7 @@
 
 A voter is its log, not its name. A node without a file never votes. A node whose file is damaged, or older than other
 members remember it (``state/protocol/raft/rollback_detection.py``), has the leader remove it, and begins again with an
-empty one. An empty log votes only for logs that have everything that the leader had when it was admitted.
+empty one. An empty log votes only for logs that reach its *floor*: the end of the leader's log when it was admitted.
 """
 
 from __future__ import annotations
@@ -12,9 +12,8 @@ import logging
 import random
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
-import msgspec
 from msgspec import Struct
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
@@ -30,7 +29,6 @@ from zmesh.state.protocol.kv_codec import (
     encode_raft,
     encode_strong,
     histories_in,
-    with_histories,
 )
 from zmesh.state.protocol.raft import (
     Append,
@@ -45,24 +43,23 @@ from zmesh.state.protocol.raft import (
     VoteRequest,
     count_entries,
 )
-from zmesh.state.protocol.raft.rollback_detection import History, HistoryTable, RollbackDetector
+from zmesh.state.protocol.raft.rollback_detection import History
 from zmesh.state.protocol.recovery import leaped, recovered_id, replay, supersedes
 from zmesh.state.storage import VoterMemory
 from zmesh.state.strong.disk import ReplicaDisk, ReplicaStorage
+from zmesh.state.strong.histories import SEND_TABLE_S, UNKNOWN, HistoryKeeper, StoredHistories
 from zmesh.state.strong.replica import RaftReplica, StrongServer
 
 logger = logging.getLogger("zmesh.strong")
 
 CHECK_S: Final = 1.5  # how long a member that starts waits for those that are up to say what they remember of it
-SEND_TABLE_S: Final = 0.15  # between two tables of histories to one member: less than a heartbeat,
-REPEAT_S: Final = 2.0  # and more if nothing has changed
-ROOM_BYTES: Final = 32 * 1024  # a larger message might not fit into a frame with them, so they wait for a heartbeat
-SAVE_S: Final = 1.0  # between two writes of the histories, unless a member has started
 ASK_S: Final = 1.0  # between two requests to be admitted again
 MISSED_S: Final = 10.0  # a node without a log counts as a voter that is missing for so long after it was last asked
-UNKNOWN: Final = 1 << 62  # above all terms and indexes
-NO_VOTE: Final = RaftLogEnd(UNKNOWN, UNKNOWN)
-NO_FLOOR: Final = RaftLogEnd(0, 0)
+NO_VOTE: Final = RaftLogEnd(UNKNOWN, UNKNOWN)  # a floor that no candidate's log reaches
+REMEDY: Final = (
+    "It catches up automatically once a majority of the other voters is running. If they are lost for good, run "
+    "'zmesh raft recover'"
+)
 
 
 class ReplicaSettings(Struct, frozen=True):
@@ -78,31 +75,27 @@ class ReplicaSettings(Struct, frozen=True):
     memory: VoterMemory
 
 
-class StoredHistories(Struct, frozen=True):
-    """The file of histories beside the member's file."""
-
-    format: int = 1
-    group_id: bytes = b""
-    floor: RaftLogEnd = NO_FLOOR  # see ``Raft.set_floor``
-    table: HistoryTable = {}
-
-
-class _TableVersion(NamedTuple):
-    version: int
-    at: float
-
-
 class ReplicaLifecycle:
     """Creates and removes one member's ``RaftReplica``. ``replica`` is None while the member is not in the group.
 
-    A replica starts in one of four ways: from its file after a restart (``start``), as the first member of a new group
-    (``bootstrap``), when a leader first sends its log (``receive``), or with an emptied file (``readmit``). All Raft
-    messages pass through this class, which attaches and checks the histories that reveal a rolled-back disk.
+    | state      | how to tell                | how it ends                                                         |
+    |------------|----------------------------|---------------------------------------------------------------------|
+    | vacant     | ``is_vacant``              | ``bootstrap`` creates a group, or a leader sends its log            |
+    | stored     | a file, but no ``replica`` | ``start`` opens the file                                            |
+    | checking   | ``_check``                 | other members have said what they remember of this disk             |
+    | running    | ``replica``                | ``leave``, ``erase``, ``recover`` or ``retire_if_superseded``       |
+    | damaged    | ``_damage``                | the leader removes the member, and ``readmit`` empties its file     |
+    | readmitted | ``_is_readmitted``         | the new log reaches its floor; until then it counts as missing      |
+
+    A checking or running replica becomes damaged when a member's histories show that its disk was rolled back. All Raft
+    messages pass through this class for that purpose. Changes of state that need the disk run in the background, one
+    at a time (``_file_task``).
     """
 
     def __init__(
         self,
         settings: ReplicaSettings,
+        storage: ReplicaStorage,
         send: Callable[[str, Service, bytes], None],
         server: StrongServer,
         clock: Callable[[], float],
@@ -118,6 +111,7 @@ class ReplicaLifecycle:
         self.replica: RaftReplica | None = None
         self._settings = settings
         self._own = settings.own
+        self._storage = storage
         self._send_to_member = send
         self._source = source
         self._server = server
@@ -130,19 +124,12 @@ class ReplicaLifecycle:
         self._loop = asyncio.get_running_loop()
         self._tasks = Tasks(incidents)
         self._file: ReplicaDisk | None = None
-        self._opening: asyncio.Task[None] | None = None
+        self._file_task: asyncio.Task[None] | None = None
         self._is_leaving = False
         self._damage = ""  # why the file must not be used
         self._superseded_by = b""  # the recovered group for which the last file was set aside
-        self._detector = RollbackDetector(self._own, {}, 0, 0)
-        self._last_start = 0  # the latest of this node that any history has
-        self._rng = random.Random(f"{self._own} {settings.incarnation} starts")
-        self._floor = NO_FLOOR
+        self._histories = HistoryKeeper(self._own, settings.incarnation, storage, clock, self._tasks)
         self._check: _StartCheck | None = None
-        self._sent_tables: dict[str, _TableVersion] = {}  # by member: the last table that it was sent
-        self._saving: asyncio.Task[None] | None = None
-        self._saved = _TableVersion(0, 0.0)
-        self._is_start_saved = False  # the history on the disk has this start, so other members may hear of it
         self._is_readmitted = False  # the log was emptied, and has not reached its floor yet
         self._ask_at = 0.0  # when to ask for readmission again
         self._missed_until = 0.0  # see ``MISSED_S``
@@ -152,27 +139,41 @@ class ReplicaLifecycle:
         return self._file.group_id if self._file is not None else b""
 
     @property
-    def _storage(self) -> ReplicaStorage:
-        if self._settings.storage is None:
-            raise JournalError("this node has no data directory")
-        return self._settings.storage
+    def has_file(self) -> bool:
+        """Whether this node's file is open, as it is from the start if there is one."""
+        return self._file is not None
+
+    @property
+    def is_vacant(self) -> bool:
+        """Whether the member has no files, and none are being created."""
+        return self._file is None and self._is_idle and not self._storage.exists()
+
+    @property
+    def _is_busy(self) -> bool:
+        return self._file_task is not None and not self._file_task.done()
+
+    @property
+    def _is_idle(self) -> bool:
+        return not (self._is_leaving or self._is_busy)
 
     # -- opening the file ----------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Continue as a member if this node was one before."""
-        if self._settings.storage is not None and self._settings.storage.exists():
+        if self._storage.exists():
             self.begin(self._resume())
 
     def begin(self, work: Coroutine[Any, Any, None]) -> None:
         """Work on the file in the background, unless other work is running, or this node is a member."""
-        is_free = self.replica is None and (self._opening is None or self._opening.done())
-        if is_free and self._settings.storage is not None and not self._is_leaving:
-            self._opening = self._tasks.spawn(self._attempt(work), "opening the Raft store")
+        if self.replica is None and self._is_idle:
+            self._run(work, "opening the Raft store")
         else:
             work.close()
 
-    async def _attempt(self, work: Coroutine[Any, Any, None]) -> None:
+    def _run(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        self._file_task = self._tasks.spawn(self._report_failure_of(work), name)
+
+    async def _report_failure_of(self, work: Coroutine[Any, Any, None]) -> None:
         try:
             await work
         except (JournalError, KeystoreError) as error:
@@ -185,7 +186,7 @@ class ReplicaLifecycle:
             self._file = await in_thread(self._storage.open, self._own, call, self._written, self._report_damage)
         if self._file.damage and not self._damage:
             self._damage = self._file.damage
-            self._report()
+            self._update_incident()
         return self._file
 
     def _written(self, token: int, error: Exception | None) -> None:
@@ -201,22 +202,13 @@ class ReplicaLifecycle:
             with suppress(KeystoreError):  # the next start tries again
                 await in_thread(self._write_founder_marker, self._settings.founder)
         if file.group_id and not self._damage:
-            stored = await in_thread(self._read_histories, file.group_id)
+            stored = await in_thread(self._histories.read, file.group_id)
             self._start_replica(file, stored.table, stored.floor)
-            if self._detector.is_log_older:
+            if self._histories.detector.is_log_older:
                 self._mark_invalid("its Raft file is older than it was when this node last ran")
             elif self.replica is not None and (self._others(self.replica) or not self._has_met()):
                 self._check = _StartCheck()
                 self._set_floor(NO_VOTE)
-
-    def _read_histories(self, group_id: bytes) -> StoredHistories:
-        try:
-            data = self._storage.read_histories()
-            stored = msgspec.msgpack.decode(data, type=StoredHistories) if data else StoredHistories()
-        except (KeystoreError, msgspec.MsgspecError) as error:
-            logger.warning("cannot read this node's saved list of Raft members: %s", error)
-            return StoredHistories()
-        return stored if stored.group_id == group_id else StoredHistories()
 
     def _write_founder_marker(self, founder: Callable[[], tuple[bytes, str]]) -> None:
         if not self._storage.read_founder_marker():
@@ -229,13 +221,7 @@ class ReplicaLifecycle:
         self.replica = RaftReplica(
             self._loop, self._clock, file, self._send, self._server, settings.raft, settings.rng, Tasks(self._incidents)
         )
-        status = self.replica.status()
-        self._last_start = max(self._last_start, table[self._own][-1].start if self._own in table else 0)
-        self._detector = RollbackDetector(self._own, table, status.term, status.last_index)
-        self._floor = floor
-        self._saved = _TableVersion(0, 0.0)
-        self._sent_tables = {}
-        self._is_start_saved = False
+        self._histories.start(StoredHistories(1, file.group_id, floor, dict(table)), self.replica)
         self._server.serve(self.replica)
         self._set_floor(floor)
         self._incidents.end(IncidentKind.STRONG_FAILED, source=str(self._storage))
@@ -262,7 +248,7 @@ class ReplicaLifecycle:
         await self._resume()
         return True
 
-    async def _enter(self, leader: str, message: Append | SnapshotPiece, table: Mapping[str, History]) -> None:
+    async def _join(self, leader: str, message: Append | SnapshotPiece, table: Mapping[str, History]) -> None:
         """Join the group whose leader sends its log."""
         file = await self._open()
         if file.group_id or self._damage:
@@ -271,11 +257,11 @@ class ReplicaLifecycle:
             self._mark_invalid("this node was a Raft member, but its file is missing")
         else:
             floor = _floor_of(message)
-            await self._write_histories(StoredHistories(group_id=message.group_id, floor=floor))
+            await self._histories.write(StoredHistories(group_id=message.group_id, floor=floor))
             await file.enter(message.group_id, self._own)
             self._start_replica(file, table, floor)
             if self.replica is not None:
-                self._pass_on(leader, message, self.replica)
+                self._deliver(leader, message, self.replica)
 
     def readmit(self, group_id: bytes, term: int, leader: str) -> None:
         """Start with an empty file. The leader has removed this member because it asked for that."""
@@ -284,47 +270,37 @@ class ReplicaLifecycle:
 
     async def _reset(self, file: ReplicaDisk, group_id: bytes, term: int, leader: str) -> None:
         floor = RaftLogEnd(term, UNKNOWN)  # until the leader has said how long its log is
-        await self._write_histories(StoredHistories(group_id=group_id, floor=floor))
+        await self._histories.write(StoredHistories(group_id=group_id, floor=floor))
         await file.reset(group_id, self._own, term, leader)
         self._damage = ""
         self._is_readmitted = True
         self._missed_until = self._clock() + MISSED_S
         self._start_replica(file, {}, floor)
-        self._begin_history()  # at once: it is later than all that others remember
+        self._histories.record_start()  # at once: it is later than all that others remember
 
     def _mark_invalid(self, reason: str) -> None:
         """Stop voting at once, and mark the file, so that it does not vote after a restart either."""
         self._damage = reason
         replica = self._stop_replica()
-        self._report()
-        self._opening = self._tasks.spawn(
-            self._attempt(self._store_invalid_mark(replica, self._opening)), "marking the Raft replica as invalid"
-        )
+        self._update_incident()
+        self._run(self._store_invalid_mark(replica, self._file_task), "marking the Raft replica as invalid")
 
     async def _store_invalid_mark(self, replica: RaftReplica | None, before: asyncio.Task[None] | None) -> None:
         if replica is not None:
             await replica.close()
-        await _ended(before, self._saving)
+        await _wait_for(before, self._histories.saving)
         await (await self._open()).mark_invalid(self._damage)
 
-    @property
-    def has_file(self) -> bool:
-        """Whether this node's file is open, as it is from the start if there is one."""
-        return self._file is not None
-
-    @property
-    def is_vacant(self) -> bool:
-        """Whether the member has no files, and none are being created."""
-        return self._file is None and self._is_idle and not self._storage.exists()
+    # -- removal -------------------------------------------------------------------------------------------------------
 
     async def erase(self) -> None:
         """Stop being a member, and delete the file. Call this only when the group has committed this node's removal."""
-        await _ended(self._opening)
-        if self._is_leaving or (self._opening is not None and not self._opening.done()):
+        await _wait_for(self._file_task)
+        if not self._is_idle:
             return
         deleting = self._delete(self._stop_replica(), self._storage.erase)
-        self._opening = self._tasks.spawn(self._attempt(deleting), "deleting the Raft replica")
-        await _ended(self._opening)
+        self._run(deleting, "deleting the Raft replica")
+        await _wait_for(self._file_task)
 
     def _stop_replica(self) -> RaftReplica | None:
         """Stop voting and answering at once. The caller must close the replica that is returned."""
@@ -340,9 +316,8 @@ class ReplicaLifecycle:
     async def _delete(self, replica: RaftReplica | None, remove: Callable[[], None]) -> None:
         if replica is not None:
             await replica.close()
-        await _ended(self._saving)
-        self._detector = RollbackDetector(self._own, {}, 0, 0)
-        self._floor = NO_FLOOR
+        await _wait_for(self._histories.saving)
+        self._histories.clear()
         if self._file is not None:
             await in_thread(self._file.close)
         await in_thread(remove)
@@ -379,8 +354,8 @@ class ReplicaLifecycle:
             raise JournalError(f"the replica {self._own} is starting or stopping: try again")
         group_id = recovered_id(self.group_id, now_ms)
         work = self._recreate(self._stop_replica(), group_id, now_ms)
-        self._opening = self._tasks.spawn(self._attempt(work), "recovering the Raft store")
-        await _ended(self._opening)
+        self._run(work, "recovering the Raft store")
+        await _wait_for(self._file_task)
         recovered = self.describe()
         if recovered is None or (recovered.group_id, recovered.voters) != (group_id, (self._own,)):
             raise JournalError(f"the replica {self._own} could not be rewritten: 'zmesh doctor' there says why")
@@ -392,7 +367,7 @@ class ReplicaLifecycle:
         """
         if replica is not None:
             await replica.close()
-        await _ended(self._saving)
+        await _wait_for(self._histories.saving)
         try:
             await self._close_file()
             file = await self._open()
@@ -421,16 +396,12 @@ class ReplicaLifecycle:
         if self._is_idle:
             logger.warning("the Raft store was recovered from another replica: %s is set aside", self._storage)
             retiring = self._delete(self._stop_replica(), self._storage.set_aside)
-            self._opening = self._tasks.spawn(self._attempt(retiring), "setting the Raft replica aside")
+            self._run(retiring, "setting the Raft replica aside")
         return True
 
     def _is_outdated(self, group_id: bytes) -> bool:
         """Whether a group is known to be superseded. Its members may still send, and this node must not rejoin it."""
         return supersedes(self.group_id, group_id) or supersedes(self._superseded_by, group_id)
-
-    @property
-    def _is_idle(self) -> bool:
-        return not self._is_leaving and (self._opening is None or self._opening.done())
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
@@ -440,77 +411,66 @@ class ReplicaLifecycle:
         if self.retire_if_superseded(message.group_id) or self._is_outdated(message.group_id):
             return True
         table = histories_in(data, message)
-        if table is not None and self._own in table:
-            self._last_start = max(self._last_start, min(table[self._own][-1].start, UNKNOWN))
+        self._histories.note_own_starts(table or {})
         if self.replica is None:
-            self._receive_outside(node_id, message, table or {})
+            self._receive_without_replica(node_id, message, table or {})
             return True
         if message.group_id != self.group_id:
             return False
-        if table is not None and self._detector.has_forgotten(table):
+        if table is not None and self._histories.detector.has_forgotten(table):
             self._mark_invalid(f"its disk was rolled back: {node_id} has seen a later state of it")
             return True
         if table is not None:
-            self._detector.merge(node_id, table)
+            self._histories.detector.merge(node_id, table)
         if isinstance(message, VoteRequest) and not message.term:
             self._send(node_id, encode_raft(VoteAnswer(message.group_id, 0, False, True)), is_election=True)
         elif self._check is not None:
             self._check.heard[node_id] = message
             self._continue_start_check(self._clock(), self._check, self.replica)
         else:
-            self._pass_on(node_id, message, self.replica)
+            self._deliver(node_id, message, self.replica)
         return True
 
-    def _pass_on(self, node_id: str, message: RaftMessage, replica: RaftReplica) -> None:
-        floor = self._floor
+    def _deliver(self, node_id: str, message: RaftMessage, replica: RaftReplica) -> None:
+        """Give Raft a message that has passed the check for a rollback."""
+        histories = self._histories
+        floor = histories.floor
         if floor.entries == UNKNOWN and isinstance(message, Append | SnapshotPiece) and message.term >= floor.term:
-            self._floor = _floor_of(message)
-            self._set_floor(self._floor)
-            self._detector.version += 1
+            histories.change_floor(_floor_of(message))
+            self._set_floor(histories.floor)
         if self._is_readmitted:
             self._missed_until = self._clock() + MISSED_S
-        if not self._detector.has_begun:
-            self._begin_history()
+        if not histories.detector.has_begun:
+            histories.record_start()
         replica.receive(node_id, message)
-        if self._detector.has_new_start:
-            self._save_soon()
+        if histories.detector.has_new_start:
+            histories.save_soon()
 
-    def _receive_outside(self, node_id: str, message: RaftMessage, table: Mapping[str, History]) -> None:
-        if self._settings.storage is None or self._is_leaving:  # a member that has stopped has not lost its log
+    def _receive_without_replica(self, node_id: str, message: RaftMessage, table: Mapping[str, History]) -> None:
+        """Handle a message while no replica runs."""
+        if self._is_leaving:  # a member that has stopped has not lost its log
             return
         if self._damage:
             if isinstance(message, Append | SnapshotPiece):
                 self._ask_for_readmission(node_id, message.group_id)
         elif isinstance(message, Append | SnapshotPiece):
-            self.begin(self._enter(node_id, message, table))
-        elif self._file is None and self._settings.storage.exists():
+            self.begin(self._join(node_id, message, table))
+        elif self._file is None and self._storage.exists():
             self.begin(self._resume())  # it could not be opened before
-        elif isinstance(message, VoteRequest | TimeoutNow) and (self._opening is None or self._opening.done()):
+        elif isinstance(message, VoteRequest | TimeoutNow) and not self._is_busy:
             self._missed_until = self._clock() + MISSED_S
 
     def _ask_for_readmission(self, node_id: str, group_id: bytes) -> None:
         self._send_to_member(node_id, Service.STRONG, encode_strong(MemberDamaged(group_id)))
 
     def _send(self, node_id: str, data: bytes, *, is_election: bool) -> None:
-        """Send a message, with the histories if they are due. No vote is asked for or given without them."""
-        now = self._clock()
-        sent = self._sent_tables.get(node_id)
-        replica = self.replica
-        if (
-            replica is not None
-            and (is_election or sent is None or now - sent.at >= SEND_TABLE_S)
-            and len(data) < ROOM_BYTES
-        ):
-            self._detector.reached(*replica.machine.durable_position)
-            version = self._detector.version
-            if is_election or sent is None or sent.version != version or now - sent.at >= REPEAT_S:
-                self._sent_tables[node_id] = _TableVersion(version, now)
-                data = with_histories(data, self._detector.table(with_own=self._is_start_saved))
+        if self.replica is not None:
+            data = self._histories.attach(node_id, data, self.replica, is_election=is_election)
         self._send_to_member(node_id, Service.RAFT, data)
 
     def peer_changed(self, node_id: str) -> None:
         """Send the histories with the next message to a node, which may be a new process."""
-        self._sent_tables.pop(node_id, None)
+        self._histories.resend_to(node_id)
 
     # -- the check at the start ----------------------------------------------------------------------------------------
 
@@ -528,20 +488,14 @@ class ReplicaLifecycle:
             check.until = min(check.until, now + CHECK_S)
         if now >= check.until or (not unheard and (check.heard or is_only_voter) and self._has_met()):
             self._check = None
-            self._set_floor(self._floor)
+            self._set_floor(self._histories.floor)
             for node_id, message in check.heard.items():
-                self._pass_on(node_id, message, replica)
+                self._deliver(node_id, message, replica)
             return
         for name in unheard:
             if now >= check.ask_at.get(name, 0.0):
                 check.ask_at[name] = now + SEND_TABLE_S
                 self._send(name, encode_raft(VoteRequest(self.group_id, 0, 0, 0, True, False)), is_election=True)
-
-    def _begin_history(self) -> None:
-        # With a random part, since a clock that was rolled back together with the disk gives the same incarnation
-        # again.
-        self._detector.begin(max(self._settings.incarnation, self._last_start) + self._rng.randrange(1, 1000))
-        self._save_soon()
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
@@ -550,21 +504,18 @@ class ReplicaLifecycle:
         replica = self.replica
         if replica is not None and self._check is not None:
             self._continue_start_check(now, self._check, replica)
-        elif replica is not None and self._detector.has_begun:
-            self._detector.reached(*replica.machine.durable_position)
-            is_due = self._detector.version != self._saved.version and now - self._saved.at >= SAVE_S
-            if is_due or self._detector.has_new_start:
-                self._save_soon()
+        elif replica is not None and self._histories.detector.has_begun:
+            self._histories.save_if_due(now, replica)
         elif self._damage and now >= self._ask_at:  # the group may have removed this node, and write to it no more
             self._ask_at = now + ASK_S
             for name in self._members_up():
                 self._ask_for_readmission(name, self.group_id)
-        if replica is not None and self._is_readmitted and replica.machine.has_reached(self._floor):
+        if replica is not None and self._is_readmitted and replica.machine.has_reached(self._histories.floor):
             self._is_readmitted = False
             self._missed_until = 0.0
-        self._report()
+        self._update_incident()
 
-    def _report(self) -> None:
+    def _update_incident(self) -> None:
         is_missed = self._clock() < self._missed_until
         if self._damage:
             reason = f"this node will not vote until the Raft leader adds it again: {self._damage}. {REMEDY}"
@@ -586,60 +537,29 @@ class ReplicaLifecycle:
         self._incidents.end(IncidentKind.STRONG_DAMAGED, source=self._source)
         self._incidents.end(IncidentKind.STRONG_FAILED, source=str(self._storage))
 
-    # -- the file of histories -----------------------------------------------------------------------------------------
-
-    def _save_soon(self) -> None:
-        if self._detector.has_begun and (self._saving is None or self._saving.done()) and not self._is_leaving:
-            self._saving = self._tasks.spawn(self._save())
-
-    async def _save(self) -> None:
-        detector = self._detector
-        version = detector.version
-        detector.has_new_start = False
-        self._saved = _TableVersion(self._saved.version, self._clock())
-        try:
-            await self._write_histories(StoredHistories(1, self.group_id, self._floor, detector.table(with_own=True)))
-        except KeystoreError as error:
-            logger.warning("cannot save this node's list of Raft members: %s", error)
-            return
-        self._saved = _TableVersion(version, self._clock())
-        if not self._is_start_saved:
-            self._is_start_saved = True
-            self._sent_tables.clear()
-
-    async def _write_histories(self, stored: StoredHistories) -> None:
-        await in_thread(self._storage.write_histories, msgspec.msgpack.encode(stored))
-
     # -- the end -------------------------------------------------------------------------------------------------------
 
     def refuse_work(self) -> None:
         """Start no replica from now on, because the node leaves or releases this member."""
         self._is_leaving = True
+        self._histories.stop()
 
     async def leave(self) -> None:
         """Stop being a member."""
-        self._is_leaving = True
+        self.refuse_work()
         replica = self.replica
         self.replica = None
         if replica is not None:
-            self._detector.reached(*replica.machine.durable_position)
+            self._histories.detector.reached(*replica.machine.durable_position)
             await replica.close()
-            await _ended(self._saving)
-            if self._detector.has_begun and self._detector.version != self._saved.version:
-                await self._save()
+            await self._histories.flush()
 
     async def close(self) -> None:
         """Close the file for the next start."""
         await self.leave()
-        await _ended(self._opening, self._saving)
+        await _wait_for(self._file_task, self._histories.saving)
         if self._file is not None:
             await in_thread(self._file.close)
-
-
-REMEDY: Final = (
-    "It catches up automatically once a majority of the other voters is running. If they are lost for good, run "
-    "'zmesh raft recover'"
-)
 
 
 class _StartCheck:
@@ -658,6 +578,6 @@ def _floor_of(message: Append | SnapshotPiece) -> RaftLogEnd:
     return RaftLogEnd(message.term, message.point.index)
 
 
-async def _ended(*tasks: asyncio.Task[None] | None) -> None:
+async def _wait_for(*tasks: asyncio.Task[None] | None) -> None:
     if running := [task for task in tasks if task is not None and not task.done()]:
         await asyncio.wait(running)

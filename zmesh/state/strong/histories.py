@@ -1,0 +1,174 @@
+"""``HistoryKeeper``: stores and exchanges the histories that reveal a replica whose disk was rolled back."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Callable, Mapping
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec import Struct
+
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.threads import in_thread
+from zmesh.errors import KeystoreError
+from zmesh.state.protocol.kv_codec import with_histories
+from zmesh.state.protocol.raft import RaftLogEnd
+from zmesh.state.protocol.raft.rollback_detection import History, HistoryTable, RollbackDetector
+from zmesh.state.strong.disk import ReplicaStorage
+from zmesh.state.strong.replica import RaftReplica
+
+logger = logging.getLogger("zmesh.strong")
+
+SEND_TABLE_S: Final = 0.15  # between two tables of histories to one member; less than a heartbeat
+REPEAT_S: Final = 2.0  # the same if the table has not changed
+ROOM_BYTES: Final = 32 * 1024  # a larger message might not fit into a frame with the table, which then waits
+SAVE_S: Final = 1.0  # between two writes of the histories, unless a member has started
+UNKNOWN: Final = 1 << 62  # above all terms and indexes
+NO_FLOOR: Final = RaftLogEnd(0, 0)
+
+
+class StoredHistories(Struct, frozen=True):
+    """The file of histories beside the member's file."""
+
+    format: int = 1
+    group_id: bytes = b""
+    floor: RaftLogEnd = NO_FLOOR  # see ``Raft.set_floor``
+    table: HistoryTable = {}
+
+
+class _TableVersion(NamedTuple):
+    version: int
+    at: float
+
+
+class HistoryKeeper:
+    """Does the I/O for one member's ``RollbackDetector``: saves its table, and attaches that to Raft messages.
+
+    Other members hear of this start only after it is on the disk. Otherwise a crash would look like a rollback.
+    """
+
+    def __init__(
+        self, own: str, incarnation: int, storage: ReplicaStorage, clock: Callable[[], float], tasks: Tasks
+    ) -> None:
+        self.detector = RollbackDetector(own, {}, 0, 0)
+        self.floor = NO_FLOOR  # saved together with the table
+        self.saving: asyncio.Task[None] | None = None
+        self._own = own
+        self._incarnation = incarnation
+        self._storage = storage
+        self._clock = clock
+        self._tasks = tasks
+        self._group_id = b""
+        self._last_start = 0  # the latest of this member that any history has
+        self._rng = random.Random(f"{own} {incarnation} starts")
+        self._sent: dict[str, _TableVersion] = {}  # by member: the last table that it was sent
+        self._saved = _TableVersion(0, 0.0)
+        self._is_start_saved = False
+        self._is_stopped = False
+
+    def start(self, stored: StoredHistories, replica: RaftReplica) -> None:
+        """Continue from these histories, for a replica that has just started."""
+        status = replica.status()
+        self.note_own_starts(stored.table)
+        self.detector = RollbackDetector(self._own, stored.table, status.term, status.last_index)
+        self.floor = stored.floor
+        self._group_id = stored.group_id
+        self._saved = _TableVersion(0, 0.0)
+        self._sent = {}
+        self._is_start_saved = False
+
+    def clear(self) -> None:
+        """Forget all histories, because the replica is being deleted."""
+        self.detector = RollbackDetector(self._own, {}, 0, 0)
+        self.floor = NO_FLOOR
+
+    def note_own_starts(self, table: Mapping[str, History]) -> None:
+        """Make sure that the next start of this member gets a higher number than any in the table."""
+        if self._own in table:
+            self._last_start = max(self._last_start, min(table[self._own][-1].start, UNKNOWN))
+
+    def record_start(self) -> None:
+        """Add the present start to this member's history."""
+        # A clock that was rolled back together with the disk gives the same incarnation again, hence the random part.
+        self.detector.begin(max(self._incarnation, self._last_start) + self._rng.randrange(1, 1000))
+        self.save_soon()
+
+    def change_floor(self, floor: RaftLogEnd) -> None:
+        self.floor = floor
+        self.detector.version += 1  # so that it is saved
+
+    # -- sending -------------------------------------------------------------------------------------------------------
+
+    def attach(self, member: str, data: bytes, replica: RaftReplica, *, is_election: bool) -> bytes:
+        """A message for a member, with the table if that is due. No vote is asked for or given without it."""
+        now = self._clock()
+        sent = None if is_election else self._sent.get(member)
+        if len(data) >= ROOM_BYTES or (sent is not None and now - sent.at < SEND_TABLE_S):
+            return data
+        self.detector.reached(*replica.machine.durable_position)
+        if sent is not None and sent.version == self.detector.version and now - sent.at < REPEAT_S:
+            return data
+        self._sent[member] = _TableVersion(self.detector.version, now)
+        return with_histories(data, self.detector.table(with_own=self._is_start_saved))
+
+    def resend_to(self, member: str) -> None:
+        """Attach the table to the next message for a member."""
+        self._sent.pop(member, None)
+
+    # -- the file ------------------------------------------------------------------------------------------------------
+
+    def read(self, group_id: bytes) -> StoredHistories:
+        """The saved histories of a group, or empty ones. Blocks."""
+        try:
+            data = self._storage.read_histories()
+            stored = msgspec.msgpack.decode(data, type=StoredHistories) if data else None
+        except (KeystoreError, msgspec.MsgspecError) as error:
+            logger.warning("cannot read this node's saved list of Raft members: %s", error)
+            stored = None
+        return stored if stored is not None and stored.group_id == group_id else StoredHistories(group_id=group_id)
+
+    async def write(self, stored: StoredHistories) -> None:
+        """Raises ``KeystoreError``."""
+        await in_thread(self._storage.write_histories, msgspec.msgpack.encode(stored))
+
+    def save_if_due(self, now: float, replica: RaftReplica) -> None:
+        self.detector.reached(*replica.machine.durable_position)
+        if self.detector.has_new_start or (self._has_changed and now - self._saved.at >= SAVE_S):
+            self.save_soon()
+
+    def save_soon(self) -> None:
+        if self.detector.has_begun and (self.saving is None or self.saving.done()) and not self._is_stopped:
+            self.saving = self._tasks.spawn(self._save())
+
+    def stop(self) -> None:
+        """Begin no further write in the background."""
+        self._is_stopped = True
+
+    async def flush(self) -> None:
+        """Save the last changes. Call this after ``stop``."""
+        if self.saving is not None and not self.saving.done():
+            await asyncio.wait([self.saving])
+        if self.detector.has_begun and self._has_changed:
+            await self._save()
+
+    @property
+    def _has_changed(self) -> bool:
+        return self.detector.version != self._saved.version
+
+    async def _save(self) -> None:
+        detector = self.detector
+        version = detector.version
+        detector.has_new_start = False
+        self._saved = _TableVersion(self._saved.version, self._clock())
+        try:
+            await self.write(StoredHistories(1, self._group_id, self.floor, detector.table(with_own=True)))
+        except KeystoreError as error:
+            logger.warning("cannot save this node's list of Raft members: %s", error)
+            return
+        self._saved = _TableVersion(version, self._clock())
+        if not self._is_start_saved:
+            self._is_start_saved = True
+            self._sent.clear()
