@@ -20,6 +20,7 @@ from typing import Annotated, Final, Protocol, TypedDict, Unpack
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
+from zmesh.base.model import is_store_node
 from zmesh.base.public import exported_from
 
 MAX_HOSTS: Final = 16
@@ -199,6 +200,19 @@ class Contact(Struct, array_like=True, frozen=True):
 # them on. These take them for names, and since a name has no empty label, they fail without asking a name server.
 _VIA: Final = re.compile(r"via\.\.([0-9]{1,19})\.([0-9])\.(.+)")
 _AT: Final = re.compile(r"at\.\.([0-9]{1,5})\.(.+)")
+
+
+def replica_warning(record: NodeRecord) -> str:
+    """What to append to a report on this node's stalled event loop: "" unless the node runs a Raft replica."""
+    if not record.replicas or is_store_node(record.node_id):
+        return ""
+    remedy = "run a plain 'zmesh-node' on this machine, which takes over the replica"
+    if record.voter_preference == VoterPreference.STAYS:
+        remedy = f"use 'zmesh-node --workers 1' or, for your own program, omit voter=True and {remedy}"
+    return (
+        ". This process also runs the machine's Raft replica, so it can stall all jobs and locks of the mesh. To "
+        f"prevent that, {remedy}"
+    )
 
 
 def contact_of(record: NodeRecord) -> Contact:

@@ -117,6 +117,8 @@ async def test_a_handler_that_blocks_its_node_is_named(home: Path, monkeypatch: 
     monkeypatch.setattr(control, "BLOCKED_CHECKS", 1)
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
+        await a.state.strong("plan", timeout_s=PATIENCE_S).put(b"")
+        await until(lambda: node_of(a).registry.table.nodes["a"].record.replicas, "it runs the Raft replica")
         counts = node_of(a).control.statistics
 
         def ask_a_slow_service(message: zmesh.AgentMessage) -> None:
@@ -128,6 +130,7 @@ async def test_a_handler_that_blocks_its_node_is_named(home: Path, monkeypatch: 
         (incident,) = inspect_node(a).incidents_of("blocked")
         assert re.search(r"test_threads\.py:\d+ \(ask_a_slow_service\)", incident.source)
         assert "asyncio.to_thread" in incident.reason
+        assert "runs the machine's Raft replica" in incident.reason
 
 
 def test_a_network_belongs_to_the_event_loop_in_which_it_has_joined(home: Path) -> None:

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 import zmesh
+from tests.support.directed import DirectedMesh, directed
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import agents, link_of, node_of, until
 from zmesh import IncidentKind
@@ -161,6 +162,21 @@ async def test_a_loop_that_is_often_blocked_is_a_problem_and_one_pause_is_none(m
         host.pause_for(0.5)
         await asyncio.sleep(0.7)
     assert [text for text in await faults(a) if text.startswith("b, since") and "event loop was blocked" in text]
+
+
+@pytest.mark.parametrize("runs_replica", [False, True])
+@directed
+async def test_a_blocked_program_is_warned_if_it_runs_the_raft_replica(mesh: DirectedMesh, runs_replica: bool) -> None:
+    program = await mesh.node("desk")
+    await program.call(program.network.state.strong("plan").put, b"go")
+    if not runs_replica:
+        await mesh.node("desk/2", voter=True)  # the remedy
+    await asyncio.sleep(5.0)
+    for _ in range(24):
+        program.host.pause_for(0.5)
+        await asyncio.sleep(0.7)
+    (reason,) = program.incidents("blocked")
+    assert ("Raft replica" in reason and "run a plain 'zmesh-node'" in reason) == runs_replica
 
 
 # -- agents ------------------------------------------------------------------------------------------------------------

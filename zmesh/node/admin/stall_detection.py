@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from zmesh.base.incidents import IncidentKind
+from zmesh.base.records import replica_warning
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.groups.local_members import BROADCAST_TOPIC
 from zmesh.messaging.groups.subscriber import Subscriptions, TopicFeed
@@ -46,7 +47,7 @@ class StallDetector:
         self._discovery_states = discovery_states
         self._links = LinkWatch(runtime, plane.links, registry)
         self._feeds = FeedWatch(runtime, subscriptions, registry)
-        self._loop = LoopWatch(runtime)
+        self._loop = LoopWatch(runtime, registry)
         self._agents = AgentWatch(runtime, plane.mailboxes, registry)
         for check in (self._links.check, self._feeds.check, self._agents.check):
             runtime.timers.add(check, CHECK_INTERVAL_S)
@@ -207,8 +208,9 @@ CHECKS_PER_BLOCK: Final = 8  # meanwhile, within that length: more would add to 
 class LoopWatch:
     """Finds an event loop that is blocked again and again, each time for a moment."""
 
-    def __init__(self, runtime: NodeContext) -> None:
+    def __init__(self, runtime: NodeContext, registry: Registry) -> None:
         self._runtime = runtime
+        self._registry = registry
         self._limit_s = runtime.with_min_wait(BLOCKED_SHARE * LOOP_WINDOW_S)
         self._blocks: deque[tuple[float, float]] = deque()  # when each ended, and how long it took
         self._check_at = 0.0
@@ -242,6 +244,7 @@ class LoopWatch:
                 "messages: move slow calls into 'await asyncio.to_thread(...)' (PYTHONASYNCIODEBUG=1 logs them), or "
                 "reduce the load on the machine"
             )
+            reason += replica_warning(self._registry.table.nodes[own].record)
             self._runtime.incidents.begin(IncidentKind.BLOCKED, source=own, reason=reason)
         elif blocked_s < self._limit_s / 2:
             self._runtime.incidents.end(IncidentKind.BLOCKED, source=own)

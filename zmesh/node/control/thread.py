@@ -29,7 +29,15 @@ from zmesh.base.model import now_ms
 from zmesh.base.process.memory import RETURN_S, return_freed_memory
 from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
 from zmesh.base.process.timers import IDLE_INTERVAL_S, earliest, idle_interval_s
-from zmesh.base.records import Contact, NodeRecord, RecordChanges, RelayAddress, addresses_of, contact_of
+from zmesh.base.records import (
+    Contact,
+    NodeRecord,
+    RecordChanges,
+    RelayAddress,
+    addresses_of,
+    contact_of,
+    replica_warning,
+)
 from zmesh.base.statistics import ControlStatistics
 from zmesh.errors import check
 from zmesh.messaging.mailboxes import mailbox
@@ -298,8 +306,9 @@ class ControlStallDetector:
     The thread needs Python's interpreter lock. A long computation in a C function may hold it, and stops all threads.
     """
 
-    def __init__(self, incidents: IncidentLog, node_id: str, loop_thread: int) -> None:
-        """``loop_thread`` is the id of the thread that runs the handlers."""
+    def __init__(self, incidents: IncidentLog, node_id: str, loop_thread: int, warning: Callable[[], str]) -> None:
+        """``loop_thread`` is the id of the thread that runs the handlers. ``warning`` is appended to reports."""
+        self._warning = warning
         self._incidents = incidents
         self._node_id = node_id
         self._loop_thread = loop_thread
@@ -329,7 +338,7 @@ class ControlStallDetector:
             f"GIL{called_at}. Run such work in a process pool (concurrent.futures.ProcessPoolExecutor); a thread does "
             "not help"
         )
-        self._incidents.report(IncidentKind.STOOD_STILL, source=line or self._node_id, reason=reason)
+        self._incidents.report(IncidentKind.STOOD_STILL, source=line or self._node_id, reason=reason + self._warning())
 
 
 BLOCKED_CHECKS: Final = 3  # idle checks without a tick of the event loop, after which the loop is reported
@@ -347,9 +356,11 @@ class BlockedLoopDetector:
         loop_thread: int,
         least_wait_s: float,
         idle_interval_s: float = IDLE_INTERVAL_S,
+        warning: Callable[[], str] = str,
     ) -> None:
         """``least_wait_s`` is that of ``Timings``: on a machine that stalls, only a handler is sure to be at fault."""
         self._min_wait_s = least_wait_s
+        self._warning = warning  # appended to reports
         self._idle_interval_s = idle_interval_s
         self._loop = asyncio._get_running_loop()  # None where the control plane runs alone
         self._incidents = incidents
@@ -389,7 +400,7 @@ class BlockedLoopDetector:
             )
             self._line = line
             self._free_s[line] = 0
-            self._incidents.begin(IncidentKind.BLOCKED, source=line, reason=reason)
+            self._incidents.begin(IncidentKind.BLOCKED, source=line, reason=reason + self._warning())
 
 
 def _calling_line(thread: int) -> str:
@@ -536,16 +547,26 @@ class ControlLoop:
             for number, monitor in enumerate(bound.monitors)
         ]
         allowed.when_expelled(self._cut)
-        self._stall_detector = ControlStallDetector(incidents, identity.node_id, threading.get_ident())
+        self._stall_detector = ControlStallDetector(
+            incidents, identity.node_id, threading.get_ident(), self._replica_warning
+        )
         self._idle_interval_s = idle_interval_s(timings.heartbeat_interval_s)
         self._blocked_loop_detector = BlockedLoopDetector(
-            incidents, plane_state, threading.get_ident(), timings.least_wait_s, self._idle_interval_s
+            incidents,
+            plane_state,
+            threading.get_ident(),
+            timings.least_wait_s,
+            self._idle_interval_s,
+            self._replica_warning,
         )
         self._reconcile_at = self._idle_check_at = 0.0
         self._needs_reconcile = True  # since the last ``_reconcile``: anything but heartbeats that change nothing
         self._clear_at = time.monotonic() + RETURN_S
         self._ends_at = float("inf")
         self._is_graceful = False
+
+    def _replica_warning(self) -> str:
+        return replica_warning(self.membership.record)
 
     # -- ``MembershipListener`` ----------------------------------------------------------------------------------------
 
