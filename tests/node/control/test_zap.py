@@ -160,7 +160,8 @@ def test_a_machine_cannot_certify_the_key_of_another_machine(gate, holder, name,
     try:
         gate.allowed.admit_by_statement(statement(name, b"another"), verifier, now_ms())
     except CertificateRefused as refusal:
-        assert str(refusal).endswith(f"the certificate of {name} has the same key as {holder}")  # noqa: PT017
+        reason = f"the certificate of {name} has the same key as {holder}"
+        assert str(refusal).endswith(reason)  # noqa: PT017  # only some of the cases are refused
     assert gate.allowed.names_of([verified.curve_public]) == [holder if is_refused else name]
 
 

@@ -166,7 +166,7 @@ async def test_who_comes_and_goes_leaves_no_name_of_its_own(home: Path) -> None:
 async def test_a_node_that_leaves_hands_over_to_new_nodes_what_it_alone_holds(
     home: Path, monkeypatch: pytest.MonkeyPatch, is_ablated: bool
 ) -> None:
-    """The epoch names ``a`` alone, and there is no time for another one. Ablation: nobody stands in for it."""
+    """The epoch names ``a`` alone, and there is no time for another one. Ablation: no other node takes over."""
     monkeypatch.setattr(
         "zmesh.state.weak.placement_epochs.EpochPlannerSettings", partial(EpochPlannerSettings, settle_s=PATIENCE_S)
     )

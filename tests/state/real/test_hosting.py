@@ -32,7 +32,7 @@ def replicas_on(node: zmesh.AgentNetwork) -> tuple[str, ...] | None:
     return next(each.replicas for each in node.registry.records_up() if each.node_id == node.node_id)
 
 
-async def stand_in(mesh: Mesh) -> zmesh.AgentNetwork:
+async def failover_node(mesh: Mesh) -> zmesh.AgentNetwork:
     owner = await mesh.node("desk")
     await plan(owner).put(b"go")
     second = await mesh.node("desk/2")
@@ -44,7 +44,7 @@ async def stand_in(mesh: Mesh) -> zmesh.AgentNetwork:
 @in_loop
 async def test_the_owner_of_a_replica_does_not_open_it_while_another_node_runs_it(tmp_path: Path) -> None:
     async with Mesh(tmp_path) as mesh:
-        second = await stand_in(mesh)
+        second = await failover_node(mesh)
         storage = ReplicaFileStorage(tmp_path / second.config.mesh_name / "nodes/desk/strong.sqlite")
         assert not storage.try_lock("desk/3")
         assert str(storage.lock_holder()) == f"desk/2 (pid {os.getpid()})"
@@ -59,7 +59,7 @@ async def test_the_owner_of_a_replica_does_not_open_it_while_another_node_runs_i
 @in_loop
 async def test_a_backup_has_the_replica_that_another_node_is_writing(tmp_path: Path) -> None:
     async with Mesh(tmp_path / "old") as mesh:
-        second = await stand_in(mesh)
+        second = await failover_node(mesh)
         await plan(second).put(b"again")
 
         async def keep_writing() -> None:

@@ -29,7 +29,7 @@ from zmesh.state.protocol.kv_codec import (
 )
 from zmesh.state.strong.availability import QuorumMonitor, explain_locked
 from zmesh.state.strong.disk import ReplicaStorage
-from zmesh.state.strong.placement import PlacementCache, ReplicaPlacement, may_stand_in
+from zmesh.state.strong.placement import PlacementCache, ReplicaPlacement, may_take_over
 from zmesh.state.strong.replica import StrongServer
 from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
 
@@ -255,7 +255,7 @@ class ReplicaHost:
 
     def _scan(self, placement: ReplicaPlacement, own: NodeRecord, storage: ReplicaStorage) -> None:
         """Read the home directory again if a node of this machine has come or gone, or a replica has."""
-        if not may_stand_in(own, self._own) and not self.names:  # a server may have many workers without a vote
+        if not may_take_over(own, self._own) and not self.names:  # a server may have many workers without a vote
             self._stored = [self._own] if storage.exists() else []
             return
         near = [
@@ -290,7 +290,7 @@ class ReplicaHost:
     def _may_host(self, record: NodeRecord, name: str) -> bool:
         if record.node_id == name:
             return True
-        if not may_stand_in(record, name) or not self._access.may_replicate_state(record.node_id):
+        if not may_take_over(record, name) or not self._access.may_replicate_state(record.node_id):
             return False
         if name in self.placement.nodes and not self.placement.supports_hosting(name):
             return False  # its owner is of an earlier version, and opens the file without the lock

@@ -72,7 +72,7 @@ class ReplicaPlacement:
     def has_heir(self, member: str) -> bool:
         """Whether a node is up that will take over this member's replica, if nobody runs it."""
         machine = machine_of(member)
-        return any(machine_of(name) == machine and may_stand_in(record, member) for name, record in self.nodes.items())
+        return any(machine_of(name) == machine and may_take_over(record, member) for name, record in self.nodes.items())
 
     def rank(self, record: NodeRecord, member: str) -> tuple[int, ...]:
         """The lower, the better a host for this member the node is. Nodes of equal rank leave it where it is."""
@@ -172,7 +172,7 @@ def _with_count_of(record: NodeRecord, machine: Sequence[NodeRecord]) -> NodeRec
     return record if count == record.voter_count else replace(record, voter_count=count)
 
 
-def may_stand_in(record: NodeRecord, member: str) -> bool:
+def may_take_over(record: NodeRecord, member: str) -> bool:
     """Whether a node takes over the replica of another node of its home directory.
 
     The founder's home can have several certified names. A program that has chosen one keeps to that name's replicas.
