@@ -59,9 +59,7 @@ def arguments_of_callbacks(annotation) -> list[object]:
 
 def handed_out_by(function) -> list[object]:
     """What it returns or yields, and what it passes to the program's functions."""
-    hints = typing.get_type_hints(
-        function, localns={"pycrdt": pycrdt, "AgentNetwork": zmesh.AgentNetwork} | LOADED_LATE
-    )
+    hints = typing.get_type_hints(function, localns={"pycrdt": pycrdt} | LOADED_LATE)
     return [hints.pop("return", None), *map(arguments_of_callbacks, hints.values())]
 
 

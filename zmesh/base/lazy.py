@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from functools import cache
 from importlib import import_module
 from types import ModuleType
+from typing import ForwardRef
 
 _loading = threading.RLock()
 
@@ -38,6 +39,11 @@ def find(name: str, modules: Iterable[str]) -> object:
         if getattr(found, "__module__", None) == "zmesh":
             return found
     raise AttributeError(f"no module of zmesh defines {name!r}")
+
+
+def forward_reference(name: str) -> ForwardRef:
+    """For annotations: a public class that is imported only when ``typing.get_type_hints`` asks for it."""
+    return ForwardRef(f"__import__('zmesh').{name}")
 
 
 def _without_collector(name: str) -> ModuleType:

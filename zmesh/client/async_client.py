@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
 
 from zmesh.base.config import NetworkConfig
-from zmesh.base.lazy import load
+from zmesh.base.lazy import forward_reference, load
 from zmesh.base.model import Capability
 from zmesh.base.public import exported_from
 from zmesh.client.async_channels import AttachedChannel, Dispatcher
@@ -18,18 +18,20 @@ from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions
 from zmesh.functions.remote import BaseRemote, NamedRemote, Positional, Remote, RemoteStream
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.node.clients.messages import Op, Request, decode
-from zmesh.node.context import Context, TakesAnything
+from zmesh.node.remote_factory import RemoteFactory
 
 if TYPE_CHECKING:  # they are imported when a program first uses a job
     from zmesh.functions.jobs.handle import Job
     from zmesh.functions.jobs.service import Jobs
+else:
+    Jobs = forward_reference("Jobs")
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 
 @exported_from("zmesh")
-class AsyncClient:
+class AsyncClient(RemoteFactory):
     """``zmesh.connect()`` for asyncio: calls functions and jobs, and serves none. It suits the workers of web servers.
 
         async with zmesh.AsyncClient() as mesh:
@@ -44,57 +46,7 @@ class AsyncClient:
         """Without ``config`` it has the settings of the ``ZMESH_*`` variables. Raises ``ConfigurationError``."""
         self._dispatcher = Dispatcher(checked_config(config, "AsyncClient"))
 
-    @overload
-    def remote(self, function: str, /, **options: Unpack[CallOptions]) -> NamedRemote: ...
-    @overload
-    def remote(  # type: ignore[overload-overlap]  # the first match counts
-        self,
-        function: TakesAnything[P, AsyncIterator[R] | Iterator[R]],
-        /,
-        **options: Unpack[CallOptions],
-    ) -> RemoteStream[P, R]: ...
-    @overload
-    def remote(
-        self,
-        function: TakesAnything[P, Coroutine[Any, Any, R]],
-        /,
-        **options: Unpack[CallOptions],
-    ) -> Remote[P, R]: ...
-    @overload
-    def remote(  # type: ignore[overload-overlap]  # the first match counts
-        self, function: TakesAnything[P, R], /, **options: Unpack[CallOptions]
-    ) -> Remote[P, R]: ...
-    @overload
-    def remote(  # type: ignore[overload-overlap]  # the first match counts
-        self,
-        function: Callable[Concatenate[Context, P], AsyncIterator[R] | Iterator[R]],
-        /,
-        **options: Unpack[CallOptions],
-    ) -> RemoteStream[P, R]: ...
-    @overload
-    def remote(
-        self, function: Callable[Concatenate[Context, P], Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
-    ) -> Remote[P, R]: ...
-    @overload
-    def remote(
-        self, function: Callable[Concatenate[Context, P], R], /, **options: Unpack[CallOptions]
-    ) -> Remote[P, R]: ...
-    @overload
-    def remote(  # type: ignore[overload-overlap]  # the first match counts
-        self, function: Callable[P, AsyncIterator[R]], /, **options: Unpack[CallOptions]
-    ) -> RemoteStream[P, R]: ...
-    @overload
-    def remote(  # type: ignore[overload-overlap]  # the first match counts
-        self, function: Callable[P, Iterator[R]], /, **options: Unpack[CallOptions]
-    ) -> RemoteStream[P, R]: ...
-    @overload
-    def remote(
-        self, function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
-    ) -> Remote[P, R]: ...
-    @overload
-    def remote(self, function: Callable[P, R], /, **options: Unpack[CallOptions]) -> Remote[P, R]: ...
-    def remote(self, function: Callable[..., Any] | str, /, **options: Unpack[CallOptions]) -> object:
-        """As ``AgentNetwork.remote``. It needs no event loop, so it can stand at the top of a module."""
+    def _remote_for(self, function: Callable[..., Any] | str, options: CallOptions) -> BaseRemote:
         stub = Stub(Callee.of(function), options)
         if stub.callee.signature is None:
             return ClientNamedRemote(self._dispatcher, stub)

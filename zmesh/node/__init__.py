@@ -6,6 +6,7 @@ The packages below this one are components that know nothing of each other's wir
 method, and with ``assembly`` to see what depends on what.
 
 - ``network``: ``AgentNetwork``, which forwards each public method to a component.
+- ``remote_factory``: the typed method ``remote``, which ``AgentNetwork`` shares with ``AsyncClient``.
 - ``context``: ``Context``, the first parameter of a served function.
 - ``assembly``: ``Node``, which creates, starts and closes the components.
 - ``environment``: the interfaces to everything outside the node.

@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, overload
 
+from zmesh.base.lazy import forward_reference
 from zmesh.base.model import is_number
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
@@ -21,6 +22,8 @@ from zmesh.functions.signatures import ContextParameter
 if TYPE_CHECKING:
     from zmesh.functions.context import Invocation
     from zmesh.node.network import AgentNetwork
+else:
+    AgentNetwork = forward_reference("AgentNetwork")
 
 MAX_WAITING_REPORTS: Final = 64  # from a thread to the loop; beyond them, the oldest are dropped
 MAX_SLEEP_S: Final = 100 * 365 * 24 * 3600

@@ -9,7 +9,6 @@ from collections import deque
 from collections.abc import (
     AsyncIterator,
     Callable,
-    Coroutine,
     Iterable,
     Iterator,
     Mapping,
@@ -22,13 +21,8 @@ from typing import (
     TYPE_CHECKING,
     Any,
     ClassVar,
-    Concatenate,
     Final,
-    ParamSpec,
     Self,
-    TypeVar,
-    Unpack,
-    overload,
 )
 
 from msgspec.structs import replace
@@ -44,7 +38,7 @@ from zmesh.base.statistics import NodeActivity, Statistics
 from zmesh.coordinator.drain import Unfinished
 from zmesh.errors import ConfigurationError, NotJoined, UsageError
 from zmesh.functions.callee import CallOptions
-from zmesh.functions.remote import NamedRemote, Remote, RemoteStream, remote_for
+from zmesh.functions.remote import BaseRemote, remote_for
 from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.agent import SYSTEM_AGENT, Agent
@@ -63,8 +57,9 @@ from zmesh.node.admin.recovery import StoreRecovery
 from zmesh.node.admin.refusals import FrontendRefusal
 from zmesh.node.administrator import AuthorityMember
 from zmesh.node.assembly import NetworkInfo, Node
-from zmesh.node.context import Context, TakesAnything
+from zmesh.node.context import Context
 from zmesh.node.environment import Environment
+from zmesh.node.remote_factory import RemoteFactory
 from zmesh.registry.event_stream import EventStream
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.registry import Registry
@@ -87,8 +82,6 @@ logger = logging.getLogger("zmesh")
 
 _LAST_VALUE: Final = Retention()
 MAX_INCIDENTS: Final = 1000
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 @contextmanager
@@ -105,7 +98,7 @@ def _explain_fd_limit() -> Iterator[None]:
 
 
 @exported_from("zmesh")
-class AgentNetwork:
+class AgentNetwork(RemoteFactory):
     """One node of a mesh.
 
     ``join_network`` starts the node and ``leave_network`` stops it; ``async with`` does both.
@@ -237,64 +230,7 @@ class AgentNetwork:
         self._node_on_loop.policy.warn_of(agent.capabilities)
         return agent
 
-    # The exact result types keep mypy from taking a signature with Any in it, such as an array's, for ambiguous.
-    # A first parameter that accepts anything would pass for a Context, so it comes first.
-    @overload
-    def remote(self, function: str, /, **options: Unpack[CallOptions]) -> NamedRemote: ...
-    @overload
-    def remote(  # type: ignore[overload-overlap]  # the first match counts
-        self,
-        function: TakesAnything[P, AsyncIterator[R] | Iterator[R]],
-        /,
-        **options: Unpack[CallOptions],
-    ) -> RemoteStream[P, R]: ...
-    @overload
-    def remote(
-        self,
-        function: TakesAnything[P, Coroutine[Any, Any, R]],
-        /,
-        **options: Unpack[CallOptions],
-    ) -> Remote[P, R]: ...
-    @overload
-    def remote(  # type: ignore[overload-overlap]  # the first match counts
-        self, function: TakesAnything[P, R], /, **options: Unpack[CallOptions]
-    ) -> Remote[P, R]: ...
-    @overload
-    def remote(  # type: ignore[overload-overlap]  # the first match counts
-        self,
-        function: Callable[Concatenate[Context, P], AsyncIterator[R] | Iterator[R]],
-        /,
-        **options: Unpack[CallOptions],
-    ) -> RemoteStream[P, R]: ...
-    @overload
-    def remote(
-        self, function: Callable[Concatenate[Context, P], Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
-    ) -> Remote[P, R]: ...
-    @overload
-    def remote(
-        self, function: Callable[Concatenate[Context, P], R], /, **options: Unpack[CallOptions]
-    ) -> Remote[P, R]: ...
-    @overload
-    def remote(  # type: ignore[overload-overlap]  # the first match counts
-        self, function: Callable[P, AsyncIterator[R]], /, **options: Unpack[CallOptions]
-    ) -> RemoteStream[P, R]: ...
-    @overload
-    def remote(  # type: ignore[overload-overlap]  # the first match counts
-        self, function: Callable[P, Iterator[R]], /, **options: Unpack[CallOptions]
-    ) -> RemoteStream[P, R]: ...
-    @overload
-    def remote(
-        self, function: Callable[P, Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
-    ) -> Remote[P, R]: ...
-    @overload
-    def remote(self, function: Callable[P, R], /, **options: Unpack[CallOptions]) -> Remote[P, R]: ...
-    def remote(self, function: Callable[..., Any] | str, /, **options: Unpack[CallOptions]) -> object:
-        """A function of the mesh, to call like the function itself: ``await network.remote(summarize)(text)``.
-
-        Only the signature of ``function`` is used, so a stub does as well. With a name alone, results are plain values.
-        ``CallOptions`` lists the options. Nothing is sent before the first call, so the network need not be joined yet.
-        Raises ``UsageError``.
-        """
+    def _remote_for(self, function: Callable[..., Any] | str, options: CallOptions) -> BaseRemote:
         return remote_for(self._functions, function, options)
 
     async def functions(self, name: str | None = None) -> list[FunctionInfo]:
