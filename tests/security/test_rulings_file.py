@@ -176,7 +176,9 @@ def test_an_impossible_target_is_explained(machines: Machines) -> None:
         desk.revoke("lap", {}, NOW)
     with pytest.raises(UsageError, match="desk is this machine"):
         desk.revoke("desk", {}, NOW)
-    with pytest.raises(UsageError, match="only one node of the machine laptop, which can start others: revoke laptop"):
+    with pytest.raises(
+        UsageError, match="only one node of the machine laptop, which could start more nodes: revoke laptop"
+    ):
         desk.revoke("laptop/2", {}, NOW)
     with pytest.raises(KeystoreError, match="this machine is not a CA of the mesh 'lab'"):
         machines.laptop.administration()

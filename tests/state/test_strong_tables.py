@@ -92,7 +92,7 @@ def test_a_snapshot_replaces_the_entries_that_it_contains(tmp_path: Path) -> Non
         told = Told()
         log.snapshots.piece(first, 0, told)
         settle(journal)
-        assert "start again with the current one" in str(told.errors[0])
+        assert "start again with the current snapshot" in str(told.errors[0])
     with opened(tmp_path / "j", schema=RAFT_FILE) as journal:
         assert RaftLog(journal).load_now() == StoredLog(STATE, second, entries(8, 9))
 

@@ -75,7 +75,7 @@ def test_two_macs_join_by_a_code_and_use_everything(namespaces: MachineFactory, 
                 lamp.zmesh("backup", str(tmp_path / "backup"))  # it asks both nodes for their files
                 listener.signal(signal.SIGTERM)
                 assert listener.wait() == (128 + signal.SIGTERM, "")
-            assert "more files and connections can be opened" in desk.zmesh("doctor")
+            assert "file descriptors are free" in desk.zmesh("doctor")
     assert [*lamp.temporary.iterdir(), *desk.temporary.iterdir()] == []
 
 

@@ -55,7 +55,10 @@ async def test_a_packet_of_an_unknown_kind_ends_its_connection(tmp_path: Path) -
         connection, told = await a.direct_to(b)
         connection.send((struct.pack("<BBIIQ", 0, 99, 0, 0, 0),))
         await turns()
-        assert (told, b.received.violations) == (["ended"], ["a: malformed_frame: a packet has the unknown kind 99"])
+        assert (told, b.received.violations) == (
+            ["ended"],
+            ["a: malformed_frame: received a packet of the unknown kind 99 on a Unix socket"],
+        )
 
 
 # -- who gets in -------------------------------------------------------------------------------------------------------

@@ -39,7 +39,7 @@ PROBED_AT_ONCE: Final = 16  # machines, with four connections each
 NAMED_NODES: Final = 8
 UP: Final = (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
 UNUSED_PREFIX: Final = "~doctor/"  # of strong keys; every node may read it
-WITHOUT_STORE: Final = "until then, jobs, strong keys, locks, singletons and keyed agents are unavailable"
+WITHOUT_STORE: Final = "jobs, strong keys, locks, singletons and keyed agents are unavailable until the store is back"
 MIN_DISK_BYTES: Final = 256 * 1024 * 1024
 SPARE_FILES: Final = 200
 ZMTP_START: Final = b"\xff"  # the first byte of any ZeroMQ connection, from either side
@@ -96,7 +96,7 @@ def without_node(settings: ClientSettings, addresses: Sequence[str]) -> Iterator
     keystore = keystore_of(config)
     if keystore.exists() and keystore.running():
         return None
-    advice = "start 'zmesh-node', and run this again: a running node can diagnose why it has no peers"
+    advice = "start 'zmesh-node', and run 'zmesh doctor' again: a running node can diagnose why it has no peers"
     findings = [Finding(False, "no node of the mesh is running on this machine", advice)]
     findings += [*local_findings(str(config.home.parent)), *asyncio.run(ports_of(addresses))]
     if keystore.exists() and (config.bootstrap or keystore.remembered()):
@@ -141,7 +141,9 @@ async def doctor(context: CommandContext, addresses: Sequence[str] = ()) -> Repo
     silence = await asyncio.to_thread(describe_unresponsive_node, context.config) if context.is_client else ""
     if silence:
         faults += 1
-        advice = "it is suspended, or blocked by a handler: check its log, and restart it if it stays unresponsive"
+        advice = (
+            "the node is suspended, or a handler is blocking it: check its log, and restart it if it stays unresponsive"
+        )
         yield Finding(False, silence, advice).report()
     async for finding in _findings(context.network, addresses):
         if finding.is_well is False:
@@ -259,8 +261,8 @@ async def _ask(network: AgentNetwork, node: NodeInfo) -> NodeActivity | Finding 
         pass
     except NetworkError as error:
         advice = (
-            "its event loop is blocked, or messages to or from it are not getting through: check its log, open all "
-            "its ports, and test the path MTU with 'ping -M do -s 1472'"
+            "the node's event loop is blocked, or the network is dropping its messages: check its log, open all its "
+            "ports, and test the path MTU with 'ping -M do -s 1472'"
         )
         text = f"{node.node_id} sends heartbeats, but does not respond to status requests: {error}"
         return None if node.is_client else Finding(False, text, advice)
@@ -313,8 +315,8 @@ async def other_mesh(network: AgentNetwork, address: str) -> list[Finding]:
         return []
     name = f", {mesh.name!r} of {mesh.node_id}" if mesh.node_id else ""
     advice = (
-        "to join it, run 'zmesh invite' on the machine that created it; then stop 'zmesh-node' on this machine, and "
-        "run 'zmesh-node --join STRING'"
+        "to join that mesh, run 'zmesh invite' on the machine that created it; then stop 'zmesh-node' on this "
+        "machine, and run 'zmesh-node --join STRING'"
     )
     return [Finding(False, f"the node at {address} belongs to another mesh{name}", advice)]
 
@@ -391,7 +393,7 @@ async def strong_store(network: AgentNetwork) -> Finding:
     voters = [voter.node_id for voter in status.voters]
     text = f"the Raft store is responding; its voters: {', '.join(voters)}"
     if gone := [name for name in voters if name not in up]:
-        advice = f"restart {', '.join(gone)}; if it is gone for good, run 'zmesh raft remove {gone[0]}'"
+        advice = f"restart {', '.join(gone)}; if it is permanently gone, run 'zmesh raft remove {gone[0]}'"
         return Finding(False, f"{text}, of which {', '.join(gone)} cannot be reached", advice)
     return Finding(True, text)
 
@@ -413,7 +415,7 @@ async def jobs(network: AgentNetwork) -> list[Finding]:
             noun = "jobs" if count > 1 else "job"
             text = f"no worker is available for the {count:,} unfinished {noun} of {each.function}"
             stuck.append(Finding(False, text, each.obstacle))
-    return stuck or [Finding(True, f"unfinished jobs: {total:,}, and all have a worker available")]
+    return stuck or [Finding(True, f"unfinished jobs: {total:,}; a worker is available for all of them")]
 
 
 def discovery_findings(network: AgentNetwork) -> list[Finding]:
@@ -459,13 +461,13 @@ def dial_findings(check: DialCheck, info: NetworkInfo, served: Container[str]) -
             findings.append(Finding(True, f"{text}, but reaches it through the relay of {' or '.join(info.relays)}"))
         else:
             advice = (
-                "open this node's ports, and pass --advertise HOST if it has a different public address, as in a "
-                "cloud; or use a node that both can reach as a relay, with all its ten ports open"
+                "open this node's ports, and pass --advertise HOST if its public address is different, as on a cloud "
+                "server. Or start a relay node that both nodes can reach, and open all ten of its ports"
             )
             findings.append(Finding(False, text, advice))
     if check.unanswered:
         findings.append(
-            Finding(None, f"{_some(check.unanswered)} did not report in time whether it can connect to {own}")
+            Finding(None, f"the connection test from {_some(check.unanswered)} to {own} timed out without a result")
         )
     return findings
 
@@ -476,8 +478,8 @@ def relay_findings(nodes: Sequence[NodeInfo], outdated: Sequence[str]) -> list[F
     findings = [
         Finding(
             False,
-            f"this node's relay, {' or '.join(node.relays)}, is gone",
-            "start it, or check the network route to it",
+            f"this node's relay, {' or '.join(node.relays)}, is unreachable",
+            "start the relay node, or check the network route to it",
         )
         for node in nodes
         if node.is_self and node.relays and present.keys().isdisjoint(node.relays)
@@ -506,10 +508,10 @@ def local_findings(directory: str) -> list[Finding]:
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     spare = limit - len(open_descriptors())
     has_files = spare >= SPARE_FILES
-    files = f"{spare:,} more files and connections can be opened"
+    files = f"{spare:,} file descriptors are free for files and connections"
     return [
         Finding(has_room, disk, "" if has_room else "free some disk space: nodes store messages there"),
-        Finding(has_files, files, "" if has_files else "raise the limit: ulimit -n 20000"),
+        Finding(has_files, files, "" if has_files else "raise the open file limit: ulimit -n 20000"),
     ]
 
 
@@ -549,7 +551,7 @@ async def ports_of(addresses: Sequence[str]) -> list[Finding]:
 async def _ports(address: str, host: str, port: int) -> list[Finding]:
     states = await asyncio.gather(*(_state(host, each) for each in range(port, port + PORTS_PER_NODE)))
     if all(state == ANSWERS for state in states):
-        return [Finding(True, f"all ports of a node respond at {address}")]
+        return [Finding(True, f"a node responds on all its ports at {address}")]
     if states[0] in ADVICE and len(set(states)) == 1:
         return [Finding(False, f"{address}: {states[0]}", ADVICE[states[0]])]
     found = zip(range(port, port + PORTS_PER_NODE), PURPOSES, states, strict=True)
@@ -561,19 +563,19 @@ async def _ports(address: str, host: str, port: int) -> list[Finding]:
 
 ANSWERS: Final = "a node responds"
 REFUSED: Final = "nothing is listening"
-SILENT: Final = "timed out, without even a refusal"
+SILENT: Final = "the connection attempt timed out"
 FOREIGN: Final = "another program is listening"
 MUTE: Final = "a program is listening, but does not respond"
 UNREACHABLE: Final = "there is no route to this machine"
 ADVICE: Final = {
-    REFUSED: "start 'zmesh-node' there, and compare the port with the one that it prints",
-    SILENT: "a firewall is probably blocking it: open the port that the node prints, and the next three (TCP)",
-    FOREIGN: "compare the port with the one that 'zmesh-node' prints there",
+    REFUSED: "start 'zmesh-node' on that machine, and check that it listens on this port",
+    SILENT: "a firewall is probably blocking the connection: open the node's port and the next three (TCP)",
+    FOREIGN: "check which port 'zmesh-node' prints on that machine at startup",
     MUTE: (
-        "if it is the node, it is frozen or suspended, as by Ctrl-Z; otherwise compare the port with the one that it "
-        "prints"
+        "if that program is the node, it is hung or suspended (as by Ctrl-Z); otherwise, check which port the node "
+        "prints at startup"
     ),
-    UNREACHABLE: "compare the address with those that the node prints, and try to ping it",
+    UNREACHABLE: "check the address against those that the node prints at startup, and try to ping it",
 }
 
 

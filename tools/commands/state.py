@@ -146,7 +146,10 @@ async def _strong_changes(context: CommandContext, key: str) -> AsyncGenerator[t
 async def siblings(context: CommandContext, key: str) -> Reports:
     found = await _state_of(context).siblings(key)
     if not found:
-        raise NoSuchKey(f"there is no versioned value under {key!r} ('zmesh state list' lists all keys)")
+        raise NoSuchKey(
+            f"the key {key!r} does not exist, or does not hold a plain (versioned) value ('zmesh state list' lists "
+            "all keys)"
+        )
     for report in table_reports("sibling", found, _sibling_row, _sibling_fields):
         yield report
 

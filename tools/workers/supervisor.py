@@ -351,8 +351,10 @@ class Supervisor:
             self._incidents.begin(
                 IncidentKind.WORKER_CRASH_LOOP,
                 source=worker.name,
-                reason=f"the worker {worker.name} is in a crash loop, with {exits} exits in a row. The last one "
-                f"{reason}. See the log of {self._network.node_id}",
+                reason=(
+                    f"the worker {worker.name} is in a crash loop, with {exits} exits in a row. The last process "
+                    f"{reason}. See the log of {self._network.node_id}"
+                ),
             )
 
     def _report_failed_restart(self, worker: WorkerProcess) -> None:
@@ -360,7 +362,7 @@ class Supervisor:
         self._print_traceback(worker)
         source = self._network.node_id
         remedy = "Fix the code" if self._settings.reload else "Fix the code, and send SIGHUP again"
-        reason = f"the old workers stay, because a new one {worker.exit_reason}. {remedy}"
+        reason = f"the old workers keep running, because a new worker {worker.exit_reason}. {remedy}"
         self._incidents.end(IncidentKind.WORKER_RESTART_FAILED, source=source)  # so that each failure is logged
         self._incidents.begin(IncidentKind.WORKER_RESTART_FAILED, source=source, reason=reason)
 

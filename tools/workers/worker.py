@@ -60,7 +60,7 @@ def _run(supervisor: socket.socket) -> int:
         if not line:
             return ExitCode.FAILED
         load = channel.decode(line)
-        check(isinstance(load, Load), "a worker's first message must be Load")
+        check(isinstance(load, Load), "the first message from the supervisor to a worker must be Load")
         try:
             _load_and_serve(supervisor, load)  # type: ignore[arg-type]  # checked above
         except NetworkError as error:

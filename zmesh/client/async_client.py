@@ -55,7 +55,7 @@ class AsyncClient(RemoteFactory):
     async def functions(self, name: str | None = None) -> list[FunctionInfo]:
         """As ``AgentNetwork.functions``. Raises ``UnknownFunction`` if no node is found."""
         if name is not None and not isinstance(name, str):
-            raise UsageError(f"functions takes the name of a function, not {name!r:.100}")
+            raise UsageError(f"functions() takes the name of a function, not {name!r:.100}")
         return decode(await self._dispatcher.perform(Request(Op.FUNCTIONS, name or "")), type=list[FunctionInfo])
 
     @property

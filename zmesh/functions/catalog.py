@@ -210,7 +210,8 @@ class Catalog:
         versions = [version for version, info in self._known.items() if version[0] == name and info.durable]
         if infos and not versions:
             raise UsageError(
-                f"cannot spawn {name} as a job: decorate it with @zmesh.function(durable=True) on the worker"
+                f"cannot spawn {name} as a job, because it is not durable: decorate it with "
+                "@zmesh.function(durable=True) on the worker"
             )
         for worker in self.workers(name):
             if worker.version in versions and not worker.is_silent and self._may_ask(worker):
@@ -276,11 +277,11 @@ class Catalog:
                 worker.agent_id, DESCRIBE, timeout_s=self._runtime.with_min_wait(FETCH_S)
             )
             if len(answer.payload) > MAX_DESCRIPTION_BYTES or hash_of(answer.payload) != announced:
-                raise ValueError("its reply is too large, or does not match the announced digest")
+                raise ValueError("the node's reply is too large, or does not match the announced digest")
             info = msgspec.json.decode(answer.payload, type=FunctionInfo)
             if info.name != name or not isinstance(info.arguments.get("properties", {}), dict):
-                raise ValueError("it described a different function")
+                raise ValueError("the node described a different function")
         except (NetworkError, msgspec.MsgspecError, ValueError, RecursionError) as error:
-            logger.info("could not get from node %s the schema of its function %r: %s", worker.node_id, name, error)
+            logger.info("node %s did not provide the schema of its function %r: %s", worker.node_id, name, error)
         else:
             self._known[worker.version] = info

@@ -56,8 +56,8 @@ class Step:
         self.name = getattr(work, "__name__", type(work).__name__)
         if self.name == "<lambda>":
             raise UsageError(
-                "a step is identified by its function's name and its arguments, and a lambda hides both: write "
-                "step(search, topic) instead of step(lambda: search(topic))"
+                "a step cannot be a lambda, because on replay it is identified by its function's name and its "
+                "arguments: write step(search, topic) instead of step(lambda: search(topic))"
             )
         function = getattr(work, "__func__", work)
         known = _KNOWN.get(function) if inspect.isfunction(function) else None
@@ -77,8 +77,8 @@ class Step:
             return write_in_order((self.name, args, kwargs))
         except Mismatch as error:
             raise UsageError(
-                f"the step {self.name} is identified by its arguments, but {error}. Pass only serializable arguments, "
-                "and get clients and connections from a global or from self"
+                f"the arguments of the step {self.name} identify it on replay, so they must be serializable, but "
+                f"{error}. Get clients and connections from a global or from self instead of passing them"
             ) from None
 
     def write(self, result: object) -> bytes:

@@ -224,7 +224,7 @@ class _Server(uvicorn.Server):
                 accepted, _ = await loop.sock_accept(listener)
             except OSError as error:
                 slots.release()
-                logger.warning("cannot accept connections right now, retrying: %s", error)
+                logger.warning("the gateway cannot accept connections right now, retrying: %s", error)
                 await asyncio.sleep(BUSY_S)
                 continue
             task = self._tasks.spawn(_handshake(accepted, context, connect))
@@ -247,7 +247,7 @@ async def _handshake(accepted: socket.socket, context: ssl.SSLContext, connect: 
             connect, accepted, ssl=context, ssl_handshake_timeout=HEADER_TIMEOUT_S
         )
     except OSError as error:
-        logger.debug("the TLS handshake with a client failed: %s", error)
+        logger.debug("the gateway's TLS handshake with a client failed: %s", error)
 
 
 @contextlib.asynccontextmanager
@@ -432,7 +432,7 @@ class CertificateFiles:
         if state != self._state:
             try:
                 self._current = self._load()
-                logger.info("loaded the new certificate from %s", self)
+                logger.info("the gateway has loaded a new TLS certificate from %s", self)
             except ConfigurationError as error:
                 asyncio.get_running_loop().call_later(REPLACEMENT_GRACE_S, self._report_if_unchanged, state, error)
             self._state = state

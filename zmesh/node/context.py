@@ -130,7 +130,7 @@ class Context(ContextParameter):
         """
         self._check_loop("input")
         if not question or not isinstance(question, str):
-            raise UsageError(f"a question must be a non-empty string, not {question!r:.100}")
+            raise UsageError(f"the question that a job asks must be a non-empty string, not {question!r:.100}")
         try:
             return self._call.input(question, reader_of(kind), schema_of(readable(kind)))
         except Mismatch as error:

@@ -350,7 +350,7 @@ class AgentNetwork(RemoteFactory):
         Raises ``Refused`` if the data was sealed for other nodes or another purpose, or was changed; ``NotJoined``.
         """
         if not isinstance(sealed, bytes | bytearray | memoryview):
-            raise UsageError(f"sealed data must be bytes, not {type(sealed).__name__}")
+            raise UsageError(f"sealed (encrypted) data must be bytes, not {type(sealed).__name__}")
         return self._joined.sealer.open(bytes(sealed), purpose_of_data(purpose))
 
     # -- dead letters --------------------------------------------------------------------------------------------------
@@ -780,7 +780,7 @@ class AgentNetwork(RemoteFactory):
         """
         check_seconds(timeout_s=timeout_s)
         if not isinstance(machine, str | None):
-            raise UsageError(f"machine must be the name of a machine, not {machine!r:.80}")
+            raise UsageError(f"machine= must be a machine's name as a string, not {machine!r:.80}")
         node = await self._synced_node()
         return await node.auditor.accept(reason, machine, timeout_s)
 

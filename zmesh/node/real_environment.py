@@ -223,8 +223,8 @@ class OpenZmqEnvironment:
             )
         elif mapped and base != (DEFAULT_PORT if asked_port is None else asked_port):
             why = (
-                f"it is listening on an automatically chosen port, {base}: set the port that the mapping forwards to, "
-                "with --listen 'tcp://*:PORT'"
+                f"the node listens on an automatically chosen port, {base}: set the port that the port mapping "
+                "forwards to, with --listen 'tcp://*:PORT'"
             )
         if why:
             advertise = tuple((host, port) for host, port in advertise if port is None)
@@ -832,9 +832,9 @@ def _ask(
     else:  # the authority runs an earlier version, which does not refuse a name that is taken
         raise KeystoreError(
             f"another machine in the mesh is named {config.node_id!r}, so this one was admitted as {enrolled.name!r}: "
-            f"restart it with --name {enrolled.name}, or without --name. If that other machine is really this one, "
-            f"which has lost its keys, run `zmesh invite --name {config.node_id}` on the machine that created the "
-            f"mesh, and join again with --name {config.node_id}"
+            f"restart it with --name {enrolled.name}, or without --name. If the name belonged to this machine before "
+            f"it lost its keys, run `zmesh invite --name {config.node_id}` on the machine that created the mesh, and "
+            f"join again with --name {config.node_id}"
         )
 
 

@@ -248,7 +248,7 @@ class Keystore:
         try:
             seed = parse_recovery_code(code)
         except ValueError:
-            raise UsageError("the recovery code has a typo: check it group by group") from None
+            raise UsageError("the recovery code has a typo: check each group of characters") from None
         if signing_public_of(seed) != mesh.authority_public:
             raise UsageError(f"the recovery code is not for the mesh {self._name!r}: choose the right mesh with --mesh")
         make_directory(directory)
@@ -561,7 +561,12 @@ class Keystore:
             aside = f"{self._name}{ASIDE}{mesh_id_of(mine.authority_public)[:8]}"
             with explained("rename", self._directory):
                 self._directory.rename(self._home / aside)
-            logger.warning("the mesh %r, which had only this machine, was renamed to %r", self._name, aside)
+            logger.warning(
+                "this machine's single-machine mesh %r was renamed to %r, to free its name for the mesh that is being "
+                "joined",
+                self._name,
+                aside,
+            )
         if not self.exists():
             with self._new_mesh(mesh) as directory:
                 make_directory(directory / "nodes")
@@ -571,7 +576,10 @@ class Keystore:
             write_private(self._directory / MACHINE, f"{enrolled.name}\n".encode())
         rulings = self.rulings()
         if rulings.merge(
-            enrolled.rulings, lambda violation: logger.warning("ignored an invalid record from the CA: %s", violation)
+            enrolled.rulings,
+            lambda violation: logger.warning(
+                "ignored an invalid record (a revocation, delegation or role change) from the CA: %s", violation
+            ),
         ):
             rulings.store()
         self._retire_forgotten_names(rulings)
@@ -626,8 +634,8 @@ class Keystore:
         running = [node.node_id for node in self._nodes.running()]
         if running:
             raise KeystoreError(
-                f"{', '.join(running)} is still running in this machine's own single-machine mesh: stop it, and join "
-                "again"
+                f"{', '.join(running)} is still running in the mesh that this machine created for itself: stop it, "
+                "and join again"
             )
 
     @contextmanager

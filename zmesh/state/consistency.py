@@ -87,7 +87,8 @@ class Causal(Eventual):
         causes = encode_causes(self._past.vectors)
         if len(causes) > CAUSES_BYTES:
             raise UsageError(
-                "too many nodes have written CAUSAL keys for their vector clock to fit in a value: use QUORUM"
+                "too many nodes have written keys with CAUSAL consistency, so the vector clock no longer fits in a "
+                "value: use QUORUM consistency"
             )
         written = self._versioned.put(shard, state.state_id, state, ttl_s=ttl_s, seen=seen, causes=causes)
         self._add_seen({use.number: written.vector_clock})
@@ -391,7 +392,7 @@ class Strong:
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
         if ttl_s is not None or seen is not None:
-            raise UsageError("strong values do not support ttl_s or siblings: use a lock, or state.strong(key)")
+            raise UsageError("STRONG consistency does not support ttl_s or siblings: use a lock, or state.strong(key)")
         key = state.state_id
         writer = f"{WRITER_PREFIX}{state.state_id}"
         set_writer = Put(writer, str(state.agent_id).encode()) if state.agent_id else Delete(writer)

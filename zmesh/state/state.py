@@ -193,7 +193,9 @@ class State:
         try:
             return replace(state, data=self._sealer.open(state.data, purpose_of_value(state.state_id)).data)
         except Refused as error:
-            raise Refused(f"the value of {state.state_id!r} is sealed: {error}") from None
+            raise Refused(
+                f"cannot decrypt the sealed (end-to-end encrypted) value of {state.state_id!r}: {error}"
+            ) from None
 
     async def get(
         self, key: str, *, consistency: ConsistencyLevel = EVENTUAL, timeout_s: float = TIMEOUT_S
@@ -322,7 +324,10 @@ class State:
         """
         check_timeout(timeout_s, is_optional=False)
         if type(node_id) is not str or type(vote) not in (bool, type(None)):
-            raise UsageError(f"expected a node name and True, False or None, not {node_id!r:.80} and {vote!r:.80}")
+            raise UsageError(
+                f"set_voter() takes a node name, and True, False or None as its vote, not {node_id!r:.80} and "
+                f"{vote!r:.80}"
+            )
         await self._peers.wait_until_complete()
         return await self._strong.set_voter(node_id, vote, timeout_s)
 
@@ -421,13 +426,11 @@ def _checked_seen(key: str, seen: object) -> Sequence[DistributedState] | None:
         return None
     states = [seen] if isinstance(seen, DistributedState) else seen
     if not isinstance(states, Sequence) or not all(isinstance(each, DistributedState) for each in states):
-        raise UsageError(
-            "the argument seen must be the result of get or siblings, or the states of a ConcurrentWrites error"
-        )
+        raise UsageError("seen= must be the result of get() or siblings(), or the states of a ConcurrentWrites error")
     for state in states:
         if state.state_id != key:
             raise UsageError(
-                f"the argument seen contains a state of {state.state_id!r}: pass only the states of {key!r} that this "
+                f"seen= contains a value of the key {state.state_id!r}: pass only the values of {key!r} that this "
                 "write replaces"
             )
         try:

@@ -614,7 +614,7 @@ class Document:
                     if not await self._store.watchers.changed_and_readable(event, self.key):
                         return
         except NetworkError as error:
-            logger.warning("the document %r no longer receives changes: %s", self.key, error)
+            logger.warning("the shared document %r no longer receives changes from other nodes: %s", self.key, error)
             self._refusal = error
         finally:
             self._store.watchers.remove(self.key, event)

@@ -335,7 +335,7 @@ class SimulatedMemberDisk:
             follows = 1 + max(self._entries, default=self._snapshot[0].index)
             if not self._entries and first <= follows <= first + len(entries):  # as in a real file
                 follows = first
-            check(first == follows, f"entry {follows} of the log stored next, and not {first}")
+            check(first == follows, f"expected to store Raft log entry {follows} next, but got entry {first}")
         for index, (term, kind, data) in enumerate(entries, first):
             self._entries[index] = term, EntryKind(kind), data
 

@@ -153,5 +153,5 @@ def _end_loan(memory: memoryview, slot: int, _reference: object) -> None:
 
 def _offset_of(slot: int, size: int) -> int:
     if slot >= len(_SIZES) or size > _SIZES[slot] - _MARGIN_BYTES:
-        raise ProtocolViolation("malformed_frame", "a frame lies outside of the shared memory")
+        raise ProtocolViolation("malformed_frame", "a frame lies outside the shared memory segment")
     return _OFFSETS[slot]

@@ -227,7 +227,7 @@ class PacketReader:
         whole = b"".join(self._chunks)
         self._chunks = []
         if self._left:
-            raise ProtocolViolation("malformed_frame", "a chunk is longer than the rest of its frame")
+            raise ProtocolViolation("malformed_frame", "invalid packet: a chunk is longer than the rest of its frame")
         border = len(whole) - self._attachment_bytes
         self._take_frame(whole[:border], whole[border:] if self._attachment_bytes else None)
 
@@ -545,7 +545,7 @@ class _IncomingUnix(IncomingConnection):
             self._has_subscribed = True
             self._subscribers.take(self, rest, wants=kind == SUBSCRIBE)
         else:
-            raise ProtocolViolation("malformed_frame", f"a packet has the unknown kind {kind}")
+            raise ProtocolViolation("malformed_frame", f"received a packet of the unknown kind {kind} on a Unix socket")
 
     def send_caught_up(self) -> None:
         self._send_packet(CAUGHT_UP)
@@ -718,7 +718,7 @@ class UnixConnection:
             self._take_published(data)
 
     def _take_control(self, kind: int, _number: int, _rest: bytes) -> None:
-        raise ProtocolViolation("malformed_frame", f"a packet has the unknown kind {kind}")
+        raise ProtocolViolation("malformed_frame", f"received a packet of the unknown kind {kind} on a Unix socket")
 
 
 # -- publishing --------------------------------------------------------------------------------------------------------

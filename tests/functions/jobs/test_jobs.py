@@ -284,7 +284,7 @@ async def test_steps_check_what_they_are_given_and_are_plain_calls_outside_a_job
     remote = (await serving(mesh, try_step)).remote(try_step)
     assert await remote("tea") == "tea None"
     assert await (await remote.spawn_as("j", "tea")).result() == "tea j"
-    for way, text in [("lambda", "a lambda hides both"), ("socket", "is identified by its arguments")]:
+    for way, text in [("lambda", "a step cannot be a lambda"), ("socket", "so they must be serializable")]:
         with pytest.raises(zmesh.HandlerFailed, match=text):
             await (await remote.spawn(way)).result()
     with pytest.raises(zmesh.HandlerFailed, match="only a job can ask"):
@@ -353,7 +353,7 @@ async def test_one_owner_leaves_room_in_the_backlog_for_others(mesh):
     for owner, share in ("anna", 9), ("ben", 4):
         for number in range(share):
             job = await spawn(owner, number)
-        with pytest.raises(zmesh.BacklogFull, match=f"'{owner}' has used up its share"):
+        with pytest.raises(zmesh.BacklogFull, match=f"'{owner}' has reached its quota"):
             await spawn(owner, share)
     assert not (await spawn("ben", 0)).is_new
     await job.cancel()

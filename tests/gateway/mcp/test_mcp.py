@@ -489,7 +489,7 @@ async def test_senders_do_not_wait_for_a_closed_assistant_and_durable_messages_d
     async with asyncio.timeout(5.0):
         for _ in range(held + 40):
             await speaker.send(zmesh.Capability("bob"), bytes(size))
-    with pytest.raises(zmesh.HandlerFailed, match=f"this assistant has {held} unread messages"):
+    with pytest.raises(zmesh.HandlerFailed, match=f"this assistant has reached its limit of {held} unread messages"):
         await speaker.request(zmesh.Capability("bob"), bytes(size))
     await speaker.send(zmesh.Capability("bob"), bytes(size), durable=True)
     await asyncio.sleep(1.0)

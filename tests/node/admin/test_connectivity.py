@@ -68,7 +68,9 @@ def listed(name: str, status: NodeStatus = NodeStatus.ACTIVE, **fields: object) 
 def test_doctor_names_this_nodes_relays_once_all_are_gone() -> None:
     laptop, gone = listed("laptop", is_self=True, relays=("server", "spare")), listed("server", NodeStatus.DISCONNECTED)
     assert relay_findings([laptop, gone, listed("spare")], ()) == []
-    assert [each.text for each in relay_findings([laptop, gone], ())] == ["this node's relay, server or spare, is gone"]
+    assert [each.text for each in relay_findings([laptop, gone], ())] == [
+        "this node's relay, server or spare, is unreachable"
+    ]
 
 
 def test_doctor_gives_the_one_way_connection_as_the_reason_for_a_silent_member(tmp_path: Path) -> None:

@@ -110,7 +110,7 @@ def test_a_file_of_another_log_does_not_continue_this_one(tmp_path):
 @pytest.mark.parametrize(
     ("change", "complaint"),
     [
-        (lambda header: b"", "the file has no complete line"),
+        (lambda header: b"", "the audit log file contains no complete line"),
         (lambda header: header.replace(b'"format":1', b'"format":2'), "from a newer version of zmesh"),
         (lambda header: header.replace(b'"log":"', b'"log":"00'), "the first line of the file was modified"),
     ],
@@ -239,7 +239,7 @@ def test_a_cut_off_last_entry_is_noticed_too(founder, claim):
     [
         ({"node_id": "vault"}, NOW, "signed by witness, but names vault"),
         ({"mesh_id": "0" * 32}, NOW, "signed by witness, but names witness"),
-        ({"signing_seed": bytes(32)}, NOW, "the signature of witness is invalid"),
+        ({"signing_seed": bytes(32)}, NOW, "the audit log signature of witness is invalid"),
         ({}, NOW - YEAR_MS, "no valid certificate at the time of signing"),
         ({}, NOW + 20 * YEAR_MS, "no valid certificate at the time of signing"),
     ],

@@ -343,8 +343,8 @@ async def test_wrong_arguments_are_named(home: Path) -> None:
         state = network.state
         other = await state.put("other", b"")
         for call, name in (
-            (lambda: state.put("plan", b"", seen=other), "seen contains a state of 'other'"),
-            (lambda: state.put("plan", b"", seen=5), "seen must be"),
+            (lambda: state.put("plan", b"", seen=other), "seen= contains a value of the key 'other'"),
+            (lambda: state.put("plan", b"", seen=5), "seen= must be"),
             (lambda: state.put("plan", b"", agent_id="7"), "agent_id"),
             (lambda: state.get("plan", timeout_s="5"), "timeout_s"),
             (lambda: state.get("plan", timeout_s=None), "timeout_s"),

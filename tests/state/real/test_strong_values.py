@@ -98,7 +98,7 @@ async def test_a_watch_has_every_change_in_order(home: Path, strong: str | None)
                 await ours.put(value or b"")
             await ours.delete()
             assert [await anext(watching) for _ in range(20)] == [*expected, None]
-        with pytest.raises(zmesh.UsageError, match="since must be a revision"):
+        with pytest.raises(zmesh.UsageError, match="since= must be a revision"):
             await anext(tsuccessors.watch("1"))
 
 

@@ -130,7 +130,7 @@ def test_a_node_that_is_there_answers_at_all_ports(home: Path, tmp_path: Path) -
     member = json.loads(run_via_node("members", "--json", home=home).stdout.splitlines()[0])
     address = f"tcp://127.0.0.1:{member['port']}"
     said = run_here("zmesh", "doctor", address, "--json", home=tmp_path).stdout
-    assert findings(said)[f"all ports of a node respond at {address}"] == (True, None)
+    assert findings(said)[f"a node responds on all its ports at {address}"] == (True, None)
 
 
 def test_a_node_of_another_mesh_has_to_be_joined(home: Path, tmp_path: Path) -> None:
@@ -153,7 +153,7 @@ def test_the_exit_code_says_whether_there_are_faults(home: Path, tmp_path: Path)
 
 def test_a_port_where_nothing_listens(tmp_path: Path) -> None:
     said = run_here("zmesh", "doctor", f"tcp://127.0.0.1:{node_port()}", "--json", home=tmp_path).stdout
-    assert "start 'zmesh-node' there" in advice_on(said, "nothing is listening")
+    assert "start 'zmesh-node' on that machine" in advice_on(said, "nothing is listening")
 
 
 def test_a_port_of_another_program(tmp_path: Path) -> None:
@@ -169,7 +169,7 @@ def test_a_port_of_another_program(tmp_path: Path) -> None:
         address = f"tcp://127.0.0.1:{server.getsockname()[1]}"
         said = run_here("zmesh", "doctor", address, "--json", home=tmp_path).stdout
         thread.join()
-    assert "compare the port" in advice_on(said, "another program is listening")
+    assert "check which port" in advice_on(said, "another program is listening")
 
 
 def test_a_machine_that_swallows_what_is_sent_and_one_without_a_route(
@@ -184,8 +184,8 @@ def test_a_machine_that_swallows_what_is_sent_and_one_without_a_route(
         check=False,
         timeout=PATIENCE_S,
     )
-    assert "firewall" in advice_on(done.stdout, "without even a refusal")
-    assert "compare the address" in advice_on(done.stdout, "there is no route to this machine")
+    assert "firewall" in advice_on(done.stdout, "the connection attempt timed out")
+    assert "check the address" in advice_on(done.stdout, "there is no route to this machine")
 
 
 def test_what_is_no_address_is_refused(tmp_path: Path) -> None:

@@ -80,7 +80,7 @@ def test_counters_and_whatever_else_is_there_is_shown(zmesh_run: Run) -> None:
         {"event": "value", "key": "jobs", "kind": "counter", "value": 3},
         {"event": "value", "key": "jobs/plan", "kind": "versioned", "payload": "go home", "encoding": "utf-8"},
     ]
-    assert "no versioned value under 'jobs'" in zmesh_run("state", "siblings", "jobs")[2]
+    assert "does not hold a plain (versioned) value" in zmesh_run("state", "siblings", "jobs")[2]
 
 
 async def _write_at_once(home: Path, key: str, *values: bytes) -> None:

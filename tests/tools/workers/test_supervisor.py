@@ -261,7 +261,7 @@ def test_old_workers_stay_if_the_new_code_fails_to_start(tmp_path: Path) -> None
         node.signal(signal.SIGHUP)
         assert "KeyError: 'weights'" in node.event("incident", kind="worker_restart_failed")["reason"]
         assert call(tmp_path, "whoami")[1:] == [old, 1]
-        assert b"the old workers stay" in run_via_node("doctor", home=tmp_path).stdout
+        assert b"the old workers keep running" in run_via_node("doctor", home=tmp_path).stdout
 
         write_app(tmp_path, "@zmesh.lifespan\nasync def lifespan(network):\n    yield await hang()" + HANG, version=3)
         node.signal(signal.SIGHUP)
@@ -270,7 +270,7 @@ def test_old_workers_stay_if_the_new_code_fails_to_start(tmp_path: Path) -> None
         node.signal(signal.SIGHUP)  # it replaces the restart that hangs
         node.event("workers_restarted")
         assert call(tmp_path, "whoami")[2] == 4
-        assert b"the old workers stay" not in run_via_node("doctor", home=tmp_path).stdout
+        assert b"the old workers keep running" not in run_via_node("doctor", home=tmp_path).stdout
 
 
 @pytest.mark.slow

@@ -236,7 +236,7 @@ def _try_open(path: Path, schema: Schema) -> OpenedFile:
     if not os.access(path, os.R_OK | os.W_OK):
         raise JournalError(f"the journal {path} is not writable by this user: fix its owner or its permissions")
     if path.stat().st_size < PAGE_BYTES:  # SQLite would treat an empty file as new, and all numbers would be lost
-        raise Unreadable("the file is truncated within its first page")
+        raise Unreadable("the SQLite file is truncated: it is shorter than one page")
     try:
         connection = connect(path)
     except sqlite3.Error as error:  # while encrypting the file

@@ -119,7 +119,7 @@ class SlotTable:
                     async for batch in changes:
                         self._apply(batch, on_change)
             except NetworkError as error:
-                logger.debug("cannot read the routing table of %s right now: %s", self.name, error)
+                logger.debug("cannot read the key routing table of the keyed agents %s right now: %s", self.name, error)
                 if not known.done() and isinstance(error, Refused):
                     known.set_exception(error)
                 elif not known.done():

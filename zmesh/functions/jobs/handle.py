@@ -163,7 +163,7 @@ class Job(Generic[R]):
         try:
             data = write(value)
         except Mismatch as error:
-            raise InvalidArguments(f"cannot serialize the answer to the job's question: {error}") from None
+            raise InvalidArguments(f"cannot serialize the answer to the job's request for input: {error}") from None
         await self._answer(data, question_id)
 
     async def answer_json(self, data: bytes, *, question_id: str | None = None) -> None:

@@ -81,7 +81,7 @@ class JobIndex:
         is_new = f"{store.keys.status}{job_id or ''}" not in self._jobs
         if is_new and 0 < free_bytes <= self._backlog_bytes[owner]:
             raise BacklogFull(
-                f"{owner!r} has used up its share of the job queue of {store.function}, so the job was not stored: "
+                f"{owner!r} has reached its quota in the job queue of {store.function}, so the job was not stored: "
                 "try again when some of its jobs have finished, or cancel some"
             )
 

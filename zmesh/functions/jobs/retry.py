@@ -162,5 +162,5 @@ async def watch_forever(
         except (Refused, PeerLost, NotJoined):
             raise
         except NetworkError as error:
-            logger.debug("retrying the read of the job keys under %s: %s", prefix, error)
+            logger.debug("could not read the job records under %s, retrying: %s", prefix, error)
         await asyncio.sleep(QUICK_BACKOFF.first_s)

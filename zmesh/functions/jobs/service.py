@@ -145,7 +145,7 @@ class Jobs:
         if type(limit) is not int or not 0 < limit <= MAX_LISTED:
             raise UsageError(f"limit={limit!r:.60} must be an integer from 1 to {MAX_LISTED:,}")
         if not re.fullmatch("[0-9]{0,19}", str(before)):
-            raise UsageError(f"before={before!r:.60} must be the cursor of a JobStatus")
+            raise UsageError(f"before={before!r:.60} must be a pagination cursor: pass the `cursor` of a JobStatus")
         if state is not None and state not in tuple(JobState):
             raise UsageError(f"the job state must be one of {', '.join(JobState)}, not {state!r:.60}")
         if function is not None and not self._is_visible(check_durable_name(function)):

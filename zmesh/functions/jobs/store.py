@@ -329,7 +329,11 @@ class JobStore:
             except NetworkError as error:
                 self._fail_waiters(error)
         except asyncio.CancelledError:
-            self._fail_waiters(NotJoined("this node has left the mesh; the job continues on its worker"))
+            self._fail_waiters(
+                NotJoined(
+                    "this node has left the mesh, so it stopped waiting for the job; the job continues on its worker"
+                )
+            )
             raise
         finally:
             self.runtime.incidents.end(IncidentKind.JOBS_WAITING, source=self.function)
@@ -435,7 +439,10 @@ class JobStore:
                 self.retention.record_end(done, record.data_bytes)
                 return True
             if item_at(done, 0) == status:  # no worker writes such a status
-                raise WrongJobState(f"job {job_id!r} is {record.state}, but is not in the queue")
+                raise WrongJobState(
+                    f"job {job_id!r} is marked as {record.state}, but is missing from the job queue, so its record is "
+                    "inconsistent"
+                )
 
     async def retry(self, job_id: str) -> None:
         """See ``Job.retry``."""

@@ -142,13 +142,15 @@ def read(data: bytes, version: str = "") -> ParsedMessages:
 
 def _add(received: ParsedMessages, message: object) -> None:
     if not isinstance(message, dict):
-        raise RpcError(INVALID_REQUEST, "a message must be one JSON object")
+        raise RpcError(INVALID_REQUEST, "a JSON-RPC message must be one JSON object")
     method = message.get("method")
     request = _id_in(message, "id")
     params = _object_in(message, "params")
     if not isinstance(method, str):
         if "result" not in message and "error" not in message:
-            raise RpcError(INVALID_REQUEST, "a request must have a method, which must be a string", request=request)
+            raise RpcError(
+                INVALID_REQUEST, "a JSON-RPC request must have a method, which must be a string", request=request
+            )
     elif request is not None:
         received.requests.append({"id": request, "method": method, "params": params, "is_batched": received.is_batch})
     elif "id" in message:

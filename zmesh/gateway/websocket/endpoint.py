@@ -267,7 +267,7 @@ class WebSocketConnection:
                 event = await self._receive()
         except TimeoutError:
             raise ConnectionClosing(
-                CLOSE_WRONG, "Silence", f"no 'hello' was received within {HELLO_TIMEOUT_S:g} s"
+                CLOSE_WRONG, "Silence", f"the client sent no 'hello' message within {HELLO_TIMEOUT_S:g} s of connecting"
             ) from None
         if event["type"] != "websocket.receive":
             return None
@@ -338,7 +338,7 @@ class WebSocketConnection:
         self._is_final = event.get("code") in GONE
 
     async def _send_bye(self, closing: ConnectionClosing) -> None:
-        logger.info("a client was disconnected: %s", closing.text)
+        logger.info("disconnected a WebSocket client: %s", closing.text)
         await self._send(self.codec.message([self.codec.encode(ByeOp(closing.error, closing.text))]))
         await self._send({"type": "websocket.close", "code": closing.code, "reason": closing.error})
 

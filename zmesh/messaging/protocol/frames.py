@@ -342,7 +342,8 @@ def _check_header(frame: ReceivedFrame) -> None:
         raise ProtocolViolation("malformed_frame", f"invalid frame: unknown flags {frame.flags:#x}")
     if bool(frame.record_groups) == bool(frame.flags & FLAG_PROBE or not frame.first):
         raise ProtocolViolation(
-            "malformed_frame", "a frame has records but no sequence number, or a sequence number but no records"
+            "malformed_frame",
+            "invalid frame: it has records but no sequence number, or a sequence number but no records",
         )
     if frame.bundle or (frame.record_groups and frame.bundle is not None):
         placeholders = [payload for record_group in frame.record_groups for payload in record_group.payloads][

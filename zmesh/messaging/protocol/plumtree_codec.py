@@ -85,7 +85,7 @@ def decode_tree(data: bytes) -> TreeMessage | LeaveTree:
 def _gossip_of(message: _Gossip) -> Gossip:
     published = message.published
     if not published.startswith(TREE_TOPIC):
-        raise ProtocolViolation("malformed_tree", "a broadcast contains a frame of another topic")
+        raise ProtocolViolation("malformed_tree", "invalid broadcast: it contains a frame of another topic")
     topic_frame = decode_topic_frame(memoryview(published)[len(TREE_TOPIC) :])
     count = sum(len(record_group.payloads) for record_group in topic_frame.record_groups)
     if topic_frame.first + count > MAX_NUMBER:

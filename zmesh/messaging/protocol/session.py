@@ -43,7 +43,7 @@ class Reassembly:
             self._buffer = BytesIO()
             raise ProtocolViolation(
                 "oversize_message",
-                f"a message of {total} bytes was announced, but the limit is {self._max_message_bytes}",
+                f"the peer announced a message of {total} bytes, but the limit is {self._max_message_bytes}",
             )
 
     def receive(self, total: int, offset: int, chunk: bytes | memoryview) -> bytes | memoryview | None:

@@ -133,7 +133,9 @@ class Router:
         if excluding:
             candidates = [candidate for candidate in candidates if candidate not in excluding]
             if not candidates:
-                raise UnknownAgent(f"every active agent with the capability {capability.name!r} has been tried")
+                raise UnknownAgent(
+                    f"the request has already been tried on every active agent with the capability {capability.name!r}"
+                )
         # A key stays with its agent through a short delay.
         if self.slow_peers.nodes and (excluding or choice not in KEYED):
             candidates = self._punctual(pool, candidates)

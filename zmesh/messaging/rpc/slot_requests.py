@@ -233,7 +233,12 @@ class SlotRequester:
             return ()
         last = queue.waiters[-1]  # one that has been sent before is rare, and has queued again
         if last.excluding and all(each in last.excluding for each in candidates):
-            _fail([last], UnknownAgent(f"every active agent with the capability {queue.capability!r} has been tried"))
+            _fail(
+                [last],
+                UnknownAgent(
+                    f"the request has already been tried on every active agent with the capability {queue.capability!r}"
+                ),
+            )
         return candidates
 
     def _quotas(self, candidates: list[Destination], requests: float) -> dict[Destination, int]:

@@ -110,7 +110,9 @@ class RecoveryService:
             if not hosts:
                 raise UsageError(NOTHING_TO_RECOVER)
             if await self._is_store_usable():
-                raise UsageError("the Raft store works, because a majority of its voters is reachable: nothing to do")
+                raise UsageError(
+                    "the Raft store works, because a majority of its voters is reachable: there is nothing to recover"
+                )
             answers = await asyncio.gather(*(self._survey(record, names) for record, names in hosts))
             if None in answers:  # that node may have the best log, or may have died a moment ago
                 await asyncio.sleep(POLL_S)
@@ -209,7 +211,10 @@ class RecoveryService:
         lifecycle = lifecycles.get(source.name)
         state = lifecycle.describe() if lifecycle is not None else None
         if lifecycle is None or state is None or state.group_id != source.group_id:
-            raise UsageError(f"the replica {source.name} has moved, or was recovered meanwhile: run the command again")
+            raise UsageError(
+                f"the replica {source.name} has moved to another process, or was recovered in the meantime: run the "
+                "command again"
+            )
         running = [name for _, names in self._trusted_hosts() for name in names]
         if state.has_leader or _has_majority(state, running):
             raise UsageError(_majority_is_up(state, running))

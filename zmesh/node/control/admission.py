@@ -306,7 +306,11 @@ class ZapHandler:
                 f"a client connected to the {domain} socket without CURVE encryption",
             )
         if domain not in ZAP_DOMAINS:
-            return self._refuse(IncidentKind.REFUSED_DOMAIN, address, f"unknown ZAP domain {domain!r}")
+            return self._refuse(
+                IncidentKind.REFUSED_DOMAIN,
+                address,
+                f"a connection used the unknown ZAP (ZeroMQ authentication) domain {domain!r}",
+            )
         key = _in_z85(frames[8])
         if domain == ZAP_DOMAINS[0]:
             return self._accept(address, key)

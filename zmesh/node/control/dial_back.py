@@ -118,7 +118,7 @@ class DialBackService:
         self._offset = offset
         if not offset:
             reason = (
-                "this node cannot act as a relay, because its relay ports (its first port + 5 to + 8) are in use: "
+                "this node cannot act as a relay, because its relay ports (5 to 8 above its first port) are in use: "
                 "free them, or listen on another port"
             )
             self._incidents.report(IncidentKind.RELAY_FULL, source=own, reason=reason)

@@ -247,7 +247,9 @@ class MembershipDriver:
         self._senders[int(frames[-1].get(zmq.SRCFD))] = sender
         try:
             if len(frames) != 2:
-                raise ProtocolViolation("malformed_frame", f"expected one message part, got {len(frames) - 1}")
+                raise ProtocolViolation(
+                    "malformed_frame", f"invalid control message: expected one ZeroMQ frame, got {len(frames) - 1}"
+                )
             message = decode_membership(frames[1].bytes)
         except ProtocolViolation as violation:
             reason = f"dropped a control frame from {sender}: {violation}"

@@ -121,7 +121,7 @@ class ControlPlane:
 
     def start(self, bound: BoundSockets, record: NodeRecord) -> None:
         """Start the control thread. It takes over ``bound.introduction``, ``bound.control`` and the monitors."""
-        check(self._thread is None, "the control plane was started twice")
+        check(self._thread is None, "the node's control thread was started twice")
         self.loop = ControlLoop(
             context=self._context,
             identity=self._identity,
@@ -157,7 +157,7 @@ class ControlPlane:
             return
         self.call(lambda loop: loop.stop(goodbye))
         self._thread.join(JOIN_TIMEOUT_S)
-        check(not self._thread.is_alive(), "the control thread did not stop")
+        check(not self._thread.is_alive(), "the node's control thread did not stop")
 
     def update_record(self, **changes: Unpack[RecordChanges]) -> None:
         """Change this node's record, and announce it to the mesh.

@@ -86,7 +86,7 @@ def decode_record(data: bytes) -> NodeRecord:
     """Decode a record. Raises only ``ProtocolViolation``."""
     record = _records.decode(data)
     if len({agent.agent_id for agent in record.agents}) != len(record.agents):
-        raise ProtocolViolation("malformed_frame", "an agent id occurs twice in one record")
+        raise ProtocolViolation("malformed_frame", "a membership record lists the same agent id twice")
     return record
 
 

@@ -308,7 +308,10 @@ class Membership:
         own = self.state.own
         if record is not None:
             self.records.put_own(record)
-        check(contact is None or contact.incarnation >= own.incarnation, "an incarnation number must not decrease")
+        check(
+            contact is None or contact.incarnation >= own.incarnation,
+            "a node's incarnation number (restart counter) must not decrease",
+        )
         self._self_state.restate(
             version=own.version + 1,
             contact=own.contact if contact is None else contact,
@@ -347,7 +350,7 @@ class Membership:
 
     def start_in(self, view: View) -> None:
         """For simulations: begin as a member of this view, which must contain this node's own statement."""
-        check(view.members[self.own.node_id] == self.own, "the membership view does not include this node")
+        check(view.members[self.own.node_id] == self.own, "the membership list does not include this node itself")
         self.state.view = view
         self._detector.follow()
         self._heartbeats.hurry()

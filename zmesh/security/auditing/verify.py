@@ -99,7 +99,7 @@ def read_checkpoint(proof: bytes, mesh_id: str, authority_public: bytes) -> Chec
     if not verified.not_before_ms - CLOCK_GRACE_MS <= checkpoint.at_ms <= verified.not_after_ms:
         raise ProtocolViolation("forged_checkpoint", f"{verified.name} had no valid certificate at the time of signing")
     if not is_genuine(verified.signing_public, CONTEXT + signed.body, signed.signature):
-        raise ProtocolViolation("forged_checkpoint", f"the signature of {verified.name} is invalid")
+        raise ProtocolViolation("forged_checkpoint", f"the audit log signature of {verified.name} is invalid")
     return checkpoint
 
 
@@ -185,7 +185,7 @@ class _Check:
         lines = data.split(b"\n")
         torn = lines.pop()
         if not lines:
-            raise _ProblemFound(self._next, path, "the file has no complete line")
+            raise _ProblemFound(self._next, path, "the audit log file contains no complete line")
         lines = box.open(lines)
         self._read_header(path, lines[0])
         for line in lines[1:]:

@@ -161,7 +161,7 @@ class Administration:
         try:
             return self._withdraw_known_to(keys, outcome, now_ms)
         except KeystoreError as error:
-            warning = f"its invitations could not be checked, so review 'zmesh invite --list': {error}"
+            warning = f"the machine's invitations could not be checked, so review 'zmesh invite --list': {error}"
             return replace(outcome, warnings=(warning,))
 
     def reinstate(self, who: str, now_ms: int) -> Outcome:
@@ -193,16 +193,21 @@ class Administration:
         """
         if "/" in who:
             machine = who.partition("/")[0]
-            raise UsageError(f"{who} is a node, and only a whole machine can be forgotten: its machine is {machine}")
+            raise UsageError(
+                f"{who} is a node, and only a whole machine can be removed from the mesh: its machine is {machine}"
+            )
         name = self._name_to_forget(who, certificates, now_ms)
         if name in [own.partition("/")[0] for own in self._own]:
-            raise UsageError(f"{name} is this machine, and a machine cannot forget itself")
+            raise UsageError(
+                f"{name} is this machine, and a machine cannot forget itself: run the command on another CA machine"
+            )
         if name in [each.name for each in holders(self._rulings)]:
             raise UsageError(f"{name} is a CA machine: run `zmesh authority take {name}` first, or revoke it")
         entries = [each for each in self._records(now_ms).machines if each.name == name]
         if entries and all(is_revoked(each, self._rulings) for each in entries):
             raise UsageError(
-                f"{name} is revoked, and stays listed as such: `zmesh invite --name {name}` frees its name"
+                f"{name} is revoked, and stays on the revocation list: to reuse its name, run `zmesh invite --name "
+                f"{name}`"
             )
         latest_ms = max((each.issued_ms for each in entries), default=0)  # by another clock, which may be ahead
         ruling = self.release_name(name, b"", max(now_ms, latest_ms + 1))
@@ -293,8 +298,9 @@ class Administration:
         others = [each.name for each in holders(self._rulings) if each.name not in self._own]
         if others and not used:
             warning = (
-                f"this machine does not know which invitation it used. If {' or '.join(others)} issued a multi-use "
-                "invitation and runs an older version of zmesh, that invitation still admits machines until it expires"
+                f"the invitation that the revoked machine joined with is not known here. If {' or '.join(others)} "
+                "issued a multi-use invitation and runs an older version of zmesh, that invitation still admits "
+                "machines until it expires"
             )
             outcome = replace(outcome, warnings=(warning,))
         return self._withdraw(known, outcome, now_ms)
@@ -468,7 +474,7 @@ class Administration:
             PolicyProblem(
                 party.line,
                 f"[{party.name}] refers to the machine {node!r}, which has never joined{nearest(node, known)} (admit "
-                "it first: until then, any new machine could take that name)",
+                "the machine first: until then, any new machine could take that name and get these permissions)",
             )
             for party, node in unknown[:MAX_PROBLEMS]
         ]
@@ -480,8 +486,8 @@ class Administration:
         problems = [
             PolicyProblem(
                 party.line,
-                f"[{party.name}] refers to the ephemeral machine {node!r}, whose name any machine can take after it "
-                "has gone: use a role instead",
+                f"[{party.name}] refers to the ephemeral machine {node!r}, whose name any machine can take once it "
+                "has stopped: use a role instead",
             )
             for party in policy.parties.values()
             for node in party.nodes
@@ -547,7 +553,8 @@ class Administration:
         if "/" in who:
             machine = who.partition("/")[0]
             raise UsageError(
-                f"{who} is only one node of the machine {machine}, which can start others: revoke {machine} instead"
+                f"{who} is only one node of the machine {machine}, which could start more nodes: revoke {machine} "
+                "instead"
             )
         present = members.get(who)
         issued = certified.get(who)

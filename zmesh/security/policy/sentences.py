@@ -75,7 +75,8 @@ def parse_sentence(text: str, policy: Policy, line: int = 0) -> PolicySentence:
     target = (found["target"] or "").strip()
     needs_target = act is not Act.ADMINISTER
     if bool(target) != needs_target:
-        raise UsageError(f"{text!r:.200} {'says too much' if target else 'does not say what'}: {SENTENCE_FORM}")
+        problem = "has a target, but 'administer' takes none" if target else "has no target"
+        raise UsageError(f"the statement {text!r:.200} {problem}: {SENTENCE_FORM}")
     if act is Act.SEND and target not in policy.parties:
         raise UsageError(
             f"unknown party {target!r}{nearest_name(target, policy.parties)}: the policy has no such section"

@@ -85,7 +85,7 @@ def read_signed_policy(
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolViolation("malformed_policy", str(error)) from None
     if msgspec.msgpack.encode(outer) != data or msgspec.msgpack.encode(order) != outer.body or outer.kind != 1:
-        raise ProtocolViolation("malformed_policy", "the policy is not canonically encoded")
+        raise ProtocolViolation("malformed_policy", "the signed policy is not canonically encoded")
     if order.mesh_id != mesh_id:
         raise ProtocolViolation("other_mesh", "the policy belongs to another mesh")
     signing_public, signer = signer_of(outer.certificate)

@@ -58,11 +58,13 @@ class Ruling(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
 def check_ruling(ruling: Ruling, mesh_id: str) -> None:
     """Raises ``ProtocolViolation`` for a malformed ruling, or one of another mesh."""
     if ruling.mesh_id != mesh_id:
-        raise ProtocolViolation("other_mesh", "the CA record belongs to another mesh")
+        raise ProtocolViolation(
+            "other_mesh", "the signed CA record (a revocation, delegation or role change) belongs to another mesh"
+        )
     if len(ruling.subject) not in (KEY_BYTES, FINGERPRINT_BYTES):
         raise ProtocolViolation(
             "malformed_ruling",
-            f"the subject of the CA record has {len(ruling.subject)} bytes, so it is neither a key nor a fingerprint",
+            f"invalid CA record: its subject has {len(ruling.subject)} bytes, so it is neither a key nor a fingerprint",
         )
     if any(name and not NAME_PATTERN.fullmatch(name) for name in (ruling.name, ruling.by)):
         raise ProtocolViolation("malformed_ruling", "the CA record has an invalid node name")

@@ -137,14 +137,16 @@ def decode_request(data: bytes) -> Command:
     """Decode a client's command. Clients may not expire leases. Raises like ``decode_command``."""
     command = decode_command(data)
     if isinstance(command, ExpireLeases):
-        raise ProtocolViolation("malformed_strong", "only the leader can expire a lease")
+        raise ProtocolViolation("malformed_strong", "only the Raft leader can expire a lease")
     return command
 
 
 def _check_operands(compares: tuple[Compare, ...]) -> None:
     for compare in compares:
         if (compare.target is CompareTarget.VALUE) is not isinstance(compare.operand, bytes):
-            wrong = f"cannot compare a {compare.target.name} with {type(compare.operand).__name__}"
+            wrong = (
+                f"a transaction cannot compare a key's {compare.target.name} with a {type(compare.operand).__name__}"
+            )
             raise ProtocolViolation("malformed_strong", wrong)
 
 

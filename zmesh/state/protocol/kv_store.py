@@ -744,9 +744,9 @@ class SnapshotLoader:
             self._store = KeyValueStore(piece.applied, piece.revision, piece.last_lease)
         check(
             piece.number == self._next and not self._is_whole,
-            f"received snapshot chunk {piece.number} instead of {self._next}",
+            f"received Raft snapshot chunk {piece.number}, but expected chunk {self._next}",
         )
-        check(piece.applied == self._store.applied, "chunks of two different snapshots were mixed")
+        check(piece.applied == self._store.applied, "received chunks of two different Raft snapshots")
         self._next += 1
         self._is_whole = piece.is_last
         self._store.restore(piece.leases, piece.answers, piece.items)
@@ -754,7 +754,7 @@ class SnapshotLoader:
     @property
     def store(self) -> KeyValueStore:
         """The finished store. Requires that the last piece was added."""
-        check(self._is_whole, "the snapshot is incomplete")
+        check(self._is_whole, "the Raft snapshot is incomplete")
         store = self._store
         if store is None:
             raise LookupError  # never: a whole snapshot has a piece

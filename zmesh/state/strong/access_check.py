@@ -137,7 +137,7 @@ class StrongAccessCheck:
             if not self._access.may_hold(put.key, put.value):
                 return explain_unsealed(put.key)
         if self._misnames_caller(node_id, message):
-            return f"{node_id} may spawn jobs only under its own name"
+            return f"the node {node_id} may only spawn jobs with itself as the caller"
         needs = self._to_check(node_id, self._needs_of_message(message))
         missing = next(need for need in needs if not self._access.is_granted(node_id, *need))
         return self._access.explain(node_id, *missing)

@@ -336,8 +336,8 @@ class StrongClient(StrongStore):
 
         if vote is not None and not await _until(is_done, timeout_s):
             raise NetworkError(
-                f"the setting for {name} is stored, but the voters did not change within {timeout_s:g} s: a node is "
-                "still catching up, or the leader runs an older version of zmesh; see 'zmesh raft status'"
+                f"the voter setting for {name} is stored, but the voters did not change within {timeout_s:g} s: a "
+                "node is still catching up, or the leader runs an older version of zmesh; see 'zmesh raft status'"
             )
         return await self.report(timeout_s)
 
@@ -393,7 +393,7 @@ class StrongClient(StrongStore):
         status = await self.status(timeout_s)
         if not status.voters:
             raise UsageError(
-                "this mesh has no Raft store yet: it is created by the first use of a strong key, a lock or an election"
+                "this mesh has no Raft store yet: it is created when a job, strong key, lock or election is first used"
             )
         return status
 

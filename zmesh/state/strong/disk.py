@@ -207,7 +207,7 @@ class ReplicaFile:
         await self._begin(group_id, node_id)
 
     async def _begin(self, group_id: bytes, node_id: str) -> None:
-        check(not self.group_id, "a file that belongs to no group yet")
+        check(not self.group_id, "the Raft file already belongs to a Raft group")
         await in_thread(write_private, self._member_marker, group_id)
         state = StoredHardState(0, "", 0, group_id, node_id)
         await wait_for_callback(lambda done: self._log.write(hard_state=state, done=done))

@@ -492,7 +492,7 @@ class ReplicaHost:
         notice = decode_strong(message.payload)
         if not isinstance(notice, MemberDamaged | Readmit):
             raise ProtocolViolation(
-                "malformed_strong", "received a message between members that is neither Raft's nor a notice"
+                "malformed_strong", "received a message of an unknown kind from another Raft member"
             )
         if hosted is None or not self._may_speak(node_id, message.sender, hosted):
             return

@@ -57,8 +57,8 @@ ASK_S: Final = 1.0  # between two requests to be admitted again
 MISSED_S: Final = 10.0  # a node without a log counts as a voter that is missing for so long after it was last asked
 NO_VOTE: Final = RaftLogEnd(UNKNOWN, UNKNOWN)  # a floor that no candidate's log reaches
 REMEDY: Final = (
-    "It catches up automatically once a majority of the other voters is running. If they are lost for good, run "
-    "'zmesh raft recover'"
+    "The node catches up automatically once a majority of the other voters is running. If they are permanently lost, "
+    "run 'zmesh raft recover'"
 )
 
 
@@ -205,7 +205,9 @@ class ReplicaLifecycle:
             stored = await in_thread(self._histories.read, file.group_id)
             self._start_replica(file, stored.table, stored.floor)
             if self._histories.detector.is_log_older:
-                self._mark_invalid("its Raft file is older than it was when this node last ran")
+                self._mark_invalid(
+                    "its Raft file is older than it was when this node last ran, so the disk was probably rolled back"
+                )
             elif self.replica is not None and (self._others(self.replica) or not self._has_met()):
                 self._check = _StartCheck()
                 self._set_floor(NO_VOTE)
@@ -358,7 +360,10 @@ class ReplicaLifecycle:
         await _wait_for(self._file_task)
         recovered = self.describe()
         if recovered is None or (recovered.group_id, recovered.voters) != (group_id, (self._own,)):
-            raise JournalError(f"the replica {self._own} could not be rewritten: 'zmesh doctor' there says why")
+            raise JournalError(
+                f"the replica {self._own} could not be rewritten for the recovery: run 'zmesh doctor' on its machine "
+                "for the reason"
+            )
 
     async def _recreate(self, replica: RaftReplica | None, group_id: bytes, now_ms: int) -> None:
         """The id changes first. After a crash between the two writes, the replica has no leader, and can recover again.
@@ -394,7 +399,10 @@ class ReplicaLifecycle:
             return False
         self._superseded_by = group_id
         if self._is_idle:
-            logger.warning("the Raft store was recovered from another replica: %s is set aside", self._storage)
+            logger.warning(
+                "the Raft store was recovered from another replica, so this node's replica %s is moved aside",
+                self._storage,
+            )
             retiring = self._delete(self._stop_replica(), self._storage.set_aside)
             self._run(retiring, "setting the Raft replica aside")
         return True
@@ -418,7 +426,9 @@ class ReplicaLifecycle:
         if message.group_id != self.group_id:
             return False
         if table is not None and self._histories.detector.has_forgotten(table):
-            self._mark_invalid(f"its disk was rolled back: {node_id} has seen a later state of it")
+            self._mark_invalid(
+                f"its disk was rolled back: {node_id} has seen a more recent state of this node's replica"
+            )
             return True
         if table is not None:
             self._histories.detector.merge(node_id, table)

@@ -435,9 +435,8 @@ class StrongService:
                         late_at = self._clock() + ERASE_S  # if that has failed
             if self._clock() >= late_at:
                 reason = (
-                    "the policy does not allow this node to hold a replica of the Raft store, but it keeps its "
-                    "replica until other nodes can run the store without it: start a node that may read and write "
-                    "everything"
+                    "the policy does not allow this node to hold a replica of the Raft store, but the store cannot "
+                    "run without this replica yet: start a node that the policy allows to read and write all keys"
                 )
                 self._incidents.begin(IncidentKind.FORBIDDEN_STATE_KEPT, source=STRONG_STORE, reason=reason)
             await asyncio.sleep(ERASE_S)
@@ -611,8 +610,8 @@ class StrongService:
             self._incidents.end(IncidentKind.STRONG_VOTERS_DIFFER, source="")
         else:
             reason = (
-                f"this node is configured for {own} voters, but {name} for {count}, which takes precedence: give all "
-                "nodes the same voter count"
+                f"this node is configured for {own} Raft voters, but {name} for {count}, and that setting takes "
+                "precedence: give all nodes the same voter count"
             )
             self._incidents.begin(IncidentKind.STRONG_VOTERS_DIFFER, source="", reason=reason)
 

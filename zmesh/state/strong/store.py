@@ -47,7 +47,9 @@ from zmesh.state.protocol.kv_store import (
 logger = logging.getLogger("zmesh.strong")
 
 REFUSED_RETRY: Final = Backoff(5.0, 60.0)  # each refusal by the mesh's policy is an entry of the audit log
-ELSEWHERE: Final = "this mesh keeps its strong keys in an external store: manage it with that store's own tools"
+ELSEWHERE: Final = (
+    "this mesh uses an external store instead of the built-in Raft store: manage it with that store's own tools"
+)
 
 
 class StrongStore(ABC):
@@ -199,7 +201,10 @@ class ChangesGone(NetworkError):
     """The store no longer keeps changes from so long ago, so a watch would miss some."""
 
     def __init__(self) -> None:
-        super().__init__("changes that old are no longer stored: read the keys, and start a new watch")
+        super().__init__(
+            "the requested revision has been compacted, so its changes are no longer stored: read the keys, and start "
+            "a new watch"
+        )
 
 
 @exported_from("zmesh")
@@ -429,7 +434,7 @@ async def change(
         (found,) = done.answers
         if isinstance(found, int) or not found.items or found.items[0].mod_revision != fence.revision:
             raise LockLost(
-                "the lock that this write depends on was lost, and another node may hold it: nothing was written"
+                "the lock that guards this write was lost, and another node may hold it now: nothing was written"
             )
     return done
 
@@ -514,7 +519,7 @@ class StrongValue:
         Raises ``NetworkError`` if changes from so long ago are no longer kept, or the reader is too far behind.
         """
         if since is not None and type(since) is not int:
-            raise UsageError(f"the argument since must be a revision, as returned by put(), not {since!r:.80}")
+            raise UsageError(f"since= must be a revision, as returned by put(), not {since!r:.80}")
         if since is None:
             done = await self._client.read((Get(self.key),), self._timeout_s)
             found = done.answers[0]
@@ -633,7 +638,7 @@ async def transact(
 
 def _checked_value(value: bytes) -> bytes:
     if not isinstance(value, bytes):
-        raise UsageError(f"a strong value must be bytes, not {type(value).__name__}")
+        raise UsageError(f"a value in the Raft store must be bytes, not {type(value).__name__}")
     return value
 
 
@@ -852,7 +857,10 @@ class Election:
         ``ttl_s`` and ``timeout_s`` are those of ``network.coordinator.lock``. Raises ``UsageError``.
         """
         if not isinstance(value, bytes):
-            raise UsageError(f"a leader's value must be bytes, not {type(value).__name__}: encode it")
+            raise UsageError(
+                f"the value that a leader publishes in an election must be bytes, not {type(value).__name__}: encode "
+                "it first"
+            )
         return Lock(self._client, self._prefix, checked_lock_ttl(ttl_s), timeout_s, value)
 
     async def leader(self) -> ElectedLeader | None:

@@ -542,7 +542,8 @@ class SnapshotTable:
         number, current = read_snapshot(connection)
         if current != snapshot:
             raise JournalError(
-                f"the snapshot at entry {snapshot.last_index} no longer exists: start again with the current one"
+                f"the Raft snapshot at entry {snapshot.last_index} no longer exists: start again with the current "
+                "snapshot"
             )
         return _read_piece(connection, number << _PIECE_BITS | piece)
 

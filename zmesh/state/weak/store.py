@@ -365,7 +365,7 @@ class WeakStore:
         replicas = dict.fromkeys(node for group in self.shard_map.quorum_groups(number) for node in group)
         if down := [node for node in replicas if not self.shard_map.is_up(node)]:
             return f"restart {', '.join(down)}, or wait for the network to recover"
-        return "they are busy, unreachable, or catching up after losing their disks"
+        return "the replicas are busy, unreachable, or catching up after losing their disks"
 
     @property
     def open_quorums(self) -> int:

@@ -259,9 +259,9 @@ def test_a_snapshot_that_is_not_whole_is_none(log: Log) -> None:
     with pytest.raises(InternalError, match="is incomplete"):
         _ = restoring.store
     restoring.add(first)
-    with pytest.raises(InternalError, match="different snapshots were mixed"):
+    with pytest.raises(InternalError, match="chunks of two different Raft snapshots"):
         restoring.add(other)
-    with pytest.raises(InternalError, match="received snapshot chunk 0 instead of 1"):
+    with pytest.raises(InternalError, match="received Raft snapshot chunk 0, but expected chunk 1"):
         restoring.add(first)
     restoring.add(second)
     with pytest.raises(InternalError, match="is incomplete"):

@@ -82,7 +82,7 @@ def test_what_must_be_refused_is(why: str) -> None:
 
 def test_only_the_leader_says_that_a_lease_has_expired() -> None:
     assert decode_request(encode_command(GrantLease(5))) == GrantLease(5)
-    with pytest.raises(ProtocolViolation, match="only the leader"):
+    with pytest.raises(ProtocolViolation, match="only the Raft leader"):
         decode_request(encode_command(ExpireLeases((1,))))
 
 
