@@ -8,7 +8,8 @@ RUN pip install --no-cache-dir '/src[uvloop,discovery,gateway,metrics]' && \
     useradd --uid 1000 zmesh && install -d -o zmesh /data /join
 COPY deploy/app.py /app/
 USER 1000
-ENV PYTHONPATH=/app ZMESH_HOME=/data/zmesh ZMESH_LISTEN=tcp://*:7650
+# No ZMESH_LISTEN: the node takes port 7650, and its workers 7660, 7670 and so on. Beside a fixed port, theirs are random.
+ENV PYTHONPATH=/app ZMESH_HOME=/data/zmesh
 VOLUME /data
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s CMD ["zmesh", "ready"]
 CMD ["zmesh-node"]

@@ -31,6 +31,7 @@ from tests.tools.programs import PATIENCE_S, environment, soon, start_node
 DEPLOY = Path(__file__).parents[3] / "deploy"
 DOCKERFILE = (DEPLOY / "Dockerfile").read_text(encoding="utf-8")
 HEALTH_CHECK = json.loads(DOCKERFILE.partition("HEALTHCHECK")[2].partition("CMD ")[2].splitlines()[0])
+IMAGE_VARIABLES = dict(each.split("=", 1) for each in DOCKERFILE.partition("\nENV ")[2].splitlines()[0].split())
 POLL_S = 0.1
 
 
@@ -99,7 +100,7 @@ class Container:
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "PYTHONPATH": f"{DEPLOY.parent}:{DEPLOY}",  # the image has ``app.py`` in /app
             "ZMESH_HOME": str(home),
-            "ZMESH_LISTEN": "tcp://*:7650",
+            "ZMESH_LISTEN": IMAGE_VARIABLES.get("ZMESH_LISTEN", ""),
         }
         self._environment = environment(home, service.get("environment", {}) | programs)
 
@@ -152,6 +153,7 @@ def test_the_services_of_the_compose_file_become_a_mesh(namespaces: MachineFacto
         running.append(worker.start())
         soon(lambda: "Hello Ada" in founder.run("zmesh", "call", "greet", "Ada"), "the worker does not answer")
         assert founder.run("zmesh", "machines").count("ephemeral") == 1
+        soon(lambda: _ports(founder) >= {7650, 7660, 7670}, "the workers are not at the ports that a firewall opens")
         for program in running[1:]:
             (first,) = Path(f"/proc/{program.pid}/task/{program.pid}/children").read_text("ascii").split()
             os.kill(int(first), signal.SIGTERM)
@@ -159,6 +161,10 @@ def test_the_services_of_the_compose_file_become_a_mesh(namespaces: MachineFacto
         log = founder.log.read_text()
         assert "node  " in log
         assert "zmesh1." not in log, "whoever reads the log could join"
+
+
+def _ports(container: Container) -> set[int]:
+    return {json.loads(line)["port"] for line in container.run("zmesh", "members", "--json").splitlines()}
 
 
 def _end(programs: Sequence[subprocess.Popen[Any]]) -> None:
