@@ -15,7 +15,7 @@ import shlex
 import socket
 import stat
 import sys
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
@@ -56,6 +56,7 @@ from zmesh.tools.framework.options import (
     add_flags,
     by_topic,
     check_utf_8,
+    keystore_of,
     listed_commands,
     load_settings,
     local_addresses,
@@ -80,7 +81,7 @@ from zmesh.tools.store_process import StoreProcess
 from zmesh.tools.workers import reloader
 
 if TYPE_CHECKING:
-    from zmesh import Agent, AgentNetwork, NearbyMesh, RegistryEvent
+    from zmesh import Agent, AgentNetwork, Incident, NearbyMesh, RegistryEvent
     from zmesh.gateway.server import ServerSettings
     from zmesh.node.clients.server import ClientServer
     from zmesh.tools.workers.supervisor import Supervisor
@@ -123,6 +124,10 @@ class _Program:
     @property
     def console(self) -> Console:
         return self.log.console
+
+
+class _Forgotten(InvitationError):
+    """The mesh has cancelled this machine's certificate, so its node cannot reach any other."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -176,7 +181,17 @@ def _printing_user_traceback() -> Iterator[None]:
 async def _run(config: NetworkConfig, program: _Program) -> None:
     """Run in one mesh after another, until the program should stop."""
     program.stop.attach()
-    while join := await _run_in_mesh(config, program):
+    while True:
+        try:
+            join = await _run_in_mesh(config, program)
+        except _Forgotten:
+            if config.join is None:
+                raise
+            line = "! the mesh has forgotten this machine: joining again with the join string"
+            program.log.event(Report("error", [line], {"text": line.removeprefix("! ")}))
+            join = config.join
+        if join is None or program.stop.is_set:
+            return
         config = config.with_changes(join=join)
 
 
@@ -195,6 +210,7 @@ async def _run_in_mesh(config: NetworkConfig, program: _Program) -> str | None:
                 program.log.event(report)
             await stop.unless_set(network.join_network(local_addresses(config), allow_other_mesh=True))
         if not stop.is_set:
+            await _check_not_forgotten(network, network.past_incidents())
             join = await _serve(network, program, store)
     finally:
         try:
@@ -203,6 +219,16 @@ async def _run_in_mesh(config: NetworkConfig, program: _Program) -> str | None:
             await store.close()
     program.log.event(Report("left", ["left the mesh"]))
     return join
+
+
+async def _check_not_forgotten(network: AgentNetwork, incidents: Iterable[Incident]) -> None:
+    """Raise ``_Forgotten`` if an incident says so. A revoked node keeps running instead, as it may be reinstated."""
+    for incident in incidents:
+        if incident.kind == zmesh.IncidentKind.REVOKED and incident.source == network.node_id:
+            keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
+            rulings = await asyncio.to_thread(keystore.rulings)
+            if rulings.is_forgotten(network.registry.certificate_of(network.node_id) or b""):
+                raise _Forgotten(incident.reason)
 
 
 async def _serve(network: AgentNetwork, program: _Program, store: StoreProcess) -> str | None:
@@ -496,6 +522,7 @@ async def _report_partitions(network: AgentNetwork, log: NodeLog) -> None:
 
 async def _report_incidents(context: CommandContext, log: NodeLog) -> None:
     async for incident in context.network.incidents():
+        await _check_not_forgotten(context.network, [incident])
         joining = (*context.network.config.bootstrap, *(request.host for request in context.join_requests))
         is_from_joining_peer = any(address in incident.source for address in joining)
         is_refusal = incident.kind in (zmesh.IncidentKind.FOREIGN_MESH, zmesh.IncidentKind.REFUSED_KEY)

@@ -7,6 +7,7 @@ import json
 import signal
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ import zmesh
 from tests.security.real.test_audit import entries
 from tests.security.real.test_revoked import incidents, sees
 from tests.support.real_meshes import PATIENCE_S, config, in_loop, until
-from tests.tools.programs import node_here, run, run_here, run_via_node, start_node
+from tests.tools.programs import Event, node_here, run, run_here, run_via_node, start_node
 from zmesh.base.records import StrongPart, VoterPreference
 from zmesh.node.network import node_of
 from zmesh.security import AuditEvent, Keystore, PolicyError
@@ -254,3 +255,36 @@ async def test_ephemeral_machines_that_write_one_after_another_share_a_replica_i
         assert await server.state.counter("runs").value() == 3
         (shard,) = [copy.shard for copy in node_of(server).state_host.weak.copies.values() if copy.shard.items("runs")]
         assert len(shard.items("runs")) == 1
+
+
+@pytest.mark.slow
+def test_a_forgotten_node_without_a_join_string_says_so_once_and_exits(tmp_path: Path) -> None:
+    home = tmp_path / "laptop"
+    with node_here(tmp_path / "server", "--name", "server") as server:
+        with node_here(home, "--name", "laptop", "--join", server.event("banner")["join"]) as laptop:
+            laptop.expect(partial(has_joined, "server"))
+            server.expect(partial(has_joined, "laptop"))
+        server.event("node_left")
+        assert run_via_node("forget", "laptop", home=tmp_path / "server").returncode == 0
+        with start_node(home) as restarted:
+            code, errors = restarted.wait()
+        assert (code, f"{errors}{restarted.events}".count("the machine laptop was forgotten")) == (3, 1)
+
+
+@pytest.mark.slow
+def test_a_running_node_with_a_join_string_joins_again_when_it_is_forgotten(tmp_path: Path) -> None:
+    home = tmp_path / "server"
+    with node_here(home, "--name", "server") as server:
+        join = run_here("zmesh", "invite", "--ephemeral", "--machines", "2", home=home).stdout.decode().strip()
+        with start_node(tmp_path / "worker", "--name", "worker", "--join", join) as worker:
+            before = worker.event("banner")["fingerprint"]
+            worker.expect(partial(has_joined, "server"))
+            server.expect(partial(has_joined, "worker"))
+            run_via_node("forget", "worker", home=home)
+            after = worker.expect(lambda event: event["event"] == "banner" and event["fingerprint"] != before)
+            assert after["node_id"] == "worker"
+            server.expect(lambda event: event.get("node", {}).get("fingerprint") == after["fingerprint"])
+
+
+def has_joined(name: str, event: Event) -> bool:
+    return event["event"] == "node_joined" and event["node"]["node_id"] == name
