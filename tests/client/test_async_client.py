@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import itertools
 import threading
 from collections.abc import AsyncIterator
@@ -11,8 +12,10 @@ from collections.abc import AsyncIterator
 import pytest
 
 import zmesh
+from tests.client.test_attached import RESTART_PATIENCE, stalled
 from tests.client.test_client import Hanging, approve, count, share
 from tests.support.real_meshes import PATIENCE_S, config, run, until
+from zmesh.base.process.forks import direct_descriptors
 
 
 @pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
@@ -131,6 +134,65 @@ def test_it_has_its_own_node_until_it_can_attach_and_survives_a_restart(make_wor
     run(main())
 
 
+def test_calls_still_wait_for_a_restart_after_an_impatient_one_has_started_a_node(make_worker):
+    async def main() -> None:
+        async with zmesh.AsyncClient(config(worker.home, None, timings=RESTART_PATIENCE)) as mesh:
+            assert await mesh.remote(share)(2) == 1
+            await asyncio.to_thread(worker.leave)
+            with pytest.raises((zmesh.RequestTimeout, zmesh.UnknownFunction)):
+                await mesh.remote(share, timeout_s=0.2)(2)
+            assert repr(mesh) == "<AsyncClient, joined>"
+            stream = mesh.remote(count, timeout_s=2 * PATIENCE_S)(1)
+            calls = [asyncio.create_task(mesh.remote(share, timeout_s=2 * PATIENCE_S)(4))]
+            calls.append(asyncio.ensure_future(anext(stream)))
+            done, _ = await asyncio.wait(calls, timeout=0.5)
+            assert not done
+            worker.accepts_clients = False
+            await asyncio.to_thread(worker.serve)
+            worker.accept(is_ready=False)
+            worker.serve(share, count)
+            assert await asyncio.gather(*calls) == [2, 0]
+            await stream.aclose()
+
+    worker = make_worker()
+    worker.serve(share)
+    run(main())
+
+
+def test_after_a_timeout_a_stalled_node_is_passed_over_for_another_one(make_worker):
+    async def main() -> None:
+        async with zmesh.AsyncClient(config(first.home, None)) as mesh:
+            await mesh.functions()
+            worker = make_worker()
+            worker.serve(share)
+            with stalled(first):
+                with pytest.raises(zmesh.RequestTimeout, match="no answer from a-first"):
+                    await mesh.remote(share, timeout_s=0.01)(2)
+                assert await mesh.remote(share)(2) == 1
+
+    first = make_worker("a-first")
+    first.serve()
+    run(main())
+
+
+@pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
+def test_a_client_that_is_never_closed_ends_with_its_last_reference(worker, loop):
+    async def main() -> None:
+        before = set(direct_descriptors)  # they include the node's connections to its clients
+        cycle: list[object] = [zmesh.AsyncClient(config(worker.home, None))]
+        cycle.append(cycle)
+        assert await cycle[0].remote(share)(2) == 1
+        del cycle
+        gc.collect()
+        if worker.accepts_clients:
+            await until(lambda: direct_descriptors <= before, "the connection is closed")
+        await asyncio.to_thread(worker.check_clients_have_left, 1)
+        await until(lambda: len(asyncio.all_tasks()) == 1, "the client's tasks have ended")
+
+    worker.serve(share)
+    run(main(), loop)
+
+
 def test_a_call_within_a_handler_inherits_its_deadline(worker):
     async def remaining(context: zmesh.Context) -> float | None:
         return context.remaining_s
@@ -144,11 +206,17 @@ def test_a_call_within_a_handler_inherits_its_deadline(worker):
 
 
 def test_a_client_serves_one_event_loop_at_a_time(make_worker):
+    async def intrude() -> None:
+        async with mesh:
+            pass
+
     async def main() -> None:
         async with mesh:
             await mesh.functions()
-            with pytest.raises(zmesh.UsageError, match="another event loop"):
-                await asyncio.to_thread(asyncio.run, mesh.functions())
+            for use in (mesh.functions, intrude):
+                with pytest.raises(zmesh.UsageError, match="another event loop"):
+                    await asyncio.to_thread(asyncio.run, use())
+            assert await mesh.functions() == []
 
     worker = make_worker()
     worker.serve()

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import signal
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -21,12 +22,16 @@ import zmesh
 from tests.client.conftest import Worker
 from tests.client.test_client import Hanging, approve, count, share
 from tests.support.real_meshes import LOOPBACK, PATIENCE_S, config, run, until
-from zmesh.client import pool
+from zmesh.client import attachment, pool
+from zmesh.client.connection import TimeLimits
+from zmesh.node.clients.messages import Op, Request
 from zmesh.tools.command_server import serving_commands
 from zmesh.tools.framework.command_socket import SOCKET_NAME
 
 ATTACHED = "<BlockingClient, attached>"
 JOINED = "<BlockingClient, joined>"
+# A loaded machine can take far longer to restart a node than a client usually waits.
+RESTART_PATIENCE = zmesh.Timings(suspect_after_s=20.0, dead_after_s=30.0, least_wait_s=2 * PATIENCE_S)
 MODULE = """
 import zmesh
 
@@ -61,6 +66,24 @@ def stalled(worker) -> Iterator[None]:
         yield
     finally:
         may_continue.set()
+
+
+def timeout_from_node(call: Callable[[], object]) -> str:
+    """The text of the node's ``RequestTimeout``. On a loaded machine, the client may give up on the node first."""
+    until_s = time.monotonic() + PATIENCE_S
+    while True:
+        with pytest.raises(zmesh.RequestTimeout) as caught:
+            call()
+        text = str(caught.value)
+        if time.monotonic() > until_s or not ("not responding" in text or "no answer from" in text):
+            return text
+
+
+def start_own_node(mesh: zmesh.BlockingClient) -> None:
+    """For a client whose node has stopped: a call waits for half of its timeout, and then starts a node."""
+    with contextlib.suppress(zmesh.RequestTimeout, zmesh.UnknownFunction):
+        mesh.remote(share, timeout_s=0.2)(2)
+    run(until(lambda: repr(mesh) == JOINED, "the client's node has joined"))
 
 
 @pytest.mark.slow
@@ -104,8 +127,7 @@ def test_a_call_waits_for_the_functions_of_a_node_that_is_starting(make_worker):
         early = threads.submit(lambda: list(mesh.remote("count")(2)))
         unknown = threads.submit(mesh.remote("nothing"))
         assert mesh.remote(share)(2) == 1
-        with pytest.raises(zmesh.RequestTimeout, match="worker is still starting"):
-            next(mesh.remote(count, timeout_s=0.2)(1))
+        assert "worker is still starting" in timeout_from_node(lambda: next(mesh.remote(count, timeout_s=0.2)(1)))
         worker.serve(count)
         assert early.result() == [0, 1]
         worker.clients.mark_ready()
@@ -129,7 +151,7 @@ def test_a_blocking_call_in_the_loop_of_the_accepting_node_does_not_wait_for_tha
 def test_no_call_fails_while_zmesh_node_is_stopped_and_started(tmp_path, options):
     def call_until_stopped() -> None:
         while not must_stop.is_set():
-            results.append(mesh.remote(share, timeout_s=PATIENCE_S)(2))
+            results.append(mesh.remote(share, timeout_s=4 * PATIENCE_S)(2))
 
     def wait_for_more_results() -> None:
         wanted = len(results) + 20
@@ -138,7 +160,7 @@ def test_no_call_fails_while_zmesh_node_is_stopped_and_started(tmp_path, options
     home = tmp_path / "home"
     must_stop = threading.Event()
     results: list[int] = []
-    with zmesh.connect(config(home, None)) as mesh, ThreadPoolExecutor(3) as threads:
+    with zmesh.connect(config(home, None, timings=RESTART_PATIENCE)) as mesh, ThreadPoolExecutor(3) as threads:
         try:
             with zmesh_node(home, *options) as node:
                 callers = [threads.submit(call_until_stopped) for _ in range(3)]
@@ -215,8 +237,7 @@ def test_a_client_falls_back_to_its_own_node_and_returns_to_the_machines(make_wo
     with zmesh.connect(config(worker.home, None)) as mesh:
         assert mesh.remote(share)(2) == 1
         worker.stop_accepting()
-        with contextlib.suppress(zmesh.RequestTimeout):
-            mesh.remote(share, timeout_s=0.5)(2)  # it waits for half of its timeout, and then starts a node
+        start_own_node(mesh)
         stream = mesh.remote(count, ahead=1)(10)
         assert next(stream) == 0
         assert repr(mesh) == JOINED
@@ -225,6 +246,52 @@ def test_a_client_falls_back_to_its_own_node_and_returns_to_the_machines(make_wo
             assert mesh.remote(share)(2) == 1
         assert list(stream) == list(range(1, 10))
         assert worker.departures(1) == [True]
+
+
+def test_calls_still_wait_for_a_restart_after_an_impatient_one_has_started_a_node(make_worker):
+    worker = make_worker()
+    worker.serve(share)
+    with zmesh.connect(config(worker.home, None, timings=RESTART_PATIENCE)) as mesh, ThreadPoolExecutor(4) as threads:
+        assert mesh.remote(share)(2) == 1
+        worker.leave()
+        start_own_node(mesh)
+        patient = {"timeout_s": 2 * PATIENCE_S}
+        calls = [
+            threads.submit(mesh.remote(share, **patient), 4),
+            threads.submit(lambda: list(mesh.remote(share, **patient).map([2, 4, 6]))),
+            threads.submit(lambda: list(mesh.remote(count, **patient)(2))),
+            threads.submit(lambda: next(mesh.remote("count", **patient)(2))),
+        ]
+        assert not wait(calls, timeout=0.5).done
+        worker.accepts_clients = False
+        worker.serve()
+        worker.accept(is_ready=False)
+        worker.serve(share, count)
+        assert [each.result() for each in calls] == [2, [1, 2, 3], [0, 1], 0]
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "has_missed", "waits_s"), [(60.0, False, 10), (8.0, False, 4), (60.0, True, 10), (8.0, True, 8)]
+)
+def test_how_long_a_client_waits_for_a_restart(make_worker, monkeypatch, timeout_s, has_missed, waits_s):
+    def search() -> float:
+        began = clock.now
+        limits = TimeLimits(time.monotonic(), math.inf, timeout_s)
+        for delay_s in attaching.search(Request(Op.CALL, "share"), limits, has_missed=has_missed):
+            clock.now += delay_s
+        return clock.now - began
+
+    worker = make_worker()
+    worker.serve()
+    attaching = attachment.Attachment(config(worker.home, None, preset="lan"))
+    connections = pool.ConnectionPool()
+    connection = connections.open(attaching.search(Request(Op.CALL), TimeLimits.of(Request(Op.CALL), PATIENCE_S)))
+    connections.release(connection, is_reusable=False)
+    worker.stop_accepting()
+    clock = SimpleNamespace(now=1.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(attachment, "time", clock)
+    assert search() == pytest.approx(waits_s, abs=0.15)
+    assert search() == pytest.approx(min(waits_s, 10 - waits_s), abs=0.25)  # the 10 s are for all calls together
 
 
 def test_a_stalled_node_is_waited_for_until_the_timeout_of_the_call(make_worker):
@@ -308,11 +375,8 @@ def test_a_client_waits_for_a_starting_node_until_its_own_default_timeout(make_w
     worker = make_worker(accepts_clients=False)
     worker.serve()
     worker.accept(is_ready=False)
-    with (
-        zmesh.connect(config(worker.home, None).with_changes(request_timeout_s=0.5)) as mesh,
-        pytest.raises(zmesh.RequestTimeout, match=r"after 0\.5 s: worker is still starting"),
-    ):
-        next(mesh.remote(count)(1))
+    with zmesh.connect(config(worker.home, None).with_changes(request_timeout_s=0.5)) as mesh:
+        assert "after 0.5 s: worker is still starting" in timeout_from_node(lambda: next(mesh.remote(count)(1)))
 
 
 def test_a_client_does_not_attach_to_a_node_of_another_mesh(make_worker, tmp_path):

@@ -7,9 +7,11 @@ import os
 import subprocess
 import sys
 import textwrap
+import typing
 
 import pytest
 
+import zmesh
 from tests.client.test_client import Hanging, approve, share
 from tests.support.real_meshes import LOOPBACK, PATIENCE_S
 
@@ -91,6 +93,49 @@ def test_forked_workers_join_once_each_and_leave(worker):
     assert len(worker.members()) <= 4
 
 
+def test_a_fork_without_pythons_hooks_does_not_share_a_connection(make_worker):
+    """uWSGI forks its workers in C."""
+    program = """
+        import ctypes, os
+
+        call(0)
+        if not ctypes.PyDLL(None).fork():
+            print(call(1), flush=True)
+            os._exit(0)
+        os.wait()
+        print(call(2))
+    """
+    assert output_of(make_worker(), program) == ["2", "4"]
+
+
+def test_at_the_limit_of_open_files_a_new_connection_fails_at_once_with_the_remedy(make_worker):
+    program = """
+        import contextlib, os, resource
+
+        call(0)
+        other = zmesh.connect().remote(double)
+        errors = zmesh.ConfigurationError
+        resource.setrlimit(resource.RLIMIT_NOFILE, (32, 32))
+        with contextlib.suppress(OSError):
+            while True:
+                last = os.dup(0)
+        try:
+            other(1)
+        except errors as error:
+            print("`ulimit -n`" in str(error), call(2))
+        os.close(last)
+        print(other(3))
+    """
+    assert output_of(make_worker(), program) == ["True", "4", "6"]
+
+
+def test_type_hints_name_classes_that_a_client_does_not_import():
+    assert typing.get_type_hints(zmesh.Context.network.fget)["return"] is zmesh.AgentNetwork
+    assert typing.get_type_hints(zmesh.AsyncClient.jobs.fget)["return"] is zmesh.Jobs
+    for overload in typing.get_overloads(zmesh.BlockingClient.run):
+        assert "zmesh.AgentNetwork" in str(typing.get_type_hints(overload)["work"])
+
+
 @pytest.mark.slow
 def test_a_blocked_node_does_not_keep_the_program_from_ending(make_worker):
     worker = make_worker()
@@ -154,6 +199,27 @@ def test_an_attached_async_client_imports_no_zeromq(make_worker):
         asyncio.run(main())
     """
     assert output_of(make_worker(), program) == ["2", "1", "False"]
+
+
+@pytest.mark.slow
+def test_an_async_client_that_is_never_closed_ends_with_its_event_loop(worker):
+    program = """
+        import asyncio, gc, warnings
+
+        async def main(mesh=None):
+            print(await (mesh or zmesh.AsyncClient()).remote(double)(1))
+
+        warnings.simplefilter("error", ResourceWarning)
+        warnings.simplefilter("error", RuntimeWarning)
+        kept = zmesh.AsyncClient()
+        for run in (asyncio.run, zmesh.run):
+            run(main(kept))
+            run(main())
+        del kept
+        gc.collect()
+    """
+    assert output_of(worker, program) == ["2"] * 4
+    worker.check_clients_have_left(4)
 
 
 @pytest.mark.slow

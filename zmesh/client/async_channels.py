@@ -26,7 +26,7 @@ from zmesh.client.connection import (
     ResendCounter,
     TimeLimits,
 )
-from zmesh.errors import NotJoined, PeerLost, ProtocolViolation, UsageError
+from zmesh.errors import NotJoined, PeerLost, ProtocolViolation, UnknownFunction, UsageError
 from zmesh.functions.callee import OnProgress
 from zmesh.node.clients.messages import MAX_OPEN_REQUESTS, Request
 
@@ -88,7 +88,7 @@ class AttachedChannel(asyncio.Protocol):
                 await self._wait(call)
                 return call.result()
             finally:
-                self._send(self._connection.abandon(call))
+                self._end(call)
 
     async def items(
         self, request: Request, limits: TimeLimits, on_progress: OnProgress | None
@@ -102,7 +102,7 @@ class AttachedChannel(asyncio.Protocol):
                     yield item
                 call.result()
             finally:
-                self._send(self._connection.abandon(call))
+                self._end(call)
 
     def _begin(self, request: Request, limits: TimeLimits, on_progress: OnProgress | None) -> OpenCall:
         if not self.is_usable or self._transport.is_closing():
@@ -116,6 +116,11 @@ class AttachedChannel(asyncio.Protocol):
         elif self._check is None:
             self._check = self._loop.call_later(CHECK_S, self._check_limits)
         return call
+
+    def _end(self, call: OpenCall) -> None:
+        self._send(self._connection.abandon(call))
+        if not (self.is_usable or self._connection.calls):
+            self._transport.abort()  # drops the requests that a stalled node has not read
 
     async def _wait(self, call: OpenCall) -> bool:
         """Wait until the call has an item, or has ended. Returns whether it has an item."""
@@ -160,6 +165,8 @@ class OwnChannel:
         self.is_usable = True
         # The first caller's deadline and trace must not become those of the node.
         self._task = asyncio.create_task(self._live(), context=contextvars.Context())
+        _node_tasks.add(self._task)
+        self._task.add_done_callback(_node_tasks.discard)
 
     @property
     def has_ended(self) -> bool:
@@ -222,6 +229,7 @@ class OwnChannel:
 
 
 Channel = AttachedChannel | OwnChannel
+_node_tasks: Final[set[asyncio.Task[None]]] = set()  # an event loop refers to its tasks only weakly
 
 
 class Dispatcher:
@@ -233,16 +241,18 @@ class Dispatcher:
         self._config = config
         self._attachment: Attachment | None = None
         self._channels: list[Channel] = []  # with earlier ones, which finish their calls
+        self._closer: AsyncGenerator[None] | None = None  # of those channels
         self._loop: asyncio.AbstractEventLoop | None = None
         self._choosing = asyncio.Lock()
         self._pid = os.getpid()
 
     def reopen(self) -> None:
-        """Begin again after ``close``, also in another event loop."""
+        """Begin again after ``close``, also in another event loop. Raises ``UsageError``."""
         if self.is_closed:
             self.is_closed = False
             self._attachment = None
             self._bind(None)
+        self._check_not_in_other_loop()
 
     def _bind(self, loop: asyncio.AbstractEventLoop | None) -> None:
         self._loop = loop
@@ -250,33 +260,48 @@ class Dispatcher:
         self._choosing = asyncio.Lock()
         self.channel = None
         self._channels = []
+        self._closer = None
 
     async def perform(self, request: Request, on_progress: OnProgress | None = None) -> bytes:
         limits = TimeLimits.of(request, self._attaching.config.request_timeout_s)
         resends = ResendCounter()
         while True:
             channel = await self._channel_for(request, limits)
-            with suppress(MustResend):
+            try:
                 return await channel.perform(request, limits, on_progress)
+            except MustResend:
+                pass
+            except UnknownFunction:
+                if not await self._attaches_after_miss(channel, request, limits):
+                    raise
             resends.count(request)
 
     async def items(self, request: Request, on_progress: OnProgress | None = None) -> AsyncGenerator[bytes]:
         limits = TimeLimits.of(request, self._attaching.config.request_timeout_s)
         resends = ResendCounter()
+        has_had_items = False
         while True:
             channel = await self._channel_for(request, limits)
-            with suppress(MustResend):
+            try:
                 async with aclosing(channel.items(request, limits, on_progress)) as items:
                     async for item in items:
+                        has_had_items = True
                         yield item
                 return
+            except MustResend:
+                pass
+            except UnknownFunction:
+                if has_had_items or not await self._attaches_after_miss(channel, request, limits):
+                    raise
             resends.count(request)
 
     async def close(self) -> None:
         self.is_closed = True
         self.channel = None
-        while self._channels and self._loop is asyncio.get_running_loop():
-            await self._channels.pop().close()
+        closer = self._closer
+        self._closer = None  # if it belongs to another event loop, that loop closes it now
+        if closer is not None and self._loop is asyncio.get_running_loop():
+            await closer.aclose()
 
     @property
     def _attaching(self) -> Attachment:
@@ -289,24 +314,37 @@ class Dispatcher:
         channel = self.channel
         if channel is not None and channel.is_usable and (type(channel) is AttachedChannel or self._choosing.locked()):
             return channel
+        return await self._choose_in_turn(request, limits, has_missed=False)
+
+    async def _attaches_after_miss(self, channel: Channel, request: Request, limits: TimeLimits) -> bool:
+        """If the client's own node has found no worker, the machine's node may be restarting, or just have started."""
+        if isinstance(channel, AttachedChannel):
+            return False
+        return isinstance(await self._choose_in_turn(request, limits, has_missed=True), AttachedChannel)
+
+    async def _choose_in_turn(self, request: Request, limits: TimeLimits, *, has_missed: bool) -> Channel:
+        choosing = self._choosing  # ``reopen`` may replace it meanwhile
         wait_s = limits.left_s() + LATE_S
         try:
             async with asyncio.timeout(None if wait_s == inf else wait_s):
-                await self._choosing.acquire()
+                await choosing.acquire()
         except TimeoutError:
             raise limits.timeout(request, "this machine's node is not responding") from None
         try:
-            self.channel = await self._choose(request, limits)
+            self.channel = await self._choose(request, limits, has_missed=has_missed)
         finally:
-            self._choosing.release()
+            choosing.release()
         return self.channel
 
-    async def _choose(self, request: Request, limits: TimeLimits) -> Channel:
+    async def _choose(self, request: Request, limits: TimeLimits, *, has_missed: bool) -> Channel:
         self._check_usable()
         current = self.channel if self.channel is not None and self.channel.is_usable else None
         if isinstance(current, AttachedChannel):
             return current
-        connection = await self._open(self._attaching.look() if current else self._attaching.search(request, limits))
+        if current is None or has_missed:
+            connection = await self._open(self._attaching.search(request, limits, has_missed=has_missed))
+        else:
+            connection = await self._open(self._attaching.look())
         channel: Channel
         if connection is not None:
             protocol = partial(AttachedChannel, connection)
@@ -325,7 +363,10 @@ class Dispatcher:
         if self.is_closed:
             await channel.close()
             raise NotJoined(CLOSED)
-        self._channels = [each for each in self._channels if not each.has_ended] + [channel]
+        self._channels[:] = [each for each in self._channels if not each.has_ended] + [channel]
+        if self._closer is None:
+            self._closer = _closing(self._channels)
+            await anext(self._closer)
         return channel
 
     async def _open(self, search: Search) -> Connection | None:
@@ -344,14 +385,30 @@ class Dispatcher:
         if self.is_closed:
             raise NotJoined(CLOSED)
         loop = asyncio.get_running_loop()
-        if loop is self._loop:
+        if loop is not self._loop:
+            self._check_not_in_other_loop()
+            self._bind(loop)
+
+    def _check_not_in_other_loop(self) -> None:
+        loop = self._loop
+        if loop is None or loop is asyncio.get_running_loop() or loop.is_closed() or self._pid != os.getpid():
             return
-        if self._loop is not None and not self._loop.is_closed() and self._pid == os.getpid():
-            raise UsageError(
-                "this AsyncClient is in use in another event loop: create one for each loop, or use zmesh.connect(), "
-                "which all threads can share"
-            )
-        self._bind(loop)
+        raise UsageError(
+            "this AsyncClient is in use in another event loop: create one for each loop, or use zmesh.connect(), "
+            "which all threads can share"
+        )
+
+
+async def _closing(channels: list[Channel]) -> AsyncGenerator[None]:
+    """Closes the channels when it is closed, which covers a client that the program never closes.
+
+    An event loop closes a suspended async generator when that is garbage collected, and at the end of ``asyncio.run``.
+    """
+    try:
+        yield
+    finally:
+        while channels:
+            await channels.pop().close()
 
 
 def _import_node() -> None:

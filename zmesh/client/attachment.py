@@ -7,11 +7,12 @@ import socket
 import sys
 import time
 from collections.abc import Generator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
 
 from zmesh.base.config import NetworkConfig
+from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
 from zmesh.base.process.portability import socket_path
 from zmesh.base.process.private_sockets import is_of_this_user
 from zmesh.client.connection import READ_BYTES, Connection, TimeLimits
@@ -79,15 +80,22 @@ class Attachment:
         self._missing_since: float | None = None
         self._next_look = 0.0
 
-    def search(self, request: Request, limits: TimeLimits) -> Search:
-        """Wait for a node that is slow or restarts. Raises ``RequestTimeout`` at the request's limit."""
+    def search(self, request: Request, limits: TimeLimits, *, has_missed: bool = False) -> Search:
+        """Wait for a node that is slow or restarts. Raises ``RequestTimeout`` at the request's limit.
+
+        Half of the request's time is left for a node of the client's own, unless that node ``has_missed`` the function.
+        Raises ``ConfigurationError`` if the process cannot open another file.
+        """
         wait_s = limits.left_s()
         began = time.monotonic()
+        gives_up_at = began + (wait_s if has_missed else wait_s / 2)
         while self._is_possible:
             try:
                 connection = yield from self._ask_nodes(began + wait_s)
             except TimeoutError as error:
                 raise limits.timeout(request, str(error)) from None
+            except OSError:
+                raise ConfigurationError(f"cannot connect to this machine's node: {too_many_files()}") from None
             if connection is not None or not self._was_attached:
                 return connection
             now = time.monotonic()
@@ -95,7 +103,7 @@ class Attachment:
             if green_library():  # there can be no own node
                 if now >= began + wait_s:
                     raise limits.timeout(request, "this machine's node has stopped: start zmesh-node")
-            elif now >= self._missing_since + self._restart_wait_s or now >= began + wait_s / 2:
+            elif now >= min(self._missing_since + self._restart_wait_s, gives_up_at):
                 break
             yield MAX_DELAY_S / 2
         return None
@@ -108,12 +116,15 @@ class Attachment:
         self._next_look = now + LOOK_INTERVAL_S
         try:
             return (yield from self._ask_nodes(now + MAX_DELAY_S))
-        except TimeoutError:
+        except OSError:  # a silent node, or the limit of open files: the client's own node still works
             self._next_look = now + RESTART_WAIT_S
             return None
 
     def _ask_nodes(self, until: float) -> Search:
-        """Return the first node to welcome this client. Raises ``TimeoutError`` while one is silent."""
+        """Return the first node to welcome this client.
+
+        Raises ``TimeoutError`` while one is silent, and another ``OSError`` only at the limit of open files.
+        """
         unasked = _socket_paths(self.config)
         asked: dict[Connection, Path] = {}
         next_at = 0.0
@@ -160,28 +171,21 @@ class Attachment:
 
     def _dial(self, path: Path) -> Connection | None:
         """Connect and send the hello. Returns None if no node of this user listens there."""
-        try:
-            unix = socket.socket(socket.AF_UNIX)
-        except OSError as error:
-            raise ConfigurationError(
-                f"this process cannot open a connection ({error.strerror}): close some files, or start it with a "
-                "higher limit (`ulimit -n`)"
-            ) from None
-        connection = None
-        try:
-            unix.setblocking(False)
-            with socket_path(path) as name:
-                unix.connect(name)
-            if is_of_this_user(unix):
+        with ExitStack() as on_failure:
+            try:
+                unix = on_failure.enter_context(socket.socket(socket.AF_UNIX))
+                connection = Connection(unix, self._hello)  # before it connects: another thread may fork meanwhile
+                unix.setblocking(False)
+                with socket_path(path) as name:
+                    unix.connect(name)
+                if not is_of_this_user(unix):
+                    return None
                 unix.sendall(frame(self._hello))
-                connection = Connection(unix, self._hello)
-        except BlockingIOError:
-            raise
-        except OSError:
-            return None
-        finally:
-            if connection is None:
-                unix.close()
+            except OSError as error:
+                if isinstance(error, BlockingIOError) or is_caused_by_file_limit(error):
+                    raise
+                return None
+            on_failure.pop_all()
         return connection
 
 
@@ -189,7 +193,9 @@ def _socket_paths(config: NetworkConfig) -> list[Path]:
     directory = nodes_directory(config)
     try:
         names = sorted(os.listdir(directory))
-    except OSError:
+    except OSError as error:
+        if is_caused_by_file_limit(error):
+            raise
         return []
     return [path for name in names if os.path.exists(path := directory / name / SOCKET_NAME)]
 

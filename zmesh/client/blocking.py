@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, Type
 from weakref import WeakSet
 
 from zmesh.base.config import NetworkConfig
-from zmesh.base.lazy import load
+from zmesh.base.lazy import forward_reference, load
 from zmesh.base.public import exported_from
 from zmesh.client.attachment import Attachment, checked_config, green_library
 from zmesh.client.blocking_remotes import (
@@ -23,7 +23,7 @@ from zmesh.client.blocking_remotes import (
     result_of,
     shorten,
 )
-from zmesh.client.connection import TimeLimits
+from zmesh.client.connection import Connection, TimeLimits
 from zmesh.client.pool import CLOSED, AttachedSession, ConnectionPool
 from zmesh.client.request_queue import NodeSession
 from zmesh.errors import NotJoined, UsageError
@@ -36,6 +36,8 @@ if TYPE_CHECKING:  # an attached client imports no node
     from zmesh.client.node_thread import NodeHandle
     from zmesh.client.portal import LoopPortal
     from zmesh.node.network import AgentNetwork
+else:
+    AgentNetwork = forward_reference("AgentNetwork")
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -222,20 +224,36 @@ class BlockingClient:
         portal = self._serving_portal()
         if portal is not None and self._config is None:
             return _portal_session(portal, on_progress)
-        own = self._own
-        has_own = own is not None and not own.node.is_ended
         # Only a node of this process passes on the cancellation of a served function, and the identity of a job.
-        if portal is None and not (own is not None and has_own and own.is_pinned) and not _is_in_accepting_loop():
-            pool = self._pool
-            connection = pool.take()
-            if connection is None:
-                connection = pool.open(self._attaching.look() if has_own else self._attaching.search(request, limits))
+        if portal is None and self._may_attach():
+            own = self._own
+            has_own = own is not None and not own.node.is_ended
+            connection = self._pool.take() or self._pool.open(
+                self._attaching.look() if has_own else self._attaching.search(request, limits)
+            )
             if connection is not None:
-                if own is not None:
-                    self._drop_own_node()
-                return AttachedSession(pool, connection, on_progress)
+                return self._attached_session(connection, on_progress)
         own = self._own_node(self._attaching.refusal)
         return _portal_session(own.node, on_progress, own)
+
+    def _session_after_miss(
+        self, request: Request, limits: TimeLimits, on_progress: OnProgress | None
+    ) -> NodeSession | None:
+        """The client's own node has found no worker. The machine's node may be restarting, or may just have started."""
+        if self._serving_portal() is not None or not self._may_attach():
+            return None
+        connection = self._pool.take() or self._pool.open(self._attaching.search(request, limits, has_missed=True))
+        return None if connection is None else self._attached_session(connection, on_progress)
+
+    def _may_attach(self) -> bool:
+        own = self._own
+        is_pinned = own is not None and own.is_pinned and not own.node.is_ended
+        return not is_pinned and not _is_in_accepting_loop()
+
+    def _attached_session(self, connection: Connection, on_progress: OnProgress | None) -> NodeSession:
+        if self._own is not None:
+            self._drop_own_node()
+        return AttachedSession(self._pool, connection, on_progress)
 
     def _serving_portal(self) -> LoopPortal | None:
         """The node that serves the function in this thread, if any. Raises if this thread must not make a call."""

@@ -8,6 +8,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import lru_cache, partial
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -173,10 +174,10 @@ class Connection:
 
     def __init__(self, connected: socket.socket, hello: ClientHello) -> None:
         self.socket = connected
+        self.pid = os.getpid()  # of the process that may use it
         self.node_id = ""  # from the node's welcome
         self.refusal = ""  # why the node does not accept this client
         self.is_usable = True  # for new requests
-        self.is_inherited = False  # from the parent process
         self.calls: dict[int, OpenCall] = {}
         self.heard_at = time.monotonic()
         self._hello = hello
@@ -237,7 +238,8 @@ class Connection:
         elif reply.kind is ReplyKind.FAILURE:
             self.end(call, decode(reply.data, type=Failure).to_error())
         elif reply.kind is ReplyKind.RESEND:
-            self.end(call, MustResend())
+            has_run = call.has_had_items and call.request.op in CALLS  # a second start would repeat those items
+            self.end(call, self._loss_of(call) if has_run else MustResend())
         elif call.is_done:  # it has timed out
             return
         elif reply.kind is ReplyKind.ITEM:
@@ -271,12 +273,16 @@ class Connection:
         )
 
     def expire(self, now: float) -> None:
-        """End the calls that have waited too long. They stay in ``calls``, because the node may still have them."""
+        """End the calls that have waited too long. They stay in ``calls``, because the node may still have them.
+
+        Later requests need a new connection, so that they go to a node that responds, and do not pile up on this one.
+        """
         for call in list(self.calls.values()):
             limits = call.limits
             silent_s = now - max(self.heard_at, call.sent_at)
             if now > limits.began + limits.total_s + LATE_S or silent_s > limits.silence_s + HEARTBEAT_S + LATE_S:
                 why = f"no answer from {self.node_id}, the node that this client is attached to"
+                self.is_usable = False
                 call.end(error=limits.timeout(call.request, why))
 
 
@@ -325,21 +331,20 @@ def _trace(call: OpenCall, tracing: Tracing) -> None:
 _connections: Final[WeakSet[Connection]] = WeakSet()
 
 
-def _begin_child() -> None:
+def disown_inherited() -> None:
     """A child must not read its parent's replies, nor keep the parent's calls running after the parent has died."""
-    for connection in list(_connections):
-        connection.is_usable = False
-        connection.is_inherited = True
+    inherited = [connection for connection in list(_connections) if connection.pid != os.getpid()]
+    for connection in inherited:
         for call in connection.calls.values():
             call.items.clear()
             call.on_change = None
             call.on_end = None
         connection.lose(partial(UsageError, FORKED))
-        if connection.socket.fileno() >= 0:  # an event loop may still use the number, so it must stay open
-            nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
-            os.dup2(nothing, connection.socket.fileno(), inheritable=False)
-            os.close(nothing)
-    _connections.clear()
+        _connections.discard(connection)
+    with suppress(OSError), open(os.devnull, "r+b", buffering=0) as nothing:  # it fails at the limit of open files
+        for connection in inherited:
+            if connection.socket.fileno() >= 0:  # an event loop may still use the number, so it must stay open
+                os.dup2(nothing.fileno(), connection.socket.fileno(), inheritable=False)
 
 
-os.register_at_fork(after_in_child=_begin_child)
+os.register_at_fork(after_in_child=disown_inherited)

@@ -7,6 +7,7 @@ which cancels those calls: that is safe wherever Ctrl-C has interrupted a read o
 
 from __future__ import annotations
 
+import os
 import socket
 import time
 from contextlib import suppress
@@ -15,7 +16,7 @@ from typing import Final
 
 from zmesh.base.process.portability import NO_SIGPIPE
 from zmesh.client.attachment import Search
-from zmesh.client.connection import CHECK_S, READ_BYTES, Connection, MustResend, OpenCall, TimeLimits
+from zmesh.client.connection import CHECK_S, READ_BYTES, Connection, MustResend, OpenCall, TimeLimits, disown_inherited
 from zmesh.errors import NotJoined, ProtocolViolation
 from zmesh.functions.callee import OnProgress
 from zmesh.node.clients.messages import Request
@@ -43,7 +44,9 @@ class ConnectionPool:
                 connection = self._idle.pop()
             except IndexError:
                 return None
-            if connection.is_usable:
+            if connection.pid != os.getpid():  # servers such as uWSGI fork without running Python's hooks
+                disown_inherited()
+            elif connection.is_usable:
                 self._busy[connection] = None
                 return connection
             connection.socket.close()
@@ -77,8 +80,9 @@ class ConnectionPool:
         self.is_closed = True
         self._close_idle()
         for connection in list(self._busy):
-            with suppress(OSError):
-                connection.socket.shutdown(socket.SHUT_RDWR)
+            if connection.pid == os.getpid():  # a shutdown would also end the parent's call
+                with suppress(OSError):
+                    connection.socket.shutdown(socket.SHUT_RDWR)
 
     def _close_idle(self) -> None:
         with suppress(IndexError):
@@ -88,6 +92,8 @@ class ConnectionPool:
 
 class AttachedSession:
     """One thread's use of one connection."""
+
+    is_attached = True
 
     def __init__(self, pool: ConnectionPool, connection: Connection, on_progress: OnProgress | None) -> None:
         self._pool = pool
@@ -114,7 +120,7 @@ class AttachedSession:
         self._is_in_step = False
         left = memoryview(data)
         while left and not call.is_done:
-            try:
+            try:  # a program that restores the default action of SIGPIPE must survive a restart of its node
                 left = left[connection.socket.send(left, NO_SIGPIPE) :]
             except TimeoutError:
                 if not self.poll():
@@ -172,9 +178,6 @@ class AttachedSession:
         for call in list(connection.calls.values()):
             call.end()
         self._pool.release(connection, is_reusable=is_reusable)
-
-
-# Programs that restore the default action of SIGPIPE, as shell filters do, must survive a restart of their node.
 
 
 class AttachedAttempt:

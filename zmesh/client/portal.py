@@ -243,6 +243,7 @@ class LoopStream(LoopCall):
 class PortalSession:
     """One thread's requests to a node of this process. ``owner`` keeps that node running until the session ends."""
 
+    is_attached = False
     is_usable = True
 
     def __init__(self, portal: LoopPortal, on_progress: OnProgress | None, owner: object = None) -> None:

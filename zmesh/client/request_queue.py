@@ -6,8 +6,9 @@ from collections import deque
 from typing import Protocol
 
 from zmesh.client.connection import MustResend, ResendCounter, TimeLimits
+from zmesh.errors import UnknownFunction
 from zmesh.functions.callee import OnProgress
-from zmesh.node.clients.messages import Request
+from zmesh.node.clients.messages import Op, Request, encode
 
 
 class Attempt(Protocol):
@@ -28,6 +29,8 @@ class Attempt(Protocol):
 class NodeSession(Protocol):
     """One thread's access to one node: a connection to it, or a portal to its event loop."""
 
+    is_attached: bool
+
     @property
     def is_usable(self) -> bool:
         """Whether it takes new requests."""
@@ -45,22 +48,32 @@ class SessionSource(Protocol):
 
     def _session_for(self, request: Request, limits: TimeLimits, on_progress: OnProgress | None) -> NodeSession: ...
 
+    def _session_after_miss(
+        self, request: Request, limits: TimeLimits, on_progress: OnProgress | None
+    ) -> NodeSession | None: ...
+
 
 class PendingRequest:
     """A request whose result has not been taken."""
 
-    __slots__ = ("attempt", "limits", "request")
+    __slots__ = ("attempt", "limits", "may_have_missed", "request", "resends")
 
-    def __init__(self, request: Request, limits: TimeLimits, attempt: Attempt) -> None:
+    def __init__(self, request: Request, limits: TimeLimits, session: NodeSession) -> None:
         self.request = request
         self.limits = limits
-        self.attempt = attempt
+        self.resends: ResendCounter | None = None
+        self.send(session)
+
+    def send(self, session: NodeSession) -> None:
+        self.attempt = session.start(self.request, self.limits)
+        self.may_have_missed = not session.is_attached  # if this attempt finds no worker, the machine's node may
 
 
 class RequestQueue:
     """A queue of open requests, whose results are taken in order. One thread uses it at a time, and must close it.
 
     If a node shuts down or dies, the requests that can safely be sent again go to the node that the client finds next.
+    A request for which the client's own node finds no worker goes to the machine's node, if that is starting.
     """
 
     def __init__(self, client: SessionSource, on_progress: OnProgress | None) -> None:
@@ -68,50 +81,81 @@ class RequestQueue:
         self._client = client
         self._on_progress = on_progress
         self._sessions: list[NodeSession] = []  # earlier ones finish the calls that their nodes have begun
-        self._resends: ResendCounter | None = None
 
     def start(self, request: Request) -> None:
         limits = self._client._limits_of(request)
-        self.pending.append(PendingRequest(request, limits, self._send(request, limits)))
+        self.pending.append(PendingRequest(request, limits, self._session(request, limits)))
 
     def is_first_ready(self) -> bool:
         return self.pending[0].attempt.is_ready()
 
     def take_first(self) -> bytes:
         """Wait for the result of the oldest request."""
+        first = self.pending[0]
         while True:
             try:
-                result = self.pending[0].attempt.result()
+                result = first.attempt.result()
             except MustResend:
                 pass
+            except UnknownFunction:
+                if not self._retry_attached(first):
+                    raise
+                continue
             else:
+                if first.may_have_missed and _is_miss(first.request, result) and self._retry_attached(first):
+                    continue
                 self.pending.popleft()
                 return result
             self._resend()
 
     def next_item(self) -> bytes | None:
         """Wait for an item of the oldest request; None at the end of its stream."""
+        first = self.pending[0]
         while True:
             try:
-                return self.pending[0].attempt.next_item()
+                item = first.attempt.next_item()
             except MustResend:
                 pass
+            except UnknownFunction:
+                if not self._retry_attached(first):
+                    raise
+                continue
+            else:
+                first.may_have_missed = False
+                return item
             self._resend()
 
     def close(self) -> None:
         while self._sessions:
             self._sessions.pop().close()
 
-    def _send(self, request: Request, limits: TimeLimits) -> Attempt:
+    def _session(self, request: Request, limits: TimeLimits) -> NodeSession:
         if not (self._sessions and self._sessions[-1].is_usable):
             self._sessions.append(self._client._session_for(request, limits, self._on_progress))
-        return self._sessions[-1].start(request, limits)
+        return self._sessions[-1]
 
     def _resend(self) -> None:
-        self._resends = self._resends or ResendCounter()
-        self._resends.count(self.pending[0].request)
         if len(self.pending) == 1:
             self.close()
         for each in self.pending:
             if each.attempt.must_resend:
-                each.attempt = self._send(each.request, each.limits)
+                each.resends = each.resends or ResendCounter()
+                each.resends.count(each.request)
+                each.send(self._session(each.request, each.limits))
+
+    def _retry_attached(self, missed: PendingRequest) -> bool:
+        """Send a request that has found no worker to the machine's node. Returns False if there is no such node."""
+        if not missed.may_have_missed:
+            return False
+        if not (self._sessions[-1].is_attached and self._sessions[-1].is_usable):
+            session = self._client._session_after_miss(missed.request, missed.limits, self._on_progress)
+            if session is None:
+                return False
+            self._sessions.append(session)
+        missed.send(self._sessions[-1])
+        return True
+
+
+def _is_miss(request: Request, result: bytes) -> bool:
+    """Whether the result says that nobody serves the function. Other operations raise ``UnknownFunction``."""
+    return request.op is Op.DESCRIBE and result == encode([])
