@@ -20,12 +20,11 @@ from zmesh.client.blocking_remotes import (
     BlockingRemote,
     BlockingRemoteStream,
     blocking_remote_for,
-    result_of,
     shorten,
 )
 from zmesh.client.connection import Connection, TimeLimits
 from zmesh.client.pool import CLOSED, AttachedSession, ConnectionPool
-from zmesh.client.request_queue import NodeSession
+from zmesh.client.request_queue import NodeSession, result_of
 from zmesh.errors import NotJoined, UsageError
 from zmesh.functions.callee import CallOptions, OnProgress
 from zmesh.functions.signatures import FunctionInfo
@@ -218,6 +217,15 @@ class BlockingClient:
 
     def _limits_of(self, request: Request) -> TimeLimits:
         return TimeLimits.of(request, self._attaching.config.request_timeout_s)
+
+    def _idle_session(self, on_progress: OnProgress | None) -> NodeSession | None:
+        """What ``_session_for`` returns if this client is attached and has an idle connection; otherwise None."""
+        if self._own is not None:
+            return None
+        if "zmesh.node.network" in sys.modules and (self._serving_portal() is not None or not self._may_attach()):
+            return None
+        connection = self._pool.take()
+        return None if connection is None else AttachedSession(self._pool, connection, on_progress)
 
     def _session_for(self, request: Request, limits: TimeLimits, on_progress: OnProgress | None) -> NodeSession:
         """Choose the node for the calls of this thread."""

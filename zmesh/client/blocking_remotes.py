@@ -8,10 +8,10 @@ from typing import Any, Final, Generic, ParamSpec, TypeVar
 
 from zmesh.base.process.tracebacks import own_lines
 from zmesh.base.public import exported_from
-from zmesh.client.request_queue import RequestQueue, SessionSource
+from zmesh.client.request_queue import RequestQueue, SessionSource, result_of
 from zmesh.client.stub import Stub, checked_wait
 from zmesh.errors import HandlerFailed, InternalError, InvalidArguments, NetworkError, UnknownFunction, UsageError
-from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions, OnProgress
+from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.encoding import Mismatch, write
 from zmesh.functions.jobs.status import JobStatus, JobStep, checked_id
@@ -56,7 +56,8 @@ class BaseBlockingRemote:
         return self._wait(result_of, self._client, request, self._stub.on_progress)
 
     def _answer(self, payload: bytes) -> Any:
-        return self._stub.read(self._result_of(self._stub.request(Op.CALL, payload)))
+        stub = self._stub
+        return stub.read(self._wait(result_of, self._client, stub.request(Op.CALL, payload), stub.on_progress))
 
     def _items(self, payload: bytes) -> Generator[Any]:
         return self._read_all(self._stub.request(Op.STREAM, payload), self._stub.read)
@@ -292,16 +293,6 @@ def blocking_remote_for(
     if stub.callee.is_stream:
         return BlockingRemoteStream(client, target, options, stub)
     return BlockingRemote(client, target, options, stub)
-
-
-def result_of(client: SessionSource, request: Request, on_progress: OnProgress | None = None) -> bytes:
-    """Make one request. Whatever ends the waiting cancels it."""
-    requests = RequestQueue(client, on_progress)
-    try:
-        requests.start(request)
-        return requests.take_first()
-    finally:
-        requests.close()
 
 
 def _read_status(data: bytes) -> JobStatus:

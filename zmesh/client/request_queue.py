@@ -46,6 +46,8 @@ class SessionSource(Protocol):
 
     def _limits_of(self, request: Request) -> TimeLimits: ...
 
+    def _idle_session(self, on_progress: OnProgress | None) -> NodeSession | None: ...
+
     def _session_for(self, request: Request, limits: TimeLimits, on_progress: OnProgress | None) -> NodeSession: ...
 
     def _session_after_miss(
@@ -82,8 +84,8 @@ class RequestQueue:
         self._on_progress = on_progress
         self._sessions: list[NodeSession] = []  # earlier ones finish the calls that their nodes have begun
 
-    def start(self, request: Request) -> None:
-        limits = self._client._limits_of(request)
+    def start(self, request: Request, limits: TimeLimits | None = None) -> None:
+        limits = limits or self._client._limits_of(request)
         self.pending.append(PendingRequest(request, limits, self._session(request, limits)))
 
     def is_first_ready(self) -> bool:
@@ -154,6 +156,25 @@ class RequestQueue:
             self._sessions.append(session)
         missed.send(self._sessions[-1])
         return True
+
+
+def result_of(client: SessionSource, request: Request, on_progress: OnProgress | None = None) -> bytes:
+    """Make one request. Whatever ends the waiting cancels it."""
+    limits = client._limits_of(request)
+    session = client._idle_session(on_progress)
+    if session is not None:  # the fast path of an attached client, which saves about a tenth of its CPU time
+        try:
+            return session.start(request, limits).result()
+        except MustResend:
+            pass
+        finally:
+            session.close()
+    requests = RequestQueue(client, on_progress)
+    try:
+        requests.start(request, limits)
+        return requests.take_first()
+    finally:
+        requests.close()
 
 
 def _is_miss(request: Request, result: bytes) -> bool:
