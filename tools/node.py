@@ -538,7 +538,7 @@ async def _announce_join_requests(context: CommandContext, log: NodeLog) -> None
     """Announce the machines that ask to join; ``admit`` admits them."""
     async for request in context.network.join_requests():
         context.join_requests.append(request)
-        line = f"{request.name} ({request.host}) asks to join this mesh. Type the code that it shows:"
+        line = f"{request.name} ({request.host}) asks to join this mesh. Type the pairing code that it shows:"
         log.event(Report("join_request", [line], {"name": request.name, "host": request.host}), always=True)
 
 
@@ -555,7 +555,10 @@ async def admit(context: CommandContext, code: str) -> Reports:
         waiting = named
         code = code.removeprefix(named[0].name)
     if not waiting:
-        raise UsageError("no machine is waiting to join here: type the code at the node that the new machine names")
+        raise UsageError(
+            "no machine is waiting to join through this node: type the code at the prompt of the node that is named "
+            "on the new machine's screen"
+        )
     if len(waiting) != 1:
         names = ", ".join(request.name for request in waiting)
         raise UsageError(f"several machines are waiting to join ({names}): type 'admit {waiting[0].name} CODE'")
@@ -724,7 +727,7 @@ def _quoted_words(rest: str) -> list[str]:
         return shlex.split(rest)
     except ValueError:
         raise UsageError(
-            "unclosed quotation mark: put a string that contains one kind of quotes in the other kind"
+            "unclosed quotation mark: to pass a string that contains ' or \", enclose it in the other kind of quotes"
         ) from None
 
 

@@ -80,7 +80,7 @@ def test_an_edited_scenario_is_run(tmp_path: Path, capsys: pytest.CaptureFixture
         ({"faults": [{"kind": "x", "at": 1, "for_s": 1, "hosts": ["n0"]}]}, "fault 0: unknown fault kind 'x'; known: "),
         ({"faults": [{"kind": "kill", "at": -1, "for_s": 1, "hosts": ["n0"]}]}, "fault 0: at=-1.0 and for_s=1.0 must"),
         ({"faults": [{"kind": "kill", "at": 1, "for_s": 1, "hosts": ["n9"]}]}, "no host 'n9'; its hosts: n0, n1, n2"),
-        ({"faults": [{"kind": "kill", "at": 1, "for_s": 1, "hosts": []}]}, "fault 0: kill needs a host"),
+        ({"faults": [{"kind": "kill", "at": 1, "for_s": 1, "hosts": []}]}, "fault 0: the fault 'kill' needs a host"),
         ({"faults": [{"kind": "disconnect", "at": 1, "for_s": 0, "hosts": ["n0"]}]}, "'disconnect' needs two hosts"),
     ],
 )

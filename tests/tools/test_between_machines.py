@@ -77,7 +77,7 @@ def test_two_machines_need_one_command_each_and_one_code(two_machines: tuple[Mac
         lamp.expect("next machine")
         with on_a_terminal(right, tmp_path / "desk") as desk:
             code = desk.expect(r"to join the mesh of lamp \(\S+\), type this code there: (\d+ \d+)")[1]
-            lamp.expect(r"desk \(\S+\) asks to join this mesh. Type the code that it shows:")
+            lamp.expect(r"desk \(\S+\) asks to join this mesh. Type the pairing code that it shows:")
             lamp.type("no code\n")
             lamp.expect("! unknown command 'no'")
             lamp.type(f"{code}\n")

@@ -298,8 +298,8 @@ def revoked(settings: ClientSettings) -> list[Report]:
 def _forgotten(outcome: Outcome) -> Iterator[Report]:
     name = outcome.rulings[0].name.partition("/")[0]
     lines = [
-        f"{name} is forgotten: its certificate is cancelled, and its name is free",
-        "its invitation is unchanged, so it can join again with any valid join string",
+        f"{name} was removed from the mesh: its certificate is no longer valid, and its name can be reused",
+        "no invitation was withdrawn, so the machine can join again with any valid join string",
     ]
     return decision_reports(Report("forgotten", lines, {"node_id": name}), outcome.reach, outcome.warnings)
 
