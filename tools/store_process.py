@@ -40,7 +40,7 @@ _log = logging.getLogger("zmesh.node")
 
 # The child gets this process's import path, so that both use the same zmesh.
 PROGRAM: Final = "import sys; sys.path[:] = sys.argv[1:]; from zmesh.tools.store_process import main; sys.exit(main())"
-CHECK_S: Final = 1.0  # between two checks whether a store node is needed
+CHECK_S: Final = 1.0  # at least, between two checks whether a store node is needed
 MAX_BACKOFF_S: Final = 60.0  # between two starts of a store node that keeps failing
 STOP_S: Final = 8.0  # to hand over a vote and leave; then it is killed
 STOP: Final = b"stop"  # without this, the end of standard input means that the parent has crashed
@@ -73,6 +73,12 @@ class StoreProcess:
                 await asyncio.sleep(backoff_s)
             is_expected = False
             await asyncio.sleep(CHECK_S)
+            await self._wait_until_needed()
+
+    async def _wait_until_needed(self) -> None:
+        async for _ in self._network.registry.watch():  # yields the present nodes first
+            if self._is_needed(is_expected=False):
+                return
 
     def _is_reachable(self) -> bool:
         """Whether other machines can dial a further node. A fixed port or a mapping suggests a firewall or a NAT."""

@@ -192,7 +192,7 @@ async def test_a_node_that_is_not_admitted_any_more_is_cut_off(tmp_path, way, wh
             b.allowed.forget("a")
         else:
             b.zap.now_ms = lambda: 1 << 60
-        await a.clock.advance(RECHECK_S + 2 * HOLD_S)
+        await a.clock.advance((RECHECK_ROUNDS - 2) * RECHECK_S + 2 * HOLD_S)
         assert b.incidents_of("refused_tls_connection" if way == "tls" else "refused_unix_connection") == [
             f"a connection to this node's {LISTENERS[way][0]} was refused: node a is no longer allowed to connect"
         ]
@@ -207,6 +207,15 @@ async def test_a_connection_ends_when_its_key_gets_another_name(tmp_path):
         b.admit_certificate(a.mesh.authority.issue("c", a.identity.curve_public, signing_public, now_ms()))
         await a.clock.advance(RECHECK_S)
         assert told == ["ended"]
+
+
+@in_loop
+async def test_a_single_connection_wakes_the_control_thread_only_every_ten_seconds(tmp_path):
+    async with ends(tmp_path, "a", "b") as (a, b):
+        await a.direct_to(b)
+        b.zap.accepted = 0
+        await a.clock.advance(30.0)
+        assert b.zap.accepted == 3
 
 
 @in_loop

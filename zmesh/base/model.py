@@ -380,6 +380,12 @@ def is_store_node(node_id: str) -> bool:
     return node_id.partition("/")[2] == STORE_NODE
 
 
+def is_worker_node(node_id: str) -> bool:
+    """Whether a node has the name of a process of ``zmesh-node --workers``."""
+    prefix, _, number = node_id.partition("/")[2].rpartition("-")
+    return number.isdigit() and prefix.rpartition("-")[2] == "worker"
+
+
 def is_agent_id(value: object) -> bool:
     """Whether ``value`` is an unsigned 64-bit integer, as agent ids are."""
     return isinstance(value, int) and not isinstance(value, bool) and 0 <= value <= _MAX_U64

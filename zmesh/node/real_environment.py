@@ -321,6 +321,7 @@ class OpenZmqEnvironment:
 
         timers.add(count_tick)
         self._plane_state.idle_interval_s = timers.idle_interval_s
+        self._plane_state.idle_check_at = timers.next_idle_check(time.monotonic())
         self.control.start(self._bound, record)
 
     async def stop_control(self) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
@@ -18,12 +19,13 @@ import zmq
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.portability import has_hung_up
+from zmesh.base.process.timers import TIMER_STEP_S
 from zmesh.errors import ProtocolViolation
 from zmesh.transport.interfaces import FrameReceiver, SharedPlaneState
 from zmesh.transport.zeromq import NOBLOCK, OK, ZAP_DOMAINS, ZAP_ENDPOINT, ZAP_VERSION, has_input
 
-RECHECK_S: Final = 1.0  # the admission of a tenth of all connections is checked again each time
-RECHECK_ROUNDS: Final = 10
+RECHECK_S: Final = 1.0  # the admission of at most a tenth of all connections is checked again each time
+RECHECK_ROUNDS: Final = 10  # between two checks of one connection
 LISTENERS: Final = {
     "unix": ("Unix socket", IncidentKind.REFUSED_UNIX_CONNECTION),
     "tls": ("TLS port", IncidentKind.REFUSED_TLS_CONNECTION),
@@ -106,15 +108,26 @@ class IncomingConnections:
         self.expelled = plane_state.expelled
         self.zap = ZapClient(context, loop)
         self.by_node: dict[str, list[IncomingConnection]] = {}  # the latest last
-        self._all: dict[IncomingConnection, None] = {}  # in the order of their next recheck
+        self._all: dict[
+            IncomingConnection, int
+        ] = {}  # with the round from which each is due, the longest waiting first
         self._recheck_timer: asyncio.TimerHandle | None = None
         self._plane_state = plane_state
+        self._round = 0
         self._skipped = 0
 
     def start(self) -> None:
         """Recheck the admission of the connections regularly, while there are any."""
         if self._all and self._recheck_timer is None:
-            self._recheck_timer = self.loop.call_later(RECHECK_S, self._recheck)
+            self._recheck_timer = self.loop.call_later(self._until_next_round_s(), self._recheck)
+
+    def _until_next_round_s(self) -> float:
+        """Rounds coincide with the node's idle checks, so that both need only one wake-up."""
+        idle_check_at = self._plane_state.idle_check_at
+        if idle_check_at is None:
+            return RECHECK_S
+        early_s = 2 * TIMER_STEP_S  # a timer that fires early must not cause a second round
+        return (idle_check_at - time.monotonic() - early_s) % RECHECK_S + early_s + TIMER_STEP_S
 
     def close(self) -> None:
         """Close all connections."""
@@ -136,7 +149,7 @@ class IncomingConnections:
 
     def opened(self, connection: IncomingConnection) -> None:
         """Register a new connection."""
-        self._all[connection] = None
+        self._all[connection] = self._round
         self.start()
 
     def admitted(self, connection: IncomingConnection) -> None:
@@ -166,15 +179,16 @@ class IncomingConnections:
             for connection in self.by_node[node_id][:]:
                 connection.end()
         # ZAP requests wake the control thread. With a long idle interval they are batched, and still sent in time.
+        self._round += 1
         self._skipped += 1
         if self._skipped < min(RECHECK_ROUNDS, self._plane_state.idle_interval_s // RECHECK_S):
             return
         rounds = self._skipped
         self._skipped = 0
-        for _ in range(math.ceil(len(self._all) * rounds / RECHECK_ROUNDS)):
-            connection = next(iter(self._all))
+        due = [connection for connection, due_round in self._all.items() if due_round < self._round + rounds]
+        for connection in due[: math.ceil(len(self._all) * rounds / RECHECK_ROUNDS)]:
             del self._all[connection]
-            self._all[connection] = None
+            self._all[connection] = self._round + RECHECK_ROUNDS
             connection.recheck()
 
 

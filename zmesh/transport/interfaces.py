@@ -203,10 +203,11 @@ class SharedPlaneState:
     """The peers that sent anything on the data plane since the control thread last checked."""
 
     def __init__(self) -> None:
-        # Only the event loop writes these three.
+        # Only the event loop writes these.
         self.names: dict[str, None] = {}  # nodes that sent to this one
         self.keys: dict[bytes, None] = {}  # keys (Z85) of nodes that published: ZeroMQ does not name a publisher
         self.idle_interval_s = 1.0  # of the node: see ``zmesh.base.process.timers``
+        self.idle_check_at: float | None = None  # the time of any one idle check, by ``time.monotonic``
         self.loop_ticks = 0  # the event loop increments it at least once per idle interval, unless a handler blocks it
         # The loads of agents. Each value is replaced as a whole.
         self.own_loads: Loads = ()

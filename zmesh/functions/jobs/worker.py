@@ -223,7 +223,6 @@ class Worker:
                 self._enqueue_if_free(job_id)
         earlier_workers = [other for other in self._workers if other < self._name]
         self._ready.set_position(len(earlier_workers), len(self._workers))
-        self.prune_dead_workers()
 
     # -- the unfinished jobs -------------------------------------------------------------------------------------------
 
@@ -246,15 +245,19 @@ class Worker:
 
     def _apply(self, changes: Sequence[KeyValue]) -> None:
         keys = self._keys
+        has_worker_changes = False
         for entry in changes:
             if entry.key.startswith(keys.open):
                 self._apply_job(entry.key.removeprefix(keys.open), entry)
             elif entry.key.startswith(keys.worker):
                 self._apply_worker(entry.key.removeprefix(keys.worker), entry)
+                has_worker_changes = True
             else:  # ``keys.answered``
                 execution = self._executions.get(entry.value.decode(errors="replace"))
                 if execution is not None:
                     execution.answer_wakeup.set()
+        if has_worker_changes:
+            self.prune_dead_workers()
 
     def _apply_job(self, job_id: str, entry: KeyValue) -> None:
         known = self._open_jobs.get(job_id)

@@ -13,6 +13,7 @@ from typing import Final, Protocol, Unpack
 from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.model import is_worker_node
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
 from zmesh.base.process.timers import Timers, earliest
@@ -310,13 +311,14 @@ class StrongService:
     def _seek_founder(self) -> None:
         """Ask the node that is likeliest to stay to create the store. If it does not, ask the next one.
 
-        If no node can create it, ask all others in turn: they may know members that this node cannot reach.
+        If no node can create it, ask all others in turn: they may know members that this node cannot reach. Workers
+        leave both to their supervisor: if they asked each other, a slow start would connect every pair of them.
         """
         now = self._clock()
         if now < self._seek_at or not self._has_met():
             return
         self._seek_at = now + SEEK_S
-        others = [each for each in self._registry.records_up() if not each.client]
+        others = [each for each in self._registry.records_up() if not (each.client or _is_worker(each))]
         able = [each for each in others if each.strong is StrongPart.FOUNDER]
         asked = able or [each for each in others if each.node_id != self._own and not self._quorum_monitor.known]
         if asked:
@@ -716,6 +718,10 @@ class StrongService:
         await self._quorum_monitor.close()
         self._is_leaving = True
         await self._host.close()
+
+
+def _is_worker(record: NodeRecord) -> bool:
+    return record.voter_preference == VoterPreference.NO_VOTE and is_worker_node(record.node_id)
 
 
 def _voter_plan_in(replica: RaftReplica) -> VoterPlan:
