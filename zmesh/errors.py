@@ -76,11 +76,11 @@ __all__ = [
 
 
 class NetworkError(Exception):
-    """Base class of all errors that zmesh raises on purpose."""
+    """The base class of all exceptions that zmesh defines."""
 
 
 class UsageError(NetworkError):
-    """The caller, the configuration or the machine's set-up is at fault."""
+    """The calling code, the configuration or the machine's setup is wrong."""
 
 
 class ConfigurationError(UsageError):
@@ -108,7 +108,7 @@ class UnknownAgent(UsageError):
 
 
 class UnknownFunction(UnknownAgent):
-    """No agent of the mesh serves a function with that name. The text has the nearest known names."""
+    """No available worker serves a function with that name. The message suggests similar names."""
 
 
 class InvalidArguments(UsageError):
@@ -134,7 +134,7 @@ class UnknownJob(UsageError):
 
 
 class WrongJobState(UsageError):
-    """The job has no such open question to answer, or has not failed and so cannot be retried."""
+    """The job is not waiting for this answer, or is not in a state that can be retried."""
 
 
 class AgentExists(UsageError):
@@ -150,7 +150,7 @@ class JournalError(UsageError):
 
 
 class PeerError(NetworkError):
-    """The other side made an error, or is gone."""
+    """The remote side failed, or is unreachable."""
 
 
 class PeerLost(PeerError):
@@ -174,7 +174,7 @@ class MinorityPartition(PeerError):
 
 
 class LockLost(PeerError):
-    """A strong write has the fence of a lock that is no longer held. Nothing was written."""
+    """A write was rejected because the lock in its ``fence`` is no longer held. Nothing was written."""
 
 
 class ConcurrentWrites(PeerError):
@@ -200,11 +200,11 @@ class MailboxFull(PeerError):
 
 
 class BacklogFull(PeerError):
-    """The function has as many unfinished jobs as the Raft store takes. This one was not stored."""
+    """The function has too many unfinished jobs, so the new job was not stored."""
 
 
 class JobCancelled(PeerError):
-    """Somebody has cancelled the job. ``Job.retry`` continues it."""
+    """The job was cancelled. ``Job.retry`` resumes it."""
 
 
 class HandlerFailed(PeerError):

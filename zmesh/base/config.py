@@ -71,8 +71,8 @@ class Timings(Struct, frozen=True):
     """
 
     heartbeat_interval_s: float = 0.25  # a 100-byte frame per peer: 4 per second are negligible on a LAN
-    suspect_after_s: float = 1.0  # of silence, four heartbeats: the node is asked for an answer, and its port is probed
-    dead_after_s: float = 2.0  # of silence, unless its machine answers the probe; a killed process is noticed at once
+    suspect_after_s: float = 1.0  # after this much silence, a node is polled and its port is probed
+    dead_after_s: float = 2.0  # after this much silence, a node is declared dead, unless its port answers
     forget_after_s: float = 600.0  # how long dead nodes stay listed as DISCONNECTED
     resume_window_s: float = 30.0  # how long a silent peer's session is kept; then its messages are reported lost
     redial_interval_s: float = 2.0  # between connection attempts to an address that does not answer

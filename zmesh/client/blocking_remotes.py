@@ -29,7 +29,7 @@ class BaseBlockingRemote:
     def __init__(
         self, client: SessionSource, target: Callable[..., Any] | str, options: CallOptions, stub: Stub
     ) -> None:
-        self.name = stub.name  # of the function
+        self.name = stub.name  # the function's name
         self._client = client
         self._target = target
         self._options = options
@@ -192,8 +192,8 @@ class BlockingJob(Generic[R]):
 
     def __init__(self, remote: BaseBlockingRemote, job_id: str, is_new: bool = False) -> None:
         self.function = remote.name  # the name of its function
-        self.id = job_id  # by which any process finds it
-        self.is_new = is_new  # whether the call that has returned this object has stored the job
+        self.id = job_id  # the id with which any process can look the job up
+        self.is_new = is_new  # true if this call created the job; false if the job already existed
         self._remote = remote
 
     def _ask(self, op: Op, payload: bytes = b"", **arguments: object) -> bytes:

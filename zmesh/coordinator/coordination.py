@@ -184,18 +184,19 @@ class Coordination:
     # -- singletons, periodic work and keyed agents --------------------------------------------------------------------
 
     async def singleton(self, name: str, work: Work, *, ttl_s: float = TTL_S) -> Singleton:
-        """Offer work that one node does at a time. All nodes that offer it call this with the same ``name``.
+        """Register a task that runs on one node at a time. Every candidate node calls this with the same name.
 
-        The first node calls ``work``, a coroutine function that runs for as long as it is needed. If that node fails,
-        leaves or is drained, the next one takes over. ``work(term)`` can take the ``Lock`` that it runs under: strong
-        writes with ``fence=term.fence`` are refused once another node has taken over.
+        The first node runs ``work``, a coroutine function that runs for as long as it is needed. If that node fails,
+        leaves or is drained, the next node takes over. ``work`` may take one argument, ``term``, which is the ``Lock``
+        that it runs under. Strong writes with ``fence=term.fence`` are rejected once another node has taken over. On a
+        partitioned node, the task pauses, and is cancelled before another node starts it. A node whose event loop is
+        blocked keeps its task for ``ttl_s``.
 
-        On a node that is cut off, the work pauses, and is cancelled before another node starts it. A node whose event
-        loop is blocked keeps its work for ``ttl_s``. Work that raises an exception is started again, on another node if
-        one offers it. Work that returns is not started again until its node is gone. Work that keeps ending its
-        process is delayed for longer each time.
+        A task that raises an exception is restarted, on another node if one has registered it. A task that returns is
+        not restarted until its node is gone. A task that keeps crashing its process is restarted with exponential
+        backoff.
 
-        Returns when this node does the work or is queued for it. Raises ``UsageError``, ``Refused``, ``NotJoined``.
+        Returns when this node runs the task or is queued for it. Raises ``UsageError``, ``Refused``, ``NotJoined``.
         """
         singleton_work = ContinuousWork(with_term(work), self._store, self._crash_backoff(name), self._incidents)
         return await self._offer(name, singleton_work, ttl_s)

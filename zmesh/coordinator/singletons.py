@@ -242,10 +242,10 @@ class ContinuousWork:
 
 @exported_from("zmesh")
 class Singleton:
-    """Work that this node offers, and that one node of the mesh does at a time.
+    """A task that this node has registered, and that runs on one node of the mesh at a time.
 
-    All nodes that offer the work queue for one lock, and its holder does the work. When that node fails, leaves or is
-    drained, the next one in the queue takes over.
+    All nodes that register the task queue for one lock, and the lock's holder runs the task. When that node fails,
+    leaves or is drained, the next node in the queue takes over.
     """
 
     def __init__(
@@ -288,13 +288,13 @@ class Singleton:
         self._recovering: asyncio.TimerHandle | None = None
 
     async def node(self) -> str | None:
-        """The node that does the work, or is about to. Raises ``MinorityPartition``."""
+        """Return the node that runs the task, or is about to. Raises ``MinorityPartition``."""
         waiting, _ = await self._store.items(self._queue, ANSWER_S)
         first = holder(waiting)
         return None if first is None else node_of(first)
 
     async def stop(self) -> None:
-        """Stop offering the work. If this node does it, wait until it has ended, so that the next node can start."""
+        """Withdraw this node as a candidate. If it runs the task, wait until the task has ended."""
         self.is_offered = False
         await self.pause()
 

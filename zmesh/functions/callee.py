@@ -27,7 +27,7 @@ _SIGNATURES: Final = WeakKeyDictionary[Callable[..., Any], dict[tuple[bool, str 
 
 @exported_from("zmesh")
 class CallOptions(TypedDict, total=False):
-    """The keyword arguments of ``AgentNetwork.remote``. They apply to each call of the remote."""
+    """The keyword arguments of ``AgentNetwork.remote``. They apply to every call through the returned proxy."""
 
     to: int | Capability | None
     """The agent to call, or how to choose one: ``Capability("chat", Choice.STICKY, key=user)``."""

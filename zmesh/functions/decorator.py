@@ -57,14 +57,23 @@ def function(
     durable: bool = False,
     retries: int = 0,
 ) -> Any:
-    """Mark a function or a method for ``AgentNetwork.serve`` and ``zmesh-node --agent``. It stays a plain function.
+    """Declare a function or a method that other processes can call. The function itself is returned unchanged.
 
-    ``name`` is what callers ask for; the default is the function's own. A worker runs at most ``concurrency`` calls at
-    a time: the others wait at their callers, and go to the first worker that has room. Exceptions of the classes in
-    ``raises`` reach the caller as themselves, and count against no worker.
+        @zmesh.function(durable=True, retries=3)
+        def resize(path: str, width: int) -> str: ...
 
-    A ``durable`` function can also be spawned as a job. A job that raises an error outside ``raises`` is run again, up
-    to ``retries`` times, with exponential backoff from 1 s to 5 minutes. Raises ``UsageError``.
+    Serve it with ``zmesh-node --agent MODULE`` or ``AgentNetwork.serve``. The options are:
+
+    - ``name``: the name that callers use. The default is the function's own name.
+    - ``concurrency``: the maximum number of calls that one worker runs at a time. Further calls queue at the caller,
+    and go to the first worker with a free slot.
+    - ``raises``: exception classes that callers can catch by their original class. These exceptions do not count as
+    failures of the worker.
+    - ``durable``: allows the function to be spawned as a job.
+    - ``retries``: how often a job is retried after an exception that is not in ``raises``. Retries use exponential
+    backoff from 1 s to 5 minutes.
+
+    Raises ``UsageError`` if an option is invalid.
     """
     options = checked_function_options(name, concurrency, raises, durable, retries)
 

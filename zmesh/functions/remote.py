@@ -77,7 +77,7 @@ class BaseRemote(RemoteFunction):
 
     def __init__(self, functions: FunctionService, callee: Callee, options: CallOptions) -> None:
         given = checked_call_options(options)
-        self.name = callee.name  # of the function
+        self.name = callee.name  # the function's name
         self._functions = functions
         self._callee = callee
         self._raises = callee.marks.raises
@@ -316,10 +316,10 @@ class BaseRemote(RemoteFunction):
 
 @exported_from("zmesh")
 class Remote(BaseRemote, Generic[P, R]):
-    """A function of the mesh, made by ``AgentNetwork.remote``. Call it as the function itself, and await the result.
+    """A proxy for a remote function, from ``AgentNetwork.remote``. Call it like the function, and await the result.
 
-    A call raises ``InvalidArguments``, ``UnknownFunction``, the errors in the function's ``raises``, and those of
-    ``Agent.request``.
+    A call raises ``InvalidArguments``, ``UnknownFunction``, the exceptions in the function's ``raises``, and the same
+    errors as ``Agent.request``.
     """
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
@@ -329,7 +329,7 @@ class Remote(BaseRemote, Generic[P, R]):
         """Call the function for each item, as the built-in ``map`` does, and yield the results in that order.
 
         Calls run concurrently, at most ``ahead`` of them. Keyword arguments go to every call. The first error is raised
-        at its position. Then, or when the reader stops, the open calls are cancelled.
+        at its position. After an error, or when the reader stops, the remaining calls are cancelled.
         """
         return self._map(_checked_columns(columns), fixed)
 
@@ -341,26 +341,26 @@ class Remote(BaseRemote, Generic[P, R]):
         return await self._all(args, kwargs)
 
     async def spawn(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
-        """Start a job of a durable function. Returns when the mesh has stored it: this process may end then.
+        """Start a job of a durable function. Returns once the job is stored, so this process may then exit.
 
-        A job that spawns others finds the same ones again when it resumes. The options of the remote do not apply.
+        If a job spawns other jobs, a replay returns the same child jobs. The options of ``remote`` do not apply.
         Raises ``InvalidArguments``, ``MessageTooLarge``, ``BacklogFull``, ``UnknownFunction``, ``Refused``, and
         ``MinorityPartition``, after which the job may exist or not.
         """
         return await self._spawn(None, args, kwargs)
 
     async def spawn_as(self, job_id: str, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
-        """``spawn``, once: if the function has a job with this id, that is returned, whatever its arguments."""
+        """Like ``spawn``, with an id of your own. If a job with this id exists, return it, whatever its arguments."""
         return await self._spawn(self._job(job_id).id, args, kwargs)
 
     def job(self, job_id: str) -> Job[R]:
-        """The job of this function with that id. Nothing is looked up yet. Raises ``UsageError``."""
+        """Return a handle to the job with this id, without checking that it exists. Raises ``UsageError``."""
         return self._job(job_id)
 
 
 @exported_from("zmesh")
 class RemoteStream(BaseRemote, Generic[P, R]):
-    """A generator of the mesh, made by ``AgentNetwork.remote``. Call it, and read its items with ``async for``."""
+    """A proxy for a remote generator, from ``AgentNetwork.remote``. Call it, and read its items with ``async for``."""
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> AsyncGenerator[R]:
         return self._items(self._to, args, kwargs)
@@ -376,7 +376,10 @@ class RemoteStream(BaseRemote, Generic[P, R]):
 
 @exported_from("zmesh")
 class NamedRemote(Remote[..., Any]):
-    """A function that is known by its name alone. Only its worker checks the arguments; results are plain values."""
+    """A proxy for a function that is given by name.
+
+    Only the worker validates the arguments, and results are plain values such as dicts and lists.
+    """
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> NamedCall:
         return NamedCall(self, args, kwargs)
@@ -384,7 +387,7 @@ class NamedRemote(Remote[..., Any]):
 
 @exported_from("zmesh")
 class NamedCall(Coroutine[Any, Any, Any]):
-    """A call by name. Await its result, or read its items with ``async for``. An awaited stream gives a list."""
+    """A call by name. Await its result, or read its items with ``async for``. Awaiting a stream returns a list."""
 
     def __init__(self, remote: BaseRemote, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._remote = remote

@@ -41,13 +41,13 @@ _EMPTY: Final = inspect.Parameter.empty
 
 @exported_from("zmesh")
 class FunctionInfo(msgspec.Struct, kw_only=True, frozen=True):
-    """A function of the mesh, as it describes itself."""
+    """The description of a function that is served in the mesh."""
 
-    name: str  # by which it is called
+    name: str  # the name that callers use
     description: str = ""  # its docstring
     stream: bool = False  # whether it yields items
     durable: bool = False  # whether it can be spawned as a job
-    arguments: dict[str, Any] = {}  # the JSON schema of its arguments: an object with a property for each
+    arguments: dict[str, Any] = {}  # the JSON schema of its arguments: an object with one property per parameter
     result: dict[str, Any] = {}  # the JSON schema of its result, or of each item
     raises: tuple[str, ...] = ()  # the names of the errors that it declares
     nodes: tuple[str, ...] = ()  # the nodes that serve it

@@ -69,7 +69,7 @@ class NodeAccount(msgspec.Struct, frozen=True, kw_only=True):
 
 @exported_from("zmesh")
 class Explanation(msgspec.Struct, frozen=True, kw_only=True):
-    """What became of a message, by the accounts of the nodes. ``advice`` says what to do, if anything."""
+    """What happened to a message, according to the nodes that know of it. ``advice`` says what to do."""
 
     message_id: str  # the id that was asked for
     state: str  # a value of ``MessageState``, or "unknown"

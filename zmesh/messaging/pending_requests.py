@@ -364,16 +364,14 @@ def ttl_of(timeout_s: float) -> tuple[int, float, float]:
 @exported_from("zmesh")
 @contextmanager
 def without_deadline() -> Generator[None]:
-    """Lift the deadline that a handler has from its requester, for work that must be finished in any case.
+    """Keep the requests in this block from inheriting the handler's deadline, for work that must finish.
 
-    ::
+    async def handler(message):
+        await asyncio.shield(bookkeeping(message))  # continues when this handler is cancelled
 
-        async def handler(message):
-            await asyncio.shield(bookkeeping(message))     # continues when this handler is cancelled
-
-        async def bookkeeping(message):
-            with zmesh.without_deadline():
-                await agent.request(AUDITOR, message.payload, timeout_s=30)
+    async def bookkeeping(message):
+        with zmesh.without_deadline():
+            await agent.request(AUDITOR, message.payload, timeout_s=30)
     """
     token = DEADLINE.set(None)
     try:

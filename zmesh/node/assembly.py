@@ -67,7 +67,7 @@ class NetworkInfo(msgspec.Struct, frozen=True, kw_only=True):
     node_id: str  # this node's name
     mesh: str  # the mesh's name on this machine
     mesh_id: str  # 32 hexadecimal digits: equal on all nodes of a mesh, and different in every other mesh
-    fingerprint: str  # of this node's key, for people to compare
+    fingerprint: str  # a short hash of this node's key, for people to compare
     incarnation: int  # when the node started, in ms since the epoch; grows with each start
     addresses: tuple[str, ...]  # "tcp://HOST:PORT"
     discovery: dict[str, str]  # the status of each discovery method

@@ -44,7 +44,10 @@ _DONE: Final = _Done()
 
 @exported_from("zmesh")
 class Context(ContextParameter):
-    """The call or job that a function runs for. zmesh fills a first parameter of this type, unseen by callers."""
+    """Information about the current call or job, and the API for a job's steps.
+
+    If a function's first parameter has this type, zmesh supplies the argument, and callers omit it.
+    """
 
     def __init__(self, network: AgentNetwork, call: Invocation) -> None:
         self._network = network
@@ -55,34 +58,40 @@ class Context(ContextParameter):
 
     @property
     def network(self) -> AgentNetwork:
-        """The network that serves the function. Calls made through it end no later than this one."""
+        """The worker's network. Calls that are made through it inherit this call's deadline."""
         return self._network
 
     @property
     def caller(self) -> str:
-        """The name of the calling node, as its certificate proves it. For a job, that holds only with a policy."""
+        """The name of the calling node, authenticated by its certificate.
+
+        For a job, the name is verified only if the mesh has an access policy.
+        """
         return self._call.caller
 
     @property
     def job_id(self) -> str | None:
-        """The id of the job; None in a call."""
+        """The id of the job, or None in an ordinary call."""
         return self._call.job_id
 
     @property
     def remaining_s(self) -> float | None:
-        """The seconds until the caller's deadline; None if it has none, as a job."""
+        """The number of seconds until the caller's deadline, or None if there is none, as in a job."""
         return self._call.remaining_s
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether nobody waits for the result any more. Python cannot stop a thread, so a plain function asks this."""
+        """Whether the call or job has been cancelled.
+
+        Python cannot interrupt a thread, so a long-running sync function should check this property.
+        """
         return self._call.is_cancelled
 
     def progress(self, fraction: float | None = None, text: str = "") -> Awaitable[None]:
-        """Report progress, from 0 to 1, to the caller's ``on_progress`` or in the job's status.
+        """Report progress, as a fraction from 0 to 1, to the caller's ``on_progress`` or in the job's status.
 
-        This works in any thread and never waits, so ``await`` is optional. Reports that outrun the link are dropped.
-        Raises ``UsageError``.
+        This method works in any thread and never blocks, so ``await`` is optional. Reports are dropped if the
+        connection cannot keep up. Raises ``UsageError``.
         """
         from zmesh.messaging.protocol.frames import checked_progress
 
@@ -105,11 +114,12 @@ class Context(ContextParameter):
     @overload
     def step(self, work: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]: ...
     def step(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
-        """Call a function or a remote, and record its result. When the job resumes, that is returned at once.
+        """Call a local or remote function, and checkpoint its result. A replay returns the recorded result.
 
-        A step is known by its name, its arguments, and the number of equal steps before it. Its result is decoded by
-        the function's annotation, also the first time. Errors are not recorded. A plain ``def`` runs in a thread. In a
-        call that is no job, ``work`` is only called. Raises ``UsageError``, ``MessageTooLarge``.
+        On replay, a step is matched by its function's name, its arguments, and the number of identical steps before it.
+        The result is decoded according to the function's return annotation, even in the first attempt. Exceptions are
+        not recorded. A sync function runs in a thread. Outside a job, this method just calls ``work``. Raises
+        ``UsageError``, ``MessageTooLarge``.
         """
         from zmesh.functions.steps import Step
 
@@ -123,10 +133,10 @@ class Context(ContextParameter):
     @overload
     def input(self, question: str, kind: object) -> Coroutine[Any, Any, Any]: ...
     def input(self, question: str, kind: object = str) -> Coroutine[Any, Any, Any]:
-        """Wait until somebody answers with a value of the type ``kind``, which is recorded as a step.
+        """Suspend the job until somebody answers with a value of the type ``kind``, and return that answer.
 
-        The job does not use a concurrency slot meanwhile, and asks one question at a time. Raises ``UsageError``, also
-        in a call that is no job.
+        The answer is checkpointed like a step. The job does not use a concurrency slot while it waits, and can wait for
+        only one answer at a time. Raises ``UsageError``, for example outside a job.
         """
         self._check_loop("input")
         if not question or not isinstance(question, str):
@@ -137,9 +147,9 @@ class Context(ContextParameter):
             raise UsageError(f"an answer of the type {name_of(kind)} cannot be serialized: {error}") from None
 
     def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:
-        """Sleep, for days if need be. The end is recorded, and the job does not use a concurrency slot meanwhile.
+        """Sleep durably: the wake-up time is recorded, so a replay sleeps only for the time that remains.
 
-        Raises ``UsageError``.
+        The job does not use a concurrency slot while it sleeps. Raises ``UsageError``.
         """
         self._check_loop("sleep")
         if not is_number(seconds) or seconds > MAX_SLEEP_S:
@@ -147,10 +157,10 @@ class Context(ContextParameter):
         return self._call.sleep(max(0.0, seconds))
 
     def key(self, name: str = "") -> str:
-        """An idempotency key: a string that is unique to this job and this point in it, and the same in each attempt.
+        """Return an idempotency key: a string that is unique to this job, and the same in each of its attempts.
 
-        Pass it to a step that calls a service which must not act twice: ``step(charge, amount, context.key("pay"))``.
-        Each further call with the same ``name`` gives another key.
+        Pass the key to an external service that must not act twice: ``step(charge, amount, context.key("pay"))``.
+        Within one attempt, each further call with the same name returns a different key.
         """
         return self._call.key(str(name))
 

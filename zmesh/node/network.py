@@ -124,7 +124,7 @@ class AgentNetwork(RemoteFactory):
     async def join_network(self, addresses: Sequence[str] = (), *, allow_other_mesh: bool = False) -> None:
         """Join the mesh, and look for other nodes at ``addresses`` and by every configured discovery method.
 
-        If the home directory has no mesh yet, this founds one. Returns once other nodes can find this one. If
+        If the home directory has no mesh yet, this creates one. Returns once other nodes can find this node. If
         ``addresses`` are given, it also waits up to 3 s for one of them to answer. Addresses that do not answer are
         retried for as long as the node runs. ``is_alone`` tells whether any other node was found.
 
@@ -562,9 +562,10 @@ class AgentNetwork(RemoteFactory):
         return self._joined.administrator.invite(valid_s, free_name, roles, machines, ephemeral=ephemeral)
 
     async def withdraw_invitation(self, invitation: str, *, timeout_s: float = 5.0) -> Outcome:
-        """End an invitation, by its id in ``inventory`` or by its join string. Machines that have joined stay.
+        """Withdraw an invitation, by its id in ``inventory`` or by its join string.
 
-        Only the machine that has made it must be reached. Returns and raises as ``revoke`` does.
+        Machines that have already joined remain members. The withdrawal takes effect once it reaches the machine that
+        created the invitation. Returns and raises as ``revoke`` does.
         """
         return await self._node_on_loop.administrator.administer(
             lambda authority, _, now_ms: authority.withdraw(invitation, now_ms), timeout_s
@@ -581,7 +582,7 @@ class AgentNetwork(RemoteFactory):
         return await node.inventory.listing(timeout_s)
 
     async def set_roles(self, node: str, roles: Sequence[str], *, timeout_s: float = 5.0) -> Outcome:
-        """Replace the roles of a machine. It need not run or agree, and what it has open is decided again.
+        """Replace the roles of a machine, even if it is offline. Its open operations are authorized again.
 
         Returns and raises as ``revoke`` does.
         """
@@ -646,10 +647,9 @@ class AgentNetwork(RemoteFactory):
         )
 
     async def reach(self, timeout_s: float = 5.0) -> Reach:
-        """Find out which machines have all revocations, roles, shares and the policy that this one has.
+        """Find out which machines have all the revocations, roles, CA delegations and policies that this one has.
 
-        Waits until all running nodes have them in force and on their disks, for ``timeout_s`` at most. Raises
-        ``NotJoined``.
+        Waits at most ``timeout_s`` until all running nodes enforce them and have stored them. Raises ``NotJoined``.
         """
         check_seconds(timeout_s=timeout_s)
         node = await self._synced_node()
@@ -666,7 +666,7 @@ class AgentNetwork(RemoteFactory):
         return await self._node_on_loop.administrator.apply_policy(text, is_observed=observe, timeout_s=timeout_s)
 
     async def policy_status(self) -> PolicyStatus:
-        """The policy in force, the nodes that have it, and what they have refused since. Raises ``NotJoined``."""
+        """Return the active policy, the nodes that enforce it, and what they have denied. Raises ``NotJoined``."""
         node = await self._synced_node()
         return await node.policy.status()
 
@@ -850,10 +850,10 @@ class AgentNetwork(RemoteFactory):
         return list(self._past_incidents)
 
     def problems(self) -> list[Incident]:
-        """The faults of this node that last now, oldest first: what is broken or stalled.
+        """List this node's ongoing faults, oldest first. ``at_ms`` is the time when each one began.
 
-        ``at_ms`` says since when. Each was an incident when it began, and leaves this list when it ends. ``activity``
-        has those of any other node. Raises ``NotJoined``.
+        Each problem is also reported as an incident when it begins, and leaves this list when it is resolved. To get
+        the problems of another node, use ``activity``. Raises ``NotJoined``.
         """
         return self._joined.problems()
 

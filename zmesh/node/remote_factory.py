@@ -70,7 +70,7 @@ class RemoteFactory:
     def remote(self, function: Callable[..., Any] | str, /, **options: Unpack[CallOptions]) -> object:
         """A function of the mesh, to call like the function itself: ``await network.remote(summarize)(text)``.
 
-        Only the signature of ``function`` is used, so a stub does as well. With a name alone, results are plain values.
+        Only the signature of ``function`` is used, so you can pass a stub. With a name, results are plain values.
         ``CallOptions`` lists the options. Nothing is sent before the first call, so a remote can be created at the top
         of a module, before joining. Raises ``UsageError``.
         """

@@ -28,10 +28,10 @@ MIN_READ_TIMEOUT_S: Final = 1.0  # for the first read of ``result``, however sho
 
 @exported_from("zmesh")
 class Job(Generic[R]):
-    """A job of the mesh, from ``Remote.spawn`` or ``Remote.job``. It continues without this object and its process.
+    """A handle to a job, from ``Remote.spawn`` or ``Remote.job``. The job keeps running if this process exits.
 
-    All methods raise ``UnknownJob``, ``Refused`` and ``NotJoined``. While the Raft store cannot be used, ``watch``
-    and ``result`` wait, and the others raise ``MinorityPartition``.
+    All methods can raise ``UnknownJob``, ``Refused`` and ``NotJoined``. While the Raft store is unavailable, ``watch``
+    and ``result`` wait, and the other methods raise ``MinorityPartition``.
     """
 
     def __init__(
@@ -46,8 +46,8 @@ class Job(Generic[R]):
     ) -> None:
         # ``ledger_of`` returns a function's store on the network's current node, so a handle survives a rejoin.
         self.function = function  # the name of its function
-        self.id = checked_id(job_id)  # by which any process finds it
-        self.is_new = is_new  # whether the call that has returned this object has stored the job
+        self.id = checked_id(job_id)  # the id with which any process can look the job up
+        self.is_new = is_new  # true if this call created the job; false if the job already existed
         self._store_of = ledger_of
         self._read = read
         self._raises = raises
@@ -59,7 +59,7 @@ class Job(Generic[R]):
         return store.status_of(record, entry)
 
     async def watch(self) -> AsyncGenerator[JobStatus]:
-        """Yield the status now, and each new one, until the job has ended. A slow reader misses some."""
+        """Yield the current status, and then each new one until the job has finished. A slow reader skips some."""
         store = await self._store_of(self.function)
         last = None
         async with aclosing(store.changes(self.id)) as changes:
@@ -72,10 +72,10 @@ class Job(Generic[R]):
                     return
 
     async def result(self, timeout_s: float | None = None) -> R:
-        """Wait for the end of the job, and return what its function has returned.
+        """Wait until the job has finished, and return its function's result.
 
-        Raises ``JobCancelled``, the errors in the function's ``raises``, ``HandlerFailed`` for all others, and
-        ``RequestTimeout``, after which the job continues. A job that waits here for another job does not use a
+        Raises ``JobCancelled``, an exception in the function's ``raises``, or ``HandlerFailed`` for any other
+        exception. After ``RequestTimeout``, the job keeps running. A job that waits here for another job does not use a
         concurrency slot.
         """
         return self._read(await self._outcome(timeout_s))
@@ -140,7 +140,7 @@ class Job(Generic[R]):
         return own_error(failure, self._raises)
 
     async def steps(self) -> list[JobStep]:
-        """The last 100 recorded steps, in the order in which they began. They are listed after the end, too."""
+        """Return the last 100 recorded steps, in the order in which they began. This also works for a finished job."""
         store = await self._store_of(self.function)
         return await store.steps(self.id)
 
@@ -155,10 +155,12 @@ class Job(Generic[R]):
         return _as_json(arguments or b"{}", is_json=is_json(arguments))
 
     async def answer(self, value: object, *, question_id: str | None = None) -> None:
-        """Answer the job's question. With ``question_id`` from its status, no other question gets this answer.
+        """Provide the input that the job is waiting for. Only the first valid answer is used.
 
-        The first answer counts. Raises ``WrongJobState`` if none is open, and ``InvalidArguments`` if the answer does
-        not fit its type. If no worker can check that now, the answer is stored, and the job may ask again.
+        Pass the ``question_id`` from the job's status, so that a late answer cannot be applied to the next question.
+        Raises ``WrongJobState`` if the job is not waiting for input, and ``InvalidArguments`` if the answer has the
+        wrong type. If no worker is available to validate the answer, it is stored, and the job asks again if it is
+        invalid.
         """
         try:
             data = write(value)
@@ -179,12 +181,12 @@ class Job(Generic[R]):
         await store.answer(self.id, checked_size(data, "the answer"), question_id)
 
     async def cancel(self) -> bool:
-        """End the job, and cancel its function wherever it runs. Returns False if it had ended already."""
+        """Cancel the job, wherever it is running. Returns False if the job had already finished."""
         store = await self._store_of(self.function)
         return await store.cancel(self.id)
 
     async def retry(self) -> None:
-        """Continue a failed or cancelled job from its recorded steps. Raises ``WrongJobState`` for any other."""
+        """Resume a failed or cancelled job from its recorded steps. Raises ``WrongJobState`` in any other state."""
         store = await self._store_of(self.function)
         await store.retry(self.id)
 

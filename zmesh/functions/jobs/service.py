@@ -36,10 +36,10 @@ MAX_TAG_CHARS: Final = 4096  # of all tags of a job together
 
 @exported_from("zmesh")
 class Jobs:
-    """``network.jobs``: the jobs of the mesh by their names, for programs that do not import the functions.
+    """``network.jobs``: access to jobs by function name, for programs that do not import the functions.
 
-    Methods raise ``MinorityPartition`` while the Raft store cannot be used, and ``Refused`` if the policy lets this
-    node neither ask nor offer the function.
+    Methods raise ``MinorityPartition`` while the Raft store is unavailable. They raise ``Refused`` if the access policy
+    lets this node neither call nor serve the function.
     """
 
     def __init__(self, node: NodeParts, catalog: Catalog, ledger_of: Callable[[str], Awaitable[JobStore]]) -> None:

@@ -22,10 +22,10 @@ class JobState(enum.StrEnum):
     """The state of a job."""
 
     QUEUED = "queued"  # it waits for a worker, or for the end of the backoff before a retry
-    RUNNING = "running"  # a worker has it; it may be in ``Context.sleep``
+    RUNNING = "running"  # a worker has claimed it; it may be in ``Context.sleep``
     ASKING = "asking"  # it waits in ``Context.input`` for an answer
     DONE = "done"  # its function has returned
-    FAILED = "failed"  # its function has raised, or it has lost too many nodes
+    FAILED = "failed"  # its function raised an exception, or it crashed too many workers
     CANCELLED = "cancelled"  # somebody has cancelled it
 
 
@@ -38,25 +38,25 @@ class JobStatus(Struct, frozen=True, kw_only=True):
 
     function: str = ""  # the name of its function
     id: str = ""  # unique among the jobs of that function
-    state: JobState = JobState.QUEUED  # its state
-    caller: str = ""  # the node that has spawned it, as that node says
-    owner: str = ""  # whom a gateway has spawned it for; "" for a job of a program
-    tags: dict[str, str] = {}  # labels from whoever spawned it
+    state: JobState = JobState.QUEUED  # the job's state
+    caller: str = ""  # the name of the node that spawned the job, as reported by that node
+    owner: str = ""  # the gateway token that spawned the job; "" if a program did
+    tags: dict[str, str] = {}  # labels that were passed when the job was spawned
     created_ms: int = 0  # when it was spawned
-    changed_ms: int = 0  # when this status began
-    node: str = ""  # where it runs, or has run last
+    changed_ms: int = 0  # when the status last changed
+    node: str = ""  # the node where the job is running, or last ran
     starts: int = 0  # attempts: how often a worker has started its function
-    fraction: float | None = None  # of its last ``Context.progress``
-    text: str = ""  # of its last ``Context.progress``
-    question: str = ""  # while it asks
+    fraction: float | None = None  # the fraction from the last ``Context.progress``
+    text: str = ""  # the text from the last ``Context.progress``
+    question: str = ""  # the prompt, while the job is waiting for input
     question_id: str = ""  # distinguishes that question from the job's others
     schema: dict[str, Any] | None = None  # the JSON schema of the answer
     complaint: str = ""  # the validation error of the last answer to that question
-    wakes_ms: int = 0  # the end of its sleep, or of the backoff before a retry; else 0
-    error_type: str = ""  # the class of the error that has failed it, or is retried
-    error_text: str = ""  # the text of that error
-    obstacle: str = ""  # why no worker can take it, or its step cannot be stored, and what to do; else ""
-    trace_id: str = ""  # of its OpenTelemetry trace, if it has one
+    wakes_ms: int = 0  # when the job's sleep or its backoff before a retry ends; otherwise 0
+    error_type: str = ""  # the class of the exception that failed the job, or that caused the current retry
+    error_text: str = ""  # the message of that exception
+    obstacle: str = ""  # why the job is blocked (no worker, or a full disk), and what to do; otherwise ""
+    trace_id: str = ""  # the id of the job's OpenTelemetry trace, if it has one
     cursor: str = ""  # for ``Jobs.list(before=...)``, which continues after this job
 
     @property
@@ -69,26 +69,26 @@ class JobStatus(Struct, frozen=True, kw_only=True):
 class JobStep(Struct, frozen=True):
     """A recorded step of a job."""
 
-    name: str  # of the step's function; for an input, the beginning of its question
+    name: str  # the name of the step's function; for an input, the beginning of its question
     kind: str  # "step", "input" or "sleep"
     node: str  # where it has run
     began_ms: int  # when it began
-    ended_ms: int  # when it ended; for a sleep, that may lie ahead
+    ended_ms: int  # when it ended; for a sleep, this may be in the future
 
 
 @exported_from("zmesh")
 class JobCounts(Struct, frozen=True, kw_only=True):
     """How many jobs of one function are in each state. Ended jobs count while they are kept."""
 
-    function: str  # its name
-    queued: int = 0  # wait for a worker
-    running: int = 0  # run or sleep
-    asking: int = 0  # wait for an answer
-    done: int = 0  # have returned
-    failed: int = 0  # have failed
-    cancelled: int = 0  # were cancelled
-    workers: int = 0  # how many take its jobs now
-    obstacle: str = ""  # why jobs wait that no worker can take, and what to do; else ""
+    function: str  # the function's name
+    queued: int = 0  # jobs that are waiting for a worker
+    running: int = 0  # jobs that are running or sleeping
+    asking: int = 0  # jobs that are waiting for input
+    done: int = 0  # jobs that succeeded
+    failed: int = 0  # jobs that failed
+    cancelled: int = 0  # jobs that were cancelled
+    workers: int = 0  # the number of workers that currently accept these jobs
+    obstacle: str = ""  # why no worker can run the waiting jobs, and what to do; otherwise ""
     oldest_queued_ms: int = 0  # when the oldest queued job was spawned; 0 if there is none
 
 

@@ -641,7 +641,7 @@ def once(connection: sqlite3.Connection, message: AgentMessage) -> bool:
 
     Puts the message's id into the table ``zmesh_handled`` of that database, in the transaction that is open there or
     begins here; commit it together with the effect. If the process dies after that commit, and before zmesh has noted
-    that the message was handled, the handler spans again: then ``once`` returns False, and the handler returns.
+    that the message was handled, the handler runs again: then ``once`` returns False, and the handler returns.
 
         async def deposit(message):
             with database:                                   # one transaction, committed at the end

@@ -62,7 +62,7 @@ class DeliveryProgress(Protocol):
 
 @exported_from("zmesh")
 class Receipt(msgspec.Struct, frozen=True, gc=False):
-    """Tells how far a sent message has come. Every send returns one, which costs nothing until it is used."""
+    """Tracks the delivery of a sent message. Every send returns one, which costs nothing until it is used."""
 
     _sender: DeliveryProgress
     _number: int

@@ -47,11 +47,10 @@ OVERDRAWN: Final[contextvars.ContextVar[int | None]] = contextvars.ContextVar("z
 
 @exported_from("zmesh")
 def resumable(handler: Declared) -> Declared:
-    """Declare that a handler can begin a stream at ``message.offset``, because it yields the same items each time.
+    """Declare that a generator yields the same items each time it runs, so that its stream can be resumed.
 
-    ``agent.stream(..., resume=True)`` then gets the rest of the items after the handler's node was lost and is back.
-
-    ::
+    If the producer's node is lost, a caller with ``resume=True`` gets the remaining items from a new run. A message
+    handler must skip the first ``message.offset`` items itself:
 
         @zmesh.resumable
         async def lines(message):
