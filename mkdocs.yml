@@ -17,11 +17,15 @@ theme:
     - media: "(prefers-color-scheme: light)"
       scheme: default
       primary: teal
+      accent: teal
       toggle: {icon: lucide/moon, name: Dark mode}
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
       primary: teal
+      accent: teal
       toggle: {icon: lucide/sun, name: Light mode}
+
+extra_css: [site.css]
 
 markdown_extensions:
   - pymdownx.highlight
@@ -45,6 +49,7 @@ plugins:
             inherited_members: true
             members_order: source
             merge_init_into_class: true
+            overloads_only: true
             separate_signature: true
             show_bases: false
             show_if_no_docstring: true
@@ -53,7 +58,6 @@ plugins:
             show_root_heading: true
             show_signature_annotations: true
             show_source: false
-            show_symbol_type_heading: true
             signature_crossrefs: true
             line_length: 88
 

@@ -36,6 +36,8 @@ INTERNAL: Final[Mapping[str, str]] = {
     "DiskFile": "inode",
     "Host": "armed arm hold finish_input count_spin inbox run links number chance sent sent_bytes received streams "
     "is_open has_power busy_s cost_s program newer changed_at start_again identity address name incarnation",
+    "NamedCall": "send throw close",
+    "InvalidArguments": "is_of_call",
     "NetworkConfig": "found_elsewhere",
     "Process": "bury",
     "Singleton": "begin pause known is_offered nodes_changed",
@@ -108,9 +110,10 @@ def _comment_of(attribute: griffe.Attribute) -> str:
     while line in comments and comments[line][1]:
         above.insert(0, comments[line][0])
         line -= 1
-    if above and above[-1].endswith(":"):  # the heading of several fields
-        above = []
     beside = [comments[at][0] for at in range(attribute.lineno, attribute.endlineno + 1) if at in comments]
+    is_heading = bool(above) and (above[-1].endswith(":") or (bool(beside) and not above[-1].endswith(".")))
+    if is_heading:  # of several fields
+        above = []
     text = re.sub(r"(type: ignore|noqa)\S*( -- .*|$)", "", " ".join([*above, *beside])).strip()
     return text[:1].upper() + text[1:] if re.match(r"[a-z]+\b(?![_.(])", text) else text
 

@@ -20,6 +20,8 @@ COPY: Final = ROOT / "build" / "site-source"  # ``docs_dir`` in mkdocs.yml
 # Code comes first, so that what looks like a link inside it is skipped.
 CODE_OR_LINK: Final = re.compile(r"^```.*?^```$|`[^`\n]*`|\]\((?P<path>[^)#:\s]+)(?P<anchor>#[^)]*)?\)", re.M | re.S)
 LANGUAGES: Final = {".py": "python", ".service": "ini", ".yml": "yaml", ".js": "javascript"}
+STATE_DIAGRAM: Final = re.compile(r"^```mermaid\nstateDiagram-v2\n(.*?)^```$", re.M | re.S)
+TRANSITION: Final = re.compile(r"(\S+) --> (\w+)(?:: (.*?)(?: / (.*))?)?$", re.M)
 NOT_SEARCHED: Final = "---\nsearch:\n  exclude: true\n---\n"
 
 
@@ -61,10 +63,18 @@ def _rewritten(text: str, path: Path, linked: list[Path]) -> str:
     return CODE_OR_LINK.sub(rewrite, text)
 
 
+def _transition_table(diagram: re.Match[str]) -> str:
+    """A state diagram as a table. GitHub draws Mermaid, but the site would have to load it from another host."""
+    rows = ["| State | Event | Action | Next state |", "|---|---|---|---|"]
+    for state, next_state, event, action in TRANSITION.findall(diagram[1]):
+        rows.append(f"| {state.replace('[*]', '(start)')} | {event} | {action} | {next_state} |")
+    return "\n".join(rows)
+
+
 def _write(path: Path, text: str) -> None:
     copy = COPY / _location(path).relative_to(DOCS)
     copy.parent.mkdir(parents=True, exist_ok=True)
-    copy.write_text(text, encoding="utf-8")
+    copy.write_text(STATE_DIAGRAM.sub(_transition_table, text), encoding="utf-8")
 
 
 def main() -> int:
