@@ -383,7 +383,8 @@ def test_no_request_fails_while_nodes_are_restarted_one_after_the_other() -> Non
         simulation.close()
 
 
-def test_a_lock_outlasts_its_lease_where_a_renewal_takes_more_than_a_second() -> None:
+@pytest.mark.parametrize("seed", [0, 7, 10, 11])
+def test_a_lock_outlasts_its_lease_where_a_renewal_takes_more_than_a_second(seed: int) -> None:
     """As over a satellite: 300 ms to each other node."""
     ready, was_held = list[str](), list[bool]()
 
@@ -404,7 +405,7 @@ def test_a_lock_outlasts_its_lease_where_a_renewal_takes_more_than_a_second() ->
             await simulation.until(lambda before=number: len(ready) > before, 60.0, "it takes part")
         await simulation.until(lambda: was_held, 60.0, "the lock was taken")
 
-    simulation = Simulation(0, Conditions(Delay.uniform(0.28, 0.32)))
+    simulation = Simulation(seed, Conditions(Delay.uniform(0.28, 0.32)))
     try:
         direct(simulation.world, scenario())
     finally:

@@ -861,7 +861,9 @@ class GroupRequests:
             self._question_s = QUESTION.longer(self._question_s)
             return None
         else:
-            self._question_s = max(QUESTION.first_s, QUESTION.longer(self._clock() - began))
+            # Only a renewal waits for a majority. Other answers take half as long, and must not shorten the timeout.
+            least_s = QUESTION.first_s if isinstance(answer, LeasesRenewed) else self._question_s
+            self._question_s = max(least_s, QUESTION.longer(self._clock() - began))
             return answer
         finally:
             self._questions.pop(ticket, None)
