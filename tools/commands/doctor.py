@@ -390,6 +390,7 @@ async def strong_store(network: AgentNetwork) -> Finding:
     if not status.voters:
         return Finding(True, "no Raft store exists on the reachable nodes; it is created on first use")
     up = {node.node_id for node in network.registry.nodes() if node.status is not NodeStatus.DISCONNECTED}
+    up.update(name for record in network.registry.records_up() for name in record.replicas or ())  # taken over
     voters = [voter.node_id for voter in status.voters]
     text = f"the Raft store is responding; its voters: {', '.join(voters)}"
     if gone := [name for name in voters if name not in up]:

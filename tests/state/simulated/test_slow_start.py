@@ -15,6 +15,7 @@ class SlowDisk:
     """Delays the opening of each replica's file by ``delay_s``."""
 
     delay_s = 0.0
+    opened = 0
 
 
 @pytest.fixture
@@ -24,6 +25,7 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> SlowDisk:
 
     async def open_slowly(lifecycle: ReplicaLifecycle) -> object:
         if not lifecycle.has_file:
+            slow.opened += 1
             await asyncio.sleep(slow.delay_s)
         return await open_file(lifecycle)
 
@@ -146,3 +148,19 @@ async def test_the_default_timeout_is_5_s_for_a_store_that_has_started(mesh: Dir
     with pytest.raises(zmesh.MinorityPartition):
         await put(laptop)
     assert mesh.now - began == pytest.approx(5.0, abs=0.5)
+
+
+@directed
+async def test_a_store_node_that_starts_during_the_creation_takes_the_first_offer(
+    mesh: DirectedMesh, disk: SlowDisk
+) -> None:
+    """The founder's record lists the replica only for a moment, which the store node may miss."""
+    disk.delay_s = 3.0
+    desk = await mesh.node("desk")
+    writing = put(desk)
+    await asyncio.sleep(1.0)
+    await mesh.node("desk/store")
+    await writing
+    await asyncio.sleep(2 * disk.delay_s)
+    hosts = [record.node_id for record in desk.network.registry.records_up() if record.replicas]
+    assert (hosts, disk.opened) == (["desk/store"], 2)

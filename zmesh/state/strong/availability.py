@@ -121,7 +121,7 @@ class QuorumMonitor:
             return NO_REPLICA
         if moving := self._awaited_voters():
             starting = f"the Raft store is starting: no process has opened the replica {', '.join(moving)} yet"
-            return starting + self._name_last_host(moving[0])
+            return starting + (self._name_last_host(moving[0]) or ". If this lasts, run 'zmesh doctor' on its machine")
         return ""
 
     def _name_last_host(self, member: str) -> str:

@@ -254,12 +254,12 @@ class ReplicaHost:
         self._quorum_monitor.lock_holders = locked
 
     def _scan(self, placement: ReplicaPlacement, own: NodeRecord, storage: ReplicaStorage) -> None:
-        """Read the home directory again if a node of this machine has come or gone, or a replica has."""
+        """Read the home directory again if the record of a node of this machine has changed, or a replica has moved."""
         if not may_take_over(own, self._own) and not self.names:  # a server may have many workers without a vote
             self._stored = [self._own] if storage.exists() else []
             return
         near = [
-            (name, record.incarnation)
+            (name, record.incarnation, record.version)  # a record may have listed a replica between two calls
             for name, record in placement.nodes.items()
             if record.machine == own.machine or machine_of(name) == machine_of(self._own)
         ]

@@ -121,7 +121,7 @@ class EpochFollower:
     async def create_store(self, timeout_s: float) -> None:
         """Create the strong store if the first epoch needs that. Raises ``MinorityPartition``."""
         if self._epoch is None and not (self._strong.exists or self._strong.absence):
-            await self._strong.read((Get(EPOCH_KEY),), timeout_s)
+            await self._strong.read((), timeout_s)
 
     async def wait_for_first(self, timeout_s: float) -> int:
         """The present epoch's number. If there is none yet, begin the first one. Raises ``MinorityPartition``."""
