@@ -234,7 +234,13 @@ class MemberEventHandler:
     def _schedule_forgetting(self, node_id: str) -> None:
         self._cancel_removal(node_id)
         delay_s = self._timings.forget_after_s
-        self._removals[node_id] = self._loop.call_later(delay_s, self._registry.forget, node_id)
+        self._removals[node_id] = self._loop.call_later(delay_s, self._forget, node_id)
+
+    def _forget(self, node_id: str) -> None:
+        """Keep no data by the name of a node that is no longer listed: containers and clients seldom reuse one."""
+        del self._removals[node_id]
+        self._links.forget_address(node_id)
+        self._registry.forget(node_id)
 
     def _close_link(self, node_id: str, reason: str) -> None:
         self._links.close(node_id, reason)

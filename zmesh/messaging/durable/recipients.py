@@ -376,7 +376,8 @@ class Recipients:
         link = self._links.link_to_incarnation(node_id, self._registry.incarnation_of(node_id))
         asked = self._asked.get(node_id)
         if asked is None or asked[0] is not link or node_id in self._outdated:
-            self._outdated.pop(node_id, None)
+            self._asked = {name: each for name, each in self._asked.items() if each[0].closed is None}
+            self._outdated = {name: None for name in self._outdated if name in self._asked and name != node_id}
             asked = self._asked[node_id] = link, asyncio.Event()
             link.append_control(AskMembers())
         return asked[1]

@@ -146,6 +146,8 @@ class Shipper:
         for node_id, queue in list(self._queues.items()):
             if queue.is_lost:
                 self._link_lost(node_id, queue)
+            if queue.link is None and not queue.is_busy:  # the node may never return
+                del self._queues[node_id]
 
     def _link_lost(self, node_id: str, queue: DurableBatchQueue) -> None:
         queue.link = None

@@ -85,6 +85,7 @@ BURST_AFTER: Final = 4
 BURST_GAP_S: Final = 0.0002
 # A view that a handler keeps holds the shared memory of its whole bundle. From this many on, the peer sends no more.
 MAX_PINNED_BUNDLES: Final = 3
+MAX_CLOSED_SESSIONS: Final = 16_384  # as many as a mesh can have members; most of these peers never return
 # Looked up once: they are on the hot path.
 REPLY = Kind.REPLY
 FAILURE = Kind.FAILURE
@@ -1188,15 +1189,23 @@ class LinkTable:
         if link is not None:
             self._timers.wake()
             self._awake.pop(link, None)
+            self._inbound.pop(node_id, None)
             self._inbound[node_id] = link.inbound  # so that nothing is delivered twice if the peer returns
+            if len(self._inbound) > MAX_CLOSED_SESSIONS:
+                del self._inbound[next(iter(self._inbound))]
             link.close(PeerLost(reason))
             self._unsettled.pop(link, None)
 
     def forget_peer(self, node_id: str, reason: str) -> None:
         """Close the link to a peer, and forget its address: nothing may be sent to it any more."""
         self.forget_sessions(node_id, reason)
+        self.forget_address(node_id)
+
+    def forget_address(self, node_id: str) -> None:
+        """Undo ``set_peer``."""
         self._addresses.pop(node_id, None)
         self._incarnations.pop(node_id, None)
+        self._ahead_ms.pop(node_id, None)
 
     def forget_sessions(self, node_id: str, reason: str) -> None:
         """Forget the sessions of a peer whose clock was set back: its new sessions have lower numbers."""

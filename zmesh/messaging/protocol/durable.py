@@ -470,13 +470,15 @@ class DurableSender:
         return self._of_agent.keys()
 
     def forget_idle(self) -> None:
-        """Forget all agents without messages. A later answer about one of them counts as a stray."""
+        """Forget all agents and nodes without messages. A later answer about one of them counts as a stray."""
         for agent, sequences in list(self._of_agent.items()):
             if not any(sequence.out or sequence.has_waiting() for sequence in sequences):
                 del self._of_agent[agent]
                 self._locations.pop(agent, None)
                 for sequence in sequences:
                     del self.sequences[agent, sequence.priority]
+        used = {node for sequence in self.sequences.values() for node in (sequence.node, sequence.next_node)}
+        self._nodes = {node_id: node for node_id, node in self._nodes.items() if node in used}
 
     def acked(self, now: float, node_id: str, positions: Iterable[tuple[int, int, int]]) -> tuple[SenderEffect, ...]:
         """Process a node's acknowledgement: each sequence (agent, priority, last) is committed there up to ``last``.
