@@ -158,12 +158,12 @@ class _BinaryStarClient(Handle[list[bytes]]):
 
 @exported_from("zmesh.patterns")
 class BinaryStarClient(_BinaryStarClient, LazyPirateClient):
-    """A Lazy Pirate that asks whichever of the two servers is active. In ``endpoints`` the primary comes first."""
+    """A client with retries that finds the active server of a pair. List the primary first in ``endpoints``."""
 
 
 @exported_from("zmesh.patterns")
 class AsyncBinaryStarClient(_BinaryStarClient, AsyncLazyPirateClient):
-    """``BinaryStarClient`` for asyncio. Tasks that share it take turns."""
+    """``BinaryStarClient`` for asyncio. Concurrent calls run one at a time."""
 
 
 # -- what the servers send each other ----------------------------------------------------------------------------------

@@ -78,15 +78,18 @@ class _FreelanceClient(Handle[list[bytes]]):
 
 @exported_from("zmesh.patterns")
 class FreelanceClient(_FreelanceClient, BlockingHandle[list[bytes]]):
-    """Asks the first of ``endpoints`` whose server answers pings, and the next one when no answer comes.
+    """A client that fails over between equivalent servers.
 
-    ``timeout_s`` is for each of ``tries``. Each try goes to ``at_once`` servers, and the first answer counts.
+    It uses the first of ``endpoints`` whose server answers pings, and retries on the next one after a timeout. It makes
+    up to ``tries`` attempts, and ``timeout_s`` applies to each one. Each attempt goes to ``at_once`` servers, and the
+    first reply wins.
     """
 
     def request(self, *frames: bytes) -> list[bytes]:
-        """The answer's frames. The request must be idempotent, because several servers may act on it.
+        """Send a request, and return the frames of the reply.
 
-        Raises ``RequestTimeout`` when no try was answered.
+        The request must be idempotent, because several servers may execute it. Raises ``RequestTimeout`` if no attempt
+        is answered.
         """
         check_frames(frames, self._max_frame_bytes)
         return self._driver.ask(self._machine.request, frames)

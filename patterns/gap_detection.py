@@ -72,7 +72,7 @@ class Published(NamedTuple):
 
 @exported_from("zmesh.patterns")
 class Missed(NamedTuple):
-    """So many messages of a topic are lost; None if the publisher has restarted, and nobody knows how many."""
+    """A number of lost messages on one topic. The number is None if it is unknown, after a restart of the publisher."""
 
     topic: bytes  # whose messages are lost
     messages: int | None  # how many, or None

@@ -63,16 +63,18 @@ class _LazyPirateClient(Handle[list[bytes]]):
 
 @exported_from("zmesh.patterns")
 class LazyPirateClient(_LazyPirateClient, BlockingHandle[list[bytes]]):
-    """Asks a server that may crash, hang or restart. Use it in a ``with`` block, which closes it.
+    """A request-reply client that retries if the server crashes, hangs or restarts. Use it in a ``with`` block.
 
-    ``timeout_s`` is for each of ``tries``. Use ``is_numbered=False`` for a server that only understands the envelope of
-    a plain REQ socket. ``options`` are ZeroMQ's, set before it connects. Without a ``context`` it makes its own.
+    The client makes up to ``tries`` attempts, and ``timeout_s`` applies to each one. Use ``is_numbered=False`` for a
+    server that understands only the envelope of a plain REQ socket. ``options`` are ZeroMQ socket options, which are
+    set before the socket connects. Without a ``context``, the client creates its own.
     """
 
     def request(self, *frames: bytes) -> list[bytes]:
-        """The answer's frames. The request must be idempotent, because it may be acted on up to ``tries`` times.
+        """Send a request, and return the frames of the reply.
 
-        Raises ``RequestTimeout`` when no try was answered.
+        The request must be idempotent, because the server may execute it up to ``tries`` times. Raises
+        ``RequestTimeout`` if no attempt is answered.
         """
         check_frames(frames, self._max_frame_bytes)
         return self._driver.ask(self._machine.request, frames)
@@ -80,7 +82,7 @@ class LazyPirateClient(_LazyPirateClient, BlockingHandle[list[bytes]]):
 
 @exported_from("zmesh.patterns")
 class AsyncLazyPirateClient(_LazyPirateClient, AsyncHandle[list[bytes]]):
-    """``LazyPirateClient`` for asyncio: ``async with`` opens and closes it. Tasks that share it take turns."""
+    """``LazyPirateClient`` for asyncio. Use it in an ``async with`` block. Concurrent calls run one at a time."""
 
     async def request(self, *frames: bytes) -> list[bytes]:
         """As ``request`` of the blocking client. ``timeout_s`` begins when it is this task's turn."""

@@ -166,7 +166,7 @@ class StateTable(Generic[State, Event]):
 @exported_from("zmesh.patterns")
 @dataclass(frozen=True, slots=True)
 class Pulse:
-    """When heartbeats are sent, and when their absence means that the peer is dead. Give both sides the same values."""
+    """The heartbeat interval, and the timeout after which a silent peer is dead. Give both sides the same values."""
 
     heartbeat_s: float = 1.0  # between two heartbeats
     silence_s: float = 3.0  # a peer that was silent for so long is taken for dead
@@ -465,7 +465,7 @@ class Handle(ABC, Generic[Item]):
 
 
 class BlockingHandle(Handle[Item]):
-    """Is open from the start. Threads that share it take turns."""
+    """The base class of blocking pattern objects. It is open once created, and calls from threads are serialized."""
 
     _driver: BlockingDriver[Item]
 
@@ -484,7 +484,7 @@ class BlockingHandle(Handle[Item]):
 
 
 class StoppableHandle(BlockingHandle[Item]):
-    """Has a method that waits or serves for as long as the user wants."""
+    """A blocking pattern object with a long-running method, which ``stop`` ends."""
 
     def stop(self) -> None:
         """End the method that waits or serves, after the request at hand; from a signal handler or another thread."""
@@ -492,7 +492,7 @@ class StoppableHandle(BlockingHandle[Item]):
 
 
 class BlockingService(StoppableHandle[Item]):
-    """Works while ``run`` does. Its asyncio twin works as long as its ``async with`` block lasts."""
+    """A service that runs while its ``run`` method does. The asyncio version runs during its ``async with`` block."""
 
     def run(self, for_s: float | None = None) -> None:
         """Serve for so many seconds, or until ``stop`` is called or Ctrl-C is pressed."""

@@ -131,14 +131,19 @@ class _MajordomoClient(Handle[list[bytes]]):
 
 @exported_from("zmesh.patterns")
 class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
-    """Asks a broker for services. ``timeout_s`` is for each of ``tries``, and between two parts of an answer."""
+    """A client that sends requests to named services through a Majordomo broker.
+
+    The client makes up to ``tries`` attempts. ``timeout_s`` applies to each attempt, and to the time between two parts
+    of a reply.
+    """
 
     _is_asking = False
 
     def request(self, service: str | bytes, *frames: bytes) -> list[bytes]:
-        """The frames of all parts of the answer. The request must be idempotent: it may be sent up to ``tries`` times.
+        """Send a request, and return the frames of all parts of the reply.
 
-        Raises ``RequestTimeout`` when no try was answered.
+        The request must be idempotent, because it may be sent up to ``tries`` times. Raises ``RequestTimeout`` if no
+        attempt is answered.
         """
         with self._driver.turn(), closing(self.stream(service, *frames)) as parts:
             return [frame for part in parts for frame in part]
@@ -164,7 +169,7 @@ class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
 
 @exported_from("zmesh.patterns")
 class AsyncMajordomoClient(_MajordomoClient, AsyncHandle[list[bytes]]):
-    """``MajordomoClient`` for asyncio. Tasks that share it take turns."""
+    """``MajordomoClient`` for asyncio. Concurrent calls run one at a time."""
 
     _asker: asyncio.Task[Any] | None = None  # whose turn it is
 

@@ -61,7 +61,7 @@ QUEUE: Final = "queue"
 @exported_from("zmesh.patterns")
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """What a queue tolerates before it drops a request or gives up a worker."""
+    """The limits at which a queue drops a request, or considers a worker lost."""
 
     work_s: float = 30.0  # a worker that has sent nothing of its reply for so long is taken for hung
     waiting_s: float = 30.0  # how long a request waits for a worker; its client has asked again by then

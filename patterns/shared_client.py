@@ -41,9 +41,10 @@ from zmesh.patterns.machine import (
 
 @exported_from("zmesh.patterns")
 class AsyncSharedClient(AsyncHandle[list[bytes]]):
-    """Asks a server that may crash, hang or restart. Any number of tasks can ask at the same time.
+    """A request-reply client with retries, which any number of asyncio tasks can use concurrently.
 
-    ``timeout_s`` is for each of ``tries``. The server is a REP socket, or sends back all up to the empty frame.
+    The client makes up to ``tries`` attempts, and ``timeout_s`` applies to each one. The server must be a REP socket,
+    or must copy all frames up to the empty one into its reply.
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class AsyncSharedClient(AsyncHandle[list[bytes]]):
 
 @exported_from("zmesh.patterns")
 class SharedClient:
-    """``AsyncSharedClient`` for programs without an event loop. Any thread may call it, and also close it."""
+    """A thread-safe request-reply client with retries. Any thread may call it or close it."""
 
     def __init__(
         self,
@@ -101,9 +102,10 @@ class SharedClient:
         self._loop = opened.result()
 
     def request(self, *frames: bytes) -> list[bytes]:
-        """The answer's frames. The request must be idempotent, because it may be acted on several times.
+        """Send a request, and return the frames of the reply.
 
-        Raises ``RequestTimeout`` when no try was answered.
+        The request must be idempotent, because the server may execute it several times. Raises ``RequestTimeout`` if no
+        attempt is answered.
         """
         with self._lock:
             if self._is_closed or not self._thread.is_alive():

@@ -95,7 +95,7 @@ class DiskJob(NamedTuple):
 
 @exported_from("zmesh.patterns")
 class TitanicClient(MajordomoClient):
-    """A Majordomo client that can also leave requests with a Titanic server, and fetch their answers later."""
+    """A Majordomo client that can also submit requests to a Titanic server, and fetch their replies later."""
 
     def submit(self, service: str | bytes, *frames: bytes) -> str:
         """Leave a request for ``service``. Returns its id, with which any client can fetch the answer.

@@ -50,11 +50,11 @@ _starting = threading.RLock()  # for the node of any client
 
 @exported_from("zmesh")
 def connect(config: NetworkConfig | None = None) -> BlockingClient:
-    """A client that calls the functions of the mesh without asyncio: ``zmesh.connect().remote(summarize)(text)``.
+    """Return a blocking client for the functions of the mesh: ``zmesh.connect().remote(summarize)(text)``.
 
-    This returns at once: the client attaches to a node of its machine, or starts its own, at its first call. Without
-    ``config`` it has the settings of the ``ZMESH_*`` variables, and within a plain function that a node serves, it
-    calls through that node. Raises ``ConfigurationError``.
+    This function returns immediately. At its first call, the client attaches to a node on its machine, or starts its
+    own. Without ``config``, the client reads its settings from the ``ZMESH_*`` variables. Inside a sync function that a
+    node is serving, such a client makes its calls through that node. Raises ``ConfigurationError``.
     """
     return BlockingClient(config)
 

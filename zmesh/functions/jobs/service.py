@@ -111,7 +111,10 @@ class Jobs:
             _check_is_map(function, arguments)
 
     def get(self, function: str, job_id: str) -> Job[Any]:
-        """The handle of a job, whose result is a plain value. Nothing is looked up yet. Raises ``UsageError``."""
+        """Return a handle to a job, without checking that the job exists. Its result is decoded as a plain value.
+
+        Raises ``UsageError``.
+        """
         return Job(self._current_store_of, check_durable_name(function), job_id, read_untyped)
 
     async def find(self, job_id: str) -> Job[Any]:
@@ -138,9 +141,10 @@ class Jobs:
         limit: int = 100,
         before: str = "",
     ) -> builtins.list[JobStatus]:
-        """Jobs, the newest first. With the ``cursor`` of the last one as ``before``, the list continues.
+        """List jobs, newest first. For the next page, pass the last job's ``cursor`` as ``before``.
 
-        This node then keeps a copy of those functions' statuses up to date, until it is unused for some minutes.
+        After this call, the node caches the statuses of these functions' jobs, and keeps the cache up to date until it
+        has been unused for a few minutes.
         """
         if type(limit) is not int or not 0 < limit <= MAX_LISTED:
             raise UsageError(f"limit={limit!r:.60} must be an integer from 1 to {MAX_LISTED:,}")
@@ -159,7 +163,7 @@ class Jobs:
         return [*islice(merge(*lists, key=lambda status: -int(status.cursor)), limit)]
 
     async def counts(self) -> builtins.list[JobCounts]:
-        """How many jobs each function has in each state. It keeps the same copy as ``list``."""
+        """Count the jobs of each function by state. This uses the same cache as ``list``."""
         found = []
         for function in await self._function_names():
             try:
