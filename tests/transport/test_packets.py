@@ -131,7 +131,7 @@ async def test_frames_go_in_chunks_if_there_was_no_descriptor_for_the_memory():
             f"invalid frame size (1 bytes of data, {MAX_PART_BYTES + 1} bytes of attachment)",
         ),
         ([header(IN_MEMORY, 1)], "a frame refers to shared memory that the peer never sent"),
-        ([header(IN_CHUNKS, 2, 1), b"ab", b"cd"], "a chunk is longer than the rest of its frame"),
+        ([header(IN_CHUNKS, 2, 1), b"ab", b"cd"], "invalid packet: a chunk is longer than the rest of its frame"),
     ],
     ids=["short", "empty", "large", "large attachment", "no memory", "long chunk"],
 )

@@ -468,7 +468,7 @@ def dial_findings(check: DialCheck, info: NetworkInfo, served: Container[str]) -
             findings.append(Finding(False, text, advice))
     if check.unanswered:
         findings.append(
-            Finding(None, f"the connection test from {_some(check.unanswered)} to {own} timed out without a result")
+            Finding(None, f"{_some(check.unanswered)} did not report in time whether it can connect to {own}")
         )
     return findings
 

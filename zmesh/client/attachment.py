@@ -74,7 +74,7 @@ class Attachment:
         has_own_name = config.node_id is not None and "node_id" not in config.found_elsewhere
         self._is_possible = config.unix_sockets and not has_own_name
         if not self._is_possible:
-            self.refusal = "a client with node_id, or without unix_sockets, does not attach"
+            self.refusal = "a client with node_id set, or with unix_sockets off, cannot use this machine's zmesh-node"
         self._restart_wait_s = max(RESTART_WAIT_S, config.effective_timings.least_wait_s)
         self._was_attached = False
         self._missing_since: float | None = None

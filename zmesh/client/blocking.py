@@ -140,7 +140,7 @@ class BlockingClient:
         """``AgentNetwork.functions``. Raises ``UnknownFunction`` if no node is found."""
         try:
             if name is not None and not isinstance(name, str):
-                raise UsageError(f"functions takes the name of a function, not {name!r:.100}")
+                raise UsageError(f"functions() takes the name of a function, not {name!r:.100}")
             found = decode(result_of(self, Request(Op.FUNCTIONS, name or "")), type=list[FunctionInfo])
         except BaseException as error:
             shorten(error)
@@ -166,7 +166,7 @@ class BlockingClient:
                 if inspect.iscoroutine(work):  # type: ignore[unreachable]  # a usual mistake
                     work.close()
                 raise UsageError(
-                    f"run expects a function that takes the network, not {work!r:.100}: write mesh.run(main)"
+                    f"run() takes a function whose argument is the network, not {work!r:.100}: write mesh.run(main)"
                 )
             load("zmesh.client.node_thread")
             from zmesh.client.node_thread import run_in

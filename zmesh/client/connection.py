@@ -112,7 +112,8 @@ class ResendCounter:
         self._last = now
         if self._count > MAX_QUICK_RESENDS:
             raise PeerLost(
-                f"{request.function or request.op}: the local node closes the connection each time: see its log"
+                f"{request.function or request.op}: the node on this machine closed the connection on every attempt: "
+                "see that node's log"
             )
 
 
