@@ -99,7 +99,7 @@ def test_a_closing_node_cannot_restart_a_stream_that_has_had_items(connection, o
 
 def test_a_request_that_keeps_ending_its_nodes_is_given_up():
     resends = ResendCounter()
-    with pytest.raises(zmesh.PeerLost, match=r"share: .* each time"):  # noqa: PT012  # a stall resets the count
+    with pytest.raises(zmesh.PeerLost, match=r"share: .* on every attempt"):  # noqa: PT012  # a stall resets the count
         for _ in range(100):
             resends.count(Request(Op.CALL, "share"))
 
