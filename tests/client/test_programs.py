@@ -114,16 +114,15 @@ def test_at_the_limit_of_open_files_a_new_connection_fails_at_once_with_the_reme
 
         call(0)
         other = zmesh.connect().remote(double)
-        errors = zmesh.ConfigurationError
         resource.setrlimit(resource.RLIMIT_NOFILE, (32, 32))
         with contextlib.suppress(OSError):
             while True:
                 last = os.dup(0)
         try:
             other(1)
-        except errors as error:
+        except zmesh.ConfigurationError as error:
             print("`ulimit -n`" in str(error), call(2))
-        os.close(last)
+        os.closerange(last - 8, last + 1)
         print(other(3))
     """
     assert output_of(make_worker(), program) == ["True", "4", "6"]
