@@ -35,6 +35,7 @@ def test_calls_streams_maps_and_errors(worker, loop):
             assert [info.name for info in await mesh.functions()] == ["count", "report", "share"]
             reports: list[zmesh.Progress] = []
             await mesh.remote(report, on_progress=reports.append)()
+            await mesh.remote(report)()
             assert reports == [zmesh.Progress(0.5, "half")]
             with pytest.raises(ZeroDivisionError):
                 await halve(1, 0)

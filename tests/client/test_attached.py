@@ -119,6 +119,18 @@ def test_a_call_waits_for_a_node_that_restarts(make_worker):
         assert worker.members() == ["worker"]
 
 
+def test_many_idle_connections_to_a_node_that_has_restarted_fail_no_call(make_worker):
+    worker = make_worker()
+    worker.serve(share, count)
+    with zmesh.connect(config(worker.home, None)) as mesh:
+        streams = [mesh.remote(count)(1) for _ in range(20)]
+        assert [next(each) for each in streams] == [0] * 20  # each has its own connection
+        assert [list(each) for each in streams] == [[]] * 20
+        worker.stop_accepting()
+        worker.accept()
+        assert mesh.remote(share)(2) == 1
+
+
 def test_a_call_waits_for_the_functions_of_a_node_that_is_starting(make_worker):
     worker = make_worker(accepts_clients=False)
     worker.serve(share)

@@ -135,7 +135,9 @@ def test_a_client_that_reads_gets_a_burst_of_large_results_up_to_a_limit(worker,
     worker.serve(block)
     run(gather())
     monkeypatch.setattr(server, "MAX_BURST_BYTES", server.MAX_BURST_BYTES // 512 * 70)
-    with dial(worker, HELLO + b"".join(call(each, "block", number=each) for each in range(1, 101))):
+    with dial(worker, HELLO + b"".join(call(each, "block", number=each) for each in range(1, 11))) as connection:
+        assert len(list(itertools.islice(replies(connection), 11))) == 11  # what it has read no longer counts
+        connection.sendall(b"".join(call(each, "block", number=each) for each in range(11, 111)))
         worker.until(lambda: "has not read 70 results" in caplog.text, "the node gives up")
 
 
