@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 
 import zmq
 
-from zmesh.base.model import show_count
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, RequestTimeout
 from zmesh.patterns.machine import (
@@ -337,9 +336,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
     def _give_up(self, number: bytes, request: _OpenRequest) -> Effect[list[bytes]]:
         del self._requests[number]
         present = f"{len(self.present())} of {len(self._servers)} servers are reachable"
-        error = RequestTimeout(
-            f"no answer after {show_count(self._tries, 'attempt')} of {self._timeout_s} s each; {present}"
-        )
+        error = RequestTimeout(f"no answer after {self._tries} attempt(s) of {self._timeout_s} s each; {present}")
         return ReportError(error, request.ticket)
 
 

@@ -12,7 +12,6 @@ from typing import Final
 
 import zmq
 
-from zmesh.base.model import show_count
 from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns.machine import (
@@ -181,7 +180,7 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
             self._change_state(LazyPirateEvent.TIMEOUT)
             return [reopen, *self._try(now)]
         self._change_state(LazyPirateEvent.LAST_TIMEOUT)
-        waited = f"{show_count(self._tries, 'attempt')} of {self._timeout_s} s each"
+        waited = f"{self._tries} attempt(s) of {self._timeout_s} s each"
         error = RequestTimeout(f"no answer after {waited}: {self.doubt()}")
         return [reopen, ReportError(error, self._ticket)]
 

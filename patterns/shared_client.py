@@ -15,7 +15,6 @@ from typing import Self
 
 import zmq
 
-from zmesh.base.model import show_count
 from zmesh.base.process.threads import new_runner
 from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
@@ -219,6 +218,6 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         return [SendMessage(SERVER, request.message)]
 
     def _give_up(self, request: _OpenRequest) -> ReportError:
-        waited = f"{show_count(self._tries, 'attempt')} of {self._timeout_s} s each"
+        waited = f"{self._tries} attempt(s) of {self._timeout_s} s each"
         error = RequestTimeout(f"no answer after {waited}: the server may or may not have processed the request")
         return ReportError(error, request.ticket)

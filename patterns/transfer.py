@@ -16,7 +16,6 @@ from typing import Final, NamedTuple
 
 import zmq
 
-from zmesh.base.model import show_count
 from zmesh.base.process.tasks import is_cancelled
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, ProtocolViolation, Refused, RequestTimeout, UsageError
@@ -375,7 +374,7 @@ class TransferClientMachine(PatternMachine[Chunk]):
             self._change_state(TransferClientEvent.TIMEOUT)
             return [ReopenSocket(SERVER), *self._try(now)]
         self._change_state(TransferClientEvent.LAST_TIMEOUT)
-        waited = f"{show_count(self._tries, 'attempt')} of {self._timeout_s} s each"
+        waited = f"{self._tries} attempt(s) of {self._timeout_s} s each"
         error = RequestTimeout(f"chunk {self.next_number} did not arrive after {waited}")
         return [ReopenSocket(SERVER), ReportError(error)]
 

@@ -131,7 +131,7 @@ def test_a_client_is_told_at_once_that_the_server_fails() -> None:
 def test_an_absent_server_is_reported() -> None:
     with TransferClient(free_endpoint(), timeout_s=0.02, tries=2) as client:
         for _ in range(2):
-            with pytest.raises(RequestTimeout, match="chunk 0 did not arrive after 2 attempts"):
+            with pytest.raises(RequestTimeout, match="chunk 0 did not arrive after 2 attempt"):
                 next(client.fetch(b"film"))
 
 
