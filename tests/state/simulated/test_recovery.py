@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,12 +15,11 @@ from tests.support.directed import DirectedMesh, DirectedNode, directed
 from tests.support.real_meshes import node_of
 from zmesh import IncidentKind
 from zmesh.base.records import StrongPart
-from zmesh.messaging.protocol.frames import ReplicaState
-from zmesh.node.admin.recovery import RecoveryService
 from zmesh.node.own_record import OwnRecord
 from zmesh.security.policy.enforcer import AccessControl
 from zmesh.state.protocol.kv_store import KeyValueStore
 from zmesh.state.protocol.recovery import leaped, recovered_id, supersedes
+from zmesh.state.state import StateHost
 from zmesh.state.strong import replica_lifecycle
 
 SETTLE_S = 15.0
@@ -216,20 +216,22 @@ async def test_recovery_ignores_a_node_that_may_not_hold_the_store(
     await asyncio.sleep(SETTLE_S)
     names = ("guest",) if claim == "a later log" else ("b", "c")
     change = OwnRecord.change
-    serve = RecoveryService._serve
-    (state,) = await a.call(serve, node_of(a.network).recovery, "a", None)
+    lifecycles = StateHost.lifecycles.fget
+    state = node_of(a.network).state_host.lifecycles["a"].describe()
+    claimed = {
+        name: SimpleNamespace(describe=partial(replace, state, name=name, last_index=state.last_index + 1))
+        for name in names
+    }
 
     def change_falsely(own: OwnRecord, **changes: Any) -> None:
         false = {"strong": StrongPart.MEMBER, "replicas": names} if own.current.node_id == "guest" else {}
         change(own, **(changes | false))
 
-    async def serve_falsely(service: RecoveryService, caller: str, source: ReplicaState | None) -> list[ReplicaState]:
-        if service is node_of(guest.network).recovery:
-            return [replace(state, name=name, last_index=state.last_index + 1) for name in names]
-        return await serve(service, caller, source)
+    def list_falsely(host: StateHost) -> dict[str, Any]:
+        return claimed if host is node_of(guest.network).state_host else lifecycles(host)
 
     monkeypatch.setattr(OwnRecord, "change", change_falsely)
-    monkeypatch.setattr(RecoveryService, "_serve", serve_falsely)
+    monkeypatch.setattr(StateHost, "lifecycles", property(list_falsely))
     await guest.agent(7)  # this changes its record
     await asyncio.sleep(1.0)
     done = await a.call(a.network.recover_store)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 import pytest
 
 import zmesh
 from tests.support.directed import DirectedMesh, DirectedNode, directed
-from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle
+from zmesh.base.process.threads import in_thread
+from zmesh.state.strong import replica_lifecycle
 
 
 class SlowDisk:
@@ -21,15 +23,14 @@ class SlowDisk:
 @pytest.fixture
 def disk(monkeypatch: pytest.MonkeyPatch) -> SlowDisk:
     slow = SlowDisk()
-    open_file = ReplicaLifecycle._open
 
-    async def open_slowly(lifecycle: ReplicaLifecycle) -> object:
-        if not lifecycle.has_file:
+    async def open_slowly(function: Callable[..., object], *arguments: object) -> object:
+        if function.__name__ == "open":
             slow.opened += 1
             await asyncio.sleep(slow.delay_s)
-        return await open_file(lifecycle)
+        return await in_thread(function, *arguments)
 
-    monkeypatch.setattr(ReplicaLifecycle, "_open", open_slowly)
+    monkeypatch.setattr(replica_lifecycle, "in_thread", open_slowly)
     return slow
 
 
