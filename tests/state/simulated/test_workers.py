@@ -21,19 +21,22 @@ async def archive() -> None:
 async def test_workers_do_not_ask_each_other_to_create_the_store(
     mesh: DirectedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await mesh.node("desk", voter=True)
+    supervisor = await mesh.node("desk", voter=True)
     first = await mesh.node("desk/worker-1", voter=False)
     await mesh.node("desk/api-worker-2", voter=False)
+    await mesh.node("lamp", voter=False)
+    await supervisor.call(supervisor.network.leave_network)  # no node can create the store, so all are asked in turn
+    await asyncio.sleep(1.0)
     asked = set()
 
     def note_and_drop(_channel: Channel, node_id: str, service: Service, *_: Any, **__: Any) -> None:
         if service is Service.STRONG:
             asked.add(node_id)
 
-    monkeypatch.setattr(Channel, "send", note_and_drop)  # as if the supervisor were too slow to answer
+    monkeypatch.setattr(Channel, "send", note_and_drop)
     with pytest.raises(zmesh.MinorityPartition):
         await first.call(first.network.state.strong("plan").put, b"go")
-    assert asked == {"desk"}
+    assert asked == {"lamp"}
 
 
 @directed
