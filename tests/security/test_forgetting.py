@@ -120,7 +120,7 @@ def test_the_mark_survives_a_renewal_with_other_roles_and_is_on_every_node_of_th
     machine = issuer.admit("worker")
     verified = issuer.verifier().verify(machine.certificate, issuer.now)
     renewed = issuer.authority.renew(verified, issuer.now, is_revoked=lambda holder: False, roles=["other"])
-    assert is_ephemeral(renewed)
+    assert issuer.verifier().verify(renewed, issuer.now).roles == ("other", "~ephemeral")
     assert issuer.verifier().verify(renewed, issuer.now).not_after_ms == issuer.now + 90 * DAY_MS
     keystore = Keystore(tmp_path / "worker", "mesh")
     keystore.save_enrolled(machine)
@@ -192,3 +192,10 @@ def test_a_machine_that_joins_again_under_another_name_stops_using_the_nodes_of_
     keystore.save_enrolled(again)
     assert keystore.names() == ["lamp-2"]
     assert (tmp_path / "old" / "mesh" / "nodes" / "lamp+2" / "incarnation").exists()
+
+
+def test_few_new_names_are_taken_for_former_ones(tmp_path: Path) -> None:
+    """Each such name costs a ruling."""
+    names = FormerNames(tmp_path)
+    names.add((f"old{number}" for number in range(20_000)), now_ms())
+    assert sum(names.may_contain(f"new{number}") for number in range(1000)) <= 3

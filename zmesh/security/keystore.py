@@ -560,8 +560,10 @@ class Keystore:
             self._check_replaceable(mine, enrolled.authority_public)
             aside = f"{self._name}{ASIDE}{mesh_id_of(mine.authority_public)[:8]}"
             with explained("rename", self._directory):
+                has_data = any(self._directory.glob("nodes/*/*.sqlite"))  # one that was created for pairing has none
                 self._directory.rename(self._home / aside)
-            logger.warning(
+            logger.log(
+                logging.WARNING if has_data else logging.INFO,
                 "this machine's single-machine mesh %r was renamed to %r, to free its name for the mesh that is being "
                 "joined",
                 self._name,
