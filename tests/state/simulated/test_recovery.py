@@ -18,7 +18,7 @@ from zmesh.base.records import StrongPart
 from zmesh.node.own_record import OwnRecord
 from zmesh.security.policy.enforcer import AccessControl
 from zmesh.state.protocol.kv_store import KeyValueStore
-from zmesh.state.protocol.recovery import leaped, recovered_id, supersedes
+from zmesh.state.protocol.recovery import check_one_store, leaped, recovered_id, supersedes
 from zmesh.state.state import StateHost
 from zmesh.state.strong import replica_lifecycle
 
@@ -265,7 +265,7 @@ async def test_a_replica_of_an_earlier_recovery_does_not_hide_a_restored_store(m
     assert await get(client, "plan") == b"restored"
     with pytest.raises(zmesh.UsageError, match="the Raft store works"):
         await client.call(client.network.recover_store)
-    with pytest.raises(zmesh.UsageError, match=r"the Raft store works|a, c belong to different Raft stores"):
+    with pytest.raises(zmesh.UsageError, match="the Raft store works"):
         await c.call(c.network.recover_store)
 
 
@@ -283,3 +283,11 @@ def test_a_second_recovery_from_an_old_replica_repeats_no_fencing_token() -> Non
     old = KeyValueStore().freeze()
     now_ms = 1_800_000_000_000
     assert leaped(old, now_ms + 1000).revision > leaped(old, now_ms).revision + 999_999
+
+
+def test_recovery_refuses_to_choose_between_unrelated_stores() -> None:
+    original = bytes(range(16))
+    replicas = [("b", original), ("a", recovered_id(original, 2000))]
+    check_one_store(replicas)
+    with pytest.raises(zmesh.UsageError, match=r"different Raft stores \(one on a, b; one on c\)"):
+        check_one_store([*replicas, ("c", bytes(16))])

@@ -183,13 +183,13 @@ def test_a_stopped_node_is_copied_and_restored(tmp_path: Path, zmesh_run: Run) -
     messages = tmp_path / "messages.sqlite"
     Journal(messages, MESSAGES_FILE).close()
     told = zmesh_run("state", "restore", str(messages), home=tmp_path)[2]
-    assert "(it contains a journal of messages): use another backup" in told
+    assert "(it contains durable messages): use another backup" in told
     assert "cannot restore . (Is a directory)" in zmesh_run("state", "restore", ".", home=tmp_path)[2]
     strong = tmp_path / "strong copy.sqlite"
     events(zmesh_run("state", "backup", str(strong), "--strong", "--json", home=tmp_path))
     state.with_name("strong.sqlite").unlink()
     events(zmesh_run("state", "restore", str(strong), "--strong", "--json", home=tmp_path))
-    assert "(it contains a strong store)" in zmesh_run("state", "restore", str(strong), home=tmp_path)[2]
+    assert "(it contains a replica of the Raft store)" in zmesh_run("state", "restore", str(strong), home=tmp_path)[2]
     with node_here(tmp_path, *listen) as desk:
         assert desk.type("state counter jobs --add 1")["found"][0]["value"] == 4
         assert desk.type("state get boss --strong")["found"][0]["payload"] == "ann"

@@ -73,7 +73,7 @@ def has_tables_of(connection: sqlite3.Connection, schema: Schema) -> bool:
 def verify(connection: sqlite3.Connection, schema: Schema) -> None:
     """Read the whole file. Raises ``Unreadable`` or ``sqlite3.Error``."""
     if not has_tables_of(connection, schema):
-        raise Unreadable(f"the file does not have the tables of {schema.name}")
+        raise Unreadable(f"the file does not have the SQLite tables that zmesh uses for {schema.name}")
     faults = [row[0] for row in connection.execute("PRAGMA quick_check(1)")]
     if faults != [b"ok"]:
         raise Unreadable(f"SQLite reports corruption: {faults[0].decode(errors='replace')}")

@@ -129,7 +129,7 @@ class Jobs:
             raise UsageError(f"the functions {', '.join(found)} each have a job {job_id!r}: name the function too")
         if not found:
             why = "" if self._strong.exists else ", or no node with a replica of the Raft store is running"
-            raise UnknownJob(f"no function has a job {job_id!r}{why}")
+            raise UnknownJob(f"job {job_id!r} was not found{why}")
         return self.get(found[0], job_id)
 
     async def list(

@@ -1215,7 +1215,7 @@ def _repair_sequences(connection: sqlite3.Connection) -> list[JournalLoss]:
     return [JournalLoss("repaired_stream", detail, repaired)] if repaired else []
 
 
-MESSAGES_FILE: Final = Schema("a journal of messages", _TABLES, _repair_sequences, version=4, oldest=1)
+MESSAGES_FILE: Final = Schema("durable messages", _TABLES, _repair_sequences, version=4, oldest=1)
 
 
 class MessageStorage(Protocol):

@@ -102,7 +102,7 @@ class RecoveryService:
 
     async def _choose_source(self) -> tuple[str, ReplicaState, list[str]]:
         """The node to recover on, its replica, and the names of all replicas. Raises ``UsageError``."""
-        from zmesh.state.protocol.recovery import origin_of, recovered_at_ms  # see ``zmesh/state/lazy_start.py``
+        from zmesh.state.protocol.recovery import check_one_store, recovered_at_ms  # see ``lazy_start.py``
 
         doubt_until = self._runtime.clock() + DOUBT_S
         while True:
@@ -120,11 +120,7 @@ class RecoveryService:
             found = [each for answer in answers for each in answer or ()]
             if not found:
                 raise UsageError(NOTHING_TO_RECOVER)
-            if len({origin_of(state.group_id) for _, state in found}) > 1:
-                raise UsageError(
-                    f"the replicas on {', '.join(sorted(dict(found)))} belong to different Raft stores, as they do "
-                    "after 'zmesh state restore --strong': stop the nodes of the store that you do not want to keep"
-                )
+            check_one_store((node_id, state.group_id) for node_id, state in found)
             host, source = max(
                 found, key=lambda each: (recovered_at_ms(each[1].group_id), each[1].last_term, each[1].last_index)
             )

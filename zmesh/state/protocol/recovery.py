@@ -11,6 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from zmesh.errors import UsageError
 from zmesh.state.protocol.kv_codec import decode_command
 from zmesh.state.protocol.kv_store import KeyValueStore, StoreSnapshot
 from zmesh.state.protocol.raft import EntryKind
@@ -42,6 +43,19 @@ def supersedes(group_id: bytes, other: bytes) -> bool:
 def origin_of(group_id: bytes) -> bytes:
     """The id of the store's first group, which all its recoveries share."""
     return group_id.ljust(ORIGIN_BYTES, b"\0")[:ORIGIN_BYTES]
+
+
+def check_one_store(replicas: Iterable[tuple[str, bytes]]) -> None:
+    """Refuse to choose between unrelated stores. Each replica is given as its node and its group id."""
+    nodes_by_store: dict[bytes, list[str]] = {}
+    for node_id, group_id in replicas:
+        nodes_by_store.setdefault(origin_of(group_id), []).append(node_id)
+    if len(nodes_by_store) > 1:
+        places = "; ".join(sorted(f"one on {', '.join(sorted(nodes))}" for nodes in nodes_by_store.values()))
+        raise UsageError(
+            f"found replicas of different Raft stores ({places}). This can happen after 'zmesh state restore "
+            "--strong'. Decide which store to keep, stop the nodes of the others, and try again"
+        )
 
 
 def replay(store: KeyValueStore, first: int, batches: Iterable[tuple[int, int, list[bytes]]], applied: int) -> None:

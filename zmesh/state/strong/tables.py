@@ -585,4 +585,4 @@ def _checksum(row: int, data: bytes) -> int:
 
 
 _TABLES: Final = (META_TABLE, *HARD_STATE_TABLES, ENTRIES_TABLE, *SNAPSHOT_TABLES, MARKS_TABLE)
-RAFT_FILE: Final = Schema("a strong store", _TABLES, _check_log, parts=1)
+RAFT_FILE: Final = Schema("a replica of the Raft store", _TABLES, _check_log, parts=1)

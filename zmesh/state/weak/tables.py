@@ -227,4 +227,4 @@ def _check(connection: sqlite3.Connection) -> list[JournalLoss]:
     return [JournalLoss("corrupt_shard", f"checksum mismatches (rows: {count}); dropped shards: {names}", len(shards))]
 
 
-SHARDS_FILE: Final = Schema("a weak store", (META_TABLE, _ITEMS_TABLE, MARKS_TABLE), _check, parts=SHARDS)
+SHARDS_FILE: Final = Schema("replicated state (CRDTs)", (META_TABLE, _ITEMS_TABLE, MARKS_TABLE), _check, parts=SHARDS)
