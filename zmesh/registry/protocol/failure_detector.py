@@ -127,7 +127,8 @@ class Neighbour:
 
     @property
     def next_poll_at(self) -> float:
-        if self.is_connected and not self.has_answered:
+        """When to poll it, if it is monitored. Until its first message, ``heard_at`` is only when it was listed."""
+        if self.watch is not Watch.UNDECIDED and not self.has_answered:
             return self.poll_at
         return max(self.poll_at, self.heard_at + self.poll_after_s)
 

@@ -139,6 +139,21 @@ def test_client_suspects_a_frozen_server_that_it_does_not_monitor() -> None:
     assert mesh.time_until_all_report(MemberEventKind.SUSPECTED, [frozen]) < 2.6
 
 
+def test_new_client_polls_a_server_at_once_when_asked_to_check_it() -> None:
+    """A command that joins as a client waits until it has heard each server."""
+    mesh = Machines(nodes(1, 6))
+    name = "m0/client0"
+    mesh.place(nodes(1, 6) | nodes(1, 1, NodeKind.CLIENT))
+    mesh.start(name, [mesh.world.hosts[mesh.names[0]].address])
+    client = mesh.node(name)
+    mesh.world.run_for(0.2)
+    server = max(client.machine.state.unconnected)
+    assert (server, name) not in {(sender, to) for sender, to, _ in mesh.sent}
+    client.host.call(lambda now: client.perform_all(client.machine.check(now, server)))
+    mesh.world.run_for(0.05)
+    assert (server, name) in {(sender, to) for sender, to, _ in mesh.sent}
+
+
 def test_node_that_returns_from_a_partition_removes_nobody_else() -> None:
     mesh = Machines(nodes(12, 1))
     laptop, *others = reversed(mesh.names)
