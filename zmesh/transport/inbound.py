@@ -108,9 +108,8 @@ class IncomingConnections:
         self.expelled = plane_state.expelled
         self.zap = ZapClient(context, loop)
         self.by_node: dict[str, list[IncomingConnection]] = {}  # the latest last
-        self._all: dict[
-            IncomingConnection, int
-        ] = {}  # with the round from which each is due, the longest waiting first
+        # The round from which each connection is due for a recheck, the longest waiting first.
+        self._all: dict[IncomingConnection, int] = {}
         self._recheck_timer: asyncio.TimerHandle | None = None
         self._plane_state = plane_state
         self._round = 0

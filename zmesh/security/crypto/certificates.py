@@ -309,7 +309,6 @@ def prove(
 
 
 @lru_cache(maxsize=MAX_REMEMBERED)
-@lru_cache(maxsize=MAX_REMEMBERED)
 def is_ephemeral(chain: bytes | None) -> bool:
     """Whether a verified chain belongs to an ephemeral machine, or to one of its nodes.
 

@@ -89,7 +89,7 @@ class WeakStore:
         self._strong = strong
         self._own = own
         self._is_client = is_client
-        self._is_visitor = is_client or is_ephemeral  # its writes are safe only once another node has stored them
+        self._is_transient = is_client or is_ephemeral  # its writes are safe only once another node has stored them
         self._clock = clock
         self.wall_ms = wall_ms
         self._storage = storage
@@ -109,7 +109,7 @@ class WeakStore:
         self.epochs = EpochFollower(
             strong,
             own,
-            self._is_visitor,
+            self._is_transient,
             self.shard_map,
             self._recovery,
             registry.incarnation_of,
@@ -246,7 +246,7 @@ class WeakStore:
         await self.open()
         shard = self.shard(use)
         if use.writable is None:
-            if self._is_visitor or self._clock() < self._restarting_until:
+            if self._is_transient or self._clock() < self._restarting_until:
                 await self._wait_for_first_copy(use)
                 shard = self.shard(use)
             if use.number in self._recovery.unverified:
@@ -334,7 +334,7 @@ class WeakStore:
             except TimeoutError:
                 if self.committer.disk_error is not None:
                     raise JournalError(f"{self.committer.disk_error}; retrying until this node stops") from None
-        if not self._is_visitor:
+        if not self._is_transient:
             return
         is_replicated = await self.replicator.wait_until_replicated(await self.open(), CLIENT_S, is_needed=True)
         if not is_replicated or not self.shard_map.is_any_disk_up():
@@ -465,7 +465,7 @@ class WeakStore:
         self.replicator.update_placement(force=True)  # other nodes may have joined a moment ago
         has_written = any(copy.shard.last_counter for copy in self.copies.values())
         machine = await self.open()
-        await self.replicator.wait_until_replicated(machine, HAND_OVER_S, is_needed=self._is_visitor and has_written)
+        await self.replicator.wait_until_replicated(machine, HAND_OVER_S, is_needed=self._is_transient and has_written)
         self.replicator.leave()
 
     async def close(self, error: NetworkError) -> None:
