@@ -91,6 +91,17 @@ def test_a_seed_accepts_any_node_and_is_idle_until_that_node_is_lost() -> None:
     assert opened(machine.handle_timeout(deadline))
 
 
+def test_a_single_dial_reaches_a_seed_that_has_already_answered() -> None:
+    machine = dialler()
+    dial = opened(machine.dial_address(0.0, "seed", 7650, persistent=True))["seed"]
+    assert machine.dial_address(0.0, "seed", 7650, persistent=False) == [], "one dial at a time"
+    machine.answered(0.1, dial, B, "10.0.0.3")
+    dial = opened(machine.dial_address(1.0, "seed", 7650, persistent=False))["seed"]
+    assert DialSucceeded(B, "10.0.0.3", 7650) in machine.answered(1.1, dial, B, "10.0.0.3")
+    machine.lost(2.0, "b")
+    assert machine.next_deadline() is not None, "it is still a seed"
+
+
 def test_a_persistent_seed_backs_off_and_a_passing_one_is_forgotten() -> None:
     machine = dialler()
     machine.dial_address(0.0, "seed", 7650, persistent=True)

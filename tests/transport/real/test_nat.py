@@ -133,6 +133,23 @@ def test_a_node_behind_a_firewall_is_relayed_until_that_opens(internet: Internet
         laptop.sees(laptop, relays=[])
 
 
+def test_a_bootstrap_node_is_dialled_directly_again_after_it_needed_a_relay(
+    internet: Internet, mesh: Residents
+) -> None:
+    founder, machine = mesh.start("founder", internet.machine()), internet.machine()
+    server = mesh.start("server", machine)
+    server.began()
+    desk = mesh.start("desk", internet.machine(), bootstrap=[f"tcp://{machine.ipv4}:7650"])
+    desk.sees(server, relay="")
+    founder.sees(server, relay="")
+    internet.firewall(machine, "reject")
+    mesh.start("newcomer", internet.machine())  # it cannot dial the server, which therefore takes a relay
+    soon(lambda: desk.sees(server)["relay"], lambda: desk("members"))
+    internet.firewall(machine, None)
+    desk.sees(server, relay="")
+    server.sees(server, relays=[])
+
+
 def test_messages_pass_after_a_router_has_forgotten_idle_connections(internet: Internet, mesh: Residents) -> None:
     server = mesh.start("server", internet.machine())
     laptop = mesh.start("laptop", internet.machine(internet.router(forgets_after_s=FORGETS_AFTER_S)))

@@ -267,11 +267,17 @@ class Dialler:
         return self._end()
 
     def dial_address(self, now: float, host: str, port: int, *, persistent: bool) -> list[DialEffect]:
-        """Dial an address. With ``persistent``, retry until a node answers, and dial again after that node is gone."""
+        """Dial an address. With ``persistent``, retry until a node answers, and dial again after that node is gone.
+
+        Without it, the address is dialled once, even if it is a seed that has answered before: the caller needs a new
+        handshake, for example to replace a route through a relay.
+        """
         self._begin(now)
         target = self._targets.get((host, port))
         if target is not None:
             target.is_persistent |= persistent
+            if not persistent and not target.dials and target.retry_at is None:
+                target.is_waiting = True
         elif len(self._targets) < MAX_SEEDS:
             self._add(_DialTarget((host, port), ((host, port),), is_persistent=persistent))
         return self._end()
