@@ -422,7 +422,7 @@ def _failure(seed: int, **parts: Any) -> str:
         ({"worker": never_notices_that_its_queue_has_gone}, "no answers"),
         (
             {"queue": lambda: GivesWorkToTheBusy(ParanoidPirateCodec(WorkerCommand.REPLY), limits=LIMITS)},
-            "REQUEST in RegisteredWorkerState.BUSY",
+            "REQUEST in state RegisteredWorkerState.BUSY",
         ),
     ],
     ids=["silence of the queue", "one request at a time"],

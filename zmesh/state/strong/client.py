@@ -145,6 +145,8 @@ class StrongClient(StrongStore):
         """
         if not isinstance(timeout_s, DefaultTimeout):
             return self._requests.deadline(timeout_s)
+        if self._quorum_monitor.is_to_be_created:  # its first election and writes can be as slow as its creation
+            timeout_s = max(timeout_s, self._least_wait_s)
         return self._requests.deadline(timeout_s + self._quorum_monitor.relay_setup_s(), STARTUP_S)
 
     # -- transactions and reads ----------------------------------------------------------------------------------------
