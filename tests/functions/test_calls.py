@@ -126,6 +126,16 @@ async def test_mistakes_name_their_remedy(mesh):
 
 
 @directed
+async def test_a_call_to_workers_that_are_shutting_down_names_their_nodes(mesh):
+    b, a = await mesh.node("b"), await mesh.node("a")
+    await serve(b, add)
+    await b.call(b.network.drain)
+    await asyncio.sleep(1.0)
+    with pytest.raises(zmesh.UnknownFunction, match=r"'add' right now: its workers are shutting down .*\(b\)$"):
+        await a.call(a.network.remote(add), 1)
+
+
+@directed
 async def test_a_remote_outlasts_leaving_and_a_closed_function_is_unknown(mesh):
     b, a = await mesh.node("b"), await mesh.node("a")
     agent, remote = await serve(b, add), a.network.remote(add)

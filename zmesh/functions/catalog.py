@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from zmesh.base.model import Capability, NodeStatus
-from zmesh.errors import InvalidArguments, NetworkError, RequestTimeout, UnknownFunction, UsageError
+from zmesh.errors import InvalidArguments, NetworkError, RequestTimeout, UnknownAgent, UnknownFunction, UsageError
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.context import NodeContext
@@ -68,7 +68,7 @@ def unknown_function(name: str, known: Collection[str]) -> UnknownFunction:
         more = f", and {len(known) - MAX_NAMED} more" if len(known) > MAX_NAMED else ""
         advice = f"; the mesh has {', '.join(map(repr, sorted(known)[:MAX_NAMED]))}{more}"
     else:
-        advice = ", nor any other: start one with 'zmesh-node --agent MODULE'"
+        advice = ", nor any other: start a worker with 'zmesh-node --agent MODULE', or run 'zmesh doctor' if you have"
     return UnknownFunction(f"no node serves the function {name!r:.200}{advice}")
 
 
@@ -126,6 +126,15 @@ class Catalog:
         error = unknown_function(name, {worker.version[0] for worker in self.workers()} - {name})
         why = self._registry.table.why_missing()
         return UnknownFunction(f"{error} ({why})") if why else error
+
+    def unavailable(self, name: str, error: UnknownAgent) -> UnknownFunction:
+        """The error for a function that is served, but whose workers cannot take the call."""
+        agents = self._registry.agents(name)
+        why = str(error)
+        if agents and all(agent.status is NodeStatus.MAINTENANCE for agent in agents):
+            nodes = ", ".join(sorted({agent.node_id for agent in agents})[:MAX_NAMED])
+            why = f"its workers are shutting down or in maintenance ({nodes})"
+        return UnknownFunction(f"no worker is accepting calls of {name!r} right now: {why}")
 
     async def _wait_for_young_nodes(self, name: str, timeout_s: float) -> None:
         """If the function is not served, wait a moment for nodes that have only just started."""

@@ -31,7 +31,6 @@ from zmesh.errors import (
     PeerLost,
     RequestTimeout,
     UnknownAgent,
-    UnknownFunction,
     UsageError,
 )
 from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions, checked_call_options
@@ -199,7 +198,7 @@ class BaseRemote(RemoteFunction):
             return own_error(error, self._raises)
         if isinstance(error, UnknownAgent) and isinstance(to, Capability) and self._functions.agent is not None:
             if self._functions.node().registry.is_offered(to.name):
-                return UnknownFunction(f"no worker is accepting calls of {to.name!r} right now: {error}")
+                return self._functions.catalog.unavailable(to.name, error)
             return self._functions.catalog.unknown(to.name)
         if isinstance(error, RequestTimeout) and error.waited_s is not None and self._functions.agent is not None:
             error.args = (self._describe_timeout(error.agent_id, error.waited_s),)

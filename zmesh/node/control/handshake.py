@@ -106,9 +106,8 @@ RETRY_WAITING_S: Final = 0.05  # between checks whether waiting requests can be 
 MAX_WAITING: Final = 256
 RENEW_INTERVAL_S: Final = 10.0  # for one member: each renewal waits for the disk, and blocks this thread
 SAME_ENROLMENT_S: Final = 15.0  # as long as a machine waits for its answer
-MAX_EPHEMERAL: Final = (
-    1024  # machines whose names are freed as soon as they leave; others wait until they are forgotten
-)
+# Machines whose names are freed as soon as they leave. The others keep theirs until they are forgotten.
+MAX_EPHEMERAL: Final = 1024
 MAX_RENEWED: Final = 4096
 
 
