@@ -177,9 +177,5 @@ def _sibling_fields(state: DistributedState) -> dict[str, object]:
 )
 async def counter(context: CommandContext, key: str, add: int) -> Reports:
     value = await (_state_of(context).add(key, add) if add else _state_of(context).count(key))
-    line = (
-        "the amount was added, but the policy does not allow this node to read the total"
-        if value is None
-        else str(value)
-    )
+    line = "the amount was added; this node is not allowed to read the total" if value is None else str(value)
     yield Report("counter", [line], {"key": key, "value": value})

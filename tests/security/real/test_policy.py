@@ -476,7 +476,7 @@ async def test_the_commands_for_shared_state_ask_only_for_what_they_need(home: P
         assert answer.lines == ["written"]
         answer = await run_line(context, "state counter mail.phone --add 1")
         assert answer is not None
-        assert answer.lines == ["the amount was added, but the policy does not allow this node to read the total"]
+        assert answer.lines == ["the amount was added; this node is not allowed to read the total"]
         assistant = Assistant("helper")
         await assistant.register(phone)
         put = ToolRequest("put", {"key": "mail.phone", "text": "later still"}, None, lambda *_: None, {}, 0.0)
