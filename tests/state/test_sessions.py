@@ -41,7 +41,7 @@ class Group:
             self.requests,
             watches,
             lambda: True,
-            SimpleNamespace(absence="", relay_setup_s=float),
+            SimpleNamespace(absence="", is_to_be_created=False, relay_setup_s=float),
             list,
         )
 
