@@ -200,7 +200,7 @@ def test_deadlines_are_kept_while_items_are_taken_one_after_the_other(monkeypatc
         assert driver.next() == b"x"
         while machine.heard.count("message") < 10:
             driver.run(for_s=0.001)
-        monkeypatch.setattr("zmesh.patterns.machine.CATCH_UP_S", 0.0)
+        monkeypatch.setattr("zmesh.patterns.machine.blocking.CATCH_UP_S", 0.0)
         machine.deadline = 0.0
         assert driver.next() == b"x"
         assert machine.heard[-1] == "timeout"

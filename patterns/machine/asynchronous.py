@@ -1,0 +1,258 @@
+"""The driver for asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Concatenate, Generic, TypeVar
+
+import zmq
+
+from zmesh.base.process.threads import in_thread
+from zmesh.errors import InternalError, NetworkError, UsageError
+from zmesh.patterns.machine.driver import CLOSED, Driver, P
+from zmesh.patterns.machine.frames import EVENTS, POLLIN
+from zmesh.patterns.machine.protocol import DeliverItem, Effect, Item, PatternMachine, ReportError, SendMessage
+from zmesh.patterns.machine.settings import endpoints_of
+from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs, prefers_ipv4
+
+
+class AsyncDriver(Driver[Item], Generic[Item]):
+    """Runs the machine whenever the event loop runs. It can be made anywhere; ``open`` ties it to the running loop.
+
+    ZeroMQ's file descriptor reports changes, not states, and any call on a socket can use a change up. So after each
+    call, a send too, the driver asks the socket itself whether there is something to read.
+    """
+
+    def __init__(
+        self,
+        machine: PatternMachine[Item],
+        configs: SocketConfigs,
+        context: Context | None = None,
+        owner: str = "a driver",
+    ) -> None:
+        super().__init__(machine, configs, context, owner)
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._descriptors: dict[str, int] = {}
+        self._waiting: dict[int, asyncio.Future[Item]] = {}
+        self._arrived: asyncio.Queue[DeliverItem[Item] | ReportError] = asyncio.Queue()
+        self.lock = asyncio.Lock()  # for tasks that share a machine which does one thing at a time
+        self._has_reader = False  # whether ``next`` was ever called
+        self._read_soon: dict[str, None] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        self._timer_at = 0.0  # its ``when()``, which uvloop's handle does not have if it is due already
+
+    async def open(self) -> None:
+        """Open the sockets, for the first time or again."""
+        if type(asyncio.get_running_loop()).add_reader is asyncio.AbstractEventLoop.add_reader:
+            raise UsageError(
+                f"{self._owner} cannot run on the default event loop of Windows, which cannot poll ZeroMQ sockets: "
+                "write `with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner: runner.run(main())`"
+            )
+        self._loop = asyncio.get_running_loop()
+        left = self._take_arrived()  # if it was open before, perhaps on another loop
+        self._arrived = asyncio.Queue()
+        self.lock = asyncio.Lock()
+        for config in self._configs.values():
+            for endpoint in (*endpoints_of(config.bind), *endpoints_of(config.connect)):
+                await in_thread(prefers_ipv4, endpoint)
+        self._open()
+        for outcome in left:
+            if isinstance(outcome, DeliverItem):
+                self.perform(self._machine.abandon(self._now(), outcome.item))
+        self._set_timer()
+
+    async def close(self) -> None:
+        """Close the sockets.
+
+        Unsent messages have ``SocketConfig.linger_ms`` to leave; the loop keeps running meanwhile.
+        """
+        if not self.is_open:
+            return
+        for ticket in (0, *self._waiting):
+            self.act(self._machine.cancel, ticket)
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        self._close_sockets()
+        closed = UsageError(CLOSED)
+        self._fail_all(closed)
+        await in_thread(self._end_context)
+
+    def act(
+        self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
+    ) -> None:
+        """Call a method of the machine with the time and these arguments, and carry out its effects."""
+        super().act(step, *arguments, **keywords)
+        self._set_timer()
+
+    async def ask(
+        self,
+        begin: Callable[Concatenate[float, int, P], Iterable[Effect[Item]]],
+        *arguments: P.args,
+        **keywords: P.kwargs,
+    ) -> Item:
+        """Call ``begin`` with the time, a ticket and these arguments, and wait for the ticket's result.
+
+        If the waiting task is cancelled, the machine's ``cancel`` is called.
+        """
+        ticket = self._new_ticket()
+        future: asyncio.Future[Item] = asyncio.get_running_loop().create_future()
+        self._waiting[ticket] = future
+        try:
+            self._check_open()
+            self.perform(begin(self._now(), ticket, *arguments, **keywords))
+            self._set_timer()
+            return await future
+        except asyncio.CancelledError:
+            if self.is_open and future.cancelled():
+                self.act(self._machine.cancel, ticket)
+            raise
+        finally:
+            del self._waiting[ticket]
+
+    async def next(self) -> Item:
+        """The next item that arrives. Raises ``UsageError`` while the driver is not open."""
+        self._has_reader = True
+        if self._arrived.empty():
+            self._check_open()
+        arrived = self._arrived
+        outcome = await arrived.get()
+        if isinstance(outcome, ReportError):
+            if not self.is_open or arrived is not self._arrived:
+                arrived.put_nowait(outcome)  # for other tasks that wait
+            raise outcome.error
+        return outcome.item
+
+    def discard_arrived(self) -> None:
+        """Drop the items that nobody has taken."""
+        if self.is_open:
+            self._take_arrived()
+
+    def _take_arrived(self) -> list[DeliverItem[Item] | ReportError]:
+        return [self._arrived.get_nowait() for _ in range(self._arrived.qsize())]
+
+    def _from_loop(self, step: Callable[..., None], *arguments: str) -> None:
+        """Every callback of the event loop goes through this: after a bug no call must wait for ever."""
+        try:
+            step(*arguments)
+            self._set_timer()
+        except zmq.ContextTerminated:  # by another thread, which waits until the sockets are closed
+            self._close_sockets()
+            self._end_context()
+            self._fail_all(
+                UsageError(
+                    "the ZeroMQ context was terminated while in use: close all clients and servers before you "
+                    "terminate their context"
+                )
+            )
+        except Exception as error:
+            self._fail_all(
+                error
+                if isinstance(error, NetworkError)
+                else InternalError(f"unexpected error {error!r}: please report it")
+            )
+            raise
+
+    def _fail_all(self, error: NetworkError) -> None:
+        for future in self._waiting.values():
+            if not future.done():
+                future.set_exception(error)
+        self._arrived.put_nowait(ReportError(error))
+
+    def _readable(self, name: str) -> None:
+        """Receive one message, so that the task that waits for it continues before more are read."""
+        if self._read_one(name):
+            self._read_later(name)
+
+    def _read_later(self, name: str) -> None:
+        if name not in self._read_soon and self._loop is not None:
+            self._read_soon[name] = None
+            self._loop.call_soon(self._from_loop, self._read_now, name)
+
+    def _read_now(self, name: str) -> None:
+        if name not in self._read_soon:
+            return  # a send has found out meanwhile that there is nothing to read
+        del self._read_soon[name]
+        if self._read_all(name):
+            self._read_later(name)
+
+    def catch_up(self) -> None:
+        """Receive what has arrived, then do what is due. The timer calls this at the machine's deadline."""
+        self._timer = None
+        for name in list(self.sockets):
+            self._read_all(name)
+        deadline = self._machine.next_deadline()
+        now = self._now()
+        if deadline is not None and deadline <= now:
+            self.perform(self._machine.handle_timeout(now))
+
+    def _set_timer(self) -> None:
+        """Leaves an earlier timer as it is: one that fires too early costs less than a new one for each message."""
+        deadline = self._machine.next_deadline()
+        if deadline is None or self._loop is None or not self.is_open:
+            return
+        if self._timer is not None:
+            if self._timer_at <= deadline:
+                return
+            self._timer.cancel()
+        self._timer_at = deadline
+        self._timer = self._loop.call_at(deadline, self._from_loop, self.catch_up)
+
+    def _check_open(self) -> None:
+        if not self.is_open:
+            raise UsageError(f"{self._owner} is not open: use it in an `async with` block")
+
+    def _now(self) -> float:
+        return self._loop.time() if self._loop is not None else 0.0
+
+    def _watch(self, name: str, socket: Socket) -> None:
+        if self._loop is not None:
+            self._descriptors[name] = descriptor = int(socket.getsockopt(zmq.FD))
+            self._loop.add_reader(descriptor, self._from_loop, self._readable, name)
+            self._read_later(name)
+
+    def _unwatch(self, name: str, socket: Socket) -> None:
+        if self._loop is not None:
+            self._loop.remove_reader(self._descriptors.pop(name))
+
+    def _send(self, effect: SendMessage) -> bool:
+        is_sent = super()._send(effect)
+        if effect.socket not in self._readable_names:
+            return is_sent
+        if self.sockets[effect.socket].getsockopt(EVENTS) & POLLIN:  # type: ignore[operator]  # this option is an integer
+            self._read_later(effect.socket)
+        else:
+            self._read_soon.pop(effect.socket, None)
+        return is_sent
+
+    def _hand_over(self, outcome: DeliverItem[Item] | ReportError) -> None:
+        if not outcome.ticket:
+            self._arrived.put_nowait(outcome)
+            if isinstance(outcome, ReportError) and not self._has_reader and self._loop is not None:
+                failure = {"message": f"{self._owner} has failed", "exception": outcome.error}
+                self._loop.call_exception_handler(failure)
+            return
+        future = self._waiting.get(outcome.ticket)
+        if future is None or future.done():
+            return
+        if isinstance(outcome, ReportError):
+            future.set_exception(outcome.error)
+        else:
+            future.set_result(outcome.item)
+
+
+Result = TypeVar("Result")
+
+
+async def until_free(is_busy: Callable[[], bool]) -> None:
+    """Let asyncio close the generator of an ``async for`` loop that was left, which it does some ticks later."""
+    for _ in range(3):
+        if is_busy():
+            await asyncio.sleep(0)
+
+
+async def awaited(result: Result | Awaitable[Result]) -> Result:
+    """The result of a user's function, which may be a coroutine function or a plain one."""
+    return await result if inspect.isawaitable(result) else result

@@ -1,0 +1,278 @@
+"""The driver for programs without an event loop."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Concatenate, Final, Generic
+
+import zmq
+
+from zmesh.errors import MessageTooLarge, UsageError
+from zmesh.patterns.machine.driver import CLOSED, Driver, P
+from zmesh.patterns.machine.frames import POLLIN
+from zmesh.patterns.machine.protocol import DeliverItem, Effect, Item, PatternMachine, ReportError
+from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs
+
+MAX_WAIT_S: Final = 0.1  # how long one wait lasts before it checks whether another thread wants something
+SHARED_WAIT_S: Final = 0.001  # the same, if one has wanted something in the last ``SHARED_S``
+SHARED_S: Final = 1.0
+CATCH_UP_S: Final = 0.05  # how often ``catch_up`` does its work, so that heartbeats are sent and answered in time
+
+
+class _SocketLock:
+    """A lock for the sockets, since ZeroMQ aborts the process when two threads use one at the same time."""
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._owner = 0  # the thread that holds the lock
+        self._depth = 0  # of its ``with`` blocks
+        self._waiting: set[int] = set()  # threads
+        self._shared_until = 0.0
+
+    def __enter__(self) -> None:
+        thread = threading.get_ident()
+        if not self._lock.acquire(blocking=False):
+            self._waiting.add(thread)
+            self._shared_until = time.monotonic() + SHARED_S
+            try:
+                self._lock.acquire()
+            finally:
+                self._waiting.discard(thread)
+        self._owner = thread
+        self._depth += 1
+
+    def __exit__(self, *error: object) -> None:
+        if self._owner != threading.get_ident():
+            return  # Ctrl-C came while another thread held the lock
+        self._depth -= 1
+        if not self._depth:
+            self._owner = 0
+        self._lock.release()
+
+    def give_way(self) -> None:
+        """Release the lock for a moment if another thread waits for it, unless this is a nested use."""
+        if self._waiting and self._depth == 1:
+            self.__exit__()
+            time.sleep(SHARED_WAIT_S)
+            self.__enter__()
+
+    def longest_wait_s(self, now: float) -> float:
+        return SHARED_WAIT_S if now < self._shared_until else MAX_WAIT_S
+
+
+class BlockingDriver(Driver[Item], Generic[Item]):
+    """Runs the machine only while one of its methods runs; Ctrl-C ends each of them.
+
+    It opens its sockets at once. Threads that share it take turns; signal handlers may only call ``stop``.
+    """
+
+    def __init__(
+        self,
+        machine: PatternMachine[Item],
+        configs: SocketConfigs,
+        context: Context | None = None,
+        owner: str = "a driver",
+    ) -> None:
+        super().__init__(machine, configs, context, owner)
+        self._poller = zmq.Poller()
+        self._names: dict[Socket, str] = {}
+        self._outcomes: dict[int, DeliverItem[Item] | ReportError] = {}
+        self._arrived: deque[DeliverItem[Item] | ReportError] = deque()
+        self._socket_lock = _SocketLock()
+        self.lock = threading.Lock()  # for threads that wait for the same item
+        self._is_stopped = self._is_closing = False
+        self._caught_up_at = 0.0
+        self._more_to_read: dict[str, None] = {}  # sockets that may have further messages
+        self._receive_timeout: tuple[Socket | None, int] = (None, 0)  # the last one set, in ms
+        self._open()
+
+    def turn(self) -> _SocketLock:
+        """For a ``with`` block, during which no other thread uses this."""
+        self._check_open()  # first: in a forked process the lock may never be free
+        return self._socket_lock
+
+    def act(
+        self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
+    ) -> None:
+        """Call a method of the machine with the time and these arguments, and carry out its effects."""
+        with self.turn():
+            super().act(step, *arguments, **keywords)
+
+    def ask(
+        self,
+        begin: Callable[Concatenate[float, int, P], Iterable[Effect[Item]]],
+        *arguments: P.args,
+        **keywords: P.kwargs,
+    ) -> Item:
+        """Call ``begin`` with the time, a ticket and these arguments, and wait for the ticket's result.
+
+        If the wait is interrupted, the machine's ``cancel`` is called.
+        """
+        self._check_open()
+        ticket = self._new_ticket()
+        with self._socket_lock:
+            try:
+                self.perform(begin(self._now(), ticket, *arguments, **keywords))
+                while ticket not in self._outcomes:
+                    if self._is_closing:
+                        raise UsageError(CLOSED)
+                    self._wait(math.inf)
+            except BaseException:
+                if self._outcomes.pop(ticket, None) is None and self.is_open:
+                    self.perform(self._machine.cancel(self._now(), ticket))
+                raise
+            return _item_of(self._outcomes.pop(ticket))
+
+    def next(self, timeout_s: float | None = None) -> Item | None:
+        """The next item that arrives; None after ``timeout_s``, or once ``stop`` was called."""
+        self._check_open()
+        until = self.end_of(timeout_s)
+        with self._socket_lock:
+            if self._arrived:
+                self.catch_up()
+            while not self._is_stopped:
+                if self._arrived:
+                    return _item_of(self._arrived.popleft())
+                if self._now() >= until:
+                    return None
+                self._wait(until)
+                self._socket_lock.give_way()
+            return None
+
+    def expect(self) -> Item | None:
+        """As ``next``, for a part of a whole: raises ``UsageError`` if another thread closes this meanwhile."""
+        item = self.next()
+        if item is None and self._is_closing:
+            raise UsageError(CLOSED)
+        return item
+
+    def discard_arrived(self) -> None:
+        """Drop the items that nobody has taken."""
+        self._arrived.clear()
+
+    def run(self, for_s: float | None = None) -> None:
+        """Run the machine for so many seconds, or until ``stop`` is called. Raises the errors that it reports."""
+        self._check_open()
+        until = self.end_of(for_s)
+        with self._socket_lock:
+            while not self._is_stopped and self._now() < until:
+                self._wait(until)
+                if self._arrived and isinstance(self._arrived[0], ReportError):
+                    _item_of(self._arrived.popleft())
+                self._socket_lock.give_way()
+
+    def catch_up(self) -> None:
+        """Receive what has arrived and do what is due, without waiting. Most of many calls in a row do nothing."""
+        self._check_open()
+        if self._now() >= self._caught_up_at + CATCH_UP_S:
+            with self._socket_lock:
+                self._process_all()
+
+    def stop(self) -> None:
+        """End ``run`` and ``next`` within ``MAX_WAIT_S``, and each later call of them at once."""
+        self._is_stopped = True
+
+    def close(self, farewell: Callable[[float], Iterable[Effect[Item]]] | None = None) -> None:
+        """End what another thread does here, carry out the farewell's effects, and close the sockets.
+
+        This waits up to ``SocketConfig.linger_ms`` for unsent messages.
+        """
+        if not self.is_open:
+            return
+        self._is_stopped = self._is_closing = True
+        with self._socket_lock:
+            if self.is_open:
+                if farewell is not None:
+                    self.act(farewell)
+                self._close_sockets()
+                self._end_context()
+
+    def end_of(self, wait_s: object) -> float:
+        """When a wait is over that begins now. Raises ``UsageError``."""
+        if wait_s is None:
+            return math.inf
+        if not isinstance(wait_s, int | float) or math.isnan(wait_s):
+            raise UsageError(f"invalid timeout {wait_s!r}: it must be a number of seconds, or None for no timeout")
+        return self._now() + wait_s
+
+    def _wait(self, until: float) -> None:
+        """Wait for a message or a deadline, for ``MAX_WAIT_S`` at most, and let the machine handle it."""
+        now = self._caught_up_at = self._now()
+        deadline = self._machine.next_deadline()
+        if deadline is not None and now >= deadline:
+            self._process_all()
+            return
+        wait_s = min(
+            self._socket_lock.longest_wait_s(now), until - now, math.inf if deadline is None else deadline - now
+        )
+        wait_ms = max(math.ceil(wait_s * 1000), 0)
+        if len(self._names) == 1:
+            self._wait_in_socket(wait_ms)
+        else:
+            self._poll(0 if self._more_to_read else wait_ms)
+
+    def _process_all(self) -> None:
+        self._caught_up_at = self._now()
+        for name in list(self.sockets):
+            self._read_all(name)
+        deadline = self._machine.next_deadline()
+        if deadline is not None and self._now() >= deadline:
+            self.perform(self._machine.handle_timeout(self._now()))
+
+    def _wait_in_socket(self, wait_ms: int) -> None:
+        """Receiving with a timeout takes one or two system calls, where polling takes six."""
+        ((socket, name),) = self._names.items()
+        if self._receive_timeout != (socket, wait_ms):
+            socket.setsockopt(zmq.RCVTIMEO, wait_ms)
+            self._receive_timeout = (socket, wait_ms)
+        try:
+            message = self._receivers[name](0)
+        except zmq.Again:
+            return
+        except MessageTooLarge as error:
+            self._report_too_long(name, error)
+            return
+        self.perform(self._machine.receive(self._now(), name, message))
+
+    def _poll(self, wait_ms: int) -> None:
+        """Receive one message of each socket, so that the call that waits for it continues before more are read."""
+        if self._more_to_read:
+            names = self._more_to_read
+            self._more_to_read = {}
+            self._more_to_read |= {name: None for name in names if self._read_all(name)}
+            return
+        names = {self._names[socket]: None for socket, _ in self._poller.poll(wait_ms) if socket in self._names}
+        self._more_to_read |= {name: None for name in names if self._read_one(name)}
+
+    def _check_open(self) -> None:
+        if not self.is_open:
+            raise UsageError(
+                f"{self._owner} is closed, or this process has forked since it was opened: create a new one"
+            )
+
+    def _now(self) -> float:
+        return time.monotonic()
+
+    def _watch(self, name: str, socket: Socket) -> None:
+        self._names[socket] = name
+        self._poller.register(socket, POLLIN)
+
+    def _unwatch(self, name: str, socket: Socket) -> None:
+        del self._names[socket]
+        self._poller.unregister(socket)
+
+    def _hand_over(self, outcome: DeliverItem[Item] | ReportError) -> None:
+        if outcome.ticket:
+            self._outcomes[outcome.ticket] = outcome
+        else:
+            self._arrived.append(outcome)
+
+
+def _item_of(outcome: DeliverItem[Item] | ReportError) -> Item:
+    if isinstance(outcome, ReportError):
+        raise outcome.error
+    return outcome.item

@@ -1,0 +1,91 @@
+"""The base classes of the objects that users hold."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import ClassVar, Generic, Self
+
+from zmesh.patterns.machine.asynchronous import AsyncDriver
+from zmesh.patterns.machine.blocking import BlockingDriver
+from zmesh.patterns.machine.driver import Driver
+from zmesh.patterns.machine.protocol import Item, PatternMachine
+from zmesh.patterns.machine.sockets import Context, SocketConfigs
+
+
+class Handle(ABC, Generic[Item]):
+    """The base of what a pattern's blocking class and its asyncio class have in common."""
+
+    _driver: Driver[Item]
+
+    @abstractmethod
+    def _drive(self, machine: PatternMachine[Item], configs: SocketConfigs, context: Context | None) -> None:
+        """Give the machine a driver. Constructors call this last."""
+
+
+class BlockingHandle(Handle[Item]):
+    """The base class of blocking pattern objects. It is open once created, and calls from threads are serialized."""
+
+    _driver: BlockingDriver[Item]
+
+    def close(self) -> None:
+        """Close the sockets. This waits up to a second for unsent messages."""
+        self._driver.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def _drive(self, machine: PatternMachine[Item], configs: SocketConfigs, context: Context | None) -> None:
+        self._driver = BlockingDriver(machine, configs, context, type(self).__name__)
+
+
+class StoppableHandle(BlockingHandle[Item]):
+    """A blocking pattern object with a long-running method, which ``stop`` ends."""
+
+    def stop(self) -> None:
+        """End the method that waits or serves, after the request at hand; from a signal handler or another thread."""
+        self._driver.stop()
+
+
+class BlockingService(StoppableHandle[Item]):
+    """A service that runs while its ``run`` method does. The asyncio version runs during its ``async with`` block."""
+
+    def run(self, for_s: float | None = None) -> None:
+        """Serve for so many seconds, or until ``stop`` is called or Ctrl-C is pressed."""
+        self._driver.run(for_s)
+
+
+class AsyncHandle(Handle[Item]):
+    """``async with`` opens it, on the event loop that it then belongs to, and closes it."""
+
+    _driver: AsyncDriver[Item]
+
+    async def __aenter__(self) -> Self:
+        await self._driver.open()
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self._driver.close()
+
+    def _drive(self, machine: PatternMachine[Item], configs: SocketConfigs, context: Context | None) -> None:
+        self._driver = AsyncDriver(machine, configs, context, type(self).__name__)
+
+
+class Listener(Handle[Item]):
+    """Has one socket that listens."""
+
+    _listening_socket: ClassVar[str]
+
+    def endpoint(self) -> str:
+        """Where it listens, with the port that was chosen for ``tcp://...:*``."""
+        return self._driver.endpoint(self._listening_socket)
+
+
+class NamedListener(Handle[None]):
+    """Has several sockets that listen."""
+
+    def endpoint(self, name: str) -> str:
+        """Where its socket ``name`` listens, with the port that was chosen for ``tcp://...:*``."""
+        return self._driver.endpoint(name)

@@ -1,0 +1,116 @@
+"""The protocol of a pattern as a state machine without I/O, and the effects that it returns."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Sequence
+from typing import Generic, NamedTuple, TypeVar
+
+from zmesh.errors import InternalError, NetworkError, check
+
+Frames = Sequence[bytes]  # a ZeroMQ message; on a ROUTER the first frame is the peer's routing id
+
+Item = TypeVar("Item")  # what a machine delivers to its user
+
+
+class SendMessage(NamedTuple):
+    """Send this message on the socket with this name."""
+
+    socket: str
+    frames: Frames
+
+
+class ReopenSocket(NamedTuple):
+    """Close the socket and open it again. This drops what is on its way to it, and what is queued in it.
+
+    With ``lingers``, what is queued still has ``SocketConfig.linger_ms`` to leave.
+    """
+
+    socket: str
+    lingers: bool = False
+
+
+class DeliverItem(NamedTuple, Generic[Item]):
+    """Give this to the user: as the result of the call with this ticket, or with ticket 0 as something that arrived."""
+
+    item: Item
+    ticket: int = 0
+
+
+class ReportError(NamedTuple):
+    """Raise this in the call with this ticket, or with ticket 0 in the next call that waits for an item."""
+
+    error: NetworkError
+    ticket: int = 0
+
+
+Effect = SendMessage | ReopenSocket | DeliverItem[Item] | ReportError
+
+
+class PatternMachine(Generic[Item]):
+    """The protocol of one side of a pattern. A subclass overrides what it needs; the rest does nothing.
+
+    Machines know their sockets by the names that the pattern's ``SocketConfig``s have. The order of effects counts.
+    """
+
+    def start(self, now: float) -> Iterable[Effect[Item]]:
+        """The sockets are open."""
+        return ()
+
+    def receive(self, now: float, socket: str, frames: Frames) -> Iterable[Effect[Item]]:
+        """A message has arrived. It may come from anybody, so this must not raise, whatever the frames are."""
+        return ()
+
+    def unsent(self, now: float, socket: str, frames: Frames) -> Iterable[Effect[Item]]:
+        """A message was dropped: the ROUTER's peer has gone, or the queue to it is full."""
+        return ()
+
+    def cancel(self, now: float, ticket: int) -> Iterable[Effect[Item]]:
+        """Nobody waits for the result of this call any more. Ticket 0 is whoever takes what arrives."""
+        return ()
+
+    def abandon(self, now: float, item: Item) -> Iterable[Effect[Item]]:
+        """The user has taken this item and does not finish it: his handler has failed, or was cancelled."""
+        return ()
+
+    def handle_timeout(self, now: float) -> Iterable[Effect[Item]]:
+        """Do what is due. All messages that had arrived by ``now`` have been received before."""
+        return ()
+
+    def next_deadline(self) -> float | None:
+        """When to call ``handle_timeout``."""
+        return None
+
+
+State = TypeVar("State", bound=enum.Enum)
+Event = TypeVar("Event", bound=enum.Enum)
+
+
+class StateTable(Generic[State, Event]):
+    """A machine's states: rows of a state, an event and the next state. An event that is in no row cannot happen.
+
+    The machine goes by it, and ``tests/patterns/test_pages.py`` compares it with the diagram in the documentation.
+    """
+
+    def __init__(self, first: State, rows: Iterable[tuple[State, Event, State]]) -> None:
+        self.first = first
+        self.rows = tuple(rows)
+        self._next = {(before, event): after for before, event, after in self.rows}
+        check(len(self._next) == len(self.rows), "the state table has two transitions for the same state and event")
+
+    def after(self, state: State, event: Event) -> State:
+        """The next state."""
+        following = self._next.get((state, event))
+        if following is None:
+            raise InternalError(f"unexpected event {event} in state {state} (this is a bug in zmesh, please report it)")
+        return following
+
+    def diagram(self) -> str:
+        """The table as a Mermaid state diagram."""
+
+        def name(state: enum.Enum) -> str:
+            return str(state.value).replace(" ", "_")
+
+        lines = ["stateDiagram-v2", f"    [*] --> {name(self.first)}"]
+        lines += [f"    {name(before)} --> {name(after)}: {event.value}" for before, event, after in self.rows]
+        return "\n".join(lines)

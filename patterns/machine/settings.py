@@ -1,0 +1,106 @@
+"""Settings that several patterns have, and the checks of users' arguments."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from types import UnionType
+from typing import Any, TypeVar
+
+from zmesh.base.public import exported_from
+from zmesh.errors import ConfigurationError, UsageError
+
+
+@exported_from("zmesh.patterns")
+@dataclass(frozen=True, slots=True)
+class Pulse:
+    """The heartbeat interval, and the timeout after which a silent peer is dead. Give both sides the same values."""
+
+    heartbeat_s: float = 1.0  # between two heartbeats
+    silence_s: float = 3.0  # a peer that was silent for so long is taken for dead
+
+    def __post_init__(self) -> None:
+        check_times(heartbeat_s=self.heartbeat_s, silence_s=self.silence_s)
+        if self.heartbeat_s >= self.silence_s:
+            raise ConfigurationError(
+                f"heartbeat_s={self.heartbeat_s} must be less than silence_s={self.silence_s}, ideally a third of it"
+            )
+
+
+def check_times(**given: float) -> None:
+    """Raise ``ConfigurationError`` unless each is a number above 0; infinity is one."""
+    for name, value in given.items():
+        if not _is_above_zero(value, int | float):
+            raise ConfigurationError(f"{name}={value!r} must be a number above 0")
+
+
+def check_counts(**given: int) -> None:
+    """Raise ``ConfigurationError`` unless each is a whole number above 0."""
+    for name, value in given.items():
+        if not _is_above_zero(value, int):
+            raise ConfigurationError(f"{name}={value!r} must be a whole number above 0")
+
+
+def is_number(value: object, below: float) -> bool:
+    """Whether it is a whole number from 0 on that is below the limit."""
+    return isinstance(value, int) and 0 <= value < below
+
+
+def _is_above_zero(value: object, kind: type | UnionType) -> bool:
+    return isinstance(value, kind) and value > 0  # type: ignore[operator]  # a number; NaN is not above anything
+
+
+Setting = TypeVar("Setting")
+
+
+def setting(name: str, given: Setting | None, default: Setting) -> Setting:
+    """What the user has given, or the default. Raises ``ConfigurationError`` for another kind of thing."""
+    if given is None:
+        return default
+    if not isinstance(given, type(default)):
+        raise ConfigurationError(f"{name}={given!r} must be a {type(default).__name__}, for example {default!r}")
+    return given
+
+
+def endpoints_of(given: object) -> list[str]:
+    """Where to connect or listen: one endpoint, or several. Raises ``ConfigurationError``."""
+    if isinstance(given, str):
+        return [given]
+    endpoints: list[Any] = list(given) if isinstance(given, Iterable) and not isinstance(given, bytes) else [given]
+    for endpoint in endpoints:
+        if not isinstance(endpoint, str):
+            raise ConfigurationError(
+                f"invalid endpoint {endpoint!r}: it must be a string, such as 'tcp://127.0.0.1:5555'"
+            )
+    return endpoints
+
+
+def topics_of(given: object) -> list[bytes]:
+    """One topic, or several. Raises ``UsageError``."""
+    topics: list[Any] = list(given) if isinstance(given, Iterable) and not isinstance(given, bytes | str) else [given]
+    for topic in topics:
+        if not isinstance(topic, bytes):
+            raise UsageError(f"a topic must be bytes, not {type(topic).__name__}: encode it first")
+    return topics
+
+
+def text_of(name: str, given: object) -> str:
+    """A name, which may be given as bytes, as pyzmq has it. Raises ``UsageError``."""
+    try:
+        text = given.decode() if isinstance(given, bytes) else given
+    except UnicodeDecodeError:
+        text = ""
+    if not isinstance(text, str) or not text.isprintable() or not text:
+        raise UsageError(
+            f"{given!r} is not a valid {name}: it must have at least one character, and only printable ones"
+        )
+    return text
+
+
+def path_of(given: str | Path) -> Path:
+    """Raises ``UsageError`` for what is no path."""
+    try:
+        return Path(given)
+    except TypeError:
+        raise UsageError(f"invalid path {given!r}: it must be a string or a Path") from None

@@ -1,0 +1,158 @@
+"""How a pattern's sockets are opened: their options and their endpoints."""
+
+from __future__ import annotations
+
+import errno
+import functools
+import math
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from socket import AF_INET, getaddrinfo, if_nameindex
+from typing import Final
+
+import zmq
+
+from zmesh.errors import AddressInUse, ConfigurationError, UsageError
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.settings import endpoints_of, topics_of
+
+Socket = zmq.Socket[bytes]
+Context = zmq.Context[Socket]
+
+# ZeroMQ disconnects a peer that sends a frame of more than so many times the limit, before it fills the memory.
+# It tells nobody, not even a monitor.
+CUT_OFF_FACTOR: Final = 64
+
+Options = Mapping[int, int | bytes]  # ZeroMQ's socket options
+
+# There are no ZMTP heartbeats here: with a bounded receive queue a peer can abort the process with them (libzmq #3937).
+# For the same reason receive queues are unbounded. Machines bound what they hold.
+_DEFAULT_OPTIONS: Final[Options] = {
+    zmq.RCVHWM: 0,
+    zmq.IPV6: 1,
+    zmq.RECONNECT_IVL: 100,
+    zmq.RECONNECT_IVL_MAX: 3000,  # ms; ZeroMQ's default is to try every 100 ms for ever
+    zmq.CONNECT_TIMEOUT: 3000,
+    zmq.HANDSHAKE_IVL: 3000,
+    zmq.BACKLOG: 1024,
+    zmq.TCP_KEEPALIVE: 1,  # finds out within 90 s that a peer vanished, even if nothing is sent
+    zmq.TCP_KEEPALIVE_IDLE: 60,
+    zmq.TCP_KEEPALIVE_INTVL: 10,
+    zmq.TCP_KEEPALIVE_CNT: 3,
+    zmq.TCP_MAXRT: 5000,  # ms without an acknowledgement; for longer, what is sent would stay in memory
+}
+
+
+@dataclass(frozen=True, slots=True)
+class SocketConfig:
+    """How to open a socket. The user's ``options``, such as CURVE keys, override the pattern's ``defaults``.
+
+    Raises ``UsageError`` for what the user has given and no socket takes.
+    """
+
+    kind: int
+    connect: str | Sequence[str] = ()
+    bind: str | Sequence[str] = ()
+    options: Options | None = None
+    defaults: Options = field(default_factory=dict)
+    subscriptions: bytes | Sequence[bytes] = ()
+    linger_ms: int = 1000  # how long unsent messages have to leave when the socket is closed
+    max_frame_bytes: int = MAX_FRAME_BYTES
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.max_frame_bytes, int):
+            raise ConfigurationError(f"max_frame_bytes={self.max_frame_bytes!r} must be a whole number")
+        if not isinstance(self.options or {}, Mapping):
+            raise ConfigurationError("options must be a dictionary, for example {zmq.SNDHWM: 1000}")
+
+    @property
+    def can_receive(self) -> bool:
+        return self.kind not in (zmq.PUB, zmq.PUSH)
+
+    @property
+    def longest_frame(self) -> float:
+        """The limit for frames that arrive; none where the user has left that to ZeroMQ."""
+        is_theirs = self.max_frame_bytes < 0 or zmq.MAXMSGSIZE in (self.options or {})
+        return math.inf if is_theirs else self.max_frame_bytes
+
+    def open(self, context: Context) -> Socket:
+        """The socket, bound and connected. Raises ``ConfigurationError`` and ``AddressInUse``."""
+        cut_off_bytes = min(self.max_frame_bytes * CUT_OFF_FACTOR, 2**63 - 1) if self.max_frame_bytes >= 0 else -1
+        options: dict[int, int | bytes] = {zmq.LINGER: self.linger_ms, zmq.MAXMSGSIZE: cut_off_bytes}
+        if self.kind == zmq.ROUTER:
+            options[zmq.ROUTER_MANDATORY] = 1  # report messages to peers that have gone, instead of dropping them
+        if self.kind in (zmq.SUB, zmq.XSUB):
+            options[zmq.SNDHWM] = 0  # of subscriptions: on a new connection libzmq drops those beyond it
+        socket = _new_socket(context, self.kind)
+        try:
+            for option, value in {**_DEFAULT_OPTIONS, **options, **self.defaults, **(self.options or {})}.items():
+                _set_option(socket, option, value)
+            for topic in topics_of(self.subscriptions):
+                socket.set(zmq.SUBSCRIBE, topic)
+            for attach, endpoints in ((socket.bind, self.bind), (socket.connect, self.connect)):
+                for endpoint in endpoints_of(endpoints):
+                    if zmq.IPV6 not in (self.options or {}):
+                        socket.set(zmq.IPV6, not prefers_ipv4(endpoint))
+                    _attach(attach, endpoint)
+        except BaseException:
+            socket.close(0)
+            raise
+        return socket
+
+
+SocketConfigs = Mapping[str, SocketConfig]  # by the names that the machine uses
+
+
+def _new_socket(context: Context, kind: int) -> Socket:
+    try:
+        return context.socket(kind)
+    except zmq.ZMQError as error:
+        if error.errno != errno.EMFILE:
+            raise
+        advice = "close some, start the process with a higher `ulimit -n`, or set zmq.MAX_SOCKETS on your context"
+        raise UsageError(f"there are too many open sockets or files: {advice}") from None
+
+
+def _set_option(socket: Socket, option: int, value: int | bytes) -> None:
+    try:
+        socket.set(option, value)
+    except (zmq.ZMQError, TypeError) as error:
+        try:
+            name = zmq.SocketOption(option).name
+        except ValueError:
+            name = str(option)
+        shown = f"{len(value)} bytes" if isinstance(value, bytes) else repr(value)  # it may be a secret key
+        raise ConfigurationError(f"ZeroMQ does not accept {shown} for its option {name}: {error}") from None
+
+
+@functools.cache
+def prefers_ipv4(endpoint: str) -> bool:
+    """Whether it names a host or an interface that has an IPv4 address, and perhaps an IPv6 address too.
+
+    libzmq would take the latter, where plain ZeroMQ sockets neither listen nor connect. This may wait for the DNS.
+    """
+    host = re.fullmatch(r"tcp://(?:.*;)?([^;:]*[^;:\d.*][^;:]*):[^:]+", endpoint)
+    if host is None:
+        return False
+    if host[1] in [interface for _, interface in if_nameindex()]:
+        return True
+    try:
+        return any(family == AF_INET for family, *_ in getaddrinfo(host[1], None))
+    except (OSError, UnicodeError):
+        return False
+
+
+def _attach(attach: object, endpoint: str) -> None:
+    port = re.search(r"^tcp://.*:(\d+)$", endpoint)
+    if port is not None and int(port[1]) > 65535:  # libzmq would take another one
+        raise ConfigurationError(f"invalid endpoint {endpoint!r}: the port must be at most 65535")
+    try:
+        attach(endpoint)  # type: ignore[operator]  # bind or connect: pyzmq's return types differ
+    except zmq.ZMQError as error:
+        if error.errno == zmq.EADDRINUSE:  # on Windows, the numbers of ``errno`` are not those of libzmq
+            raise AddressInUse(
+                f"{endpoint} is already in use by another program: stop it, or choose another port"
+            ) from None
+        reason = f"{zmq.strerror(error.errno or 0)}. Use an endpoint such as 'tcp://127.0.0.1:5555'"
+        raise ConfigurationError(f"cannot use the endpoint {endpoint!r}: {reason}") from None
