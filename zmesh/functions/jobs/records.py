@@ -27,13 +27,16 @@ from zmesh.state.protocol.kv_store import (
     Relation,
     TxnDone,
 )
-from zmesh.state.strong.access_check import JOBS
+from zmesh.state.strong.access_check import JOB_ARGUMENTS, JOBS
 from zmesh.state.strong.store import unexpected
 
 MAX_VALUE_BYTES: Final = VALUE_BYTES - KIB  # of arguments, a step, an answer or a result; the rest is for its header
 # A job counts as 2**size_class bytes of the backlog.
 MIN_SIZE_CLASS: Final = 10
 MAX_SIZE_CLASS: Final = 20
+JOB_FORMAT: Final = 5  # the storage format of a history that workers of earlier versions cannot replay
+JOB_CHILD: Final = "child "  # below a job's data, followed by "FUNCTION/ID": a link to a job that it has spawned
+MAX_OBSTACLE_CHARS: Final = 4096
 
 
 class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True):
@@ -51,6 +54,25 @@ class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True):
     data_bytes: int = 0  # the approximate size of its arguments and steps
     details: bytes | None = None  # of an error that the function lists in ``raises``
     trace: dict[str, str] = field(default_factory=dict)  # the headers that continue its trace
+    format: int = 0  # ``JOB_FORMAT`` once workers of earlier versions must leave the job alone
+    # A blocked job is stored as queued, since earlier versions take a record with an unknown state for no job at all.
+    is_blocked: bool = False
+    is_unblocked: bool = False  # an operator has accepted that the code diverges from the history
+    declined_by: tuple[str, ...] = ()  # the workers whose code cannot run the job
+    earlier_retries: int = 0  # the ``generation`` at its last retry by hand
+    parent_uid: str = ""
+    parent_generation: int = 0  # that of its parent, when the parent spawned it or last retried it
+    is_cancelled_with_parent: bool = False
+
+    @property
+    def generation(self) -> int:
+        """How often the job was retried, automatically or by hand. Moving to another worker does not count."""
+        return self.earlier_retries + self.failures
+
+    @property
+    def is_hidden(self) -> bool:
+        """Whether workers of earlier versions must not claim the job."""
+        return self.format >= JOB_FORMAT or self.is_blocked or self.state is JobState.CANCELLED
 
 
 class StepRecord(Struct, array_like=True, frozen=True):
@@ -66,11 +88,14 @@ class EndedJob(Struct, array_like=True, frozen=True):
     job_id: str  # "" once its status is deleted
     size: int  # in bytes
     has_data: bool  # arguments or steps are left
+    # Earlier versions neither write nor read the rest.
+    is_done: bool | None = None
+    parent_key: str = ""  # exists for as long as the job's parent may still run
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_record: Final = msgspec.msgpack.Decoder(JobRecord).decode
-_TAG_BY_STATE: Final = {state: state.value[0].encode() for state in JobState}
+_TAG_BY_STATE: Final = {state: state.value[0].encode() for state in JobState if state is not JobState.BLOCKED}
 STATE_BY_TAG: Final = {tag: state for state, tag in _TAG_BY_STATE.items()}
 
 
@@ -79,19 +104,45 @@ def write_record(record: JobRecord) -> bytes:
     return _TAG_BY_STATE[record.state] + _encode(record)
 
 
+def write_open_record(record: JobRecord) -> bytes:
+    """Encode a record for its open key. Workers of earlier versions ignore one whose tag is a capital letter."""
+    value = write_record(record)
+    return value[:1].upper() + value[1:] if record.is_hidden else value
+
+
 def read_record(value: bytes) -> JobRecord | None:
     """Decode a record; None if it is malformed. Any caller can write such a value, which must not stop a worker."""
     try:
         record = _decode_record(memoryview(value)[1:])
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return None
-    return record if _TAG_BY_STATE[record.state] == value[:1] else None
+    return record if _TAG_BY_STATE.get(record.state) == value[:1].lower() else None
+
+
+def is_same_claim(one: JobRecord, other: JobRecord) -> bool:
+    """Whether two records belong to the same attempt. Its open key is rewritten when the job is hidden or cancelled."""
+    return (one.uid, one.worker, one.starts) == (other.uid, other.worker, other.starts)
+
+
+def declined(record: JobRecord, reason: str, *, is_blocked: bool) -> JobRecord:
+    """The record by which ``record.worker`` leaves a job to workers with other code. Each of them tries it once."""
+    released = without_worker_fields(record) if is_blocked else record
+    return replace(
+        released,
+        state=JobState.ASKING if released.question_id else JobState.QUEUED,
+        worker="",
+        is_suspended=False,
+        wakes_ms=0,
+        obstacle=reason[:MAX_OBSTACLE_CHARS],
+        is_blocked=is_blocked,
+        declined_by=(*record.declined_by, record.worker),
+    )
 
 
 def without_worker_fields(record: JobRecord) -> JobRecord:
     """The record without the fields that apply only while a worker has the job."""
     record = replace(record, question="", question_id="", schema=None, complaint="")
-    return replace(record, worker="", is_suspended=False, wakes_ms=0, obstacle="")
+    return replace(record, worker="", is_suspended=False, wakes_ms=0, obstacle="", is_blocked=False)
 
 
 def without_error(record: JobRecord) -> JobRecord:
@@ -125,7 +176,7 @@ class JobKeys:
         self.directory_entry = DIRECTORY + function
         self.live = f"{root}live/"  # what workers watch: the next three
         self.open = f"{self.live}job/"  # by id: an unfinished job. Its revision fences all writes of its worker
-        self.worker = f"{self.live}worker/"  # by name: a worker, under its lease
+        self.worker = f"{self.live}worker/"  # by name, under its lease: empty, or why the worker is stalled
         self.answered = f"{self.live}bell"  # its value is the id of the job that was answered last
         self.status = f"{root}status/"  # by id
         self.result = f"{root}result/"  # by id, so that one read gets it with the status
@@ -136,11 +187,14 @@ class JobKeys:
 
     def data(self, record: JobRecord) -> str:
         """The prefix of a job's arguments, steps and answers."""
-        return f"{self._data}{record.uid}/"
+        return self.data_by_uid(record.uid)
+
+    def data_by_uid(self, uid: str) -> str:
+        return f"{self._data}{uid}/"
 
     def data_of(self, end_key: str) -> str:
         """The same prefix, from the job's key in the list of ended jobs."""
-        return f"{self._data}{end_key.rpartition(' ')[2]}/"
+        return self.data_by_uid(end_key.rpartition(" ")[2])
 
     def count(self, direction: str, size_class: int) -> str:
         """The key that is put whenever a job of this size class comes "in" to the backlog, or goes "out"."""
@@ -153,17 +207,27 @@ class JobKeys:
     def open_writes(self, job_id: str, record: JobRecord) -> tuple[Put, Put]:
         """The writes that queue a job, or assign it to ``record.worker``."""
         value = write_record(record)
-        return Put(self.open + job_id, value), Put(self.status + job_id, value)
+        open_value = write_open_record(record) if record.is_hidden else value
+        return Put(self.open + job_id, open_value), Put(self.status + job_id, value)
 
     def end_writes(self, job_id: str, record: JobRecord, size: int, *, has_data: bool) -> tuple[Operation, ...]:
         """The writes that end a job. The reply to the first is the number of ended jobs of its size class."""
         value = write_record(record)
+        ended = EndedJob(job_id, size + len(value), has_data, record.state is JobState.DONE, parent_key_of(record))
         return (
             Put(self.count("out", record.size_class), b""),
             Delete(self.open + job_id),
             Put(self.status + job_id, value),
-            Put(self.end_key(record), _encode(EndedJob(job_id, size + len(value), has_data))),
+            Put(self.end_key(record), _encode(ended)),
         )
+
+
+def parent_key_of(record: JobRecord) -> str:
+    """The key of the arguments of a job's parent, which are deleted when the parent is done or removed; or ""."""
+    if not record.parent:
+        return ""
+    function = record.parent.partition("/")[0]
+    return JobKeys(function).data_by_uid(record.parent_uid) + JOB_ARGUMENTS
 
 
 # -- transactions ------------------------------------------------------------------------------------------------------

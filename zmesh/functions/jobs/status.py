@@ -27,6 +27,7 @@ class JobState(enum.StrEnum):
     DONE = "done"  # its function has returned
     FAILED = "failed"  # its function raised an exception, or it crashed too many workers
     CANCELLED = "cancelled"  # somebody has cancelled it
+    BLOCKED = "blocked"  # its code has diverged from its history; ``obstacle`` says where
 
 
 ENDED: Final = (JobState.DONE, JobState.FAILED, JobState.CANCELLED)
@@ -55,9 +56,10 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     wakes_ms: int = 0  # when the job's sleep or its backoff before a retry ends; otherwise 0
     error_type: str = ""  # the class of the exception that failed the job, or that caused the current retry
     error_text: str = ""  # the message of that exception
-    obstacle: str = ""  # why the job is blocked (no worker, or a full disk), and what to do; otherwise ""
+    obstacle: str = ""  # why the job cannot continue, and what to do; otherwise ""
     trace_id: str = ""  # the id of the job's OpenTelemetry trace, if it has one
     cursor: str = ""  # for ``Jobs.list(before=...)``, which continues after this job
+    parent: str = ""  # "FUNCTION/ID" of the job that spawned this one; otherwise ""
 
     @property
     def has_ended(self) -> bool:
@@ -88,8 +90,10 @@ class JobCounts(Struct, frozen=True, kw_only=True):
     failed: int = 0  # jobs that failed
     cancelled: int = 0  # jobs that were cancelled
     workers: int = 0  # the number of workers that currently accept these jobs
-    obstacle: str = ""  # why no worker can run the waiting jobs, and what to do; otherwise ""
+    obstacle: str = ""  # why some of these jobs cannot continue, and what to do; otherwise ""
     oldest_queued_ms: int = 0  # when the oldest queued job was spawned; 0 if there is none
+    blocked: int = 0  # jobs whose code has diverged from their history
+    stuck: int = 0  # the unfinished jobs that cannot continue, for the reason in ``obstacle`` or for another
 
 
 def checked_id(job_id: object) -> str:

@@ -241,7 +241,10 @@ class JobStore:
         fields["cursor"] = str(status.create_revision)
         fields["trace_id"] = record.trace.get("traceparent", "")[3:35]
         fields["obstacle"] = "" if record.has_ended else self.blocked_reason or record.obstacle
-        if self.blocked_reason and record.state is JobState.RUNNING:
+        if record.is_blocked and record.state is JobState.QUEUED:
+            fields["state"] = JobState.BLOCKED
+            fields["obstacle"] = record.obstacle
+        elif self.blocked_reason and record.state is JobState.RUNNING:
             fields["state"] = JobState.QUEUED
         return JobStatus(**fields)
 

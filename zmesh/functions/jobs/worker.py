@@ -291,6 +291,8 @@ class Worker:
             is_held = not is_dropped if record.worker == self._name else record.worker in self._workers
             if is_held:
                 return
+        elif self._name in record.declined_by:
+            return
         elif record.wakes_ms:
             backoff_ms = record.wakes_ms - self._runtime.wall_ms()
             if backoff_ms > 0:
@@ -395,6 +397,8 @@ class Worker:
             is_suspended=False,
             wakes_ms=0,
             obstacle="",
+            is_blocked=False,
+            declined_by=tuple(name for name in record.declined_by if name in self._workers),
         )
 
     async def _isolate_poison_candidate(self, claim: _Claim) -> None:
