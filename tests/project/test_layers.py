@@ -43,6 +43,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "base/backoff.py": PURE | {"msgspec"},
     "base/decoders.py": PROTOCOL,
     "base/etcd_client.py": frozenset({"*", "aiohttp", "msgspec"}),
+    "base/http_session.py": frozenset({"*", "aiohttp"}),
     "base/incidents.py": PURE | {"msgspec"},
     "base/limits.py": PURE,
     "base/model.py": PURE | {"base64", "contextvars", "msgspec", "os", "time"},  # for now_ms and message ids

@@ -31,6 +31,7 @@ class Etcd:
         home.mkdir(parents=True)
         self._home, self._options = home, options
         self.ports = [(free_port(), free_port()) for _ in range(members)]
+        self.tls = None  # the context with which ``administer`` connects
         self._servers: dict[int, subprocess.Popen[bytes]] = {}
 
     @property
@@ -87,13 +88,17 @@ class Etcd:
 
 
 class SecureEtcd(Etcd):
-    """One member that speaks TLS, with a certificate that it has made itself."""
+    """One member that speaks TLS, by default with a certificate that it has made itself."""
 
-    def __init__(self, home: Path) -> None:
+    def __init__(self, home: Path, *tls_options: str) -> None:
         super().__init__(home)
         (client, _), self._health_port = self.ports[0], free_port()
         urls = [f"--{kind}-client-urls=https://127.0.0.1:{client}" for kind in ("listen", "advertise")]
-        self._options = ("--auto-tls", f"--listen-metrics-urls=http://127.0.0.1:{self._health_port}", *urls)
+        self._options = (
+            *(tls_options or ["--auto-tls"]),
+            f"--listen-metrics-urls=http://127.0.0.1:{self._health_port}",
+            *urls,
+        )
         self.certificate = home / "etcd-0" / "fixtures" / "client" / "cert.pem"
 
     @property
@@ -108,8 +113,9 @@ class SecureEtcd(Etcd):
 
 async def administer(etcd: Etcd, path: str, question: Mapping[str, object]) -> dict[str, Any]:
     """What an operator does with etcdctl."""
-    url, data = f"http://127.0.0.1:{etcd.ports[0][0]}/v3/{path}", msgspec.json.encode(question)  # bytes as base64
-    async with aiohttp.ClientSession() as session, session.post(url, data=data) as answer:
+    url = f"{'https' if etcd.tls else 'http'}://127.0.0.1:{etcd.ports[0][0]}/v3/{path}"
+    data = msgspec.json.encode(question)  # bytes as base64
+    async with aiohttp.ClientSession() as session, session.post(url, data=data, ssl=etcd.tls or True) as answer:
         assert answer.status == 200, await answer.text()
         said: dict[str, Any] = await answer.json()
         return said

@@ -13,6 +13,7 @@ of zmesh except ``zmesh.errors``. Put code here only if several components need 
     backoff.py      exponential backoff with jitter
     decoders.py     MessagePack decoders that are built on first use
     etcd_client.py  a client of etcd, for strong keys and for discovery
+    http_session.py HTTP requests to etcd and Consul, with TLS and client certificates
     public.py       gives public classes and functions the name of their public module
     extras.py       the optional dependencies, and the command that installs them
     lazy.py         deferred imports, which keep the start of a program short

@@ -394,9 +394,11 @@ _NAME = re.compile(r"\w([\w-]*\w)?(\.\w([\w-]*\w)?)*\.?")
 _EXAMPLES = f"tcp://10.0.0.5:{DEFAULT_PORT}, tcp://[fd00::2]:{DEFAULT_PORT} or tcp://desk.local:{DEFAULT_PORT}"
 LAST_PORT = 65_535
 _EVERYWHERE = ("*", "0.0.0.0", "::")
-_ETCD = re.compile(r"(?P<scheme>etcds?)://(?:(?P<user>[^:@/]+):(?P<password>[^@/]*)@)?(?P<hosts>[^@/]+)/?")
+_QUERY = r"/?(?:\?(?P<query>.*))?"
+_TLS_OPTIONS = ("cacert", "cert", "key")  # the names that curl and etcdctl use
+_ETCD = re.compile(r"(?P<scheme>etcds?)://(?:(?P<user>[^:@/]+):(?P<password>[^@/]*)@)?(?P<hosts>[^@/?]+)" + _QUERY)
 _ETCD_PORT = 2379
-_CONSUL = re.compile(r"(?P<scheme>consuls?)://(?:(?P<token>[^:@/]+)@)?(?P<host>[^@/,]+)/?")
+_CONSUL = re.compile(r"(?P<scheme>consuls?)://(?:(?P<token>[^:@/]+)@)?(?P<host>[^@/,?]+)" + _QUERY)
 _CONSUL_PORT = 8500
 _CONSUL_FORM = "consul://10.0.0.5:8500, consuls:// for TLS, or consul://TOKEN@HOST"
 _DNS = re.compile(r"dns://(?:(?P<server>[^@/,]+)/)?(?P<name>[^@/,:]+)(?::(?P<port>\d{1,5}))?/?")
@@ -406,12 +408,26 @@ _ETCD_FORM = "etcd://10.0.0.5:2379,10.0.0.6:2379, etcds:// for TLS, or etcd://US
 
 
 @dataclass(frozen=True, slots=True)
+class TlsFiles:
+    """The PEM files for TLS connections to etcd or Consul."""
+
+    cacert: Path | None = None  # None: the system's certificate authorities
+    cert: Path | None = None  # the client certificate
+    key: Path | None = None  # None: the key is in ``cert``
+
+    def named(self) -> dict[str, Path]:
+        """The files that are set, by option name."""
+        return {option: path for option in _TLS_OPTIONS if (path := getattr(self, option)) is not None}
+
+
+@dataclass(frozen=True, slots=True)
 class EtcdAddress:
     """The URLs at which the members of an etcd cluster serve clients, and the user to log in as."""
 
     endpoints: tuple[str, ...]
     user: str = ""
     password: str = field(default="", repr=False)
+    tls: TlsFiles = TlsFiles()
 
 
 @dataclass(frozen=True, slots=True)
@@ -420,6 +436,7 @@ class ConsulAddress:
 
     url: str
     token: str = field(default="", repr=False)
+    tls: TlsFiles = TlsFiles()
 
 
 @dataclass(frozen=True, slots=True)
@@ -510,7 +527,25 @@ def parse_etcd_address(address: str) -> EtcdAddress:
     scheme = "https" if match["scheme"] == "etcds" else "http"
     members = [_server(member, _ETCD_PORT, "each etcd endpoint", _ETCD_FORM) for member in match["hosts"].split(",")]
     endpoints = tuple(f"{scheme}://{host}:{port}" for host, port in members)
-    return EtcdAddress(endpoints, unquote(match["user"] or ""), unquote(match["password"] or ""))
+    return EtcdAddress(endpoints, unquote(match["user"] or ""), unquote(match["password"] or ""), _tls_files(match))
+
+
+def _tls_files(address: re.Match[str]) -> TlsFiles:
+    """Parse the query of an address: ``?cacert=FILE&cert=FILE&key=FILE``."""
+    scheme = address["scheme"]
+    files: dict[str, Path] = {}
+    for item in filter(None, (address["query"] or "").split("&")):
+        option, _, path = item.partition("=")
+        if option not in _TLS_OPTIONS or not path or option in files:
+            raise ConfigurationError(
+                f"the options of {scheme}:// are ?cacert=FILE&cert=FILE&key=FILE, each at most once"
+            )
+        files[option] = Path(os.path.expanduser(unquote(path)))
+    if files and not scheme.endswith("s"):
+        raise ConfigurationError(f"certificates need TLS: write {scheme}s:// instead of {scheme}://")
+    if "key" in files and "cert" not in files:
+        raise ConfigurationError(f"key=FILE needs its certificate: add &cert=FILE to the {scheme}:// address")
+    return TlsFiles(**files)
 
 
 def _server(text: str, default_port: int, what: str, form: str) -> tuple[str, int]:
@@ -550,7 +585,7 @@ def _parse_consul_address(address: str) -> ConsulAddress:
         raise ConfigurationError(f"a Consul address must have the form {_CONSUL_FORM}")
     host, port = _server(match["host"], _CONSUL_PORT, "a Consul", _CONSUL_FORM)
     scheme = "https" if match["scheme"] == "consuls" else "http"
-    return ConsulAddress(f"{scheme}://{host}:{port}", unquote(match["token"] or ""))
+    return ConsulAddress(f"{scheme}://{host}:{port}", unquote(match["token"] or ""), _tls_files(match))
 
 
 def _parse_dns_address(address: str) -> DnsAddress:

@@ -7,24 +7,20 @@ etcd's errors to those of zmesh, and defines etcd's messages.
 from __future__ import annotations
 
 import asyncio
-import socket
-import ssl
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
-from io import BytesIO
 from math import ceil
 from typing import Final, TypeVar
 
 import aiohttp
 import msgspec
-from aiohttp.abc import ResolveResult
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.config import EtcdAddress
+from zmesh.base.http_session import MAX_SHOWN, OK, HttpSession, ssl_error_behind
 from zmesh.base.process.loop import LoopThread, outcome
 from zmesh.base.process.portability import keep_alive
-from zmesh.base.process.threads import look_up
 from zmesh.errors import (
     ConfigurationError,
     LeaseGone,
@@ -52,7 +48,6 @@ RENEWED_AT_ONCE: Final = 16  # leases in one request: they fit into the 512 byte
 # A watch sends nothing. Without these probes, a firewall may forget its connection, and it would wait for ever.
 PROBES: Final = {"idle_s": 10, "interval_s": 5, "probes": 3}
 NEVER: Final = float("-inf")
-OK: Final = 200
 CANCELLED: Final = 1  # in gRPC
 DELETED: Final = "DELETE"  # the type of an event
 FAILURE: Final = b'{"error":'
@@ -94,7 +89,7 @@ class EtcdClient:
         self.token: str | None = None  # "": the cluster has no users
         self._logins: dict[str, asyncio.Task[None]] = {}  # running logins, by the member that checks the password
         self._leaderless_since = self._leaderless_at = NEVER  # when a member first and last reported this
-        self.session: aiohttp.ClientSession | None = None
+        self._session = HttpSession(address.endpoints[0], address.tls)
         self._answered_at: dict[str, float] = {}
         self._streams: dict[aiohttp.StreamReader, None] = {}
         self._slots = asyncio.Semaphore(MAX_REQUESTS)
@@ -186,7 +181,7 @@ class EtcdClient:
                 async with await self._post(endpoint, path, request, token) as response:
                     data = await response.read()
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
-            raise _unavailable(endpoint, error) from None
+            raise self._unavailable(endpoint, error) from None
         self._answered_at[endpoint] = self._clock()
         last = data.rstrip().rpartition(b"\n")[2]  # a stream of requests has several lines and status 200
         if response.status != OK or last.startswith(FAILURE):
@@ -197,13 +192,12 @@ class EtcdClient:
 
     async def _post(self, endpoint: str, path: str, request: bytes, token: str) -> aiohttp.ClientResponse:
         headers = HEADERS | {"Authorization": token} if token else HEADERS
-        return await self._open().post(endpoint + path, data=BytesIO(request), headers=headers)  # can be large
-
-    def _open(self) -> aiohttp.ClientSession:
         self._check_open()
-        if self.session is None:
-            self.session = open_session(self._address.endpoints[0])
-        return self.session
+        return await self._session.request("POST", endpoint + path, request, headers)
+
+    def _unavailable(self, endpoint: str, error: Exception) -> MemberUnavailable:
+        refusal = self._session.tls_refusal(endpoint, error)
+        return MemberUnusable(refusal) if refusal is not None else _connection_failure(endpoint, error)
 
     # -- users ---------------------------------------------------------------------------------------------------------
 
@@ -237,7 +231,7 @@ class EtcdClient:
 
     async def authenticate(self, endpoint: str) -> str:
         request = encode(AuthenticateRequest(self._address.user, self._address.password))
-        async with self._open().post(f"{endpoint}/v3/auth/authenticate", data=request, headers=HEADERS) as response:
+        async with await self._post(endpoint, "/v3/auth/authenticate", request, "") as response:
             data = await response.read()
         if response.status == OK:
             return decode(data, AuthenticateResponse).token
@@ -320,7 +314,7 @@ class EtcdClient:
                     for line in lines:
                         yield line
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
-            raise _unavailable(endpoint, error) from None
+            raise self._unavailable(endpoint, error) from None
         finally:
             if response is not None:
                 self._streams.pop(response.content, None)
@@ -377,8 +371,7 @@ class EtcdClient:
         for login in logins:
             login.cancel()
         await asyncio.gather(*logins, return_exceptions=True)
-        if self.session is not None:
-            await self.session.close()
+        await self._session.close()
 
 
 # -- errors ------------------------------------------------------------------------------------------------------------
@@ -413,6 +406,8 @@ REFUSALS: Final[Mapping[str, tuple[type[NetworkError], str]]] = {
     ),
 }
 TOKEN: Final = ("invalid auth token", "revision of auth store is old", "user name is empty")
+# etcd's JSON gateway is a gRPC client of its own member, and authenticates with the member's certificate.
+GATEWAY_DISCONNECTED: Final = ("connection closed", "connection error", "all SubConns", "write tcp")
 
 
 class MemberUnavailable(Exception):
@@ -459,6 +454,9 @@ def failure_of(endpoint: str, data: bytes) -> Exception:
         text = data[:MAX_SHOWN].decode(errors="replace").strip()
     if "HTTP request to an HTTPS server" in text:
         return MemberUnusable(ConfigurationError(f"{endpoint} uses TLS: write etcds:// instead of etcd://"))
+    if text.startswith("CommonName of client"):
+        advice = "use a client certificate without a common name (CN), and log in with etcds://USER:PASSWORD@HOST"
+        return MemberUnusable(Refused(f"{endpoint} does not identify users of its JSON API by certificate: {advice}"))
     if text == "404 page not found":  # the text of Go's HTTP servers
         advice = "zmesh needs etcd 3.4 or newer, with --enable-grpc-gateway"
         return MemberUnusable(ConfigurationError(f"{endpoint} has no JSON gateway: {advice}"))
@@ -485,59 +483,20 @@ def refusal_of(endpoint: str, failure: EtcdFailure) -> Exception:
         return TokenRefused(f"{reply}: {RIGHT_USER}")
     if text in KINDS:
         return KINDS[text](reply)
+    if endpoint.startswith("https:") and text.startswith(GATEWAY_DISCONNECTED):
+        reply += " (with --client-cert-auth, etcd's own certificate must also allow client authentication)"
     return MemberUnavailable(reply) if (failure.grpc_code or failure.code) in TRANSIENT_CODES else PeerError(reply)
 
 
-class _NameResolver(aiohttp.ThreadedResolver):
-    """Also works when Python has closed the thread pools: a node that leaves at exit still removes its entries."""
-
-    async def resolve(self, host: str, port: int = 0, family: int = socket.AF_INET) -> list[ResolveResult]:
-        try:
-            return await super().resolve(host, port, socket.AddressFamily(family))
-        except RuntimeError:
-            found = await look_up(host, port, family=family, type=socket.SOCK_STREAM)
-        return [
-            ResolveResult(hostname=host, host=address[0], port=port, family=kind, proto=proto, flags=0)
-            for kind, _, proto, _, address in found
-        ]
-
-
-def open_session(url: str) -> aiohttp.ClientSession:
-    """Create an HTTP session for this server. Its only limits are those of the caller."""
-    tls = tls_context() if url.startswith("https:") else True
-    connector = aiohttp.TCPConnector(limit=0, ssl=tls, resolver=_NameResolver())
-    return aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=None))
-
-
-def tls_context() -> ssl.SSLContext:
-    """A new context, since aiohttp's own has the certificate authorities from the time of its import.
-
-    From Python 3.13 on, the default also demands extensions that a plain ``openssl req -x509`` leaves out. The servers'
-    own clients do not, and neither does this one. Signatures, periods and names are checked all the same.
-    """
-    context = ssl.create_default_context()
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    return context
-
-
-def untrusted_certificate(url: str, error: aiohttp.ClientConnectorCertificateError) -> Refused:
-    """The error for an untrusted server certificate, with advice."""
-    reason = getattr(error.certificate_error, "verify_message", error.certificate_error)
-    advice = "set SSL_CERT_FILE to the certificate of its CA, and use the host name that is in its certificate"
-    return Refused(f"{url} has a certificate that this machine does not trust ({reason}): {advice}")
-
-
-def _unavailable(endpoint: str, error: Exception) -> MemberUnavailable:
-    if isinstance(error, aiohttp.ClientConnectorCertificateError):
-        return MemberUnusable(untrusted_certificate(endpoint, error))
-    if isinstance(error, ssl.SSLError) or isinstance(error.__cause__, ssl.SSLError):
-        advice = (
-            "check whether etcd runs without TLS (then use etcd://), or requires client certificates (which zmesh "
-            "does not support)"
-        )
+def _connection_failure(endpoint: str, error: Exception) -> MemberUnavailable:
+    if ssl_error_behind(error) is not None:
+        advice = "use etcd:// if etcd runs without TLS, or add ?cert=FILE&key=FILE if it requires a client certificate"
         return MemberUnusable(Refused(f"the TLS handshake with {endpoint} failed ({error}): {advice}"))
     if isinstance(error, aiohttp.ServerDisconnectedError) or isinstance(error.__cause__, ConnectionResetError):
-        return MemberUnavailable(f"{endpoint} closed the connection: use etcds:// if it uses TLS, and etcd:// if not")
+        advice = "use etcds:// if it uses TLS, and etcd:// if not"
+        if endpoint.startswith("https:"):  # a reset can overtake the TLS alert that explains it
+            advice += "; it may also have rejected the client certificate"
+        return MemberUnavailable(f"{endpoint} closed the connection: {advice}")
     return MemberUnavailable(
         f"{endpoint} does not answer" if isinstance(error, TimeoutError) else f"{endpoint}: {error}"
     )
@@ -548,8 +507,6 @@ def _unavailable(endpoint: str, error: Exception) -> MemberUnavailable:
 # Names and fields are those of etcd (api/etcdserverpb/rpc.proto), as far as they are used here. Bytes are sent as
 # base64 and numbers as strings; msgspec converts both. etcd reads a missing number as 0, but a comparison with a
 # missing operand compares with nothing. Therefore operands are None or sent, even if they are 0.
-
-MAX_SHOWN: Final = 200
 
 
 def encode(request: msgspec.Struct) -> bytes:

@@ -22,8 +22,9 @@ from tests.registry.discovery.servers import CatalogServer, ConsulServer, EtcdSe
 from tests.security.makers import founded
 from tests.support.etcds import SecureEtcd, add_users, administer, need_etcd
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
-from zmesh.base.config import ConsulAddress
-from zmesh.base.etcd_client import EtcdClient, tls_context
+from zmesh.base.config import ConsulAddress, TlsFiles
+from zmesh.base.etcd_client import EtcdClient
+from zmesh.base.http_session import tls_context
 from zmesh.errors import PeerError
 from zmesh.registry.discovery import consul
 from zmesh.registry.discovery.addresses import Announcement
@@ -395,8 +396,8 @@ async def test_a_node_that_never_sees_its_own_entry_says_so() -> None:
 def test_a_plain_authority_is_accepted_where_python_is_strict(monkeypatch: pytest.MonkeyPatch) -> None:
     strict = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     strict.verify_flags |= ssl.VERIFY_X509_STRICT
-    monkeypatch.setattr(ssl, "create_default_context", lambda: strict)  # as from 3.13 on
-    context = tls_context()
+    monkeypatch.setattr(ssl, "create_default_context", lambda cafile: strict)  # as from 3.13 on
+    context = tls_context(TlsFiles())
     assert not context.verify_flags & ssl.VERIFY_X509_STRICT
     assert (context.check_hostname, context.verify_mode) == (True, ssl.CERT_REQUIRED)
 

@@ -16,7 +16,7 @@ import aiohttp
 import msgspec
 
 from zmesh.base.config import ConsulAddress
-from zmesh.base.etcd_client import MAX_SHOWN, OK, open_session, untrusted_certificate
+from zmesh.base.http_session import MAX_SHOWN, OK, HttpSession
 from zmesh.errors import NetworkError, PeerError, Refused
 from zmesh.registry.discovery.addresses import Announcement, instance_label
 from zmesh.registry.discovery.catalogs import ANSWER_S, LEASE_S, Listing
@@ -60,7 +60,7 @@ class ConsulCatalog:
         token = address.token or os.environ.get("CONSUL_HTTP_TOKEN", "")
         token = token.strip()  # a token from a file ends with a newline
         self._headers = {"X-Consul-Token": token} if token else {}
-        self._session: aiohttp.ClientSession | None = None
+        self._session = HttpSession(address.url, address.tls)
         self._id = ""
 
     async def register(self, own: Announcement) -> None:
@@ -118,27 +118,23 @@ class ConsulCatalog:
             await asyncio.sleep(PAUSE_S)
 
     async def close(self) -> None:
-        if self._session is not None:
-            await self._session.close()
+        await self._session.close()
 
     async def _ask(
         self, method: str, path: str, timeout_s: float, query: Mapping[str, str] = {}, body: bytes = b""
     ) -> tuple[Mapping[str, str], bytes]:
-        if self._session is None:
-            self._session = open_session(self._url)
         url = f"{self._url}/v1/{path}"
         try:
             async with (
                 asyncio.timeout(timeout_s),
-                self._session.request(method, url, params=query, data=body, headers=self._headers) as response,
+                await self._session.request(method, url, body, self._headers, query) as response,
             ):
                 data = await _read(self._url, response)
-        except aiohttp.ClientConnectorCertificateError as error:
-            raise untrusted_certificate(self._url, error) from None
         except TimeoutError:
             raise PeerError(f"{self._url} is not responding") from None
         except (aiohttp.ClientError, OSError) as error:
-            raise PeerError(f"cannot reach {self._url} ({error}): check that a Consul agent is running there") from None
+            unreachable = PeerError(f"cannot reach {self._url} ({error}): check that a Consul agent is running there")
+            raise self._session.tls_refusal(self._url, error) or unreachable from None
         if response.status != OK:
             raise failure_of(self._url, response.status, data)
         return response.headers, data

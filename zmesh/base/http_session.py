@@ -1,0 +1,160 @@
+"""HTTP requests to the servers that a node may depend on, etcd and Consul, with TLS and client certificates."""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import ssl
+from collections.abc import Mapping
+from io import BytesIO
+from pathlib import Path
+from typing import Final, NoReturn
+
+import aiohttp
+from aiohttp.abc import ResolveResult
+
+from zmesh.base.config import TlsFiles
+from zmesh.base.process.threads import look_up
+from zmesh.errors import ConfigurationError, Refused
+
+logger = logging.getLogger("zmesh.discovery")
+
+OK: Final = 200
+MAX_SHOWN: Final = 200  # bytes of an unexpected response in an error message
+
+
+class HttpSession:
+    """Connections to one server or cluster. Requests have no timeout and no connection limit: the caller sets those.
+
+    Certificates are often replaced while a node runs. When one of the files has changed, the next request opens a
+    connection with the new ones.
+    """
+
+    def __init__(self, url: str, files: TlsFiles) -> None:
+        """Raises ``ConfigurationError`` if one of the files cannot be used."""
+        self._files = files
+        self._versions = _versions(files)
+        self._context = tls_context(files) if url.startswith("https:") else None
+        self._session: aiohttp.ClientSession | None = None
+
+    async def request(
+        self, method: str, url: str, body: bytes, headers: Mapping[str, str], query: Mapping[str, str] | None = None
+    ) -> aiohttp.ClientResponse:
+        """Send a request, and return when the headers of the response have arrived. The caller closes the response."""
+        if self._session is None:
+            connector = aiohttp.TCPConnector(limit=0, resolver=_NameResolver())
+            self._session = aiohttp.ClientSession(connector=connector, timeout=aiohttp.ClientTimeout(total=None))
+        self._reload_changed_files()
+        data = BytesIO(body) if body else None  # aiohttp warns about large bodies of type bytes
+        tls = self._context or True
+        return await self._session.request(method, url, params=query, data=data, headers=headers, ssl=tls)
+
+    def _reload_changed_files(self) -> None:
+        versions = _versions(self._files)
+        if versions == self._versions:
+            return
+        self._versions = versions
+        try:
+            self._context = tls_context(self._files)
+        except ConfigurationError as error:  # normal while only one file of a pair has been replaced
+            logger.info("keeping the previous TLS certificates: %s", error)
+
+    def tls_refusal(self, url: str, error: BaseException) -> Refused | None:
+        """Explain an error of ``request`` if one side has rejected the other's certificate. Otherwise return None."""
+        if isinstance(error, aiohttp.ClientConnectorCertificateError):
+            reason = getattr(error.certificate_error, "verify_message", error.certificate_error)
+            return Refused(
+                f"{url} has a certificate that this machine does not trust ({reason}): name the certificate of its CA "
+                "with ?cacert=FILE in the address or with SSL_CERT_FILE, and use a host name that is in its certificate"
+            )
+        cause = ssl_error_behind(error)
+        alert = getattr(cause, "reason", None) or ""
+        if "CERTIFICATE" not in alert and "UNKNOWN_CA" not in alert:
+            return None
+        if self._files.cert is None:
+            return Refused(f"{url} requires a client certificate: add ?cert=FILE&key=FILE to the address")
+        reason = alert.partition("ALERT_")[2].replace("_", " ").lower()
+        return Refused(
+            f"{url} rejected the client certificate {self._files.cert} ({reason}): check that it has not expired, "
+            "allows client authentication, and is signed by a CA that the server trusts"
+        )
+
+    async def close(self) -> None:
+        """Close all connections."""
+        if self._session is not None:
+            await self._session.close()
+
+
+def ssl_error_behind(error: BaseException | None) -> ssl.SSLError | None:
+    """Return the innermost TLS error among ``error`` and its causes."""
+    found = None
+    while error is not None:
+        if isinstance(error, ssl.SSLError):
+            found = error
+        error = error.__cause__
+    return found
+
+
+def tls_context(files: TlsFiles) -> ssl.SSLContext:
+    """Create a context. aiohttp's own would trust only the certificate authorities from the time of its import.
+
+    From Python 3.13 on, the default also demands extensions that a plain ``openssl req -x509`` leaves out. The servers'
+    own clients do not, and neither does this one. Signatures, periods and names are checked all the same.
+    """
+    for option, path in files.named().items():
+        try:
+            path.open("rb").close()
+        except OSError as error:
+            raise ConfigurationError(f"cannot read {option}={path}: {error.strerror}") from None
+    try:
+        context = ssl.create_default_context(cafile=files.cacert)
+    except ssl.SSLError:
+        raise ConfigurationError(f"cacert={files.cacert} contains no certificate in PEM format") from None
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    if files.cert is not None:
+        _load_client_certificate(context, files.cert, files.key)
+    return context
+
+
+def _load_client_certificate(context: ssl.SSLContext, cert: Path, key: Path | None) -> None:
+    def refuse_passphrase() -> NoReturn:  # OpenSSL would otherwise prompt for it on the terminal
+        raise ConfigurationError(f"the key in {key or cert} is encrypted: remove its passphrase with 'openssl pkey'")
+
+    try:
+        context.load_cert_chain(cert, key, refuse_passphrase)
+    except ssl.SSLError as error:
+        if key is None:
+            problem = f"cert={cert} must contain a certificate and its key in PEM format; or add &key=FILE"
+        elif error.reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
+            problem = f"key={key} is not the key of cert={cert}"
+        else:
+            problem = f"cert={cert} must contain a certificate, and key={key} its private key, both in PEM format"
+        raise ConfigurationError(problem) from None
+
+
+def _versions(files: TlsFiles) -> list[tuple[int, int, int] | None]:
+    """A value that changes when one of the files is rewritten or replaced."""
+    versions: list[tuple[int, int, int] | None] = []
+    for path in files.named().values():
+        try:
+            status = os.stat(path)
+        except OSError:
+            versions.append(None)
+        else:
+            versions.append((status.st_ino, status.st_mtime_ns, status.st_size))
+    return versions
+
+
+class _NameResolver(aiohttp.ThreadedResolver):
+    """Also works when Python has closed the thread pools: a node that leaves at exit still removes its entries."""
+
+    async def resolve(self, host: str, port: int = 0, family: int = socket.AF_INET) -> list[ResolveResult]:
+        try:
+            return await super().resolve(host, port, socket.AddressFamily(family))
+        except RuntimeError:
+            found = await look_up(host, port, family=family, type=socket.SOCK_STREAM)
+        return [
+            ResolveResult(hostname=host, host=address[0], port=port, family=kind, proto=proto, flags=0)
+            for kind, _, proto, _, address in found
+        ]
