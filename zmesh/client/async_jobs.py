@@ -13,6 +13,7 @@ from zmesh.errors import HandlerFailed, UsageError
 from zmesh.functions.callee import Callee
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.jobs.handle import Job
+from zmesh.functions.jobs.results import untyped_json
 from zmesh.functions.jobs.service import Jobs, choose_job_id
 from zmesh.functions.jobs.status import JobCounts, JobState, JobStatus, JobStep, checked_id
 from zmesh.node.clients.messages import Op, Request, decode
@@ -44,6 +45,11 @@ class AsyncClientJob(Job[R]):
         async with aclosing(self._dispatcher.items(self._stub.request(Op.JOB_WATCH, job_id=self.id))) as statuses:
             async for status in statuses:
                 yield decode(status, type=JobStatus)
+
+    async def result_json(self, timeout_s: float | None = None) -> bytes:
+        data = await self._ask(Op.JOB_RESULT, timeout_s=checked_wait(timeout_s), as_json=True)
+        is_json = len(data) > 1 and data.startswith(b"\n")  # a node of an earlier version ignores ``as_json``
+        return data[1:] if is_json else untyped_json(data)
 
     async def _outcome(self, timeout_s: float | None) -> bytes:
         return await self._ask(Op.JOB_RESULT, timeout_s=checked_wait(timeout_s))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack, overload
 
@@ -13,7 +14,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-class RemoteFactory:
+class RemoteFactory(ABC):
     """Gives a remote the signature of its function, without the ``Context``. A subclass creates the remote."""
 
     # The exact result types keep mypy from taking a signature with Any in it, such as an array's, for ambiguous.
@@ -76,5 +77,6 @@ class RemoteFactory:
         """
         return self._remote_for(function, options)
 
+    @abstractmethod
     def _remote_for(self, function: Callable[..., Any] | str, options: CallOptions) -> BaseRemote:
-        raise NotImplementedError
+        """The remote of ``remote``. Raises ``UsageError``."""

@@ -86,6 +86,11 @@ class AgentIndex:
         """Whether any agent has this capability, or is in this queue."""
         return name in self._capable if isinstance(name, str) else name in self._queued
 
+    def offering(self, capability: str) -> list[tuple[int, str]]:
+        """All agents with a capability, whatever their state: (agent id, node id), in order."""
+        entries = self._capable.get(capability, ())
+        return list(dict.fromkeys((agent_id, node_id) for agent_id, node_id, _, _ in entries))
+
     def capable(self, capability: str, idle: Callable[[str], str]) -> list[tuple[int, str, int]]:
         """The healthy agents with a capability on nodes that take work: (agent id, node id, weight), in order.
 

@@ -71,14 +71,15 @@ class Registry:
         ``UsageError``.
         """
         _check_filters(capability, status)
-        if capability is not None and not self.table.index.is_offered(capability):
-            return []  # at once: those who wait for it ask after each change
+        nodes = self.table.nodes
+        if capability is None:
+            homes = [(agent_id, home) for home in nodes if node_id in (None, home) for agent_id in nodes[home].agents]
+        else:
+            homes = self.table.index.offering(capability)
         found = [
-            node.agent(record, self.table.last_heard_ms(node))
-            for node in self.table.nodes.values()
-            if node_id is None or node.record.node_id == node_id
-            for record in node.agents.values()
-            if capability is None or capability in record.capabilities
+            nodes[home].agent(nodes[home].agents[agent_id], self.table.last_heard_ms(nodes[home]))
+            for agent_id, home in homes
+            if node_id in (None, home)
         ]
         matching = [agent for agent in found if status is None or agent.status is status]
         return sorted(matching, key=lambda agent: (agent.agent_id, agent.node_id))

@@ -28,6 +28,7 @@ Both sides:
 
 - ``status``: the public types of a job: its state, status and steps.
 - ``records``: the keys and values in the strong store.
+- ``results``: the stored result of a job, with the JSON that a call would give.
 - ``retention``: deletes the oldest ended jobs.
 - ``retry``: writes and watches that survive an outage of the store or a full disk.
 """

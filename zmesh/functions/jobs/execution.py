@@ -31,6 +31,7 @@ from zmesh.functions.jobs.records import (
     without_worker_fields,
     write_record,
 )
+from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, encode_result
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, StalledWrites, delete_all
 from zmesh.functions.jobs.status import JobState, JobStep
 from zmesh.functions.jobs.store import TIMELINE_STEPS, JobStore
@@ -246,7 +247,7 @@ class Execution(Invocation):
             raise InvalidArguments(f"{self._store.function}: the job's stored arguments are missing")
         return arguments
 
-    async def _call_function(self, payload: bytes) -> bytes:
+    async def _call_function(self, payload: bytes) -> StoredResult:
         server = self._context.server
         crashes = self._record.crashes
         if crashes >= self._context.max_crashes:
@@ -263,8 +264,7 @@ class Execution(Invocation):
                 self._add_pending(self._root)
                 await self._drain(STEP_GRACE_S)
             raise
-        result = server.signature.write_result(returned, as_json=False)
-        return checked_size(result, f"the result of {self._store.function}")
+        return encode_result(server.signature, returned)
 
     def _mark_ending(self) -> None:
         """From now on, steps that the function has left running record nothing."""
@@ -274,11 +274,14 @@ class Execution(Invocation):
             while self._task.cancelling():  # before Python 3.13, a TaskGroup that fails leaves a cancellation
                 self._task.uncancel()
 
-    async def _store_result(self, result: bytes) -> None:
+    async def _store_result(self, result: StoredResult) -> None:
         """End the job as done. Its arguments and steps are deleted, and only a timeline of the steps is kept."""
         self._report_unreplayed_steps()
-        writes = [Put(self._keys.result + self.job_id, result)]
-        size = len(result)
+        writes = [Put(self._keys.result + self.job_id, result.packed)]
+        size = len(result.packed)
+        if result.json is not None:
+            writes.append(Put(self._data_prefix + RESULT_JSON, result.json))
+            size += len(result.json)
         steps = [step for step in self._data_keys.values() if step is not None]
         if steps:
             timeline = _encode(steps[-TIMELINE_STEPS:])
@@ -289,6 +292,7 @@ class Execution(Invocation):
         record = replace(without_error(without_worker_fields(self._record)), state=JobState.DONE, data_bytes=0)
         # An answer may have come that was never read, or a write may be under way.
         has_more = len(data_keys) > max_deletes or bool(self._record.question_id) or self._root.pending > 0
+        has_more = has_more or result.json is not None
         if await self._end_job(record, size, *writes, *map(Delete, data_keys[:max_deletes]), has_data=has_more):
             await delete_all(self._store.strong, data_keys[max_deletes:])
 

@@ -13,13 +13,15 @@ from zmesh.base.model import check_timeout
 from zmesh.base.public import exported_from
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import HandlerFailed, InvalidArguments, JobCancelled, MinorityPartition, RequestTimeout, UnknownJob
-from zmesh.functions.encoding import Mismatch, as_json, is_json, reader_of, write
+from zmesh.functions.encoding import Mismatch, is_json, reader_of, write
 from zmesh.functions.exceptions import Classes, own_error
 from zmesh.functions.jobs.execution import current_scope
-from zmesh.functions.jobs.records import JobRecord, checked_size
+from zmesh.functions.jobs.records import JobRecord, checked_size, item_at, read_record
+from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, json_of, untyped_json
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.jobs.status import JobState, JobStatus, JobStep, checked_id
 from zmesh.functions.jobs.store import JobSnapshot, JobStore
+from zmesh.state.protocol.kv_store import Get
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
 R = TypeVar("R")
@@ -81,11 +83,24 @@ class Job(Generic[R]):
         return self._read(await self._outcome(timeout_s))
 
     async def result_json(self, timeout_s: float | None = None) -> bytes:
-        """``result`` as JSON, for callers that do not know its type."""
-        return _as_json(await self._outcome(timeout_s))
+        """``result`` as the JSON that a call of the function gives. This needs neither its code nor a worker."""
+        record, packed = await self._finished(timeout_s)
+        store = await self._store_of(self.function)
+        reads = Get(store.keys.status + self.id), Get(store.keys.data(record) + RESULT_JSON)
+        done = await retry_until_available(store.strong.read, reads, STORE_TIMEOUT_S)
+        status = item_at(done, 0)
+        json = item_at(done, 1)
+        current = None if status is None else read_record(status.value)
+        if current is None or current.uid != record.uid:  # then a missing JSON does not mean that there was none
+            raise self._expired()
+        return json_of(StoredResult(packed, None if json is None else json.value))
 
     async def _outcome(self, timeout_s: float | None) -> bytes:
         """Wait for the end of the job. Returns its encoded result, or raises its error."""
+        _, packed = await self._finished(timeout_s)
+        return packed
+
+    async def _finished(self, timeout_s: float | None) -> tuple[JobRecord, bytes]:
         check_timeout(timeout_s)
         store = await self._store_of(self.function)
         scope = current_scope()
@@ -108,10 +123,13 @@ class Job(Generic[R]):
         if record.state is JobState.FAILED:
             raise self._error_of(record)
         if result is None:
-            raise UnknownJob(
-                f"job {self.id!r} of {self.function} finished, but its result has just expired and been removed"
-            )
-        return result.value
+            raise self._expired()
+        return record, result.value
+
+    def _expired(self) -> UnknownJob:
+        return UnknownJob(
+            f"job {self.id!r} of {self.function} finished, but its result has just expired and been removed"
+        )
 
     async def _wait_for_end(
         self, store: JobStore, seen: JobSnapshot | None, timeout_s: float | None, began: float
@@ -152,7 +170,7 @@ class Job(Generic[R]):
         if stored is None:
             return None
         _, arguments = caller_of(stored)
-        return _as_json(arguments or b"{}", is_json=is_json(arguments))
+        return untyped_json(arguments or b"{}", is_json=is_json(arguments))
 
     async def answer(self, value: object, *, question_id: str | None = None) -> None:
         """Provide the input that the job is waiting for. Only the first valid answer is used.
@@ -192,10 +210,3 @@ class Job(Generic[R]):
 
     def __repr__(self) -> str:
         return f"Job({self.function!r}, {self.id!r})"
-
-
-def _as_json(data: bytes, *, is_json: bool = False) -> bytes:
-    try:
-        return as_json(data, is_json=is_json)
-    except Mismatch as error:
-        raise HandlerFailed("TypeError", f"the value cannot be serialized as JSON: {error}") from None

@@ -51,7 +51,7 @@ class Operations:
             result = await remote._collect(remote._to, request.payload, {})
             return encode(result) if request.is_stream else result
         if op is Op.JOB_RESULT:
-            return await self._job(request)._outcome(request.arguments.get("timeout_s"))
+            return await self._job_result(request)
         return encode(await self._value_of(request, on_progress))
 
     def items(self, request: Request, on_progress: OnProgress | None) -> AsyncGenerator[bytes]:
@@ -83,6 +83,13 @@ class Operations:
                 job = await self._remote(request, None)._spawn(request.job_id, request.payload, {})
                 return job.id, job.is_new
         return await (self._of_jobs(request) if request.op.startswith("jobs.") else self._of_job(request))
+
+    async def _job_result(self, request: Request) -> bytes:
+        job = self._job(request)
+        timeout_s = request.arguments.get("timeout_s")
+        if request.arguments.get("as_json"):
+            return b"\n" + await job.result_json(timeout_s)  # no MessagePack continues after this byte
+        return await job._outcome(timeout_s)
 
     async def _of_job(self, request: Request) -> object:
         match request.op:

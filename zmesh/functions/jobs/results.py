@@ -1,0 +1,92 @@
+"""The result of a job as it is stored: MessagePack for Python programs, and JSON for all other callers.
+
+Only the worker has the function's return type, which decides about aliases, secrets and custom serializers in JSON.
+So the worker writes the JSON that a call would give, and any node can return it later. For most results, that JSON is
+just the MessagePack converted without a type, and is not stored.
+"""
+
+from __future__ import annotations
+
+import zlib
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from zmesh.errors import HandlerFailed
+from zmesh.functions.encoding import Mismatch, as_json
+from zmesh.functions.jobs.records import MAX_VALUE_BYTES, checked_size
+from zmesh.functions.signatures import Signature
+from zmesh.messaging.mailboxes.handlers import describe_error
+
+RESULT_JSON: Final = "json"  # follows the prefix of a job's data
+MAX_JSON_BYTES: Final = 32 * MAX_VALUE_BYTES  # before compression; bounds what a reader decompresses
+MAX_ERROR_CHARS: Final = 4096
+# The first byte of the stored JSON says what follows.
+PLAIN: Final = b"j"
+COMPRESSED: Final = b"z"
+ERROR: Final = b"e"  # "TYPE: TEXT", which a call in JSON would raise
+
+
+class StoredResult(NamedTuple):
+    packed: bytes
+    json: bytes | None  # for the key ``RESULT_JSON``; None if ``packed`` converts to the same JSON
+
+
+def encode_result(signature: Signature, value: object) -> StoredResult:
+    """Raises ``TypeError`` and ``MessageTooLarge``, but not for the JSON: Python programs can still read the result."""
+    packed = checked_size(signature.write_result(value, as_json=False), f"the result of {signature.name}")
+    try:
+        json = signature.write_result(value, as_json=True)
+    except Exception as error:  # noqa: BLE001  # a model's own serializer can raise anything
+        return StoredResult(packed, _stored_error(*describe_error(error)))
+    with suppress(HandlerFailed):
+        if json == untyped_json(packed):
+            return StoredResult(packed, None)
+    return StoredResult(packed, _stored_json(json))
+
+
+def _stored_json(json: bytes) -> bytes:
+    if len(json) <= MAX_VALUE_BYTES:
+        return PLAIN + json
+    if len(json) <= MAX_JSON_BYTES:
+        compressed = zlib.compress(json)
+        if len(compressed) <= MAX_VALUE_BYTES:
+            return COMPRESSED + compressed
+    text = (
+        f"the result has {len(json):,} bytes as JSON, which is more than a job can store: read it with Job.result(), "
+        "or keep large data in a file or a database, and return a reference to it"
+    )
+    return _stored_error("MessageTooLarge", text)
+
+
+def _stored_error(error_type: str, text: str) -> bytes:
+    return ERROR + f"{error_type}: {text}"[:MAX_ERROR_CHARS].encode(errors="replace")
+
+
+def json_of(result: StoredResult) -> bytes:
+    """The JSON of a result. Raises ``HandlerFailed`` if it has none."""
+    if result.json is None:
+        return untyped_json(result.packed)
+    kind = result.json[:1]
+    data = result.json[1:]
+    if kind == PLAIN:
+        return data
+    if kind == ERROR:
+        error_type, _, text = data.decode(errors="replace").partition(": ")
+        raise HandlerFailed(error_type, text)
+    decompressor = zlib.decompressobj()
+    with suppress(zlib.error):
+        json = decompressor.decompress(data, MAX_JSON_BYTES)
+        if decompressor.eof:
+            return json
+    raise HandlerFailed("ValueError", "the stored JSON of the job's result is damaged: read it with Job.result()")
+
+
+def untyped_json(data: bytes, *, is_json: bool = False) -> bytes:
+    """A stored value as JSON, without its type. Raises ``HandlerFailed``."""
+    try:
+        return as_json(data, is_json=is_json)
+    except Mismatch as error:
+        problem = str(error)
+    except RecursionError:
+        problem = "it is nested too deeply"
+    raise HandlerFailed("TypeError", f"the value cannot be serialized as JSON: {problem}")
