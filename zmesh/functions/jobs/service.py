@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import builtins
 import re
 from collections.abc import Awaitable, Callable, Mapping
@@ -19,14 +20,16 @@ from zmesh.functions.encoding import Mismatch, is_json, read_untyped, reader_of,
 from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.handle import Job
 from zmesh.functions.jobs.index import JobIndex
-from zmesh.functions.jobs.records import DIRECTORY, checked_size
-from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
-from zmesh.functions.jobs.status import JobCounts, JobState, JobStatus, checked_id
+from zmesh.functions.jobs.records import DIRECTORY, JobKeys, checked_size, page_at, read_record
+from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S
+from zmesh.functions.jobs.status import ID_SUFFIX_CHARS, JobCounts, JobState, JobStatus, checked_id, id_suffix
 from zmesh.functions.jobs.store import JobStore
 from zmesh.functions.jobs.supervisor import WorkerSupervisor
 from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import FunctionServer
 from zmesh.security.policy.rules import Act
+from zmesh.state.protocol.kv_store import Get
+from zmesh.state.strong.authorized_store import authorized
 
 MAX_STORES: Final = 1024  # cached stores; clients of a gateway can name any function
 MAX_LISTED: Final = 10_000
@@ -50,7 +53,8 @@ class Jobs:
         self._current_store_of = ledger_of
         self._runtime = node.plane.runtime
         self._processes = processes_of(node.coordination)
-        self._strong = node.state_host.strong.client
+        self._strong = authorized(node.state_host.strong.client, self._runtime.node_id, self._runtime.access)
+        self._functions_by_suffix: dict[str, builtins.list[str]] = {}  # as of the last search: see ``id_suffix``
         self._stores: dict[str, JobStore] = {}
         self._indexes: dict[str, JobIndex] = {}
         self._supervisor: WorkerSupervisor | None = None
@@ -104,7 +108,7 @@ class Jobs:
         await self._node.initial_sync.wait_until_complete()
         if not self._is_visible(function):
             self._runtime.access.check(Act.ASK, function)
-        is_known = self._catalog.workers(function) or function in await self._function_names()
+        is_known = self._catalog.workers(function) or await self._function_names(function)
         if not (is_known or await self._catalog.discover(function, self._node.config.request_timeout_s)):
             raise self._catalog.unknown(function)
         if not await self._catalog.check_job(function, arguments):
@@ -118,19 +122,42 @@ class Jobs:
         return Job(self._current_store_of, check_durable_name(function), job_id, read_untyped)
 
     async def find(self, job_id: str) -> Job[Any]:
-        """The job with this id, of any function. Raises ``UnknownJob``, and ``UsageError`` if there are several."""
+        """The job with this id, of any function. Raises ``UnknownJob``, and ``UsageError`` if there are several.
+
+        An id that ``spawn`` has generated stands for that job, and is found with one read.
+        """
         checked_id(job_id)
-        found = []
-        for function in await self._function_names():
-            store = self._store(function)
-            if await store.value(store.keys.status + job_id) is not None:
-                found.append(function)
+        found = await self._generated_by(job_id)
+        if not found:
+            functions = await self._function_names()
+            self._functions_by_suffix = {}
+            for function in functions:
+                self._functions_by_suffix.setdefault(id_suffix(function), []).append(function)
+            found = await self._generated_by(job_id) or await self._having(job_id, functions)
         if len(found) > 1:
             raise UsageError(f"the functions {', '.join(found)} each have a job {job_id!r}: name the function too")
         if not found:
             why = "" if self._strong.exists else ", or no node with a replica of the Raft store is running"
             raise UnknownJob(f"job {job_id!r} was not found{why}")
         return self.get(found[0], job_id)
+
+    async def _generated_by(self, job_id: str) -> builtins.list[str]:
+        """The function that has generated this id, if it still has the job."""
+        for function in filter(self._is_visible, self._functions_by_suffix.get(job_id[-ID_SUFFIX_CHARS:], ())):
+            status = await self._store(function).value(JobKeys(function).status + job_id)
+            record = None if status is None else read_record(status)
+            if record is not None and record.uid == job_id:
+                return [function]
+        return []
+
+    async def _having(self, job_id: str, functions: builtins.list[str]) -> builtins.list[str]:
+        """The functions that have a job with this id. All are read in one round trip."""
+        timeout_s = self._runtime.with_min_wait(STORE_TIMEOUT_S)
+        reads = [Get(JobKeys(function).status + job_id) for function in functions]
+        batches = [reads[first : first + MAX_TXN_OPERATIONS] for first in range(0, len(reads), MAX_TXN_OPERATIONS)]
+        replies = await asyncio.gather(*(self._strong.read(tuple(batch), timeout_s) for batch in batches))
+        pages = [page_at(done, index) for done in replies for index in range(len(done.answers))]
+        return [function for function, page in zip(functions, pages, strict=True) if page.items or page.more]
 
     async def list(
         self,
@@ -156,10 +183,9 @@ class Jobs:
             self._runtime.access.check(Act.ASK, function)
         job_state = None if state is None else JobState(state)
         lists = []
-        for name in await self._function_names():
-            if function in (None, name):
-                newest = await self._index(name).newest(job_state, owner, int(before) if before else inf)
-                lists.append([*islice(newest, limit)])
+        for name in await self._function_names(function):
+            newest = await self._index(name).newest(job_state, owner, int(before) if before else inf)
+            lists.append([*islice(newest, limit)])
         return [*islice(merge(*lists, key=lambda status: -int(status.cursor)), limit)]
 
     async def counts(self) -> builtins.list[JobCounts]:
@@ -172,12 +198,16 @@ class Jobs:
                 continue
         return found
 
-    async def _function_names(self) -> builtins.list[str]:
+    async def _function_names(self, only: str | None = None) -> builtins.list[str]:
         """The functions that have ever had a job or a worker, and that this node may see. Creates no strong store."""
         await self._node.initial_sync.wait_until_complete()
         if not (self._strong.exists or self._strong.absence):
             return []
-        items, _ = await self._strong.items(DIRECTORY, self._runtime.with_min_wait(STORE_TIMEOUT_S))
+        timeout_s = self._runtime.with_min_wait(STORE_TIMEOUT_S)
+        if only is not None:
+            entry = await self._strong.value(DIRECTORY + only, timeout_s)
+            return [only] if entry is not None and self._is_visible(only) else []
+        items, _ = await self._strong.items(DIRECTORY, timeout_s)
         names = (each.key.removeprefix(DIRECTORY) for each in items)
         return [name for name in names if name and "/" not in name and self._is_visible(name)]
 

@@ -7,6 +7,7 @@ are part of the stored format of ``records.py``.
 from __future__ import annotations
 
 import enum
+import zlib
 from typing import Any, Final
 
 from msgspec import Struct
@@ -15,6 +16,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 
 MAX_ID_CHARS: Final = 200
+ID_SUFFIX_CHARS: Final = 4
 
 
 @exported_from("zmesh")
@@ -94,6 +96,11 @@ class JobCounts(Struct, frozen=True, kw_only=True):
     oldest_queued_ms: int = 0  # when the oldest queued job was spawned; 0 if there is none
     blocked: int = 0  # jobs whose code has diverged from their history
     stuck: int = 0  # the unfinished jobs that cannot continue, for the reason in ``obstacle`` or for another
+
+
+def id_suffix(function: str) -> str:
+    """The last digits of the ids that are generated for a function's jobs. They spare ``Jobs.find`` a search."""
+    return f"{zlib.crc32(function.encode()):08x}"[-ID_SUFFIX_CHARS:]
 
 
 def checked_id(job_id: object) -> str:

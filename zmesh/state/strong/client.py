@@ -90,6 +90,8 @@ class StrongClient(StrongStore):
     once. ``WatchClient`` keeps watches running when their member is lost.
     """
 
+    applies_policy = True
+
     def __init__(
         self,
         clock: Callable[[], float],

@@ -59,6 +59,8 @@ class StrongStore(ABC):
     not.
     """
 
+    applies_policy = False  # whether it refuses what the mesh's policy forbids: see ``authorized_store.py``
+
     def __init__(self, clock: Callable[[], float], incidents: IncidentLog | None = None) -> None:
         """Without ``incidents``, they go to the log."""
         self.clock = clock
