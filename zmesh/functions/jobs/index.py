@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from zmesh.errors import BacklogFull, NetworkError
-from zmesh.functions.jobs.records import STATE_BY_TAG, read_record
+from zmesh.functions.jobs.records import STATE_BY_TAG, describe_declined, read_record
 from zmesh.functions.jobs.retry import watch_forever
 from zmesh.functions.jobs.status import JobCounts, JobState, JobStatus
 from zmesh.functions.jobs.store import JobStore
@@ -20,6 +20,9 @@ IDLE_S: Final = 150.0  # until an unused copy is dropped; longer than Prometheus
 SORT_DIVISOR: Final = 4  # if fewer than a quarter of the jobs match, sorting those beats scanning all
 LOAD_BATCH: Final = 5000  # jobs that are indexed without yielding to the event loop
 MAX_LAG_S: Final = 1.0  # how long a reader waits for the copy to get a change that this node already knows of
+# The buckets of jobs that workers have declined. A blocked job is in no other bucket of a state.
+_BLOCKED: Final = b"blocked"
+_UNDECODABLE: Final = b"undecodable"
 
 
 class JobIndex:
@@ -49,13 +52,30 @@ class JobIndex:
             counts["running"] = 0
         queued = self._matching(self._jobs.values(), JobState.QUEUED, None)
         oldest = next(queued, None) if counts["queued"] else None
+        counts["blocked"] = len(self._buckets.get(_BLOCKED, ()))
+        obstacle, stuck = self._obstacle(counts)
         return JobCounts(
             function=self._store.function,
             workers=workers,
-            obstacle=self._store.blocked_reason if counts["queued"] or counts["asking"] else "",
+            obstacle=obstacle,
+            stuck=stuck,
             oldest_queued_ms=0 if oldest is None else oldest.created_ms,
             **counts,
         )
+
+    def _obstacle(self, counts: dict[str, int]) -> tuple[str, int]:
+        """The reason that keeps most jobs from continuing, and the number of jobs that cannot continue."""
+        store = self._store
+        waiting = counts["queued"] + counts["asking"]
+        if store.blocked_reason and waiting:
+            return store.blocked_reason, waiting + counts["blocked"]
+        if store.stall_reason and counts["queued"]:
+            return store.stall_reason, counts["queued"] + counts["blocked"]
+        declined = [*self._buckets.get(_BLOCKED, ()), *self._buckets.get(_UNDECODABLE, ())]
+        record = read_record(self._jobs[declined[0]].value) if declined else None
+        if record is None:
+            return "", 0
+        return describe_declined(declined[0].removeprefix(store.keys.status), record, len(declined)), len(declined)
 
     async def newest(self, state: JobState | None, owner: str | None, before: float) -> Iterator[JobStatus]:
         """The matching jobs that were created before a revision, the newest first.
@@ -65,6 +85,10 @@ class JobIndex:
         await self._refresh()
         if owner:
             buckets = [self._buckets.get(owner, {})]
+        elif state is JobState.BLOCKED:
+            buckets = [self._buckets.get(_BLOCKED, {})]
+        elif state is None:
+            buckets = [self._buckets.get(tag, {}) for tag in (*STATE_BY_TAG, _BLOCKED)]
         else:
             buckets = [self._buckets.get(tag, {}) for tag in self._tags_of(state)]
         entries: Iterable[KeyValue] = reversed(self._jobs.values())
@@ -87,7 +111,7 @@ class JobIndex:
 
     def _tags_of(self, state: JobState | None) -> tuple[bytes, ...]:
         """The tags that a job in this state may be stored with: see ``JobStore.status_of``."""
-        states = [state]
+        states = [JobState.QUEUED if state is JobState.BLOCKED else state]
         if state is JobState.QUEUED and self._store.blocked_reason:
             states.append(JobState.RUNNING)
         return tuple(tag for tag, tagged in STATE_BY_TAG.items() if state is None or tagged in states)
@@ -185,12 +209,17 @@ class JobIndex:
 
     def _account(self, entry: KeyValue, sign: int) -> tuple[bytes | str, ...]:
         """Add a job to its owner's bytes, or subtract it. Returns the names of the buckets that the job belongs in."""
-        tag = entry.value[:1]
-        record = read_record(entry.value) if b"owner" in entry.value else None  # most jobs have none: skip decoding
-        if record is None or not record.owner:
-            return (tag,)
+        buckets: tuple[bytes | str, ...] = (entry.value[:1],)
+        is_plain = b"owner" not in entry.value and b"declined_by" not in entry.value  # most jobs: skip decoding
+        record = None if is_plain else read_record(entry.value)
+        if record is None:
+            return buckets
+        if record.is_declined:
+            buckets = (_BLOCKED,) if record.is_blocked else (*buckets, _UNDECODABLE)
+        if not record.owner:
+            return buckets
         if not record.has_ended:
             self._backlog_bytes[record.owner] += sign << record.size_class
             if not self._backlog_bytes[record.owner]:
                 del self._backlog_bytes[record.owner]
-        return tag, record.owner
+        return *buckets, record.owner

@@ -70,6 +70,11 @@ class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True):
         return self.earlier_retries + self.failures
 
     @property
+    def is_declined(self) -> bool:
+        """Whether the last worker that claimed the job could not run it: it is blocked, or cannot be decoded."""
+        return bool(self.declined_by and self.obstacle) and not (self.worker or self.has_ended)
+
+    @property
     def is_hidden(self) -> bool:
         """Whether workers of earlier versions must not claim the job."""
         return self.format >= JOB_FORMAT or self.is_blocked or self.state is JobState.CANCELLED
@@ -137,6 +142,13 @@ def declined(record: JobRecord, reason: str, *, is_blocked: bool) -> JobRecord:
         is_blocked=is_blocked,
         declined_by=(*record.declined_by, record.worker),
     )
+
+
+def describe_declined(job_id: str, record: JobRecord, count: int) -> str:
+    """What to tell an operator about ``count`` declined jobs, of which this is one."""
+    state = "is blocked" if record.is_blocked else "is waiting for a worker with other code"
+    others = f" (one of {count:,} jobs that cannot continue)" if count > 1 else ""
+    return f"job {job_id!r}{others} {state}: {record.obstacle}"
 
 
 def without_worker_fields(record: JobRecord) -> JobRecord:
@@ -210,13 +222,18 @@ class JobKeys:
         open_value = write_open_record(record) if record.is_hidden else value
         return Put(self.open + job_id, open_value), Put(self.status + job_id, value)
 
-    def end_writes(self, job_id: str, record: JobRecord, size: int, *, has_data: bool) -> tuple[Operation, ...]:
-        """The writes that end a job. The reply to the first is the number of ended jobs of its size class."""
+    def end_writes(
+        self, job_id: str, record: JobRecord, size: int, *, has_data: bool, cleanup: JobRecord | None = None
+    ) -> tuple[Operation, ...]:
+        """The writes that end a job. The reply to the first is the number of ended jobs of its size class.
+
+        A cancelled job keeps ``cleanup`` under its open key, until a worker has run its cleanup steps.
+        """
         value = write_record(record)
         ended = EndedJob(job_id, size + len(value), has_data, record.state is JobState.DONE, parent_key_of(record))
         return (
             Put(self.count("out", record.size_class), b""),
-            Delete(self.open + job_id),
+            Delete(self.open + job_id) if cleanup is None else Put(self.open + job_id, write_open_record(cleanup)),
             Put(self.status + job_id, value),
             Put(self.end_key(record), _encode(ended)),
         )

@@ -10,8 +10,8 @@ from typing import Final
 import msgspec
 
 from zmesh.coordinator.retry import retry_until_available
-from zmesh.errors import NetworkError
-from zmesh.functions.jobs.records import EndedJob, JobKeys, unchanged
+from zmesh.errors import NetworkError, Refused
+from zmesh.functions.jobs.records import EndedJob, JobKeys, absent, unchanged
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, delete_all
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
@@ -19,18 +19,22 @@ from zmesh.state.protocol.kv_store import Delete, KeyValue, Operation, Put, Txn,
 from zmesh.state.strong.store import StrongStore
 
 logger = logging.getLogger("zmesh.jobs")
-MAX_RETAINED_JOBS: Final = 10_000
+MAX_RETAINED_JOBS: Final = 10_000  # successful ones, and as many others
 RETENTION_MS: Final = 7 * 24 * 3600 * 1000
 # Pruning reads the list of all ended jobs. So it waits for this many jobs to end, or for 1/16 of the limit in bytes.
 PRUNE_EVERY_JOBS: Final = 1000
 PRUNE_BYTES_DIVISOR: Final = 16
-BATCH: Final = MAX_TXN_OPERATIONS // 4  # jobs in one transaction, and transactions at a time
+BATCH: Final = MAX_TXN_OPERATIONS // 5  # jobs in one transaction, and transactions at a time
 _ONLY_DATA_LEFT: Final = EndedJob("", 0, has_data=True)
 _decode_ended: Final = msgspec.msgpack.Decoder(EndedJob).decode
 
 
 class JobRetention:
     """Keeps the ended jobs of one function within three limits: their number, their age and their total size.
+
+    Successful jobs are counted apart from failed and cancelled ones, which somebody may still want to inspect or retry.
+    Each kind may use the bytes that the other leaves, and at least half of the limit. A job whose parent may still run
+    is kept beyond all limits, since the parent would spawn it again.
 
     No node is in charge. Any node that has ended a job may prune, and several may do so at once: each deletion is
     conditional on the job's entry in the list of ended jobs being unchanged.
@@ -67,7 +71,7 @@ class JobRetention:
             while self._is_due:
                 self._is_due = False
                 entries, _ = await retry_until_available(self._store.items, self._keys.ended, STORE_TIMEOUT_S)
-                expired = self._expired(entries)
+                expired = await self._unneeded(expired_jobs(entries, self._oldest_key(), self._limit_bytes))
                 batches = [expired[first : first + BATCH] for first in range(0, len(expired), BATCH)]
                 for first in range(0, len(batches), BATCH):
                     deletions = map(self._delete, batches[first : first + BATCH])
@@ -77,21 +81,35 @@ class JobRetention:
         except NetworkError as error:  # a caller that has cancelled a job may not delete its steps: a worker will
             logger.debug("cannot remove finished jobs right now: %s", error)
 
-    def _expired(self, entries: Sequence[KeyValue]) -> list[tuple[KeyValue, EndedJob]]:
-        """The entries that exceed a limit or are half deleted, the oldest first."""
-        oldest_key = f"{self._keys.ended}{self._runtime.wall_ms() - RETENTION_MS:015d}"
-        expired = []
-        total_bytes = 0
-        for newer_jobs, entry in enumerate(reversed(entries)):
-            try:
-                job = _decode_ended(entry.value)
-            except (msgspec.MsgspecError, ValueError):
-                job = _ONLY_DATA_LEFT
-            total_bytes += job.size
-            is_over_limit = newer_jobs >= MAX_RETAINED_JOBS or (newer_jobs > 0 and total_bytes > self._limit_bytes)
-            if is_over_limit or entry.key < oldest_key or not job.job_id:
-                expired.append((entry, job))
-        return expired[::-1]
+    def _oldest_key(self) -> str:
+        """Entries that sort before this key are older than ``RETENTION_MS``."""
+        return f"{self._keys.ended}{self._runtime.wall_ms() - RETENTION_MS:015d}"
+
+    async def _unneeded(self, expired: list[tuple[KeyValue, EndedJob]]) -> list[tuple[KeyValue, EndedJob]]:
+        """The expired jobs, without those whose parent may still run."""
+        parent_keys = list(dict.fromkeys(job.parent_key for _, job in expired if job.parent_key))
+        exists: dict[str, bool | None] = {"": False}
+        for first in range(0, len(parent_keys), MAX_TXN_OPERATIONS):
+            batch = parent_keys[first : first + MAX_TXN_OPERATIONS]
+            if await self._any_exists(batch) is False:  # as usual, all these parents have finished
+                exists.update(dict.fromkeys(batch, False))
+            else:
+                for key in batch:
+                    exists[key] = await self._any_exists([key])
+        oldest_key = self._oldest_key()
+        return [
+            (entry, job)
+            for entry, job in expired
+            if exists[job.parent_key] is False or (exists[job.parent_key] is None and entry.key < oldest_key)
+        ]
+
+    async def _any_exists(self, keys: Sequence[str]) -> bool | None:
+        """None if the policy does not let this node read all of them. Their values are not transferred."""
+        try:
+            done = await retry_until_available(self._store.transact, Txn(tuple(map(absent, keys)), ()), STORE_TIMEOUT_S)
+        except Refused:
+            return None
+        return not done.succeeded
 
     async def _delete(self, batch: Sequence[tuple[KeyValue, EndedJob]]) -> None:
         """Delete the status first, so that a job cannot be retried without its steps, and the entry last."""
@@ -103,6 +121,8 @@ class JobRetention:
             if job.job_id:
                 writes.append(Delete(keys.status + job.job_id))
                 writes.append(Delete(keys.result + job.job_id))
+                if job.is_done is False:
+                    writes.append(Delete(keys.open + job.job_id))  # no worker has come to run its cleanup steps
             if job.has_data:
                 writes.append(Put(entry.key, msgspec.msgpack.encode(_ONLY_DATA_LEFT)))
             else:
@@ -116,3 +136,26 @@ class JobRetention:
             if job.has_data:
                 data, _ = await retry_until_available(self._store.items, keys.data_of(entry.key), STORE_TIMEOUT_S)
                 await delete_all(self._store, [*(item.key for item in data), entry.key])
+
+
+def expired_jobs(entries: Sequence[KeyValue], oldest_key: str, limit_bytes: int) -> list[tuple[KeyValue, EndedJob]]:
+    """The entries that exceed a limit or are half deleted, the oldest first."""
+    done: list[tuple[KeyValue, EndedJob]] = []
+    others: list[tuple[KeyValue, EndedJob]] = []
+    for entry in reversed(entries):
+        try:
+            job = _decode_ended(entry.value)
+        except (msgspec.MsgspecError, ValueError):
+            job = _ONLY_DATA_LEFT
+        is_done = not job.has_data if job.is_done is None else job.is_done
+        (done if is_done else others).append((entry, job))
+    expired = []
+    for jobs, rest in (done, others), (others, done):
+        rest_bytes = sum(job.size for _, job in rest[:MAX_RETAINED_JOBS])
+        free_bytes = max(limit_bytes // 2, limit_bytes - rest_bytes)
+        for newer_jobs, (entry, job) in enumerate(jobs):
+            free_bytes -= job.size
+            is_over_limit = newer_jobs >= MAX_RETAINED_JOBS or (newer_jobs > 0 and free_bytes < 0)
+            if is_over_limit or entry.key < oldest_key or not job.job_id:
+                expired.append((entry, job))
+    return sorted(expired, key=lambda pair: pair[0].key)

@@ -15,10 +15,20 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import message_sources
 from zmesh.coordinator.processes import ProcessDirectory
 from zmesh.coordinator.retry import retry_until_available
-from zmesh.errors import InvalidArguments, MinorityPartition, NetworkError, NotJoined, UnknownJob, WrongJobState
+from zmesh.errors import (
+    InvalidArguments,
+    MessageTooLarge,
+    MinorityPartition,
+    NetworkError,
+    NotJoined,
+    UnknownJob,
+    WrongJobState,
+)
 from zmesh.functions.catalog import Catalog
 from zmesh.functions.jobs.backlog import JobBacklog
 from zmesh.functions.jobs.records import (
+    JOB_CHILD,
+    JOB_FORMAT,
     JobKeys,
     JobRecord,
     StepRecord,
@@ -37,6 +47,7 @@ from zmesh.functions.jobs.status import JobState, JobStatus, JobStep
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.state.protocol.kv_store import (
+    KIB,
     Compare,
     CompareTarget,
     Delete,
@@ -47,6 +58,7 @@ from zmesh.state.protocol.kv_store import (
     Range,
     Relation,
     Txn,
+    TxnDone,
 )
 from zmesh.state.strong.access_check import JOB_ANSWER, JOB_ARGUMENTS, JOB_STEP, from_caller
 from zmesh.state.strong.store import StrongStore
@@ -59,6 +71,9 @@ REGISTRATION_S: Final = (
 )
 VALIDATION_TIMEOUT_S: Final = 2.0  # for the worker to accept or reject an answer
 TIMELINE_STEPS: Final = 100  # the latest steps of a job that ``Job.steps`` lists
+# Early answers are not a part of the backlog's size, so they have limits of their own.
+MAX_EARLY_ANSWERS: Final = 100  # of one job
+MAX_EARLY_ANSWER_BYTES: Final = 16 * KIB
 _PUBLIC_FIELDS: Final = JobStatus.__struct_fields__
 
 
@@ -69,6 +84,34 @@ class JobSnapshot(NamedTuple):
     status: KeyValue
     result: KeyValue | None
     revision: int
+
+
+class Parent(NamedTuple):
+    """A running job that spawns another."""
+
+    function: str
+    job_id: str
+    record: JobRecord
+    revision: int  # of its claim
+
+    @property
+    def name(self) -> str:
+        return f"{self.function}/{self.job_id}"
+
+    @property
+    def fence(self) -> Compare:
+        return unchanged(JobKeys(self.function).open + self.job_id, self.revision)
+
+    def link(self, function: str, job_id: str) -> Put:
+        """The write that lists a job among this job's children."""
+        return Put(f"{JobKeys(self.function).data(self.record)}{JOB_CHILD}{function}/{job_id}", b"")
+
+    def adopted(self, child: JobRecord) -> JobRecord:
+        return replace(child, parent=self.name, parent_uid=self.record.uid, parent_generation=self.record.generation)
+
+
+class ParentFenced(Exception):
+    """A job could not spawn or retry a child, because the revision of its claim is out of date."""
 
 
 class _StatusWaiter:
@@ -114,6 +157,7 @@ class JobStore:
         self._catalog = catalog
         self._workers: frozenset[str] = frozenset()  # as of the last read
         self._lacks_workers = False  # that read has found none, and none was about to register
+        self.stall_reason = ""  # that read has found all workers stalled
         self._waiters: dict[str, dict[_StatusWaiter, None]] = {}  # by the key of a status
         self._watch_task: asyncio.Task[None] | None = None
         self._is_watching = False  # the watch is established
@@ -127,13 +171,16 @@ class JobStore:
     # -- spawning ------------------------------------------------------------------------------------------------------
 
     async def spawn(
-        self, job_id: str | None, arguments: bytes, owner: str, tags: Mapping[str, str]
+        self, job_id: str | None, arguments: bytes, owner: str, tags: Mapping[str, str], parent: Parent | None = None
     ) -> tuple[str, bool]:
-        """Store a job, unless there is one with this id. Returns the id, and whether the job is new."""
+        """Store a job, unless there is one with this id. Returns the id, and whether the job is new.
+
+        Raises ``ParentFenced``.
+        """
         with self.runtime.tracing.work(f"spawn {self.function}"):
             record = self._new_record(arguments, owner, tags)
             job_id = job_id or record.uid
-            return job_id, await self._insert(job_id, record, arguments)
+            return job_id, await self._insert(job_id, record, arguments, parent)
 
     def _new_record(self, arguments: bytes, owner: str, tags: Mapping[str, str]) -> JobRecord:
         _, new_id = message_sources.get()
@@ -152,29 +199,42 @@ class JobStore:
             trace=self.runtime.tracing.headers() or {},
         )
 
-    async def _insert(self, job_id: str, record: JobRecord, arguments: bytes) -> bool:
+    async def _insert(self, job_id: str, record: JobRecord, arguments: bytes, parent: Parent | None) -> bool:
         """Returns False if the id is taken. Raises ``BacklogFull``."""
+        put_arguments = Put(self.keys.data(record) + JOB_ARGUMENTS, from_caller(self.runtime.node_id, arguments))
+        try:
+            return await self._admit(job_id, record, 0, put_arguments, parent)
+        except MinorityPartition as error:
+            raise MinorityPartition(f"cannot submit job {job_id!r} of {self.function}: {error}") from None
+
+    async def _admit(
+        self, job_id: str, record: JobRecord, revision: int, write: Operation, parent: Parent | None
+    ) -> bool:
+        """Add a job to the backlog, unless its status has changed since ``revision``. Raises ``BacklogFull``."""
         keys = self.keys
         status_key = keys.status + job_id
-        writes = (
-            Put(keys.count("in", record.size_class), b""),
-            Put(keys.data(record) + JOB_ARGUMENTS, from_caller(self.runtime.node_id, arguments)),
-            *keys.open_writes(job_id, record),
-        )
+        conditions = [unchanged(status_key, revision)]
+        reads: list[Operation] = [Get(status_key), Range(keys.counts)]
+        writes = [Put(keys.count("in", record.size_class), b""), write]
+        if parent is not None:  # the fence keeps a cancelled parent from spawning a child that nobody cancels
+            record = parent.adopted(record)
+            conditions.append(parent.fence)
+            reads.append(Get(parent.fence.key))
+            writes.append(parent.link(self.function, job_id))
+        writes += keys.open_writes(job_id, record)
         while True:
-            conditions = absent(status_key), self.backlog.has_room(record.size_class)
-            otherwise: tuple[Operation, ...] = Get(status_key), Range(keys.counts)
+            otherwise = tuple(reads)
             if not self.backlog.has_grants:  # the first spawn always fails its condition, and lists the function
                 otherwise += (Put(keys.directory_entry, b""),)
-            try:
-                done = await self.strong.transact(Txn(conditions, writes, otherwise), self.timeout_s)
-            except MinorityPartition as error:
-                raise MinorityPartition(f"cannot submit job {job_id!r} of {self.function}: {error}") from None
+            txn = Txn((*conditions, self.backlog.has_room(record.size_class)), tuple(writes), otherwise)
+            done = await self.strong.transact(txn, self.timeout_s)
             if done.succeeded:
                 self.record_revision(done.revision)
                 return True
-            if item_at(done, 0) is not None:
+            if _revision_at(done, 0) != revision:
                 return False
+            if parent is not None and _revision_at(done, 2) != parent.revision:
+                raise ParentFenced
             self.backlog.grant(record.size_class, page_at(done, 1).items)
 
     async def count_free_bytes(self) -> int:
@@ -217,9 +277,11 @@ class JobStore:
         """Workers revoke the leases of dead workers. The last one stays listed until its lease expires: skip it."""
         names = (entry.key.removeprefix(self.keys.worker) for entry in entries)
         self._workers = frozenset(name for name in names if not self._processes.has_ended(name.rpartition(" ")[0]))
-        lacked_workers = self._lacks_workers
+        before = self._lacks_workers, self.stall_reason
+        reasons = [entry.value for entry in entries if entry.key.removeprefix(self.keys.worker) in self._workers]
+        self.stall_reason = reasons[0].decode(errors="replace") if reasons and all(reasons) else ""
         self._lacks_workers = not (self._workers or self._catalog.has_new_worker(self.function, REGISTRATION_S))
-        if lacked_workers != self._lacks_workers and self._is_watching:
+        if before != (self._lacks_workers, self.stall_reason) and self._is_watching:
             self._wake_waiters()
 
     @property
@@ -233,6 +295,15 @@ class JobStore:
             "policy allows the worker to serve it"
         )
 
+    def obstacle_of(self, record: JobRecord) -> str:
+        """Why a job cannot continue, as of the last read; otherwise ""."""
+        if record.has_ended:
+            return ""
+        if record.is_blocked:
+            return record.obstacle
+        is_in_line = record.state is JobState.QUEUED and record.wakes_ms <= self.runtime.wall_ms()
+        return self.blocked_reason or record.obstacle or (self.stall_reason if is_in_line else "")
+
     def status_of(self, record: JobRecord, status: KeyValue) -> JobStatus:
         """The public form of a record. Without any worker, a job that is stored as running counts as queued."""
         fields = {name: getattr(record, name) for name in _PUBLIC_FIELDS}
@@ -240,10 +311,9 @@ class JobStore:
         fields["id"] = status.key.removeprefix(self.keys.status)
         fields["cursor"] = str(status.create_revision)
         fields["trace_id"] = record.trace.get("traceparent", "")[3:35]
-        fields["obstacle"] = "" if record.has_ended else self.blocked_reason or record.obstacle
+        fields["obstacle"] = self.obstacle_of(record)
         if record.is_blocked and record.state is JobState.QUEUED:
             fields["state"] = JobState.BLOCKED
-            fields["obstacle"] = record.obstacle
         elif self.blocked_reason and record.state is JobState.RUNNING:
             fields["state"] = JobState.QUEUED
         return JobStatus(**fields)
@@ -264,6 +334,15 @@ class JobStore:
         if timeline is not None:
             steps = msgspec.msgpack.decode(timeline, type=list[JobStep])
         return sorted(steps, key=lambda step: step.began_ms)
+
+    async def children(self, job_id: str) -> list[tuple[str, str]]:
+        """The function and the id of each job that a job has spawned, the oldest first."""
+        record, _ = await self.read(job_id)
+        prefix = self.keys.data(record) + JOB_CHILD
+        links, _ = await self.strong.items(prefix, self.timeout_s)
+        links.sort(key=lambda link: link.create_revision)
+        names = (link.key.removeprefix(prefix).partition("/") for link in links)
+        return [(function, child_id) for function, _, child_id in names]
 
     # -- waiting -------------------------------------------------------------------------------------------------------
 
@@ -419,6 +498,37 @@ class JobStore:
                             f"the answer is invalid, so the job is still waiting for input: {record.complaint}"
                         )
 
+    async def answer_early(self, job_id: str, data: bytes, question_id: str) -> None:
+        """Store the answer to a question that the job may not have asked yet."""
+        while True:
+            record, status = await self.read(job_id)
+            if record.has_ended or record.question_id == question_id:
+                return await self.answer(job_id, data, question_id)
+            if len(data) > MAX_EARLY_ANSWER_BYTES:
+                raise MessageTooLarge(
+                    f"the answer has {len(data):,} bytes, but an early answer can have at most "
+                    f"{MAX_EARLY_ANSWER_BYTES:,}: send it when job {job_id!r} asks"
+                )
+            counter_key = self.keys.data(record) + JOB_ANSWER  # its version is the number of early answers
+            answer_key = counter_key + question_id
+            conditions = (
+                unchanged(status.key, status.mod_revision),
+                absent(answer_key),
+                Compare(counter_key, CompareTarget.VERSION, Relation.LESS, MAX_EARLY_ANSWERS),
+            )
+            writes = Put(answer_key, data), Put(counter_key, b""), Put(self.keys.answered, job_id.encode())
+            otherwise = Get(answer_key), Get(counter_key)
+            done = await self.strong.transact(Txn(conditions, writes, otherwise), self.timeout_s)
+            if done.succeeded:
+                return None
+            if item_at(done, 0) is not None:
+                raise WrongJobState(f"the question {question_id!r} of job {job_id!r} has already been answered")
+            counter = item_at(done, 1)
+            if counter is not None and counter.version >= MAX_EARLY_ANSWERS:
+                raise WrongJobState(
+                    f"job {job_id!r} has already received {MAX_EARLY_ANSWERS} early answers: send this one when it asks"
+                )
+
     async def _is_rejected(self, job_id: str, answer_key: str) -> bool:
         """A validation error may concern an earlier answer, and this answer may have been accepted since."""
         reads = Get(self.keys.status + job_id), Get(answer_key)
@@ -426,41 +536,93 @@ class JobStore:
         record, _ = self._decode(job_id, item_at(done, 0))
         return item_at(done, 1) is None and bool(record.question_id) and answer_key.endswith(record.question_id)
 
-    async def cancel(self, job_id: str) -> bool:
-        """See ``Job.cancel``. Deleting the job's open key breaks the fence of its worker."""
+    async def cancel(self, job_id: str, *, with_parent: bool = False) -> bool:
+        """See ``Job.cancel``. Any write to the job's open key breaks the fence of its worker."""
+        open_key = self.keys.open + job_id
         while True:
-            record, status = await self.read(job_id)
+            done = await self.strong.read((Get(self.keys.status + job_id), Get(open_key)), self.timeout_s)
+            record, _ = self._decode(job_id, item_at(done, 0))
+            entry = item_at(done, 1)
             if record.has_ended:
                 return False
-            ended = replace(without_worker_fields(record), state=JobState.CANCELLED, changed_ms=self.runtime.wall_ms())
-            is_same = Compare(status.key, CompareTarget.CREATE_REVISION, Relation.EQUAL, status.create_revision)
-            is_open = Compare(self.keys.open + job_id, CompareTarget.VERSION, Relation.GREATER, 0)
-            writes = self.keys.end_writes(job_id, ended, record.data_bytes, has_data=True)
-            done = await self.strong.transact(Txn((is_same, is_open), writes, (Get(status.key),)), self.timeout_s)
-            if done.succeeded:
-                self.record_revision(done.revision)
-                self.retention.record_end(done, record.data_bytes)
-                return True
-            if item_at(done, 0) == status:  # no worker writes such a status
+            if entry is None:  # no worker writes such a status
                 raise WrongJobState(
                     f"job {job_id!r} is marked as {record.state}, but is missing from the job queue, so its record is "
                     "inconsistent"
                 )
+            ended = replace(
+                without_worker_fields(record),
+                state=JobState.CANCELLED,
+                changed_ms=self.runtime.wall_ms(),
+                is_cancelled_with_parent=with_parent,
+            )
+            cleanup = replace(ended, worker=record.worker) if _is_interrupted(record) else None
+            writes = self.keys.end_writes(job_id, ended, record.data_bytes, has_data=True, cleanup=cleanup)
+            done = await self.strong.transact(Txn((unchanged(open_key, entry.mod_revision),), writes), self.timeout_s)
+            if done.succeeded:
+                self.record_revision(done.revision)
+                self.retention.record_end(done, record.data_bytes)
+                return True
 
     async def retry(self, job_id: str) -> None:
         """See ``Job.retry``."""
         while True:
             record, status = await self.read(job_id)
-            if record.state not in (JobState.FAILED, JobState.CANCELLED):
-                raise WrongJobState(f"job {job_id!r} is {record.state}: only failed or cancelled jobs can be retried")
-            queued = replace(record, state=JobState.QUEUED, changed_ms=self.runtime.wall_ms(), crashes=0, failures=0)
-            writes = (
-                Put(self.keys.count("in", record.size_class), b""),
-                Delete(self.keys.end_key(record)),
-                *self.keys.open_writes(job_id, without_error(queued)),
-            )
-            condition = unchanged(status.key, status.mod_revision)
-            done = await self.strong.transact(Txn((condition,), writes), self.timeout_s)
-            if done.succeeded:
-                self.record_revision(done.revision)
+            if record.state in (JobState.FAILED, JobState.CANCELLED):
+                is_queued = await self.requeue_ended(job_id, record, status)
+            elif record.is_declined:
+                is_queued = await self._offer_again(job_id, record, status)
+            else:
+                raise WrongJobState(
+                    f"job {job_id!r} is {record.state}: only failed, cancelled or blocked jobs can be retried"
+                )
+            if is_queued:
                 return
+
+    async def requeue_ended(
+        self, job_id: str, record: JobRecord, status: KeyValue, parent: Parent | None = None
+    ) -> bool:
+        """Retry a job that has ended. Returns False if its status has changed. Raises ``BacklogFull``."""
+        queued = replace(
+            without_error(record),
+            state=JobState.QUEUED,
+            changed_ms=self.runtime.wall_ms(),
+            crashes=0,
+            failures=0,
+            earlier_retries=record.generation + 1,
+            declined_by=(),
+            is_cancelled_with_parent=False,
+        )
+        return await self._admit(job_id, queued, status.mod_revision, Delete(self.keys.end_key(record)), parent)
+
+    async def unblock(self, job_id: str) -> None:
+        """See ``Job.unblock``."""
+        while True:
+            record, status = await self.read(job_id)
+            if not record.is_blocked:
+                raise WrongJobState(f"job {job_id!r} is {record.state}: only a blocked job can be unblocked")
+            if await self._offer_again(job_id, replace(record, is_unblocked=True), status):
+                return
+
+    async def _offer_again(self, job_id: str, record: JobRecord, status: KeyValue) -> bool:
+        """Let all workers try a job that they have declined. Returns False if its status has changed."""
+        job_format = JOB_FORMAT if record.is_hidden else record.format  # earlier versions would not detect a divergence
+        offered = replace(
+            record, changed_ms=self.runtime.wall_ms(), format=job_format, is_blocked=False, declined_by=(), obstacle=""
+        )
+        txn = Txn((unchanged(status.key, status.mod_revision),), self.keys.open_writes(job_id, offered))
+        done = await self.strong.transact(txn, self.timeout_s)
+        if done.succeeded:
+            self.record_revision(done.revision)
+        return done.succeeded
+
+
+def _is_interrupted(record: JobRecord) -> bool:
+    """Whether a job's function has started and has neither returned nor raised, so that it may have to clean up."""
+    return bool(record.worker) or (record.starts > 0 and not record.wakes_ms and not record.is_declined)
+
+
+def _revision_at(done: TxnDone, index: int) -> int:
+    """When the key of the ``Get`` at this position was last written; 0 if it does not exist."""
+    entry = item_at(done, index)
+    return 0 if entry is None else entry.mod_revision

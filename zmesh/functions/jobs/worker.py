@@ -19,7 +19,7 @@ from zmesh.functions.jobs.ready_queue import STEAL_AFTER_S, ReadyQueue
 from zmesh.functions.jobs.records import JobRecord, absent, item_at, page_at, read_record, unchanged
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.status import JobState
-from zmesh.state.protocol.kv_store import Get, KeyValue, Put, Range, Txn
+from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Put, Range, Txn
 
 LEASE_S: Final = 60.0  # for how long an event loop may be blocked; others revoke the lease of a dead worker at once
 UNKNOWN_NODE_GRACE_S: Final = 5.0  # until a worker counts as dead whose node this node has never heard of
@@ -288,6 +288,7 @@ class Worker:
         if record.worker:
             self._worker_by_job[job_id] = record.worker
             self._jobs_by_worker.setdefault(record.worker, {})[job_id] = None
+            is_dropped = is_dropped or record.state is JobState.CANCELLED
             is_held = not is_dropped if record.worker == self._name else record.worker in self._workers
             if is_held:
                 return
@@ -367,6 +368,9 @@ class Worker:
 
     async def _claim_and_run(self, job_id: str, claim: _Claim) -> None:
         try:
+            if claim.record.state is JobState.CANCELLED:
+                await self._skip_cleanup(claim)
+                return
             record = await self._claimed_record(job_id, claim)
             data = await self._write_claim(job_id, claim, record)
             if data is not None:
@@ -374,6 +378,11 @@ class Worker:
         except NetworkError as error:  # a refusal, or a full etcd
             if not self._store_error.done():
                 self._store_error.set_result(error)
+
+    async def _skip_cleanup(self, claim: _Claim) -> None:
+        """Remove a cancelled job from the queue without running it."""
+        txn = Txn((unchanged(claim.entry.key, claim.entry.mod_revision),), (Delete(claim.entry.key),))
+        await retry_until_available(self._strong.transact, txn, STORE_TIMEOUT_S)
 
     async def _claimed_record(self, job_id: str, claim: _Claim) -> JobRecord:
         """The record that assigns a job to this worker. A job of a dead worker continues from its last status."""
