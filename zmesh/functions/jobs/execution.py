@@ -714,6 +714,8 @@ class Execution(Invocation):
             self._record = replace(
                 self._record, question=question, question_id=question_id, schema=schema, complaint=validation_error
             )
+            if not was_asked_before:
+                self._record = replace(self._record, question_number=self._record.question_number + 1)
             self._data_keys[answer_key] = None
             try:
                 await self._write_status()
@@ -740,6 +742,7 @@ class Execution(Invocation):
                 return entry.value, _read_answer(reader, entry.value)
             except Mismatch as error:
                 self._record = replace(self._record, complaint=encodable(str(error)[:MAX_TEXT_CHARS]))
+                self._record = replace(self._record, question_number=self._record.question_number + 1)
                 await self._write_status(Delete(key))
 
     def _clear_question(self) -> None:

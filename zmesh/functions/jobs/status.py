@@ -62,6 +62,7 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     trace_id: str = ""  # the id of the job's OpenTelemetry trace, if it has one
     cursor: str = ""  # for ``Jobs.list(before=...)``, which continues after this job
     parent: str = ""  # "FUNCTION/ID" of the job that spawned this one; otherwise ""
+    question_number: int = 0  # how often the job has asked for input, including again after an invalid answer
 
     @property
     def has_ended(self) -> bool:

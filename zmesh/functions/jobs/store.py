@@ -43,7 +43,7 @@ from zmesh.functions.jobs.records import (
 )
 from zmesh.functions.jobs.retention import MAX_RETAINED_JOBS, JobRetention
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
-from zmesh.functions.jobs.status import JobState, JobStatus, JobStep
+from zmesh.functions.jobs.status import ID_SUFFIX_CHARS, JobState, JobStatus, JobStep, id_suffix
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.state.protocol.kv_store import (
@@ -184,7 +184,7 @@ class JobStore:
 
     def _new_record(self, arguments: bytes, owner: str, tags: Mapping[str, str]) -> JobRecord:
         _, new_id = message_sources.get()
-        uid = new_id()
+        uid = new_id()[:-ID_SUFFIX_CHARS] + id_suffix(self.function)
         now_ms = self.runtime.wall_ms()
         tag_chars = sum(len(name) + len(text) for name, text in tags.items())
         return JobRecord(
