@@ -190,6 +190,34 @@ def packet_socket() -> socket.socket:
     return made
 
 
+class TcpCounters(NamedTuple):
+    """What the kernel has counted on one TCP connection."""
+
+    received_bytes: int
+    sent_bytes: int  # acknowledged by the peer; on macOS, transmitted for the first time
+    has_send_queue: bool  # whether more than one segment is unsent or unacknowledged
+
+
+# ``struct tcp_info`` in linux/tcp.h: unacked, bytes_acked, bytes_received and notsent_bytes (Linux 4.6).
+_TCP_INFO: Final = struct.Struct("=24xI92xQQ8xI")
+# ``struct tcp_connection_info`` in netinet/tcp.h: maxseg, snd_sbbytes, txbytes, txretransmitbytes and rxbytes.
+_MACOS_TCP_INFO: Final = struct.Struct("=16xI12xI28xQQ8xQ")
+
+
+def tcp_counters(connection: Any) -> TcpCounters | None:
+    """None if this is no TCP socket, or if the system does not provide the counters."""
+    with suppress(OSError, struct.error):
+        if hasattr(socket, "TCP_CONNECTION_INFO"):
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONNECTION_INFO, 256)
+            segment, queued, transmitted, retransmitted, received = _MACOS_TCP_INFO.unpack_from(info)
+            return TcpCounters(received, transmitted - retransmitted, queued > segment)
+        if hasattr(socket, "TCP_INFO") and sys.platform == "linux":  # other systems have another structure
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            unacknowledged_segments, acknowledged, received, unsent = _TCP_INFO.unpack(info)
+            return TcpCounters(received, acknowledged, unsent > 0 or unacknowledged_segments > 1)
+    return None
+
+
 class PeerProcess(NamedTuple):
     """The process at the other end of a Unix socket, as the kernel recorded it when it connected or began to listen."""
 
