@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from zmesh.base.config import NetworkConfig
 from zmesh.base.process.portability import PeerProcess, is_process_stopped, socket_path
+from zmesh.base.process.private_sockets import is_unresponsive
 
 SOCKET_NAME: Final = "door"  # in the directory of a node; other versions of zmesh expect this name
 UNRESPONSIVE_S: Final = 3.0  # a node that is silent for this long is stopped, or blocked by a handler
@@ -35,10 +36,9 @@ def describe_unresponsive_node(config: NetworkConfig) -> str:
                 connection.settimeout(UNRESPONSIVE_S)
                 connection.connect(name)
                 connection.recv(1)
-        except TimeoutError:
-            return f"the node {node.node_id!r} on this machine (process {node.pid}) is running, but not responding"
-        except OSError:  # a program's node takes no commands
-            continue
+        except OSError as error:  # also for the node of a program, which takes no commands
+            if is_unresponsive(error, node.pid):
+                return f"the node {node.node_id!r} on this machine (process {node.pid}) is running, but not responding"
     return ""
 
 

@@ -29,6 +29,8 @@ from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIO
 from zmesh import AddressInUse, AgentNetwork, ConfigurationError, IncidentKind
 from zmesh.base.config import parse_peer_address
 from zmesh.base.process.memory import rare_collections
+from zmesh.base.process.network_interfaces import mdns_host_names
+from zmesh.base.process.port_conflicts import create_listener
 from zmesh.base.process.portability import limit_unacknowledged
 from zmesh.base.process.tasks import Tasks
 from zmesh.gateway.application import app
@@ -304,7 +306,7 @@ def _listen(host: str, port: int) -> list[socket.socket]:
     for family, *_, address in dict.fromkeys(found):
         chosen = listeners[0].getsockname()[1] if listeners else port
         try:
-            listeners.append(socket.create_server((str(address[0]), chosen), family=family, backlog=BACKLOG))
+            listeners.append(create_listener((str(address[0]), chosen), family, BACKLOG))
         except OSError as error:
             failures.append(error)
     is_taken = any(failure.errno == errno.EADDRINUSE for failure in failures)
@@ -347,7 +349,7 @@ def _issuer(network: AgentNetwork) -> Callable[[], Path]:
     Raises ``ConfigurationError`` without authority.
     """
     info = network.info()
-    hosts = [socket.gethostname().partition(".")[0] + ".local", "localhost", "127.0.0.1", "::1"]
+    hosts = [*mdns_host_names(), "localhost", "127.0.0.1", "::1"]
     hosts += [parse_peer_address(address)[0] for address in info.addresses]
     keystore = Keystore(network.config.home, info.mesh)
     if not keystore.has_authority():

@@ -31,6 +31,7 @@ from zmesh.base.config import PORTS_PER_NODE
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import MAX_PART_BYTES
 from zmesh.base.process.forks import direct_descriptors
+from zmesh.base.process.port_conflicts import create_listener
 from zmesh.base.process.portability import keep_alive, limit_unacknowledged, path_of_bytes, set_no_delay
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread, look_up
@@ -461,7 +462,7 @@ def listen_beside(host: str, base_port: int, ports: int) -> socket.socket | None
                 host.encode(), port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
             )[0]
             is_dual = host == "::" and socket.has_dualstack_ipv6()
-            listener = socket.create_server(address, family=family, backlog=BACKLOG, dualstack_ipv6=is_dual)
+            listener = create_listener(address, family, BACKLOG, is_dual)
         except OSError:
             continue
         listener.setblocking(False)

@@ -27,6 +27,7 @@ from zmesh.base.config import DEFAULT_PORT, PORTS_PER_NODE
 from zmesh.base.limits import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES, MAX_PART_BYTES
 from zmesh.base.process.forks import listening_ports, peer_endpoints
 from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
+from zmesh.base.process.port_conflicts import has_hidden_conflict
 from zmesh.errors import AddressInUse, ConfigurationError, ProtocolViolation
 from zmesh.security import Identity
 from zmesh.transport.interfaces import (
@@ -857,6 +858,8 @@ def _try_bind(sockets: BoundSockets, host: str) -> int | None:
     """
     in_order = (sockets.introduction, sockets.control, sockets.data, sockets.publish)
     for port, bound in enumerate(in_order, sockets.base_port):
+        if has_hidden_conflict(host, port):
+            return port
         try:
             bound.bind(endpoint(host, port))
         except zmq.ZMQError as error:

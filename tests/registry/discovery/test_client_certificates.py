@@ -111,9 +111,10 @@ async def test_a_renewed_certificate_is_used_without_a_restart(server, ca):
 async def test_the_strong_store_uses_the_certificate_and_keeps_it_while_its_files_are_replaced(etcd, ca, tmp_path):
     cert, key = ca.issue("store")
     async with network(tmp_path, strong=with_files(etcd, ca, cert, key)) as node:
-        await node.state.set("k", 1, ConsistencyLevel.STRONG, timeout_s=PATIENCE_S)
+        await node.state.put("k", b"1", consistency=ConsistencyLevel.STRONG, timeout_s=PATIENCE_S)
         key.unlink()
-        assert await node.state.get("k", ConsistencyLevel.STRONG, timeout_s=PATIENCE_S) == 1
+        found = await node.state.get("k", consistency=ConsistencyLevel.STRONG, timeout_s=PATIENCE_S)
+        assert found.data == b"1"
 
 
 @pytest.mark.system
@@ -121,7 +122,7 @@ async def test_the_strong_store_uses_the_certificate_and_keeps_it_while_its_file
 async def test_the_strong_store_fails_without_waiting_for_its_timeout(etcd, ca, tmp_path):
     async with network(tmp_path, strong=f"{etcd}?cacert={ca.path}") as node, asyncio.timeout(PATIENCE_S):
         with pytest.raises(Refused, match="requires a client certificate"):
-            await node.state.get("k", ConsistencyLevel.STRONG, timeout_s=3600)
+            await node.state.get("k", consistency=ConsistencyLevel.STRONG, timeout_s=3600)
 
 
 @pytest.mark.system

@@ -10,12 +10,14 @@ import ctypes
 import errno
 import os
 import socket
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
 from zmesh.base.process.portability import interface_change_socket
 
+SCUTIL_TIMEOUT_S: Final = 5.0  # it normally answers within milliseconds
 # By family: the offset and the length of the address within its ``struct sockaddr``.
 ADDRESS_SPANS: Final[dict[int, tuple[int, int]]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
 # flags of an interface, equal on Linux and macOS
@@ -124,3 +126,20 @@ class InterfaceChanges:
         if self._socket is not None:
             self._socket.close()
             self._socket = None
+
+
+def mdns_host_names() -> list[str]:
+    """The names under ``.local`` by which other machines may call this one, the most likely first.
+
+    A Mac announces its ``LocalHostName``. Its host name differs from that whenever DHCP or DNS has given it one.
+    """
+    names = [socket.gethostname().partition(".")[0]]
+    if sys.platform == "darwin":
+        import subprocess  # slow to import
+
+        with suppress(OSError, subprocess.SubprocessError):
+            search_path = f"{os.environ.get('PATH', '')}:/usr/sbin"
+            command = ["scutil", "--get", "LocalHostName"]
+            answer = subprocess.check_output(command, env={"PATH": search_path}, text=True, timeout=SCUTIL_TIMEOUT_S)
+            names.insert(0, answer.strip())
+    return [f"{name}.local" for name in dict.fromkeys(names) if name]

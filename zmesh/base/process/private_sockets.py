@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
-from zmesh.base.process.portability import PeerProcess, socket_path
+from zmesh.base.process.portability import PeerProcess, is_process_stopped, socket_path
 
 # From Python 3.13 on, asyncio removes the socket by the short name that it was bound to, which no longer exists then.
 OWN_CLEANUP: Final[dict[str, Any]] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
@@ -31,3 +31,14 @@ def bind_privately(path: Path) -> socket.socket:
 def is_of_this_user(connection: Any) -> bool:
     """Whether the process at the other end has the same user, according to the kernel."""
     return PeerProcess.of(connection).uid == os.geteuid()
+
+
+def is_unresponsive(error: OSError, pid: int) -> bool:
+    """Whether an error in connecting to the socket of process ``pid`` means that the process is not accepting.
+
+    Its queue of connections is then full, or will be. Linux reports a full queue as ``EAGAIN``. macOS reports
+    ``ECONNREFUSED``, as it does for the socket file of a process that has ended.
+    """
+    if isinstance(error, ConnectionRefusedError):
+        return is_process_stopped(pid)
+    return isinstance(error, TimeoutError | BlockingIOError)

@@ -27,6 +27,7 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import Capability
 from zmesh.base.process.forks import direct_descriptors
 from zmesh.base.process.portability import PeerProcess, abstract_address, has_abstract_sockets, socket_path
+from zmesh.base.process.private_sockets import is_unresponsive
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
 from zmesh.base.sqlite.files import connect
@@ -328,10 +329,11 @@ class FileClient:
             if PeerProcess.of(self._connection).uid == os.geteuid() and self._file.read(len(GREETING)) == GREETING:
                 return
             reason = "the node only accepts commands from the user that runs it, and only a few at a time"
-        except (TimeoutError, BlockingIOError):
-            reason = f"it did not respond within {greeting_s:g} s, because it is suspended or blocked by a handler"
-        except OSError:
-            reason = "it runs an older version of zmesh, or runs in another container or network namespace"
+        except OSError as error:
+            if is_unresponsive(error, pid):
+                reason = f"it did not respond within {greeting_s:g} s, because it is suspended or blocked by a handler"
+            else:
+                reason = "it runs an older version of zmesh, or runs in another container or network namespace"
         self.close()
         raise NoFileService(reason)
 
