@@ -61,11 +61,17 @@ class AsyncClientJob(Job[R]):
         arguments: bytes | None = decode(await self._ask(Op.JOB_ARGUMENTS))
         return arguments
 
-    async def _answer(self, data: bytes, question_id: str | None) -> None:
-        await self._ask(Op.JOB_ANSWER, data, question_id=question_id)
+    async def _answer(self, data: bytes, question_id: str | None, *, early: bool) -> None:
+        await self._ask(Op.JOB_ANSWER, data, question_id=question_id, early=bool(early))
 
-    async def cancel(self) -> bool:
-        return decode(await self._ask(Op.JOB_CANCEL), type=bool)
+    async def children(self) -> list[JobStatus]:
+        return decode(await self._ask(Op.JOB_CHILDREN), type=list[JobStatus])
+
+    async def cancel(self, *, children: bool = False) -> bool:
+        return decode(await self._ask(Op.JOB_CANCEL, children=bool(children)), type=bool)
+
+    async def unblock(self) -> None:
+        await self._ask(Op.JOB_UNBLOCK)
 
     async def retry(self) -> None:
         await self._ask(Op.JOB_RETRY)

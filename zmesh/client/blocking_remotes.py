@@ -221,21 +221,29 @@ class BlockingJob(Generic[R]):
         """As ``Job.steps``."""
         return decode(self._ask(Op.JOB_STEPS), type=list[JobStep])
 
-    def answer(self, value: object, *, question_id: str | None = None) -> None:
+    def children(self) -> list[JobStatus]:
+        """As ``Job.children``."""
+        return decode(self._ask(Op.JOB_CHILDREN), type=list[JobStatus])
+
+    def answer(self, value: object, *, question_id: str | None = None, early: bool = False) -> None:
         """As ``Job.answer``."""
         try:
             data = write(value)
         except Mismatch as error:
             raise InvalidArguments(f"cannot serialize the answer to the job's request for input: {error}") from None
-        self._ask(Op.JOB_ANSWER, data, question_id=question_id)
+        self._ask(Op.JOB_ANSWER, data, question_id=question_id, early=bool(early))
 
-    def cancel(self) -> bool:
+    def cancel(self, *, children: bool = False) -> bool:
         """As ``Job.cancel``."""
-        return decode(self._ask(Op.JOB_CANCEL), type=bool)
+        return decode(self._ask(Op.JOB_CANCEL, children=bool(children)), type=bool)
 
     def retry(self) -> None:
         """As ``Job.retry``."""
         self._ask(Op.JOB_RETRY)
+
+    def unblock(self) -> None:
+        """As ``Job.unblock``."""
+        self._ask(Op.JOB_UNBLOCK)
 
     def __repr__(self) -> str:
         return f"BlockingJob({self.function!r}, {self.id!r})"

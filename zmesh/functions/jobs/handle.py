@@ -12,14 +12,23 @@ from msgspec.structs import replace
 from zmesh.base.model import check_timeout
 from zmesh.base.public import exported_from
 from zmesh.coordinator.retry import retry_until_available
-from zmesh.errors import HandlerFailed, InvalidArguments, JobCancelled, MinorityPartition, RequestTimeout, UnknownJob
+from zmesh.errors import (
+    HandlerFailed,
+    InvalidArguments,
+    JobCancelled,
+    MinorityPartition,
+    RequestTimeout,
+    UnknownJob,
+    UsageError,
+)
 from zmesh.functions.encoding import Mismatch, is_json, reader_of, write
 from zmesh.functions.exceptions import Classes, own_error
+from zmesh.functions.jobs.children import cancel_descendants, list_children
 from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.records import JobRecord, checked_size, item_at, read_record
 from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, json_of, untyped_json
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
-from zmesh.functions.jobs.status import JobState, JobStatus, JobStep, checked_id
+from zmesh.functions.jobs.status import MAX_ID_CHARS, JobState, JobStatus, JobStep, checked_id
 from zmesh.functions.jobs.store import JobSnapshot, JobStore
 from zmesh.state.protocol.kv_store import Get
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
@@ -142,7 +151,7 @@ class Job(Generic[R]):
                 async for record, _ in changes:
                     if record.has_ended:
                         return record
-                    blocked_reason = store.blocked_reason or record.obstacle
+                    blocked_reason = store.obstacle_of(record)
         except TimeoutError:
             pass
         why = store.strong.absence or ("the Raft store did not respond" if record is None else blocked_reason)
@@ -172,41 +181,78 @@ class Job(Generic[R]):
         _, arguments = caller_of(stored)
         return untyped_json(arguments or b"{}", is_json=is_json(arguments))
 
-    async def answer(self, value: object, *, question_id: str | None = None) -> None:
+    async def children(self) -> list[JobStatus]:
+        """The jobs that this job has spawned, the oldest first. The list is deleted when this job is done."""
+        return await list_children(self._store_of, self.function, self.id)
+
+    async def answer(self, value: object, *, question_id: str | None = None, early: bool = False) -> None:
         """Provide the input that the job is waiting for. Only the first valid answer is used.
 
         Pass the ``question_id`` from the job's status, so that a late answer cannot be applied to the next question.
         Raises ``WrongJobState`` if the job is not waiting for input, and ``InvalidArguments`` if the answer has the
         wrong type. If no worker is available to validate the answer, it is stored, and the job asks again if it is
         invalid.
+
+        With ``early``, the job need not have asked yet. ``question_id`` is then the ``id`` that it will pass to
+        ``Context.input``.
         """
         try:
             data = write(value)
         except Mismatch as error:
             raise InvalidArguments(f"cannot serialize the answer to the job's request for input: {error}") from None
-        await self._answer(data, question_id)
+        await self._answer(data, question_id, early=early)
 
-    async def answer_json(self, data: bytes, *, question_id: str | None = None) -> None:
+    async def answer_json(self, data: bytes, *, question_id: str | None = None, early: bool = False) -> None:
         """``answer``, with a value in JSON."""
         try:
             text = write(reader_of(Any).read(data, as_json=True), as_json=True)
         except Mismatch as error:
             raise InvalidArguments(f"the answer is not valid JSON: {error}") from None
-        await self._answer(b"\n" + text, question_id)  # a digit alone would be MessagePack
+        await self._answer(b"\n" + text, question_id, early=early)  # a digit alone would be MessagePack
 
-    async def _answer(self, data: bytes, question_id: str | None) -> None:
+    async def _answer(self, data: bytes, question_id: str | None, *, early: bool) -> None:
         store = await self._store_of(self.function)
-        await store.answer(self.id, checked_size(data, "the answer"), question_id)
+        if early:
+            await store.answer_early(self.id, checked_size(data, "the answer"), _checked_question_id(question_id))
+        else:
+            await store.answer(self.id, checked_size(data, "the answer"), question_id)
 
-    async def cancel(self) -> bool:
-        """Cancel the job, wherever it is running. Returns False if the job had already finished."""
+    async def cancel(self, *, children: bool = False) -> bool:
+        """Cancel the job, wherever it is running. Returns False if the job had already finished.
+
+        With ``children``, its unfinished children and their descendants are cancelled too, even if the job itself had
+        already failed or been cancelled.
+        """
         store = await self._store_of(self.function)
-        return await store.cancel(self.id)
+        was_open = await store.cancel(self.id)
+        if children:
+            await cancel_descendants(self._store_of, self.function, self.id)
+        return was_open
 
     async def retry(self) -> None:
-        """Resume a failed or cancelled job from its recorded steps. Raises ``WrongJobState`` in any other state."""
+        """Resume a failed, cancelled or blocked job from its recorded steps. Its failed children are retried too.
+
+        Raises ``WrongJobState`` in any other state, and ``BacklogFull``.
+        """
         store = await self._store_of(self.function)
         await store.retry(self.id)
 
+    async def unblock(self) -> None:
+        """Let a blocked job continue with the present code, although that may repeat or skip an effect.
+
+        Steps that are not in the history then run. Raises ``WrongJobState`` if the job is not blocked.
+        """
+        store = await self._store_of(self.function)
+        await store.unblock(self.id)
+
     def __repr__(self) -> str:
         return f"Job({self.function!r}, {self.id!r})"
+
+
+def _checked_question_id(question_id: object) -> str:
+    if not (isinstance(question_id, str) and 0 < len(question_id) <= MAX_ID_CHARS and question_id.isprintable()):
+        raise UsageError(
+            f"an early answer needs the id that the job passes to input(), as a question_id of 1 to {MAX_ID_CHARS} "
+            f"characters, not {question_id!r:.100}"
+        )
+    return question_id

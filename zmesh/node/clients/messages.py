@@ -19,7 +19,8 @@ from zmesh.base.config import NetworkConfig
 from zmesh.base.model import Capability, MessagePriority
 from zmesh.errors import InternalError, NetworkError, ProtocolViolation
 
-VERSION: Final = 1
+VERSION: Final = 2
+FIRST_VERSION: Final = 1  # a node still accepts such clients, which do not know the job state "blocked"
 SOCKET_NAME: Final = "clients"  # in the directory of a node
 MAX_OPEN_REQUESTS: Final = 16_384  # of one connection
 MAX_WINDOW_ITEMS: Final = 256  # of one stream, that the client has not acknowledged
@@ -48,6 +49,8 @@ class Op(enum.StrEnum):
     JOB_ANSWER = "job.answer"
     JOB_CANCEL = "job.cancel"
     JOB_RETRY = "job.retry"
+    JOB_UNBLOCK = "job.unblock"
+    JOB_CHILDREN = "job.children"
     JOBS_SPAWN = "jobs.spawn"
     JOBS_FIND = "jobs.find"
     JOBS_LIST = "jobs.list"
@@ -56,7 +59,7 @@ class Op(enum.StrEnum):
 
 CALLS: Final = frozenset({Op.CALL, Op.STREAM, Op.MAP, Op.ALL})
 STREAMS: Final = frozenset({Op.STREAM, Op.JOB_WATCH})  # they are answered with items
-WRITES: Final = frozenset({Op.SPAWN, Op.JOB_ANSWER, Op.JOB_CANCEL, Op.JOB_RETRY, Op.JOBS_SPAWN})
+WRITES: Final = frozenset({Op.SPAWN, Op.JOB_ANSWER, Op.JOB_CANCEL, Op.JOB_RETRY, Op.JOB_UNBLOCK, Op.JOBS_SPAWN})
 READS: Final = frozenset(Op) - CALLS - WRITES  # they change nothing, so they can always be sent again
 
 

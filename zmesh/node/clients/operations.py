@@ -16,7 +16,7 @@ from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.pending_requests import OnProgress
 from zmesh.messaging.rpc.slot_requests import RESTARTS_TIMEOUT
-from zmesh.node.clients.messages import Failure, Op, Options, Request, encode
+from zmesh.node.clients.messages import Failure, Op, Options, Request, decode, encode
 from zmesh.node.network import AgentNetwork
 
 if TYPE_CHECKING:  # it needs shared state: see ``zmesh/state/lazy_start.py``
@@ -100,9 +100,14 @@ class Operations:
             case Op.JOB_ARGUMENTS:
                 return await self._job(request).arguments_json()
             case Op.JOB_ANSWER:
-                await self._job(request)._answer(request.payload, request.arguments.get("question_id"))
+                is_early = bool(request.arguments.get("early"))
+                await self._job(request)._answer(request.payload, request.arguments.get("question_id"), early=is_early)
+            case Op.JOB_CHILDREN:
+                return await self._job(request).children()
+            case Op.JOB_UNBLOCK:
+                await self._job(request).unblock()
             case Op.JOB_CANCEL:
-                return await self._job(request).cancel()
+                return await self._job(request).cancel(children=bool(request.arguments.get("children")))
             case Op.JOB_RETRY:
                 await self._job(request).retry()
         return None
@@ -167,6 +172,17 @@ class Operations:
             access.would_admit(runtime.node_id, caller, worker.node_id, worker.agent_id, "")
             for worker in self._functions.catalog.workers(info.name)
         )
+
+
+def for_first_version(op: Op, reply: bytes) -> bytes:
+    """A reply or an item for a client of ``FIRST_VERSION``, to which a blocked job is a queued one with an obstacle."""
+    if op not in (Op.JOB_STATUS, Op.JOB_WATCH, Op.JOBS_LIST):
+        return reply
+    value = decode(reply)
+    for status in value if op is Op.JOBS_LIST else [value]:
+        if status["state"] == "blocked":
+            status["state"] = "queued"
+    return encode(value)
 
 
 def _only(arguments: dict[str, Any], *names: str) -> dict[str, Any]:
