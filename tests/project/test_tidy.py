@@ -47,7 +47,7 @@ AWAITED_TASKS = {
     "zmesh/functions/jobs/index.py": 1,
     "zmesh/functions/jobs/store.py": 1,
     "zmesh/functions/jobs/retry.py": 1,
-    "zmesh/functions/jobs/worker.py": 1,
+    "zmesh/functions/jobs/workers/worker.py": 1,
     "zmesh/gateway/http/sse.py": 3,
     "zmesh/gateway/services/functions.py": 1,
     "zmesh/gateway/services/mesh_view.py": 1,

@@ -19,9 +19,7 @@ The caller's side:
 
 The worker's side:
 
-- ``supervisor``: starts a worker for each durable function, and stops them when the node is drained.
-- ``worker``: registers itself, tracks which jobs are free, and claims them.
-- ``ready_queue``: the order in which a worker claims free jobs.
+- ``workers``: claims jobs, and hands them over when the node is drained.
 - ``execution``: one attempt to run a job, with its steps, questions and sleeps.
 
 Both sides:
@@ -29,6 +27,7 @@ Both sides:
 - ``status``: the public types of a job: its state, status and steps.
 - ``records``: the keys and values in the strong store.
 - ``results``: the stored result of a job, with the JSON that a call would give.
+- ``children``: the jobs that a job has spawned, which are retried and cancelled with it.
 - ``retention``: deletes the oldest ended jobs.
 - ``retry``: writes and watches that survive an outage of the store or a full disk.
 """

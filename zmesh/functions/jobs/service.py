@@ -24,7 +24,7 @@ from zmesh.functions.jobs.records import DIRECTORY, JobKeys, checked_size, page_
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S
 from zmesh.functions.jobs.status import ID_SUFFIX_CHARS, JobCounts, JobState, JobStatus, checked_id, id_suffix
 from zmesh.functions.jobs.store import JobStore
-from zmesh.functions.jobs.supervisor import WorkerSupervisor
+from zmesh.functions.jobs.workers.supervisor import WorkerSupervisor
 from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import FunctionServer
 from zmesh.security.policy.rules import Act

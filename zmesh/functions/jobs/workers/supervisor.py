@@ -16,7 +16,7 @@ from zmesh.errors import NetworkError, NotJoined, PeerLost
 from zmesh.functions.jobs.execution import STEP_GRACE_S, WorkerContext
 from zmesh.functions.jobs.retry import StalledWrites
 from zmesh.functions.jobs.store import JobStore
-from zmesh.functions.jobs.worker import Worker, incident_source
+from zmesh.functions.jobs.workers.worker import Worker, incident_source
 from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import DEFAULT_THREADS, FunctionServer
 from zmesh.messaging.pending_requests import without_deadline

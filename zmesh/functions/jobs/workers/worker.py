@@ -15,10 +15,10 @@ from zmesh.coordinator.processes import ProcessDirectory
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import LeaseGone, MinorityPartition, NetworkError
 from zmesh.functions.jobs.execution import Execution, WorkerContext
-from zmesh.functions.jobs.ready_queue import STEAL_AFTER_S, ReadyQueue
 from zmesh.functions.jobs.records import JobRecord, absent, item_at, page_at, read_record, unchanged
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.status import JobState
+from zmesh.functions.jobs.workers.ready_queue import STEAL_AFTER_S, ReadyQueue
 from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Put, Range, Txn
 
 LEASE_S: Final = 60.0  # for how long an event loop may be blocked; others revoke the lease of a dead worker at once

@@ -1,0 +1,6 @@
+"""The worker's side of jobs: which node runs which job, and when it lets a job go.
+
+- ``supervisor``: starts a worker for each durable function, and stops them when the node is drained.
+- ``worker``: registers itself, tracks which jobs are free, and claims them.
+- ``ready_queue``: the order in which a worker claims free jobs.
+"""
