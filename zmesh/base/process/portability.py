@@ -163,33 +163,6 @@ def limit_unacknowledged(connection: Any, timeout_ms: int) -> None:
             _set_option(connection, socket.IPPROTO_TCP, option, math.ceil(timeout_ms / 1000))
 
 
-# -- Unix sockets ------------------------------------------------------------------------------------------------------
-
-_UCRED: Final = struct.Struct("iII")  # ids of users have no sign, and some directories give out all 32 bits
-# sys/un.h
-_MACOS_SOL_LOCAL = 0
-_MACOS_LOCAL_PEERPID = 2
-MAX_SOCKET_PATH_BYTES: Final = 103  # on macOS; Linux allows 107
-_SHORT_DIRECTORY: Final = "/tmp"  # the temporary directory of a user of macOS has 49 bytes
-
-
-def has_abstract_sockets() -> bool:
-    """Whether Unix sockets can have names without files, carry packets, and say who is at the other end."""
-    return sys.platform == "linux" and hasattr(socket, "SO_PEERCRED") and hasattr(socket, "SOCK_SEQPACKET")
-
-
-def abstract_address(name: str) -> str:
-    """A socket's name that needs no file, and belongs to the network namespace. See ``has_abstract_sockets``."""
-    return f"\0{name}"
-
-
-def packet_socket() -> socket.socket:
-    """A non-blocking Unix socket that keeps the limits of packets. See ``has_abstract_sockets``."""
-    made = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    made.setblocking(False)
-    return made
-
-
 class TcpCounters(NamedTuple):
     """What the kernel has counted on one TCP connection."""
 
@@ -216,6 +189,33 @@ def tcp_counters(connection: Any) -> TcpCounters | None:
             unacknowledged_segments, acknowledged, received, unsent = _TCP_INFO.unpack(info)
             return TcpCounters(received, acknowledged, unsent > 0 or unacknowledged_segments > 1)
     return None
+
+
+# -- Unix sockets ------------------------------------------------------------------------------------------------------
+
+_UCRED: Final = struct.Struct("iII")  # ids of users have no sign, and some directories give out all 32 bits
+# sys/un.h
+_MACOS_SOL_LOCAL = 0
+_MACOS_LOCAL_PEERPID = 2
+MAX_SOCKET_PATH_BYTES: Final = 103  # on macOS; Linux allows 107
+_SHORT_DIRECTORY: Final = "/tmp"  # the temporary directory of a user of macOS has 49 bytes
+
+
+def has_abstract_sockets() -> bool:
+    """Whether Unix sockets can have names without files, carry packets, and say who is at the other end."""
+    return sys.platform == "linux" and hasattr(socket, "SO_PEERCRED") and hasattr(socket, "SOCK_SEQPACKET")
+
+
+def abstract_address(name: str) -> str:
+    """A socket's name that needs no file, and belongs to the network namespace. See ``has_abstract_sockets``."""
+    return f"\0{name}"
+
+
+def packet_socket() -> socket.socket:
+    """A non-blocking Unix socket that keeps the limits of packets. See ``has_abstract_sockets``."""
+    made = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    made.setblocking(False)
+    return made
 
 
 class PeerProcess(NamedTuple):
