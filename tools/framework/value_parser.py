@@ -9,7 +9,7 @@ from __future__ import annotations
 import ast
 import base64
 import codecs
-import math
+import difflib
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -20,6 +20,7 @@ import msgspec
 
 from zmesh.base.config import nearest
 from zmesh.errors import InvalidArguments
+from zmesh.tools.framework.number_tables import parse_number, parse_table
 from zmesh.tools.framework.options import check_utf_8, duration
 
 Schema = Mapping[str, Any]
@@ -66,6 +67,11 @@ def arguments_of(
             by_name.setdefault(first + dot + rest, []).append(each)
     positional = [each for each in assignments if not each.name]
     free = [name for name in known if name not in {path.partition(".")[0] for path in by_name}]
+    arguments: dict[str, Any] = {}
+    if len(positional) == 1 and positional[0].is_file and known:
+        arguments = _argument_file(function, schema, (free or known)[0], positional[0].text, files)
+    if arguments:
+        positional = []
     if len(positional) > len(free):
         surplus = positional[len(free)].text
         raise InvalidArguments(
@@ -74,13 +80,41 @@ def arguments_of(
         )
     by_name |= {name: [each] for name, each in zip(free, positional, strict=False)}
 
-    arguments: dict[str, Any] = {}
+    from_words: dict[str, Any] = {}
     for path, given in by_name.items():
         try:
-            _put(arguments, path.split("."), _combined(_schema_at(schema, path), given, files))
+            _put(from_words, path.split("."), _combined(_schema_at(schema, path), given, files))
         except ValueError as error:
             raise _refusal(function, path, str(error)) from None
-    return arguments
+    return _merged(arguments, from_words)
+
+
+def _argument_file(
+    function: str, schema: Schema, parameter: str, file: str, files: Mapping[str, bytes]
+) -> dict[str, Any]:
+    """The arguments in an unnamed file, if it is a JSON object of them. Otherwise it is the value of ``parameter``."""
+    known = list(schema["properties"])
+    try:
+        fields = msgspec.json.decode(_text_of(files[file], file), type=dict[str, Any])
+    except (ValueError, RecursionError, msgspec.DecodeError):
+        return {}
+    for member in alternatives(schema["properties"][parameter]):
+        if member.get("type") == "object" and fields.keys() <= member.get("properties", fields).keys():
+            return {}
+    unknown = [name for name in fields if name not in known]
+    if not unknown:
+        return fields
+    unused = [name for name in known if name not in fields]
+    if len(unknown) < len(fields) and all(difflib.get_close_matches(name, unused) for name in unknown):
+        advice = f"to pass the whole file as `{parameter}`, write {parameter}=@FILE"
+        raise _refusal(function, unknown[0], f"unknown in {file!r}{nearest(unknown[0], unused)} ({advice})")
+    return {}
+
+
+def _merged(base: Any, override: Any) -> Any:
+    if not (isinstance(base, dict) and isinstance(override, dict)):
+        return override
+    return base | {name: _merged(base.get(name), value) for name, value in override.items()}
 
 
 def _refusal(function: str, path: str, problem: str) -> InvalidArguments:
@@ -235,21 +269,19 @@ def _converted(schema: Schema, text: str) -> Any:
     if kind == "boolean":
         return _BOOLEANS.get(word.lower(), _NO_MATCH)
     if kind in ("integer", "number"):
-        return _number(word)
-    if kind == "array" and not word.startswith("[") and word.lower() not in ("null", "none"):
-        return _listed(schema, word)
-    return _structure(word) if word.startswith("[" if kind == "array" else "{") else _NO_MATCH
+        number = parse_number(word)
+        return _NO_MATCH if number is None else number
+    if _is_structure(schema, word):
+        return _structure(word)
+    return _listed(schema, word) if kind == "array" and word.lower() not in ("null", "none") else _NO_MATCH
 
 
-def _number(word: str) -> Any:
-    word = word.replace("\N{MINUS SIGN}", "-")
-    with suppress(ValueError):
-        return int(word)
-    with suppress(ValueError):
-        number = float(word)
-        if math.isfinite(number):
-            return number
-    return _NO_MATCH
+def _is_structure(schema: Schema, word: str) -> bool:
+    """Whether the word is meant as JSON, even if it is invalid, and not as lines of text."""
+    body = _LEADING_COMMENTS.sub("", word, count=1)
+    if schema.get("type") != "array":
+        return body.startswith("{")
+    return body.startswith("[") and not (_has_strings(schema) and _BRACKETED_PREFIX.match(body))
 
 
 def _structure(word: str) -> Any:
@@ -262,11 +294,14 @@ def _structure(word: str) -> Any:
         with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
             if len(word) <= LITERAL_CHARS:
                 return msgspec.json.decode(msgspec.json.encode(ast.literal_eval(word)))
+        if _COMMENT.search(word):
+            raise ValueError("JSON allows no comments: remove them") from None
         raise ValueError(
             f"{error}; JSON allows no comments or trailing commas, and in a shell it needs single quotes around it"
         ) from None
 
 
+_COMMENT: Final = re.compile(r"(?:^|[\s,\[{])(?://|/\*)")
 LITERAL_CHARS: Final = 100_000  # Python's parser is slow, and this runs on a node's event loop
 
 
@@ -274,35 +309,21 @@ def _listed(schema: Schema, word: str) -> list[Any]:
     """An item on each line, or items between commas. A sentence with a comma is one item."""
     lines = _LINE_END.split(word)
     if schema.get("format") == "ndarray":
-        return _table(lines)
+        return parse_table(lines, has_integers=_has_integers(schema))
     parts = [line for line in lines if line.strip()]
-    has_texts = any(each.get("type") == "string" and not _choices(each) for each in alternatives(_item(schema, 0)))
-    if len(parts) == 1 and not word.startswith("{") and not (has_texts and " " in word):
+    if len(parts) == 1 and not word.startswith("{") and not (_has_strings(schema) and " " in word):
         parts = word.split(",")
     return [_from_text(_item(schema, at), part) for at, part in enumerate(parts)]
 
 
-def _table(lines: Sequence[str]) -> list[Any]:
-    """Numbers as spreadsheets and numpy save them. One row or one column gives one dimension."""
-    filled = {at: line for at, line in enumerate(lines, 1) if line.strip(" \t;,") and not line.startswith("# ")}
-    between = next((sign for sign in "\t;," if any(sign in line for line in filled.values())), None)
-    rows = [
-        [_cell(cell, at) for cell in line.rstrip(f"{between or ''} ").split(between)] for at, line in filled.items()
-    ]
-    if len(rows) == 1 or all(len(row) == 1 for row in rows):
-        return [cell for row in rows for cell in row]
-    return rows
+def _has_strings(array: Schema) -> bool:
+    return any(each.get("type") == "string" and not _choices(each) for each in alternatives(_item(array, 0)))
 
 
-def _cell(text: str, line: int) -> Any:
-    word = text.strip().strip('"').lower()
-    if word in _WORDS_IN_TABLES:
-        return _WORDS_IN_TABLES[word]
-    value = _number(word)
-    if value is _NO_MATCH:
-        raise ValueError(f"expected a number such as 1.5 in line {line}, got {text!r:.60}")
-    return value
+def _has_integers(array: Schema) -> bool:
+    return str(array.get("dtype", "")).startswith(("int", "uint"))
 
 
 _LINE_END: Final = re.compile(r"\r\n?|\n")
-_WORDS_IN_TABLES: Final = {"nan": None, "true": True, "false": False}
+_LEADING_COMMENTS: Final = re.compile(r"(?:(?://|#)[^\r\n]*+\s*+|/\*.*?\*/\s*+)*+", re.DOTALL)
+_BRACKETED_PREFIX: Final = re.compile(r"""\[[^][{"'\r\n]*\]\s*+(?!//|/\*|#)\S""")  # as in "[INFO] started"

@@ -265,7 +265,7 @@ def test_array_is_read_from_a_table(text):
         (date, "01/02/2030", "expected a date such as '2030-12-31', got '01/02/2030'"),
         (timedelta, "1:30", "expected a duration such as"),
         (np.ndarray, "1,2\n3,n/a", "expected a number such as 1.5 in line 2, got 'n/a'"),
-        (np.ndarray, "1,5;2,5", "in line 1, got '1,5'"),
+        (np.ndarray, "1,500;2,500", "in line 1, got '1,500'"),
         (np.ndarray, "1\n#N/A", "in line 2"),
         (bool, "maybe", "expected `bool`, got `str`: 'maybe'"),
         (Order, "dry_run.item=a|dry_run.cuont=2", "did you mean 'count'"),

@@ -1,0 +1,109 @@
+"""Files for ``zmesh call``, as people save them."""
+
+import re
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+
+from tests.tools.commands.test_functions import typed
+from zmesh.errors import InvalidArguments
+from zmesh.functions.signatures import Signature
+from zmesh.tools.framework.value_parser import arguments_of, parse_assignment
+
+
+def from_file(kind, text):
+    return typed(kind, "@file", file=text.encode())
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("x,y\n1,2\n3,4\n", [[1, 2], [3, 4]]),
+        ('"time, local";"value"\r\n1;2,5\r\n3;-4,25\r\n', [[1, 2.5], [3, -4.25]]),
+        ("unit price\n1,5\n2\n1,234\n", [1.5, 2, 1.234]),
+        ('"1,5","2"\n"3","4,5"', [[1.5, 2], [3, 4.5]]),
+        ("x y\n1 2\n3 4", [[1, 2], [3, 4]]),
+        ("1, 5\n2, 5", [[1, 5], [2, 5]]),
+        ("1,2,3\n4,5,6", [[1, 2, 3], [4, 5, 6]]),
+        ("1,5\n", [1, 5]),
+    ],
+)
+def test_a_table_may_have_column_names_and_decimal_commas(text, expected):
+    assert from_file(np.ndarray, text).tolist() == expected
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("1,5\n2,25\n", "line 1, '1,5', could be one number with a decimal comma, or two columns"),
+        ("7\n2,25\n", "line 2, '2,25', could be one number"),
+        ("price\n1,234\n2,500", "in line 2, got '1,234'"),
+        ("1,5;2.5\n3;4", "in line 1, got '1,5'"),
+        ("N/A\n1\n2", "in line 1, got 'N/A'"),
+        ("1.5x\n1\n2", "in line 1, got '1.5x'"),
+        (",x,y\n0,1,2\n1,3,4", "in line 1, got ''"),
+        ("Results\n1;2\n3;4", "the header 'Results' does not name the 2 columns of line 2"),
+    ],
+)
+def test_an_ambiguous_table_is_refused(text, message):
+    with pytest.raises(InvalidArguments, match=re.escape(message)):
+        from_file(np.ndarray, text)
+
+
+@pytest.mark.parametrize("first", ["[INFO] started", "[2030-01-01 09:30] a, b", "[section]", "# a comment"])
+def test_a_list_of_lines_may_begin_with_a_bracket(first):
+    assert from_file(list[str], f"{first}\n[WARN] slow\n") == [first, "[WARN] slow"]
+
+
+@pytest.mark.parametrize("text", ['// names\n["a"]', '/* a\nb */ ["a"]', '[\n"a", // first\n"b"]', "[] // none"])
+def test_a_comment_in_json_is_named(text):
+    with pytest.raises(InvalidArguments, match="JSON allows no comments: remove them"):
+        from_file(list[str], text)
+
+
+def test_truncated_json_is_not_taken_for_lines():
+    with pytest.raises(InvalidArguments, match="truncated"):
+        from_file(list[str], '["a",\n"b"')
+
+
+@dataclass
+class Style:
+    font: str = ""
+    size: int = 0
+
+
+def summarize(text: str, max_words: int = 5, style: Style | None = None) -> None: ...
+
+
+def restyle(style: Style, size: int = 0) -> None: ...
+
+
+def store(data: dict[str, int]) -> None: ...
+
+
+def called(function, text, *words):
+    schema = Signature(function, "f").describe().arguments
+    return arguments_of("f", schema, [*map(parse_assignment, ["@file", *words])], {"file": text.encode("utf-16")})
+
+
+def test_a_json_object_of_parameter_names_holds_the_arguments():
+    saved = '{"text": "a", "max_words": 2, "style": {"font": "serif", "size": 9}}'
+    expected = {"text": "a", "max_words": 3, "style": {"font": "serif", "size": 12}}
+    assert called(summarize, saved, "max_words=3", "style.size=12") == expected
+    assert called(restyle, '{"style": {}, "size": 2}') == {"style": {}, "size": 2}
+
+
+@pytest.mark.parametrize("text", ["plain", "{}", "[1]", '{"text": "a", "author": "b"}', '{"texts": "a"}'])
+def test_any_other_file_is_the_first_argument(text):
+    assert called(summarize, text) == {"text": text}
+
+
+def test_an_object_that_fits_the_first_parameter_is_its_value():
+    assert called(restyle, '{"size": 2}') == {"style": {"size": 2}}
+    assert called(store, '{"data": 2}') == {"data": {"data": 2}}
+
+
+def test_a_misspelt_name_in_a_file_of_arguments_is_refused():
+    with pytest.raises(InvalidArguments, match=r"`max_word`: unknown in 'file'.*max_words.*write text=@FILE"):
+        called(summarize, '{"text": "a", "max_word": 2}')

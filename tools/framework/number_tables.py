@@ -1,0 +1,96 @@
+"""Parses numbers, and tables of them as spreadsheets and numpy save them. An ambiguous table raises ``ValueError``."""
+
+from __future__ import annotations
+
+import csv
+import math
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+_WORDS: Final = {"nan": None, "true": True, "false": False}
+_MISSING_VALUES: Final = ("na", "n/a", "null", "none", "inf", "infinity")  # these are no column names
+_DECIMAL_COMMA: Final = re.compile(r"[-+\N{MINUS SIGN}]?\d+,\d+(?:[eE][-+]?\d+)?")
+_THOUSANDS: Final = re.compile(r"[-+\N{MINUS SIGN}]?[1-9]\d{0,2},\d{3}")
+
+
+def parse_number(word: str) -> int | float | None:
+    """Return None if the word is not a finite number."""
+    word = word.replace("\N{MINUS SIGN}", "-")
+    with suppress(ValueError):
+        return int(word)
+    with suppress(ValueError):
+        number = float(word)
+        if math.isfinite(number):
+            return number
+    return None
+
+
+def parse_table(lines: Sequence[str], *, has_integers: bool) -> list[Any]:
+    """One row or one column gives one dimension. A first row of column names is skipped."""
+    rows = {at: line for at, line in enumerate(lines, 1) if line.strip(" \t;,") and not line.startswith("# ")}
+    header = rows.pop(min(rows)) if len(rows) > 1 and _is_header(rows[min(rows)]) else ""
+    delimiter = next((sign for sign in "\t;," if any(sign in line for line in rows.values())), None)
+    if delimiter == "," and len(lines) > 1 and not has_integers and _may_be_one_column(rows):
+        if not header:
+            at, line = next((at, line) for at, line in rows.items() if "," in line)
+            raise ValueError(
+                f"line {at}, {line!r:.60}, could be one number with a decimal comma, or two columns: write a decimal "
+                "point, separate the columns with semicolons, or add a first row of column names"
+            )
+        if len(_split(header, ",")) == 1:
+            delimiter = ";"
+    cells = {at: _split(line, delimiter) for at, line in rows.items()}
+    if header:
+        _check_header(header, delimiter, cells)
+    is_comma_decimal = _has_decimal_commas([cell for row in cells.values() for cell in row])
+    table = [[_cell(cell, at, is_comma_decimal) for cell in row] for at, row in cells.items()]
+    if len(table) == 1 or all(len(row) == 1 for row in table):
+        return [cell for row in table for cell in row]
+    return table
+
+
+def _split(line: str, delimiter: str | None) -> list[str]:
+    if delimiter is None:
+        return line.split()
+    try:
+        return next(csv.reader([line.rstrip(f"{delimiter} ")], delimiter=delimiter, skipinitialspace=True))
+    except csv.Error as error:
+        raise ValueError(f"cannot read {line!r:.60}: {error}") from None
+
+
+def _is_header(line: str) -> bool:
+    names = [name.strip(' "').lower() for name in re.split("[\t;,]", line.rstrip("\t;, "))]
+    return all(name[:1].isalpha() and name not in _WORDS and name not in _MISSING_VALUES for name in names)
+
+
+def _check_header(header: str, delimiter: str | None, cells: Mapping[int, Sequence[str]]) -> None:
+    at, first_row = next(iter(cells.items()))
+    names = _split(header, delimiter) if len(first_row) > 1 else [header]
+    if len(names) != len(first_row):
+        raise ValueError(
+            f"the header {header!r:.60} does not name the {len(first_row)} columns of line {at}: correct or remove it"
+        )
+
+
+def _may_be_one_column(rows: Mapping[int, str]) -> bool:
+    cells = [line.strip(' "') for line in rows.values()]
+    return all(_DECIMAL_COMMA.fullmatch(cell) or isinstance(parse_number(cell), int) for cell in cells)
+
+
+def _has_decimal_commas(cells: Sequence[str]) -> bool:
+    """Whether a comma within a cell can only be a decimal separator. In ``1,234`` alone it may group thousands."""
+    words = [cell.strip() for cell in cells]
+    is_evident = any(_DECIMAL_COMMA.fullmatch(word) and not _THOUSANDS.fullmatch(word) for word in words)
+    return is_evident and not any("." in word for word in words)
+
+
+def _cell(text: str, line: int, is_comma_decimal: bool) -> Any:
+    word = text.strip().strip('"').lower()
+    if word in _WORDS:
+        return _WORDS[word]
+    value = parse_number(word.replace(",", ".") if is_comma_decimal else word)
+    if value is None:
+        raise ValueError(f"expected a number such as 1.5 in line {line}, got {text!r:.60}")
+    return value
