@@ -31,7 +31,7 @@ shadow a ``patterns`` module of the user's.
 if not __name__.startswith("zmesh."):
     raise ImportError("import zmesh.patterns instead: this directory is a part of zmesh, not a package by itself")
 
-from zmesh.errors import Refused
+from zmesh.errors import HandlerFailed, Refused
 from zmesh.patterns.binary_star import AsyncBinaryStarClient, AsyncBinaryStarServer, BinaryStarClient, BinaryStarServer
 from zmesh.patterns.black_box import AsyncBlackBoxReader, BlackBoxReader
 from zmesh.patterns.clone import AsyncCloneClient, AsyncCloneServer, Changed, CloneClient, CloneServer
@@ -49,6 +49,7 @@ from zmesh.patterns.ironhouse import Certificate, IronhouseDoor, RefusedConnecti
 from zmesh.patterns.last_value import AsyncLastValueCache, LastValueCache
 from zmesh.patterns.lazy_pirate import AsyncLazyPirateClient, LazyPirateClient
 from zmesh.patterns.machine import Pulse
+from zmesh.patterns.machine.codec import Json
 from zmesh.patterns.majordomo import (
     AsyncMajordomoBroker,
     AsyncMajordomoClient,
@@ -133,7 +134,9 @@ __all__ = [
     "EspressoProxy",
     "FreelanceClient",
     "FreelanceServer",
+    "HandlerFailed",
     "IronhouseDoor",
+    "Json",
     "LastValueCache",
     "LazyPirateClient",
     "Limits",

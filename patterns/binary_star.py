@@ -14,36 +14,38 @@ from __future__ import annotations
 import enum
 import struct
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 import zmq
 
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError
-from zmesh.patterns.lazy_pirate import AsyncLazyPirateClient, LazyPirateClient, LazyPirateMachine
+from zmesh.patterns.lazy_pirate import AsyncLazyPirateClient, LazyPirateClient, LazyPirateMachine, client_socket
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
     AsyncHandle,
+    Body,
     Context,
     DeliverItem,
     Effect,
+    ErrorReply,
     Frames,
     Handle,
     Options,
     PatternMachine,
     Pulse,
     ReopenSocket,
-    Reply,
     ReportError,
+    RequestHandler,
     SendMessage,
     SocketConfig,
     StateTable,
     StoppableHandle,
-    awaited,
+    accepts_errors,
     check_counts,
+    codec_of,
     endpoints_of,
-    reply_frames,
     setting,
 )
 
@@ -74,6 +76,7 @@ class _BinaryStarServer(Handle[BinaryStarRequest]):
         is_primary: bool,
         pulse: Pulse | None = None,
         waiting: int = 1000,
+        codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         peer_options: Options | None = None,
@@ -82,9 +85,15 @@ class _BinaryStarServer(Handle[BinaryStarRequest]):
         check_counts(waiting=waiting)
         now_ms = time.time_ns() // 10**6
         self._machine = BinaryStarMachine(is_primary=is_primary, started_at_ms=now_ms, pulse=pulse, waiting=waiting)
-        self._max_frame_bytes = max_frame_bytes
+        self._codec = codec_of(codec, max_frame_bytes)
         configs = status_sockets(own, peer, options, peer_options)
-        configs[CLIENTS] = SocketConfig(zmq.ROUTER, bind=[clients], options=options, max_frame_bytes=max_frame_bytes)
+        configs[CLIENTS] = SocketConfig(
+            zmq.ROUTER,
+            bind=[clients],
+            options=options,
+            max_frame_bytes=max_frame_bytes,
+            gives_views=self._codec.takes_views,
+        )
         self._drive(self._machine, configs, context)
 
     @property
@@ -104,15 +113,19 @@ class BinaryStarServer(_BinaryStarServer, StoppableHandle[BinaryStarRequest]):
     It sends no heartbeats while it handles a request, so a handler must be quicker than ``silence_s``.
     """
 
-    def serve(self, handle: Callable[[list[bytes], int], Reply]) -> None:
+    def serve(self, handle: Callable[[Body, int], Body], *, raise_errors: bool = False) -> None:
         """Call ``handle(frames, token)`` for each request while this server is active, until ``stop`` is called.
 
         Pass the token on to what you write to, and let that refuse a token lower than one that it has seen.
+
+        An exception in ``handle`` is logged, and the client gets ``HandlerFailed``. With ``raise_errors`` it ends this
+        method instead.
         """
+        handler = RequestHandler(handle, self._codec, raise_errors)
         while (request := self._driver.next()) is not None:
             if self._machine.is_valid(request):
                 with self._driver.handling(request):
-                    frames = reply_frames(handle(list(request.body), request.token), self._max_frame_bytes)
+                    frames = handler.call(list(request.body), request.token)
                 self._driver.act(self._machine.reply, request, frames)
 
 
@@ -120,14 +133,14 @@ class BinaryStarServer(_BinaryStarServer, StoppableHandle[BinaryStarRequest]):
 class AsyncBinaryStarServer(_BinaryStarServer, AsyncHandle[BinaryStarRequest]):
     """``BinaryStarServer`` for asyncio. It sends heartbeats as long as the event loop runs."""
 
-    async def serve(self, handle: Callable[[list[bytes], int], Awaitable[Reply] | Reply]) -> None:
+    async def serve(self, handle: Callable[[Body, int], Body], *, raise_errors: bool = False) -> None:
         """As ``BinaryStarServer.serve``, one request after the other, until it is cancelled."""
+        handler = RequestHandler(handle, self._codec, raise_errors)
         while True:
             request = await self._driver.next()
             if self._machine.is_valid(request):
                 with self._driver.handling(request):
-                    answer: Reply = await awaited(handle(list(request.body), request.token))
-                    frames = reply_frames(answer, self._max_frame_bytes)
+                    frames = await handler.call_async(list(request.body), request.token)
                 self._driver.act(self._machine.reply, request, frames)
 
 
@@ -138,6 +151,7 @@ class _BinaryStarClient(Handle[list[bytes]]):
         *,
         timeout_s: float = TIMEOUT_S,
         tries: int = TRIES,
+        codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -148,11 +162,8 @@ class _BinaryStarClient(Handle[list[bytes]]):
                 f"a Binary Star needs exactly two servers, not {len(servers)}: list the primary first, then the backup"
             )
         self._machine = LazyPirateMachine(timeout_s=timeout_s, tries=tries, servers=servers)
-        self._max_frame_bytes = max_frame_bytes
-        configs = {
-            endpoint: SocketConfig(zmq.DEALER, [endpoint], options=options, max_frame_bytes=max_frame_bytes)
-            for endpoint in servers
-        }
+        self._codec = codec_of(codec, max_frame_bytes)
+        configs = {endpoint: client_socket([endpoint], self._codec, max_frame_bytes, options) for endpoint in servers}
         self._drive(self._machine, configs, context)
 
 
@@ -329,6 +340,8 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         if not self.is_valid(request):
             return effects
         self._open -= 1
+        if type(body) is ErrorReply and not accepts_errors(request.address):
+            return []
         return [SendMessage(CLIENTS, [*request.address, *body])]
 
     def abandon(self, now: float, item: BinaryStarRequest) -> list[Effect[BinaryStarRequest]]:

@@ -53,6 +53,7 @@ from zmesh.patterns.machine import (
     check_counts,
     check_frames,
     check_times,
+    codec_of,
     endpoints_of,
     setting,
 )
@@ -73,7 +74,7 @@ class Changed(NamedTuple):
     """A key that has changed, with its present value; None if the key was deleted."""
 
     key: bytes  # as it was set
-    value: bytes | None  # None if the key was deleted
+    value: Any  # bytes, or with a codec a value; None if the key was deleted
 
 
 class _CloneClient(Handle[bool]):
@@ -85,6 +86,7 @@ class _CloneClient(Handle[bool]):
         pulse: Pulse | None = None,
         timeout_s: float = TIMEOUT_S,
         refresh_s: float = REFRESH_S,
+        codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -95,14 +97,25 @@ class _CloneClient(Handle[bool]):
         self._machine = CloneClientMachine(
             len(servers), identity, subtree, random=Random(), pulse=pulse, timeout_s=timeout_s, refresh_s=refresh_s
         )
-        self._max_frame_bytes = max_frame_bytes
+        self._codec = codec_of(codec, max_frame_bytes)
         self._drive(self._machine, _client_sockets(servers, identity, subtree, max_frame_bytes, options), context)
 
     def _update(self, key: bytes, value: bytes, lifetime_s: float | None) -> Update:
-        check_frames([key, value], self._max_frame_bytes)
+        check_frames([key], self._codec.limit_bytes)
         if lifetime_s is not None:
             check_times(lifetime_s=lifetime_s)
         return Update(key, 0, uuid.uuid4().bytes, encode_lifetime(lifetime_s), value)
+
+    def _value_of(self, key: bytes) -> Any:
+        frame = self._machine.values.get(key)
+        return None if frame is None else self._codec.decode_frame(frame)
+
+    def _all_values(self) -> dict[bytes, Any]:
+        return {key: self._codec.decode_frame(frame) for key, frame in self._machine.values.copy().items()}
+
+    def _take_changed(self) -> Changed:
+        key, frame = self._machine.take_changed()
+        return Changed(key, None if frame is None else self._codec.decode_frame(frame))
 
 
 @exported_from("zmesh.patterns")
@@ -112,28 +125,28 @@ class CloneClient(_CloneClient, StoppableHandle[bool]):
     A call waits for a server for ``timeout_s`` at most, and then raises ``RequestTimeout``.
     """
 
-    def get(self, key: bytes) -> bytes | None:
+    def get(self, key: bytes) -> Any:
         """The value in this client's copy, or None. Only the first call may wait, until the copy is complete."""
         check_frames([key])
         self._wait_until_complete()
-        return self._machine.values.get(key)
+        return self._value_of(key)
 
-    def items(self) -> dict[bytes, bytes]:
+    def items(self) -> dict[bytes, Any]:
         """All keys and values of the copy."""
         self._wait_until_complete()
-        return dict(self._machine.values)
+        return self._all_values()
 
-    def set(self, key: bytes, value: bytes, *, lifetime_s: float | None = None) -> None:
+    def set(self, key: bytes, value: Any, *, lifetime_s: float | None = None) -> None:
         """Set a key for all clients, and wait until the server has published the change.
 
         The server deletes the key after ``lifetime_s``. An empty value deletes it at once. If a server fails in
         between, the change may be made twice.
         """
-        self._driver.ask(self._machine.change, self._update(key, value, lifetime_s))
+        self._driver.ask(self._machine.change, self._update(key, self._codec.encode_frame(value), lifetime_s))
 
     def delete(self, key: bytes) -> None:
         """Delete a key for all clients."""
-        self.set(key, b"")
+        self._driver.ask(self._machine.change, self._update(key, b"", None))
 
     def receive(self, timeout_s: float | None = None) -> Changed | None:
         """The next key that has changed, with its present value; None after ``timeout_s``, or after ``stop``."""
@@ -144,7 +157,7 @@ class CloneClient(_CloneClient, StoppableHandle[bool]):
             while not self._machine.changed:  # one thread is told of several
                 if self._driver.next(max(until - time.monotonic(), 0.0)) is None:
                     return None
-            return self._machine.take_changed()
+            return self._take_changed()
         finally:
             self._driver.lock.release()
 
@@ -158,31 +171,31 @@ class CloneClient(_CloneClient, StoppableHandle[bool]):
 class AsyncCloneClient(_CloneClient, AsyncHandle[bool]):
     """``CloneClient`` for asyncio. The copy is kept up to date whenever the event loop runs."""
 
-    async def get(self, key: bytes) -> bytes | None:
+    async def get(self, key: bytes) -> Any:
         """The value in this client's copy, or None. Only the first call may wait, until the copy is complete."""
         check_frames([key])
         await self._wait_until_complete()
-        return self._machine.values.get(key)
+        return self._value_of(key)
 
-    async def items(self) -> dict[bytes, bytes]:
+    async def items(self) -> dict[bytes, Any]:
         """All keys and values of the copy."""
         await self._wait_until_complete()
-        return dict(self._machine.values)
+        return self._all_values()
 
-    async def set(self, key: bytes, value: bytes, *, lifetime_s: float | None = None) -> None:
+    async def set(self, key: bytes, value: Any, *, lifetime_s: float | None = None) -> None:
         """As ``CloneClient.set``."""
-        await self._driver.ask(self._machine.change, self._update(key, value, lifetime_s))
+        await self._driver.ask(self._machine.change, self._update(key, self._codec.encode_frame(value), lifetime_s))
 
     async def delete(self, key: bytes) -> None:
         """Delete a key for all clients."""
-        await self.set(key, b"")
+        await self._driver.ask(self._machine.change, self._update(key, b"", None))
 
     async def receive(self) -> Changed:
         """The next key that has changed, with its present value."""
         async with self._driver.lock:  # one task is told of several
             while not self._machine.changed:
                 await self._driver.next()
-            return self._machine.take_changed()
+            return self._take_changed()
 
     async def _wait_until_complete(self) -> None:
         if not self._machine.is_complete:

@@ -10,20 +10,24 @@ from __future__ import annotations
 import asyncio
 import enum
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple
 
 import zmq
 
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, RequestTimeout
+from zmesh.patterns.lazy_pirate import outcome_of
 from zmesh.patterns.machine import (
+    ACCEPTS_ERRORS,
     MAX_FRAME_BYTES,
     AsyncHandle,
     BlockingHandle,
+    Body,
     Context,
     DeliverItem,
     Effect,
+    ErrorReply,
     Frames,
     Handle,
     Listener,
@@ -31,18 +35,17 @@ from zmesh.patterns.machine import (
     PatternMachine,
     Pulse,
     ReopenSocket,
-    Reply,
     ReportError,
+    RequestHandler,
     SendMessage,
     SocketConfig,
     StateTable,
     StoppableHandle,
-    awaited,
+    accepts_errors,
     check_counts,
-    check_frames,
     check_times,
+    codec_of,
     endpoints_of,
-    reply_frames,
     setting,
 )
 
@@ -61,15 +64,22 @@ class _FreelanceClient(Handle[list[bytes]]):
         tries: int = TRIES,
         at_once: int = 1,
         pulse: Pulse | None = None,
+        codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
         servers = endpoints_of(endpoints)
         self._machine = FreelanceClientMachine(servers, timeout_s=timeout_s, tries=tries, at_once=at_once, pulse=pulse)
-        self._max_frame_bytes = max_frame_bytes
+        self._codec = codec_of(codec, max_frame_bytes)
         configs = {
-            endpoint: SocketConfig(zmq.DEALER, [endpoint], options=options, max_frame_bytes=max_frame_bytes)
+            endpoint: SocketConfig(
+                zmq.DEALER,
+                [endpoint],
+                options=options,
+                max_frame_bytes=max_frame_bytes,
+                gives_views=self._codec.takes_views,
+            )
             for endpoint in servers
         }
         self._drive(self._machine, configs, context)
@@ -84,24 +94,22 @@ class FreelanceClient(_FreelanceClient, BlockingHandle[list[bytes]]):
     first reply wins.
     """
 
-    def request(self, *frames: bytes) -> list[bytes]:
-        """Send a request, and return the frames of the reply.
+    def request(self, *frames: Any) -> Body:
+        """Send a request, and return the frames of the reply. With a ``codec``, each of them is one value.
 
         The request must be idempotent, because several servers may execute it. Raises ``RequestTimeout`` if no attempt
-        is answered.
+        is answered, and ``HandlerFailed`` if the handler of every server that was asked has failed.
         """
-        check_frames(frames, self._max_frame_bytes)
-        return self._driver.ask(self._machine.request, frames)
+        return self._codec.decode(self._driver.ask(self._machine.request, self._codec.encode(frames)))
 
 
 @exported_from("zmesh.patterns")
 class AsyncFreelanceClient(_FreelanceClient, AsyncHandle[list[bytes]]):
     """``FreelanceClient`` for asyncio. Any number of tasks can ask at the same time."""
 
-    async def request(self, *frames: bytes) -> list[bytes]:
+    async def request(self, *frames: Any) -> Body:
         """The answer's frames; as ``FreelanceClient.request``."""
-        check_frames(frames, self._max_frame_bytes)
-        return await self._driver.ask(self._machine.request, frames)
+        return self._codec.decode(await self._driver.ask(self._machine.request, self._codec.encode(frames)))
 
 
 class FreelanceRequest(NamedTuple):
@@ -121,6 +129,7 @@ class _FreelanceServer(Listener[FreelanceRequest]):
         *,
         public_endpoint: str = "",
         waiting: int = 1000,
+        codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -128,13 +137,14 @@ class _FreelanceServer(Listener[FreelanceRequest]):
         check_counts(waiting=waiting)
         endpoint, public_endpoint = endpoints_of([endpoint, public_endpoint])
         self._machine = FreelanceServerMachine(waiting)
-        self._max_frame_bytes = max_frame_bytes
+        self._codec = codec_of(codec, max_frame_bytes)
         config = SocketConfig(
             zmq.ROUTER,
             bind=[endpoint],
             options=options,
             defaults={zmq.ROUTING_ID: (public_endpoint or endpoint).encode()},  # other clients know the server by it
             max_frame_bytes=max_frame_bytes,
+            gives_views=self._codec.takes_views,
         )
         self._drive(self._machine, {CLIENTS: config}, context)
 
@@ -147,11 +157,16 @@ class FreelanceServer(_FreelanceServer, StoppableHandle[FreelanceRequest]):
     use routing ids, as the specification's do, need it.
     """
 
-    def serve(self, handle: Callable[[list[bytes]], Reply]) -> None:
-        """Handle one request after the other, until ``stop`` is called. An error in ``handle`` ends it."""
+    def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False) -> None:
+        """Handle one request after the other, until ``stop`` is called.
+
+        An exception in ``handle`` is logged, and the client gets ``HandlerFailed``. With ``raise_errors`` it ends this
+        method instead, and the client asks another server.
+        """
+        handler = RequestHandler(handle, self._codec, raise_errors)
         while (request := self._driver.next()) is not None:
             with self._driver.handling(request):
-                frames = reply_frames(handle(list(request.body)), self._max_frame_bytes)
+                frames = handler.call(list(request.body))
             self._driver.act(self._machine.reply, request, frames)
 
 
@@ -159,14 +174,16 @@ class FreelanceServer(_FreelanceServer, StoppableHandle[FreelanceRequest]):
 class AsyncFreelanceServer(_FreelanceServer, AsyncHandle[FreelanceRequest]):
     """``FreelanceServer`` for asyncio. It answers pings as long as the event loop runs."""
 
-    async def serve(self, handle: Callable[[list[bytes]], Awaitable[Reply] | Reply], *, at_once: int = 100) -> None:
-        """Handle up to ``at_once`` requests at a time, until it is cancelled. An error in ``handle`` ends it."""
+    async def serve(self, handle: Callable[[Body], Body], *, at_once: int = 100, raise_errors: bool = False) -> None:
+        """As ``FreelanceServer.serve``, for up to ``at_once`` requests at a time, until it is cancelled."""
+        check_counts(at_once=at_once)
+        handler = RequestHandler(handle, self._codec, raise_errors)
 
         async def serve_one_by_one() -> None:
             while True:
                 request = await self._driver.next()
                 with self._driver.handling(request):
-                    frames = reply_frames(await awaited(handle(list(request.body))), self._max_frame_bytes)
+                    frames = await handler.call_async(list(request.body))
                 self._driver.act(self._machine.reply, request, frames)
 
         # No TaskGroup: that would continue without a task whose ``handle`` has raised CancelledError.
@@ -221,6 +238,7 @@ class _OpenRequest:
         self.retry_at = 0.0
         self.asked: dict[str, None] = {}  # servers that work on it now
         self.tried: dict[str, None] = {}  # servers that have had it
+        self.failure: ReportError | None = None  # of one server, while others work on it
 
 
 class FreelanceClientMachine(PatternMachine[list[bytes]]):
@@ -262,7 +280,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
 
     def request(self, now: float, ticket: int, frames: Frames) -> list[Effect[list[bytes]]]:
         self._last_number += 1
-        number = self._last_number.to_bytes(8, "big")
+        number = ACCEPTS_ERRORS + self._last_number.to_bytes(8, "big")
         request = self._requests[number] = _OpenRequest(ticket, frames, self._tries)
         return self._try(now, number, request)
 
@@ -281,11 +299,18 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
             effects = [effect for number, request in unsent for effect in self._send(number, request)]
         if len(frames) == 1 and frames[0] == PONG:
             return effects
-        request = self._requests.pop(frames[0], None) if len(frames) > 1 else None
+        request = self._requests.get(frames[0]) if len(frames) > 1 else None
         if request is None:
             self.refused += 1
             return effects
-        return [*effects, DeliverItem(list(frames[1:]), request.ticket)]
+        outcome = outcome_of(list(frames[1:]), request.ticket)
+        if type(outcome) is ReportError:
+            request.asked.pop(socket, None)
+            if request.asked:  # another server may still succeed
+                request.failure = outcome
+                return effects
+        del self._requests[frames[0]]
+        return [*effects, outcome]
 
     def handle_timeout(self, now: float) -> list[Effect[list[bytes]]]:
         effects: list[Effect[list[bytes]]] = []
@@ -335,6 +360,8 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
 
     def _give_up(self, number: bytes, request: _OpenRequest) -> Effect[list[bytes]]:
         del self._requests[number]
+        if request.failure is not None:
+            return request.failure
         present = f"{len(self.present())} of {len(self._servers)} servers are reachable"
         error = RequestTimeout(f"no answer after {self._tries} attempt(s) of {self._timeout_s} s each; {present}")
         return ReportError(error, request.ticket)
@@ -367,6 +394,8 @@ class FreelanceServerMachine(PatternMachine[FreelanceRequest]):
     def reply(self, now: float, request: FreelanceRequest, body: Frames) -> list[Effect[FreelanceRequest]]:
         """Answer a request. Each must be answered or abandoned once."""
         self._open -= 1
+        if type(body) is ErrorReply and not accepts_errors([request.control]):
+            return []
         return [SendMessage(CLIENTS, [request.routing_id, request.control, *body])]
 
     def abandon(self, now: float, item: FreelanceRequest) -> list[Effect[FreelanceRequest]]:

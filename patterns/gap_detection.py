@@ -40,8 +40,8 @@ from zmesh.patterns.machine import (
     StateTable,
     StoppableHandle,
     check_counts,
-    check_frames,
     check_times,
+    codec_of,
     is_number,
     setting,
     topics_of,
@@ -88,6 +88,7 @@ class _NumberedPublisher(Listener[None]):
         keeps_last: bool = False,
         kept_bytes: int = KEPT_BYTES,
         heartbeat_s: float = HEARTBEAT_S,
+        codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -95,7 +96,7 @@ class _NumberedPublisher(Listener[None]):
         self._machine = NumberedPublisherMachine(
             secrets.randbits(64), keeps_last=keeps_last, kept_bytes=kept_bytes, heartbeat_s=heartbeat_s
         )
-        self._max_frame_bytes = max_frame_bytes
+        self._codec = codec_of(codec, max_frame_bytes)
         self._drive(self._machine, {SUBSCRIBERS: publisher_socket(endpoint, max_frame_bytes, options)}, context)
 
 
@@ -107,10 +108,12 @@ class NumberedPublisher(_NumberedPublisher, BlockingService[None]):
     ``keeps_last``, late subscribers get the last message of each topic first.
     """
 
-    def publish(self, topic: bytes, *frames: bytes) -> None:
-        """Send a message to all who subscribe to the topic, or to a prefix of it."""
-        check_frames(frames, self._max_frame_bytes)
-        self._driver.act(self._machine.publish, topic, frames)
+    def publish(self, topic: bytes, *frames: Any, copy: bool = True) -> None:
+        """Send a message to all who subscribe to the topic, or to a prefix of it.
+
+        With ``copy=False``, a large array or memoryview is not copied, and you must not change it afterwards.
+        """
+        self._driver.act(self._machine.publish, topic, self._codec.encode(frames, copy))
         self._driver.catch_up()
 
 
@@ -118,10 +121,9 @@ class NumberedPublisher(_NumberedPublisher, BlockingService[None]):
 class AsyncNumberedPublisher(_NumberedPublisher, AsyncHandle[None]):
     """``NumberedPublisher`` for asyncio. It answers subscribers whenever the event loop runs."""
 
-    def publish(self, topic: bytes, *frames: bytes) -> None:
-        """Send a message to all who subscribe to the topic, or to a prefix of it. It never waits."""
-        check_frames(frames, self._max_frame_bytes)
-        self._driver.act(self._machine.publish, topic, frames)
+    def publish(self, topic: bytes, *frames: Any, copy: bool = True) -> None:
+        """As ``NumberedPublisher.publish``. It never waits."""
+        self._driver.act(self._machine.publish, topic, self._codec.encode(frames, copy))
 
 
 def publisher_socket(endpoint: str, max_frame_bytes: int, options: Options | None) -> SocketConfig:

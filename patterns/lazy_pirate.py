@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 
 import zmq
 
@@ -18,9 +18,11 @@ from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
     AsyncHandle,
     BlockingHandle,
+    Body,
     Context,
     DeliverItem,
     Effect,
+    FrameCodec,
     Frames,
     Handle,
     Options,
@@ -31,8 +33,9 @@ from zmesh.patterns.machine import (
     SocketConfig,
     StateTable,
     check_counts,
-    check_frames,
     check_times,
+    codec_of,
+    error_in,
 )
 
 TIMEOUT_S: Final = 2.5
@@ -40,6 +43,20 @@ TRIES: Final = 3
 
 SERVER: Final = "server"  # the name of the client's socket
 ONE_AT_A_TIME: Final = "this client supports one request at a time: wait for the reply, or use several clients"
+
+
+def client_socket(
+    endpoint: str | Sequence[str], codec: FrameCodec, max_frame_bytes: int, options: Options | None
+) -> SocketConfig:
+    """The socket of a client that understands error replies."""
+    return SocketConfig(
+        zmq.DEALER,
+        endpoint,
+        options=options,
+        max_frame_bytes=max_frame_bytes,
+        accepts_errors=True,
+        gives_views=codec.takes_views,
+    )
 
 
 class _LazyPirateClient(Handle[list[bytes]]):
@@ -50,13 +67,14 @@ class _LazyPirateClient(Handle[list[bytes]]):
         timeout_s: float = TIMEOUT_S,
         tries: int = TRIES,
         is_numbered: bool = True,
+        codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
         self._machine = LazyPirateMachine(timeout_s=timeout_s, tries=tries, is_numbered=is_numbered)
-        self._max_frame_bytes = max_frame_bytes
-        config = SocketConfig(zmq.DEALER, [endpoint], options=options, max_frame_bytes=max_frame_bytes)
+        self._codec = codec_of(codec, max_frame_bytes)
+        config = client_socket([endpoint], self._codec, max_frame_bytes, options)
         self._drive(self._machine, {SERVER: config}, context)
 
 
@@ -69,25 +87,24 @@ class LazyPirateClient(_LazyPirateClient, BlockingHandle[list[bytes]]):
     set before the socket connects. Without a ``context``, the client creates its own.
     """
 
-    def request(self, *frames: bytes) -> list[bytes]:
-        """Send a request, and return the frames of the reply.
+    def request(self, *frames: Any) -> Body:
+        """Send a request, and return the frames of the reply. With a ``codec``, each of them is one value.
 
         The request must be idempotent, because the server may execute it up to ``tries`` times. Raises
-        ``RequestTimeout`` if no attempt is answered.
+        ``RequestTimeout`` if no attempt is answered, and ``HandlerFailed`` if the server's handler has failed.
         """
-        check_frames(frames, self._max_frame_bytes)
-        return self._driver.ask(self._machine.request, frames)
+        return self._codec.decode(self._driver.ask(self._machine.request, self._codec.encode(frames)))
 
 
 @exported_from("zmesh.patterns")
 class AsyncLazyPirateClient(_LazyPirateClient, AsyncHandle[list[bytes]]):
     """``LazyPirateClient`` for asyncio. Use it in an ``async with`` block. Concurrent calls run one at a time."""
 
-    async def request(self, *frames: bytes) -> list[bytes]:
+    async def request(self, *frames: Any) -> Body:
         """As ``request`` of the blocking client. ``timeout_s`` begins when it is this task's turn."""
-        check_frames(frames, self._max_frame_bytes)
+        request = self._codec.encode(frames)
         async with self._driver.lock:
-            return await self._driver.ask(self._machine.request, frames)
+            return self._codec.decode(await self._driver.ask(self._machine.request, request))
 
 
 class LazyPirateState(enum.Enum):
@@ -115,6 +132,12 @@ STATES: Final = StateTable(
         (LazyPirateState.WAITING, LazyPirateEvent.CANCEL, LazyPirateState.IDLE),
     ],
 )
+
+
+def outcome_of(reply: list[bytes], ticket: int) -> Effect[list[bytes]]:
+    """The end of the call with this ticket: the reply, or the error that it reports."""
+    error = error_in(reply)
+    return DeliverItem(reply, ticket) if error is None else ReportError(error, ticket)
 
 
 class LazyPirateMachine(PatternMachine[list[bytes]]):
@@ -169,7 +192,7 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
             self.refused += 1
             return []
         self._change_state(LazyPirateEvent.ANSWER)
-        return [DeliverItem(list(frames[len(envelope) :]), self._ticket)]
+        return [outcome_of(list(frames[len(envelope) :]), self._ticket)]
 
     def handle_timeout(self, now: float) -> list[Effect[list[bytes]]]:
         if self._deadline is None or now < self._deadline:

@@ -12,29 +12,31 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
-from contextlib import aclosing, closing
+from contextlib import closing
 from typing import Any, Final
 
 import zmq
 
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, UsageError
-from zmesh.patterns.lazy_pirate import ONE_AT_A_TIME, SERVER, TIMEOUT_S, TRIES, LazyPirateMachine
+from zmesh.patterns.lazy_pirate import ONE_AT_A_TIME, SERVER, TIMEOUT_S, TRIES, LazyPirateMachine, client_socket
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
     AsyncHandle,
     BlockingHandle,
     BlockingService,
+    Body,
     Context,
     DeliverItem,
     Effect,
+    FrameCodec,
     Frames,
     Handle,
     Options,
     Pulse,
     SendMessage,
     SocketConfig,
-    check_frames,
+    codec_of,
     text_of,
     until_free,
 )
@@ -91,13 +93,14 @@ class _MajordomoWorker(WorkerHandle):
         *,
         version: int = 1,
         pulse: Pulse | None = None,
+        codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
         _check_version(version)
         machine = WorkerMachine(MajordomoCodec(version), random.Random(), service=encode_service(service), pulse=pulse)
-        super().__init__(machine, endpoint, max_frame_bytes, options, context)
+        super().__init__(machine, endpoint, codec, max_frame_bytes, options, context)
 
 
 @exported_from("zmesh.patterns")
@@ -118,15 +121,28 @@ class _MajordomoClient(Handle[list[bytes]]):
         version: int = 1,
         timeout_s: float = TIMEOUT_S,
         tries: int = TRIES,
+        codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
         _check_version(version)
         self._machine = MajordomoClientMachine(version, timeout_s=timeout_s, tries=tries)
-        self._max_frame_bytes = max_frame_bytes
-        config = SocketConfig(zmq.DEALER, [endpoint], options=options, max_frame_bytes=max_frame_bytes)
+        self._codec = codec_of(codec, max_frame_bytes)
+        self._frames = FrameCodec(max_frame_bytes)
+        config = client_socket([endpoint], self._codec, max_frame_bytes, options)
         self._drive(self._machine, {SERVER: config}, context)
+
+    def _codec_for(self, service: bytes) -> FrameCodec:
+        """The broker's own services know no codec."""
+        return self._frames if service.startswith(MANAGEMENT) else self._codec
+
+    def _join(self, codec: FrameCodec, parts: list[list[bytes]]) -> Body:
+        if len(parts) == 1:
+            return codec.decode(parts[0])
+        if codec.takes_views:
+            raise UsageError(f"the reply has {len(parts)} parts, each of them a value: read them with `stream`")
+        return [frame for part in parts for frame in part]
 
 
 @exported_from("zmesh.patterns")
@@ -139,19 +155,29 @@ class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
 
     _is_asking = False
 
-    def request(self, service: str | bytes, *frames: bytes) -> list[bytes]:
-        """Send a request, and return the frames of all parts of the reply.
+    def request(self, service: str | bytes, *frames: Any) -> Body:
+        """Send a request, and return the frames of all parts of the reply. With a ``codec``, each is one value.
 
         The request must be idempotent, because it may be sent up to ``tries`` times. Raises ``RequestTimeout`` if no
-        attempt is answered.
+        attempt is answered, and ``HandlerFailed`` if the worker's handler has failed.
         """
-        with self._driver.turn(), closing(self.stream(service, *frames)) as parts:
-            return [frame for part in parts for frame in part]
-
-    def stream(self, service: str | bytes, *frames: bytes) -> Generator[list[bytes], None, None]:
-        """The parts of the answer, as they arrive. After the first part the request is not repeated."""
-        check_frames(frames, self._max_frame_bytes)
         name = encode_service(service)
+        codec = self._codec_for(name)
+        return self._join(codec, self._request(name, codec.encode(frames)))
+
+    def stream(self, service: str | bytes, *frames: Any) -> Generator[Body, None, None]:
+        """The parts of the answer, as they arrive. After the first part the request is not repeated."""
+        name = encode_service(service)
+        codec = self._codec_for(name)
+        with closing(self._stream(name, codec.encode(frames))) as parts:
+            for part in parts:
+                yield codec.decode(part)
+
+    def _request(self, name: bytes, frames: Frames) -> list[list[bytes]]:
+        with self._driver.turn():
+            return list(self._stream(name, frames))
+
+    def _stream(self, name: bytes, frames: Frames) -> Generator[list[bytes], None, None]:
         with self._driver.turn():
             if self._is_asking:
                 raise UsageError(ONE_AT_A_TIME)
@@ -173,15 +199,22 @@ class AsyncMajordomoClient(_MajordomoClient, AsyncHandle[list[bytes]]):
 
     _asker: asyncio.Task[Any] | None = None  # whose turn it is
 
-    async def request(self, service: str | bytes, *frames: bytes) -> list[bytes]:
+    async def request(self, service: str | bytes, *frames: Any) -> Body:
         """As ``MajordomoClient.request``; ``timeout_s`` begins when it is this task's turn."""
-        async with aclosing(self.stream(service, *frames)) as parts:
-            return [frame async for part in parts for frame in part]
-
-    async def stream(self, service: str | bytes, *frames: bytes) -> AsyncGenerator[list[bytes], None]:
-        """The parts of the answer, as they arrive. After the first part the request is not repeated."""
-        check_frames(frames, self._max_frame_bytes)
         name = encode_service(service)
+        codec = self._codec_for(name)
+        return self._join(codec, await self._request(name, codec.encode(frames)))
+
+    def stream(self, service: str | bytes, *frames: Any) -> AsyncGenerator[Body, None]:
+        """The parts of the answer, as they arrive. After the first part the request is not repeated."""
+        name = encode_service(service)
+        codec = self._codec_for(name)
+        return self._stream(name, codec.encode(frames), codec)
+
+    async def _request(self, name: bytes, frames: Frames) -> list[list[bytes]]:
+        return [part async for part in self._stream(name, frames, self._frames)]
+
+    async def _stream(self, name: bytes, frames: Frames, codec: FrameCodec) -> AsyncGenerator[Body, None]:
         await until_free(lambda: self._asker is asyncio.current_task())
         if self._asker is asyncio.current_task():  # it would wait for itself
             raise UsageError(ONE_AT_A_TIME)
@@ -191,7 +224,7 @@ class AsyncMajordomoClient(_MajordomoClient, AsyncHandle[list[bytes]]):
             self._driver.act(self._machine.ask, name, frames)
             try:
                 while part := await self._driver.next():
-                    yield part
+                    yield codec.decode(part)
             finally:
                 self._asker = None
                 if self._driver.is_open:
@@ -388,7 +421,8 @@ class MajordomoClientMachine(LazyPirateMachine):
         header = self._answer_headers.get(WorkerCommand.PARTIAL)
         if header is None or tuple(frames[: len(header) + 1]) != (*header, self.service):
             effects = super().receive(now, socket, frames)
-            return [*effects, DeliverItem([])] if effects else []
+            is_result = effects and type(effects[0]) is DeliverItem
+            return [*effects, DeliverItem([])] if is_result else effects
         if len(frames) <= len(header) + 1 or not self.expect_next_part(now):
             self.refused += 1
             return []

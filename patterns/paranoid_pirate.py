@@ -13,7 +13,7 @@ import enum
 import random
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -26,9 +26,11 @@ from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
     AsyncHandle,
     BlockingService,
+    Body,
     Context,
     DeliverItem,
     Effect,
+    ErrorReply,
     Frames,
     Handle,
     NamedListener,
@@ -36,16 +38,15 @@ from zmesh.patterns.machine import (
     PatternMachine,
     Pulse,
     ReopenSocket,
-    Reply,
+    RequestHandler,
     SendMessage,
     SocketConfig,
     StateTable,
     StoppableHandle,
-    awaited,
+    accepts_errors,
     check_counts,
-    check_frames,
     check_times,
-    reply_frames,
+    codec_of,
     setting,
 )
 
@@ -146,33 +147,41 @@ class WorkerHandle(Handle[list[bytes]]):
         self,
         machine: WorkerMachine,
         endpoint: str,
+        codec: object,
         max_frame_bytes: int,
         options: Options | None,
         context: Context | None,
     ) -> None:
         self._machine = machine
-        self._max_frame_bytes = max_frame_bytes
-        config = SocketConfig(zmq.DEALER, [endpoint], options=options, max_frame_bytes=max_frame_bytes)
+        self._codec = codec_of(codec, max_frame_bytes)
+        config = SocketConfig(
+            zmq.DEALER,
+            [endpoint],
+            options=options,
+            max_frame_bytes=max_frame_bytes,
+            gives_views=self._codec.takes_views,
+        )
         self._drive(machine, {QUEUE: config}, context)
 
-    def send_part(self, *frames: bytes) -> None:
+    def send_part(self, *frames: Any) -> None:
         """Send a part of the reply while ``handle`` works on the request. What ``handle`` returns is the last part."""
-        check_frames(frames, self._max_frame_bytes)
-        self._driver.act(self._machine.send_part, frames)
+        self._driver.act(self._machine.send_part, self._codec.encode(frames, copy=True))
 
 
 class BlockingWorkerHandle(WorkerHandle, StoppableHandle[list[bytes]]):
     """Sends no heartbeats while it handles a request. The queue waits for the reply for ``Limits.work_s``."""
 
-    def serve(self, handle: Callable[[list[bytes]], Reply]) -> None:
-        """Handle one request after the other, until ``stop`` is called. An error in ``handle`` ends it.
+    def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False) -> None:
+        """Handle one request after the other, until ``stop`` is called.
 
-        Another worker then gets the request, or this one, if you call ``serve`` again.
+        An exception in ``handle`` is logged, and the client gets ``HandlerFailed``. With ``raise_errors`` it ends this
+        method instead. Another worker then gets the request, or this one, if you call ``serve`` again.
         """
+        handler = RequestHandler(handle, self._codec, raise_errors)
         self._driver.act(self._machine.resume)
         while (request := self._driver.next()) is not None:
             with self._driver.handling(request):
-                frames = reply_frames(handle(request), self._max_frame_bytes)
+                frames = handler.call(request)
             self._driver.act(self._machine.reply, frames)
 
     def close(self) -> None:
@@ -183,16 +192,14 @@ class BlockingWorkerHandle(WorkerHandle, StoppableHandle[list[bytes]]):
 class AsyncWorkerHandle(WorkerHandle, AsyncHandle[list[bytes]]):
     """Sends heartbeats while it handles a request, as long as the event loop runs."""
 
-    async def serve(self, handle: Callable[[list[bytes]], Awaitable[Reply] | Reply]) -> None:
-        """Handle one request after the other, until it is cancelled. An error in ``handle`` ends it.
-
-        Another worker then gets the request, or this one, if you call ``serve`` again.
-        """
+    async def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False) -> None:
+        """As ``serve`` of the blocking worker, until it is cancelled. ``handle`` may be a coroutine function."""
+        handler = RequestHandler(handle, self._codec, raise_errors)
         self._driver.act(self._machine.resume)
         while True:
             request = await self._driver.next()
             with self._driver.handling(request):
-                frames = reply_frames(await awaited(handle(request)), self._max_frame_bytes)
+                frames = await handler.call_async(request)
             self._driver.act(self._machine.reply, frames)
 
     async def __aexit__(self, *error: object) -> None:
@@ -206,12 +213,13 @@ class _ParanoidPirateWorker(WorkerHandle):
         endpoint: str,
         *,
         pulse: Pulse | None = None,
+        codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
         machine = WorkerMachine(ParanoidPirateCodec(WorkerCommand.REQUEST), random.Random(), pulse=pulse)
-        super().__init__(machine, endpoint, max_frame_bytes, options, context)
+        super().__init__(machine, endpoint, codec, max_frame_bytes, options, context)
 
 
 @exported_from("zmesh.patterns")
@@ -244,6 +252,9 @@ class WorkerMessage(NamedTuple):
     command: WorkerCommand
     address: Sequence[bytes] = ()  # the client that gets the reply
     body: Sequence[bytes] = ()  # the user's frames; in READY the service's name
+
+
+NOBODY: Final = (b"zmesh-nobody",)  # the address of a reply that only makes its worker available again
 
 
 class WorkerCodec(ABC):
@@ -400,13 +411,17 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         return self._send(now, message) if self.state is WorkerState.WORKING else []
 
     def reply(self, now: float, body: Frames) -> WorkerEffects:
-        """Send the reply, or its last part."""
+        """Send the reply, or its last part. A client that would take an error for a result gets nothing."""
         self._check_working()
         if self.state is WorkerState.ORPHANED:
             return self._reconnect(now, WorkerEvent.LATE)
         self.state = WORKER_STATES.after(self.state, WorkerEvent.REPLY)
         self._lost_at = now + self._pulse.silence_s
-        return [*self._send(now, WorkerMessage(WorkerCommand.REPLY, self._address, body)), *self._begin_next()]
+        message = WorkerMessage(WorkerCommand.REPLY, self._address, body)
+        if type(body) is ErrorReply and not accepts_errors(self._address):
+            # Give the request back. DISCONNECT would do that too, but crashes the Guide's Python broker.
+            message = self._ready if self._codec.may_register_again else message._replace(address=NOBODY)
+        return [*self._send(now, message), *self._begin_next()]
 
     def abandon(self, now: float, item: list[bytes]) -> WorkerEffects:
         """Leave the queue, which then gives the request to another worker, until ``resume``."""
@@ -693,6 +708,9 @@ class WorkerQueueMachine(QueueMachine):
             return []
         request = worker.request
         if request is None or tuple(message.address) != tuple(request.address):
+            if request is not None and tuple(message.address) == NOBODY:
+                worker.state = REGISTERED_WORKER_STATES.after(worker.state, RegisteredWorkerEvent.READY)
+                return [*self._retry_request(now, worker), *self.make_idle(now, worker)]
             return [*self._remove(now, worker), *self._disconnect(worker.routing_id)]
         if message.command is WorkerCommand.PARTIAL:
             request.is_partly_answered = True

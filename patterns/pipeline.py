@@ -10,17 +10,19 @@ The workers are ``ParanoidPirateWorker``s, from ``paranoid_pirate.py``.
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
 import zmq
 
 from zmesh.base.public import exported_from
-from zmesh.errors import PeerLost, UsageError
+from zmesh.errors import PeerError, PeerLost, UsageError
 from zmesh.patterns.machine import (
+    ACCEPTS_ERRORS,
     MAX_FRAME_BYTES,
     AsyncHandle,
+    Body,
     Context,
     DeliverItem,
     Effect,
@@ -32,7 +34,8 @@ from zmesh.patterns.machine import (
     SocketConfig,
     StoppableHandle,
     check_counts,
-    check_frames,
+    codec_of,
+    error_in,
     until_free,
 )
 from zmesh.patterns.paranoid_pirate import (
@@ -48,7 +51,7 @@ from zmesh.patterns.paranoid_pirate import (
 
 AT_ONCE: Final = 1000
 
-Task = bytes | Sequence[bytes]
+Task = Any  # one frame or a list of frames; with a codec, a value
 
 
 class TaskDone(NamedTuple):
@@ -69,6 +72,7 @@ class _Pipeline(Listener[TaskDone]):
         work_s: float = 30.0,
         tries: int = 3,
         pulse: Pulse | None = None,
+        codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -76,9 +80,15 @@ class _Pipeline(Listener[TaskDone]):
         check_counts(at_once=at_once)
         self._at_once = at_once
         self._machine = PipelineMachine(pulse, Limits(work_s=work_s, waiting_s=math.inf, waiting=at_once, tries=tries))
-        self._max_frame_bytes = max_frame_bytes
+        self._codec = codec_of(codec, max_frame_bytes)
         self._open: dict[bytes, Task] = {}
-        config = SocketConfig(zmq.ROUTER, bind=endpoint, options=options, max_frame_bytes=max_frame_bytes)
+        config = SocketConfig(
+            zmq.ROUTER,
+            bind=endpoint,
+            options=options,
+            max_frame_bytes=max_frame_bytes,
+            gives_views=self._codec.takes_views,
+        )
         self._drive(self._machine, {WORKERS: config}, context)
 
     def _begin(self) -> None:
@@ -88,12 +98,24 @@ class _Pipeline(Listener[TaskDone]):
     def _add(self, source: Iterator[Task]) -> bool:
         """Hand out tasks until ``at_once`` are open. Returns whether any is open."""
         for task in islice(source, self._at_once - len(self._open)):
-            frames = [task] if isinstance(task, bytes) else task
-            check_frames(frames, self._max_frame_bytes)
+            frames = self._codec.encode_body(task)
             number = self._machine.next_number()
             self._open[number] = task
             self._driver.act(self._machine.add, number, frames)
         return bool(self._open)
+
+    def _finish(self, done: TaskDone, return_exceptions: bool) -> tuple[Task, Body]:
+        task = self._open.pop(done.number)
+        try:
+            failure = error_in(done.answer)
+            if failure is not None:
+                raise failure
+            return task, self._codec.decode(done.answer)
+        except PeerError as error:
+            if return_exceptions:
+                return task, error
+            error.add_note(f"the task was {task!r:.200}; pass return_exceptions=True to continue after a failed task")
+            raise
 
     def _end(self) -> None:
         self._open.clear()
@@ -109,8 +131,11 @@ class Pipeline(_Pipeline, StoppableHandle[TaskDone]):
     worker needs longer than ``work_s`` for a task, it counts as lost, and another one gets the task.
     """
 
-    def results(self, tasks: Iterable[Task]) -> Iterator[tuple[Task, list[bytes]]]:
+    def results(self, tasks: Iterable[Task], *, return_exceptions: bool = False) -> Iterator[tuple[Task, Body]]:
         """Yield each task with its answer, as answers arrive, until all are done or ``stop`` is called.
+
+        Raises ``HandlerFailed`` if a worker's handler has failed. With ``return_exceptions``, that error is the task's
+        answer instead, and the other tasks continue.
 
         Raises ``PeerLost`` if ``tries`` workers were lost one after the other while they worked on the same task.
         """
@@ -122,7 +147,7 @@ class Pipeline(_Pipeline, StoppableHandle[TaskDone]):
                 if done is None:
                     break
                 if done.number in self._open:
-                    yield self._open.pop(done.number), done.answer
+                    yield self._finish(done, return_exceptions)
         finally:
             self._end()
 
@@ -131,7 +156,9 @@ class Pipeline(_Pipeline, StoppableHandle[TaskDone]):
 class AsyncPipeline(_Pipeline, AsyncHandle[TaskDone]):
     """``Pipeline`` for asyncio: ``async for task, answer in pipeline.results(tasks)``."""
 
-    async def results(self, tasks: Iterable[Task]) -> AsyncIterator[tuple[Task, list[bytes]]]:
+    async def results(
+        self, tasks: Iterable[Task], *, return_exceptions: bool = False
+    ) -> AsyncIterator[tuple[Task, Body]]:
         """As ``Pipeline.results``."""
         await until_free(lambda: bool(self._open))
         self._begin()
@@ -140,7 +167,7 @@ class AsyncPipeline(_Pipeline, AsyncHandle[TaskDone]):
             while self._add(source):
                 done = await self._driver.next()
                 if done.number in self._open:
-                    yield self._open.pop(done.number), done.answer
+                    yield self._finish(done, return_exceptions)
         finally:
             self._end()
 
@@ -155,7 +182,7 @@ class PipelineMachine(WorkerQueueMachine):
 
     def next_number(self) -> bytes:
         self._number += 1
-        return self._number.to_bytes(8, "big")
+        return ACCEPTS_ERRORS + self._number.to_bytes(8, "big")
 
     def add(self, now: float, number: bytes, frames: Frames) -> list[Effect[Any]]:
         return self.add_request(now, b"", [number], frames)
@@ -174,7 +201,7 @@ class PipelineMachine(WorkerQueueMachine):
 
     def give_up(self, request: QueuedRequest) -> list[Effect[Any]]:
         effects = super().give_up(request)
-        if int.from_bytes(request.address[0], "big") < self._first_current:
+        if int.from_bytes(request.address[0].removeprefix(ACCEPTS_ERRORS), "big") < self._first_current:
             return effects
         lost = f"{request.tries} workers were lost while processing the task {list(request.body)!r:.200}"
         advice = "the task may be crashing the workers: check it before you submit it again"

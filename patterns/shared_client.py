@@ -11,19 +11,17 @@ import threading
 from collections import OrderedDict
 from concurrent.futures import Future
 from itertools import islice, takewhile
-from typing import Self
-
-import zmq
+from typing import Any, Self
 
 from zmesh.base.process.threads import new_runner
 from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
-from zmesh.patterns.lazy_pirate import SERVER, TIMEOUT_S, TRIES
+from zmesh.patterns.lazy_pirate import SERVER, TIMEOUT_S, TRIES, client_socket, outcome_of
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
     AsyncHandle,
+    Body,
     Context,
-    DeliverItem,
     Effect,
     Frames,
     Options,
@@ -31,10 +29,9 @@ from zmesh.patterns.machine import (
     ReopenSocket,
     ReportError,
     SendMessage,
-    SocketConfig,
     check_counts,
-    check_frames,
     check_times,
+    codec_of,
 )
 
 
@@ -52,22 +49,22 @@ class AsyncSharedClient(AsyncHandle[list[bytes]]):
         *,
         timeout_s: float = TIMEOUT_S,
         tries: int = TRIES,
+        codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
         self._machine = SharedClientMachine(timeout_s=timeout_s, tries=tries)
-        self._max_frame_bytes = max_frame_bytes
-        config = SocketConfig(zmq.DEALER, endpoint, options=options, max_frame_bytes=max_frame_bytes)
+        self._codec = codec_of(codec, max_frame_bytes)
+        config = client_socket(endpoint, self._codec, max_frame_bytes, options)
         self._drive(self._machine, {SERVER: config}, context)
 
-    async def request(self, *frames: bytes) -> list[bytes]:
+    async def request(self, *frames: Any) -> Body:
         """The answer's frames. The request must be idempotent, because it may be acted on several times.
 
-        Raises ``RequestTimeout`` when no try was answered.
+        Raises ``RequestTimeout`` when no try was answered, and ``HandlerFailed`` if the handler has failed.
         """
-        check_frames(frames, self._max_frame_bytes)
-        return await self._driver.ask(self._machine.request, frames)
+        return self._codec.decode(await self._driver.ask(self._machine.request, self._codec.encode(frames)))
 
 
 @exported_from("zmesh.patterns")
@@ -80,6 +77,7 @@ class SharedClient:
         *,
         timeout_s: float = TIMEOUT_S,
         tries: int = TRIES,
+        codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
@@ -88,6 +86,7 @@ class SharedClient:
             endpoint,
             timeout_s=timeout_s,
             tries=tries,
+            codec=codec,
             max_frame_bytes=max_frame_bytes,
             options=options,
             context=context,
@@ -100,11 +99,11 @@ class SharedClient:
         self._thread.start()
         self._loop = opened.result()
 
-    def request(self, *frames: bytes) -> list[bytes]:
+    def request(self, *frames: Any) -> Body:
         """Send a request, and return the frames of the reply.
 
         The request must be idempotent, because the server may execute it several times. Raises ``RequestTimeout`` if no
-        attempt is answered.
+        attempt is answered, and ``HandlerFailed`` if the server's handler has failed.
         """
         with self._lock:
             if self._is_closed or not self._thread.is_alive():
@@ -191,7 +190,7 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         if request is None:
             self.refused += 1
             return []
-        return [DeliverItem(list(frames[2:]), request.ticket)]
+        return [outcome_of(list(frames[2:]), request.ticket)]
 
     def handle_timeout(self, now: float) -> list[Effect[list[bytes]]]:
         due = list(takewhile(lambda entry: entry[1].retry_at <= now, self._requests.items()))

@@ -13,7 +13,7 @@ import os
 import struct
 import time
 from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import zmq
 
@@ -37,6 +37,7 @@ from zmesh.patterns.machine import (
     check_counts,
     check_frames,
     check_times,
+    codec_of,
 )
 
 MAX_DELAY_S: Final = 1.0
@@ -58,22 +59,27 @@ class _SnailPublisher(Listener[None]):
         endpoint: str,
         *,
         waiting: int = MAX_WAITING,
+        codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
         self._machine = SnailPublisherMachine(os.urandom(RUN_BYTES))
-        self._max_frame_bytes = max_frame_bytes
+        self._codec = codec_of(codec, max_frame_bytes)
         defaults: Options = {zmq.SNDHWM: waiting}
         config = SocketConfig(
             zmq.PUB, bind=[endpoint], options=options, defaults=defaults, max_frame_bytes=max_frame_bytes
         )
         self._drive(self._machine, {FEED: config}, context)
 
-    def publish(self, topic: bytes, *frames: bytes) -> None:
-        """Send a message to all who subscribe to the topic. It never waits."""
-        check_frames((topic, *frames), self._max_frame_bytes)
-        self._driver.act(self._machine.publish, topic, frames)
+    def publish(self, topic: bytes, *frames: Any, copy: bool = True) -> None:
+        """Send a message to all who subscribe to the topic, or to a prefix of it. It never waits.
+
+        With ``copy=False``, a large array or memoryview is not copied, and you must not change it afterwards.
+        """
+        if type(topic) is not bytes or len(topic) > self._codec.limit_bytes:
+            check_frames([topic], self._codec.limit_bytes)
+        self._driver.act(self._machine.publish, topic, self._codec.encode(frames, copy) if frames else ())
 
 
 @exported_from("zmesh.patterns")

@@ -29,13 +29,15 @@ import zmq
 from zmesh.base.process.portability import SQLITE_FULL_SYNC
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
-from zmesh.errors import JournalError, PeerError, RequestTimeout
+from zmesh.errors import HandlerFailed, JournalError, PeerError, RequestTimeout
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
     AsyncHandle,
+    Body,
     Context,
     DeliverItem,
     Effect,
+    ErrorReply,
     Frames,
     Handle,
     Options,
@@ -50,6 +52,7 @@ from zmesh.patterns.machine import (
     StoppableHandle,
     check_counts,
     check_times,
+    error_in,
     path_of,
     text_of,
 )
@@ -97,74 +100,83 @@ class DiskJob(NamedTuple):
 class TitanicClient(MajordomoClient):
     """A Majordomo client that can also submit requests to a Titanic server, and fetch their replies later."""
 
-    def submit(self, service: str | bytes, *frames: bytes) -> str:
+    def submit(self, service: str | bytes, *frames: Any) -> str:
         """Leave a request for ``service``. Returns its id, with which any client can fetch the answer.
 
         The request is on the server's disk when this returns.
         """
-        return _read_id(self.request("titanic.request", encode_service(service), *frames))
+        body = [encode_service(service), *self._codec.encode(frames)]
+        return _read_id(self._ask(JobKind.SAVE_REQUEST, body))
 
-    def fetch(self, request_id: str) -> list[bytes] | None:
-        """The answer's frames; None if there is none yet. Raises ``PeerError`` for an unknown id."""
-        return _read_answer(JobKind.FIND_ANSWER, self.request("titanic.reply", _encode_id(request_id)))
+    def fetch(self, request_id: str) -> Body | None:
+        """The answer; None if there is none yet. Raises ``HandlerFailed``, and ``PeerError`` for an unknown id."""
+        answer = self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)])
+        return None if answer is None else self._codec.decode(answer)
 
-    def wait(self, request_id: str, timeout_s: float) -> list[bytes]:
-        """The answer's frames, as soon as they arrive. Raises ``RequestTimeout``."""
+    def wait(self, request_id: str, timeout_s: float) -> Body:
+        """The answer, as soon as it arrives. Raises ``RequestTimeout``, and what ``fetch`` raises."""
         until = time.monotonic() + timeout_s
-        while (answer := self.fetch(request_id)) is None:
+        while (answer := self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)])) is None:
             if time.monotonic() >= until:
                 raise RequestTimeout(f"the request {request_id} has no answer yet: poll again later")
             time.sleep(POLL_S)
-        return answer
+        return self._codec.decode(answer)
 
     def forget(self, request_id: str) -> None:
         """Delete the request with its answer. If no service has answered it yet, none will."""
-        _read_answer(JobKind.DELETE, self.request("titanic.close", _encode_id(request_id)))
+        self._ask(JobKind.DELETE, [_encode_id(request_id)])
+
+    def _ask(self, kind: JobKind, body: Frames) -> list[bytes] | None:
+        return _read_answer(kind, self._request(kind.value.encode(), body))
 
 
 @exported_from("zmesh.patterns")
 class AsyncTitanicClient(AsyncMajordomoClient):
     """``TitanicClient`` for asyncio."""
 
-    async def submit(self, service: str | bytes, *frames: bytes) -> str:
+    async def submit(self, service: str | bytes, *frames: Any) -> str:
         """As ``TitanicClient.submit``."""
-        return _read_id(await self.request("titanic.request", encode_service(service), *frames))
+        body = [encode_service(service), *self._codec.encode(frames)]
+        return _read_id(await self._ask(JobKind.SAVE_REQUEST, body))
 
-    async def fetch(self, request_id: str) -> list[bytes] | None:
-        """The answer's frames; None if there is none yet. Raises ``PeerError`` for an unknown id."""
-        return _read_answer(JobKind.FIND_ANSWER, await self.request("titanic.reply", _encode_id(request_id)))
+    async def fetch(self, request_id: str) -> Body | None:
+        """The answer; None if there is none yet. Raises ``HandlerFailed``, and ``PeerError`` for an unknown id."""
+        answer = await self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)])
+        return None if answer is None else self._codec.decode(answer)
 
-    async def wait(self, request_id: str, timeout_s: float) -> list[bytes]:
-        """The answer's frames, as soon as they arrive. Raises ``RequestTimeout``."""
+    async def wait(self, request_id: str, timeout_s: float) -> Body:
+        """The answer, as soon as it arrives. Raises ``RequestTimeout``, and what ``fetch`` raises."""
         until = time.monotonic() + timeout_s
-        while (answer := await self.fetch(request_id)) is None:
+        while (answer := await self._ask(JobKind.FIND_ANSWER, [_encode_id(request_id)])) is None:
             if time.monotonic() >= until:
                 raise RequestTimeout(f"the request {request_id} has no answer yet: poll again later")
             await asyncio.sleep(POLL_S)
-        return answer
+        return self._codec.decode(answer)
 
     async def forget(self, request_id: str) -> None:
         """As ``TitanicClient.forget``."""
-        _read_answer(JobKind.DELETE, await self.request("titanic.close", _encode_id(request_id)))
+        await self._ask(JobKind.DELETE, [_encode_id(request_id)])
+
+    async def _ask(self, kind: JobKind, body: Frames) -> list[bytes] | None:
+        return _read_answer(kind, await self._request(kind.value.encode(), body))
 
 
 def _encode_id(request_id: str) -> bytes:
     return text_of("request id", request_id).encode()
 
 
-def _read_id(answer: list[bytes]) -> str:
-    frames = _read_answer(JobKind.SAVE_REQUEST, answer)
+def _read_id(frames: list[bytes] | None) -> str:
     return frames[0].decode() if frames else ""
 
 
-def _read_answer(kind: JobKind, answer: list[bytes]) -> list[bytes] | None:
+def _read_answer(kind: JobKind, parts: list[list[bytes]]) -> list[bytes] | None:
     """The frames after the status; None if the request has no answer yet. Raises ``PeerError``."""
-    status, *frames = answer
+    status, *frames = (frame for part in parts for frame in part)
     if status.startswith(OK):
         return frames
     if status.startswith(PENDING):
         return None
-    raise PeerError(f"{kind.value} answered {status.decode(errors='replace')}")
+    raise error_in(frames) or PeerError(f"{kind.value} answered {status.decode(errors='replace')}")
 
 
 class _TitanicServer(Handle[DiskJob]):
@@ -194,7 +206,9 @@ class _TitanicServer(Handle[DiskJob]):
             retry_s=retry_s,
             pulse=pulse,
         )
-        config = SocketConfig(zmq.DEALER, [endpoint], options=options, max_frame_bytes=max_frame_bytes)
+        config = SocketConfig(
+            zmq.DEALER, [endpoint], options=options, max_frame_bytes=max_frame_bytes, accepts_errors=True
+        )
         self._drive(self._machine, dict.fromkeys(self._machine.sockets, config), context)
 
 
@@ -466,7 +480,10 @@ class TitanicMachine(PatternMachine[DiskJob]):
         self, now: float, name: str, caller: _Caller, effect: DeliverItem[list[bytes]] | ReportError
     ) -> Effects:
         if isinstance(effect, ReportError):
-            return self._retry_later(now, caller)
+            if caller.is_checking or not isinstance(effect.error, HandlerFailed):
+                return self._retry_later(now, caller)
+            failure = ErrorReply.of(effect.error.error_type, effect.error.error_text)
+            return [DeliverItem(DiskJob(JobKind.SAVE_ANSWER, caller.request_id, failure, name))]
         if effect.item:
             caller.answer += effect.item
             return []
@@ -598,7 +615,10 @@ class TitanicStore:
         row = self._file.execute("SELECT answer FROM requests WHERE request_id = ?", (job.request_id,)).fetchone()
         if row is None:
             return UNKNOWN, ()
-        return (PENDING, ()) if row[0] is None else (OK, tuple(_unpack(row[0])))
+        if row[0] is None:
+            return PENDING, ()
+        answer = tuple(_unpack(row[0]))
+        return OK if error_in(answer) is None else ERROR, answer
 
     def _delete(self, job: DiskJob) -> tuple[bytes, Frames]:
         self._file.execute("DELETE FROM requests WHERE request_id = ?", (job.request_id,))

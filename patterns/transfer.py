@@ -7,16 +7,13 @@ flow control for ATM networks, 1994.)
 
 from __future__ import annotations
 
-import asyncio
 import enum
 import struct
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import contextmanager
-from typing import Final, NamedTuple
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Any, Final, NamedTuple
 
 import zmq
 
-from zmesh.base.process.tasks import is_cancelled
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, ProtocolViolation, Refused, RequestTimeout, UsageError
 from zmesh.messaging.protocol.streams import StreamCredit, StreamSink, StreamSource
@@ -27,6 +24,7 @@ from zmesh.patterns.machine import (
     Context,
     DeliverItem,
     Effect,
+    FrameCodec,
     Frames,
     Handle,
     Listener,
@@ -43,9 +41,11 @@ from zmesh.patterns.machine import (
     check_frames,
     check_times,
     is_number,
+    logger,
     setting,
     until_free,
 )
+from zmesh.patterns.machine.handlers import check_blocking, check_handler, is_failure, name_of
 
 TIMEOUT_S: Final = 2.5
 TRIES: Final = 3
@@ -158,7 +158,7 @@ class _TransferServer(Listener[ChunkRequest]):
         context: Context | None = None,
     ) -> None:
         self._machine = TransferServerMachine(idle_s=idle_s, transfers=transfers)
-        self._max_frame_bytes = max_frame_bytes
+        self._codec = FrameCodec(max_frame_bytes)
         # ZeroMQ counts in steps of half a queue what has left it: a whole window must fit into the other half.
         defaults: Options = {zmq.SNDHWM: 2 * MAX_WINDOW + 2}
         config = SocketConfig(
@@ -166,53 +166,63 @@ class _TransferServer(Listener[ChunkRequest]):
         )
         self._drive(self._machine, {CLIENTS: config}, context)
 
-    def _reply(self, request: ChunkRequest, chunk: bytes | None) -> None:
+    def _reply(self, request: ChunkRequest, chunk: Any) -> None:
         if chunk is not None:
-            check_frames([chunk], self._max_frame_bytes)
+            (chunk,) = self._codec.encode((chunk,), True)  # ``read`` may fill the same buffer again
         self._driver.act(self._machine.reply, request, chunk)
 
-    @contextmanager
-    def _reading(self, request: ChunkRequest) -> Iterator[None]:
-        """Tell the client at once if there is no chunk for it, and why."""
-        try:
-            yield
-        except Refused as error:
+    def _fail(self, request: ChunkRequest, read: object, error: BaseException, raise_errors: bool) -> None:
+        """Tell the client at once that there is no chunk for it, and why. Raises what must end ``serve``."""
+        if not is_failure(error) or not self._driver.is_open:
+            raise error
+        if isinstance(error, Refused):
             self._driver.act(self._machine.refuse, request, str(error))
-        except (Exception, asyncio.CancelledError) as error:
-            if isinstance(error, asyncio.CancelledError) and is_cancelled():
-                raise
-            reason = f"the server could not read chunk {request.number}: {type(error).__name__}"
-            self._driver.act(self._machine.refuse, request, reason)
-            raise
+            return
+        reason = f"the server could not read chunk {request.number}: {type(error).__name__}"
+        self._driver.act(self._machine.refuse, request, reason)
+        if raise_errors:
+            raise error
+        logger.error(
+            "the handler %s failed for chunk %d of %.200r", name_of(read), request.number, request.name, exc_info=error
+        )
 
 
 @exported_from("zmesh.patterns")
 class TransferServer(_TransferServer, StoppableHandle[ChunkRequest]):
     """Listens at ``endpoint``. For each client it holds no more in memory than the client has room for."""
 
-    def serve(self, read: Callable[[bytes, int], bytes | None]) -> None:
+    def serve(self, read: Callable[[bytes, int], Any], *, raise_errors: bool = False) -> None:
         """Call ``read(name, number)`` for each chunk, until ``stop`` is called. Numbers begin at 0; None is the end.
 
-        If ``read`` raises ``Refused``, the client gets it too, with its text. Any other error ends this method, and the
-        client gets ``Refused`` with the name of the error.
+        If ``read`` raises ``Refused``, the client gets it too, with its text. Any other exception is logged, and the
+        client gets ``Refused`` with the exception's name. With ``raise_errors``, it also ends this method.
         """
+        check_handler(read)
         while (request := self._driver.next()) is not None:
             if self._machine.is_wanted(request):
-                with self._reading(request):
-                    self._reply(request, read(request.name, request.number))
+                chunk = None
+                try:
+                    chunk = read(request.name, request.number)
+                    self._reply(request, chunk)
+                except Exception as error:  # noqa: BLE001  # ``_fail`` logs or raises it
+                    check_blocking(read, chunk)
+                    self._fail(request, read, error, raise_errors)
 
 
 @exported_from("zmesh.patterns")
 class AsyncTransferServer(_TransferServer, AsyncHandle[ChunkRequest]):
     """``TransferServer`` for asyncio: ``async with`` opens and closes it."""
 
-    async def serve(self, read: Callable[[bytes, int], Awaitable[bytes | None] | bytes | None]) -> None:
+    async def serve(self, read: Callable[[bytes, int], Any], *, raise_errors: bool = False) -> None:
         """As ``TransferServer.serve``, until it is cancelled. ``read`` may be a coroutine function."""
+        check_handler(read)
         while True:
             request = await self._driver.next()
             if self._machine.is_wanted(request):
-                with self._reading(request):
+                try:
                     self._reply(request, await awaited(read(request.name, request.number)))
+                except BaseException as error:  # noqa: BLE001  # ``_fail`` logs or raises it
+                    self._fail(request, read, error, raise_errors)
 
 
 # -- messages ----------------------------------------------------------------------------------------------------------
@@ -475,7 +485,7 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
 
     def refuse(self, now: float, request: ChunkRequest, reason: str) -> list[Effect[ChunkRequest]]:
         """End the transfer with an error for the client."""
-        return self._end(request, REFUSED, reason.encode()) if self.is_wanted(request) else []
+        return self._end(request, REFUSED, reason.encode(errors="replace")) if self.is_wanted(request) else []
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[ChunkRequest]]:
         """The client has gone, or takes less than it grants. If it is there, it asks again."""

@@ -9,6 +9,9 @@ The classes that users hold are ``Handle``s: one on each driver, with a common b
     protocol.py      ``PatternMachine``, its effects, and ``StateTable``
     settings.py      ``Pulse``, and the checks of users' arguments
     frames.py        the limits of a message, and how its frames are sent and received
+    codec.py         users' buffers and values as frames
+    handlers.py      users' request handlers, and error replies
+    listeners.py     ipc addresses that are in use, and the connections of revoked clients
     sockets.py       ``SocketConfig``: options and endpoints
     driver.py        what both drivers share
     blocking.py      ``BlockingDriver``
@@ -18,6 +21,7 @@ The classes that users hold are ``Handle``s: one on each driver, with a common b
 
 from zmesh.patterns.machine.asynchronous import AsyncDriver, Result, awaited, until_free
 from zmesh.patterns.machine.blocking import CATCH_UP_S, MAX_WAIT_S, SHARED_S, SHARED_WAIT_S, BlockingDriver
+from zmesh.patterns.machine.codec import Body, FrameCodec, codec_of
 from zmesh.patterns.machine.driver import CLOSED, LOG_AGAIN_S, MESSAGES_PER_BATCH, UNDELIVERABLE, Driver, P, logger
 from zmesh.patterns.machine.frames import (
     EVENTS,
@@ -25,10 +29,9 @@ from zmesh.patterns.machine.frames import (
     NOBLOCK,
     POLLIN,
     SNDMORE_NOBLOCK,
-    Reply,
     check_frames,
-    reply_frames,
 )
+from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, ErrorReply, RequestHandler, accepts_errors, error_in
 from zmesh.patterns.machine.handles import (
     AsyncHandle,
     BlockingHandle,
@@ -74,6 +77,7 @@ from zmesh.patterns.machine.sockets import (
 )
 
 __all__ = [
+    "ACCEPTS_ERRORS",
     "CATCH_UP_S",
     "CLOSED",
     "CUT_OFF_FACTOR",
@@ -93,11 +97,14 @@ __all__ = [
     "BlockingDriver",
     "BlockingHandle",
     "BlockingService",
+    "Body",
     "Context",
     "DeliverItem",
     "Driver",
     "Effect",
+    "ErrorReply",
     "Event",
+    "FrameCodec",
     "Frames",
     "Handle",
     "Item",
@@ -108,8 +115,8 @@ __all__ = [
     "PatternMachine",
     "Pulse",
     "ReopenSocket",
-    "Reply",
     "ReportError",
+    "RequestHandler",
     "Result",
     "SendMessage",
     "Setting",
@@ -119,16 +126,18 @@ __all__ = [
     "State",
     "StateTable",
     "StoppableHandle",
+    "accepts_errors",
     "awaited",
     "check_counts",
     "check_frames",
     "check_times",
+    "codec_of",
     "endpoints_of",
+    "error_in",
     "is_number",
     "logger",
     "path_of",
     "prefers_ipv4",
-    "reply_frames",
     "setting",
     "text_of",
     "topics_of",

@@ -184,7 +184,9 @@ class Driver(ABC, Generic[Item]):
         socket = self.sockets[name] = self._configs[name].open(self._context)
         self._senders[name] = sender_of(socket)
         if name in self._readable_names:
-            self._receivers[name] = receiver_of(socket, self._configs[name].longest_frame)
+            self._receivers[name] = receiver_of(
+                socket, self._configs[name].longest_frame, self._configs[name].gives_views
+            )
             self._watch(name, socket)
 
     def _close_socket(self, name: str, linger_ms: int | None) -> None:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-import inspect
+import sys
 from collections.abc import Callable, Sequence
-from typing import Final
+from typing import Any, Final, cast
 
 import zmq
 
 from zmesh.errors import MessageTooLarge, UsageError
 from zmesh.patterns.machine.protocol import Frames
 
-MAX_FRAME_BYTES: Final = 1024 * 1024  # a message with a longer frame is dropped, with a line in the log
+# A message with a longer frame is dropped, with a line in the log. An uncompressed 1080p picture has 6 MB.
+MAX_FRAME_BYTES: Final = 16 * 1024 * 1024
+MAX_COPIED_BYTES: Final = 64 * 1024  # up to this size, copying a frame is faster than sharing its memory with ZeroMQ
 
 # Plain integers: pyzmq's enumerations cost 4,000 ns in an expression such as ``events & POLLIN``.
 EVENTS: Final = int(zmq.EVENTS)
@@ -20,15 +22,71 @@ NOBLOCK: Final = int(zmq.NOBLOCK)
 SNDMORE_NOBLOCK: Final = int(zmq.SNDMORE) | NOBLOCK
 
 
-def check_frames(frames: Sequence[bytes], max_frame_bytes: int = MAX_FRAME_BYTES) -> None:
-    """Raise ``UsageError`` for a message that cannot be sent: the peer would disconnect when a frame is too long."""
-    if not frames:
-        raise UsageError("a message must have at least one frame: pass b'' for an empty one")
+def check_frames(frames: Sequence[bytes], max_frame_bytes: float = MAX_FRAME_BYTES) -> None:
+    """Raise ``UsageError`` for keys or names that cannot be sent. Unlike a message's body, these must be bytes."""
     for frame in frames:
         if not isinstance(frame, bytes):
-            raise UsageError(f"a frame must be bytes, not {type(frame).__name__}: encode it first")
-        if 0 <= max_frame_bytes < len(frame):
+            raise UsageError(f"a key or name must be bytes, not {type(frame).__name__}: encode it first")
+        if len(frame) > max_frame_bytes:
             raise MessageTooLarge(_too_long(len(frame), max_frame_bytes))
+
+
+def is_buffer(given: Any) -> bool:
+    try:
+        memoryview(given).release()
+    except TypeError:
+        return False
+    except ValueError:  # an array of datetimes
+        return True
+    return True
+
+
+def as_frame(given: Any, limit_bytes: float, copy: bool) -> bytes:
+    """The bytes of any buffer, in C order. Raises ``UsageError``: the peer would drop a frame that is too long.
+
+    For a large array or memoryview the result is a flat memoryview of the same memory, which machines pass on like
+    bytes. With ``copy``, that applies only to read-only memory. Other buffers are always copied: a view would keep
+    their owner from resizing or closing them for as long as ZeroMQ holds it.
+    """
+    if type(given) is bytes and len(given) <= limit_bytes:
+        return given
+    numpy = sys.modules.get("numpy")
+    is_array = numpy is not None and isinstance(given, numpy.ndarray)
+    view = _view_of_array(given) if is_array else _view_of(given)
+    if view.nbytes > limit_bytes:
+        raise MessageTooLarge(_too_long(view.nbytes, limit_bytes))
+    may_share = (is_array or isinstance(given, memoryview | zmq.Frame)) and (not copy or _is_read_only(given))
+    if may_share and view.nbytes > MAX_COPIED_BYTES and view.c_contiguous:
+        return cast("bytes", view.cast("B"))
+    return view.tobytes()
+
+
+def _view_of(given: Any) -> memoryview:
+    try:
+        return memoryview(given)
+    except (TypeError, ValueError):
+        raise UsageError(
+            f"a frame must be bytes or another buffer, not {type(given).__name__}: encode it first, or pass "
+            "codec='json' to both sides"
+        ) from None
+
+
+def _view_of_array(array: Any) -> memoryview:
+    if array.dtype.hasobject or hasattr(array, "mask"):
+        raise UsageError("an array of objects or a masked array cannot be a frame: its memory is not all of its data")
+    return memoryview(sys.modules["numpy"].ascontiguousarray(array).reshape(-1).view("u1"))
+
+
+def _is_read_only(given: Any) -> bool:
+    """Whether the memory itself is: a read-only view may show a buffer that its owner changes."""
+    while given is not None and not isinstance(given, bytes | zmq.Frame):
+        if isinstance(given, memoryview):
+            given = given.obj
+        elif not hasattr(given, "flags") or given.flags.writeable:
+            return False
+        else:
+            given = given.base
+    return True
 
 
 def _too_long(size: int, max_frame_bytes: float) -> str:
@@ -36,25 +94,6 @@ def _too_long(size: int, max_frame_bytes: float) -> str:
         f"a frame of {size} bytes exceeds max_frame_bytes={max_frame_bytes}: send it in pieces, "
         "or raise the limit on both sides"
     )
-
-
-Reply = bytes | Sequence[bytes]  # what a user's handler returns: one frame, or several
-
-
-def reply_frames(reply: Reply, max_frame_bytes: int) -> Frames:
-    """The frames of a handler's reply. Raises ``UsageError`` if they cannot be sent."""
-    frames = [reply] if isinstance(reply, bytes) else reply
-    _check_returned(frames)
-    check_frames(frames, max_frame_bytes)
-    return frames
-
-
-def _check_returned(reply: object) -> None:
-    if inspect.iscoroutine(reply):
-        reply.close()
-        raise UsageError("the handler is a coroutine function: use the asyncio class, whose name starts with Async")
-    if not isinstance(reply, Sequence) or isinstance(reply, str):
-        raise UsageError(f"a handler must return bytes or a list of bytes, not {type(reply).__name__}")
 
 
 # The methods that ``zmq.Socket`` wraps. The wrappers take two thirds of the time and add nothing that is needed here.
@@ -66,16 +105,20 @@ def sender_of(socket: zmq.Socket[bytes]) -> Callable[[Frames], None]:
 
     def send_message(frames: Frames) -> None:
         for frame in frames[:-1]:
-            send(frame, SNDMORE_NOBLOCK)
-        send(frames[-1], NOBLOCK)
+            send(frame, SNDMORE_NOBLOCK, len(frame) <= MAX_COPIED_BYTES)
+        frame = frames[-1]
+        send(frame, NOBLOCK, len(frame) <= MAX_COPIED_BYTES)
 
     return send_message
 
 
-def receiver_of(socket: zmq.Socket[bytes], longest_frame: float) -> Callable[[int], list[bytes]]:
+def receiver_of(
+    socket: zmq.Socket[bytes], longest_frame: float, gives_views: bool = False
+) -> Callable[[int], list[bytes]]:
     """Receives a whole message. The flags matter for its first frame; the others have arrived with it.
 
-    Raises ``MessageTooLarge`` for one with too long a frame, which is gone then.
+    Raises ``MessageTooLarge`` for one with too long a frame, which is gone then. With ``gives_views``, a large frame
+    at the end of a multipart message is a read-only view of ZeroMQ's memory.
     """
     receive = super(zmq.Socket, socket).recv
 
@@ -94,4 +137,18 @@ def receiver_of(socket: zmq.Socket[bytes], longest_frame: float) -> Callable[[in
             raise MessageTooLarge(_too_long(too_long, longest_frame))
         return frames
 
-    return receive_message
+    def receive_with_view(flags: int) -> list[bytes]:
+        received = [receive(flags, False)]
+        while received[-1].more:
+            received.append(receive(flags, False))
+        longest = max(map(len, received))
+        if longest > longest_frame:
+            raise MessageTooLarge(_too_long(longest, longest_frame))
+        *others, last = received
+        is_shared = others and len(last) > MAX_COPIED_BYTES
+        return [
+            *(frame.bytes for frame in others),
+            cast("bytes", last.buffer.toreadonly()) if is_shared else last.bytes,
+        ]
+
+    return receive_with_view if gives_views else receive_message

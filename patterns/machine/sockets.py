@@ -6,6 +6,7 @@ import errno
 import functools
 import math
 import re
+import secrets
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from socket import AF_INET, getaddrinfo, if_nameindex
@@ -15,6 +16,8 @@ import zmq
 
 from zmesh.errors import AddressInUse, ConfigurationError, UsageError
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
+from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS
+from zmesh.patterns.machine.listeners import claiming, register_listener
 from zmesh.patterns.machine.settings import endpoints_of, topics_of
 
 Socket = zmq.Socket[bytes]
@@ -23,6 +26,7 @@ Context = zmq.Context[Socket]
 # ZeroMQ disconnects a peer that sends a frame of more than so many times the limit, before it fills the memory.
 # It tells nobody, not even a monitor.
 CUT_OFF_FACTOR: Final = 64
+MAX_EXCESS_BYTES: Final = 64 * 1024 * 1024  # or one that exceeds the limit by this much
 
 Options = Mapping[int, int | bytes]  # ZeroMQ's socket options
 
@@ -59,6 +63,8 @@ class SocketConfig:
     subscriptions: bytes | Sequence[bytes] = ()
     linger_ms: int = 1000  # how long unsent messages have to leave when the socket is closed
     max_frame_bytes: int = MAX_FRAME_BYTES
+    accepts_errors: bool = False  # whether its routing id asks servers for error replies
+    gives_views: bool = False  # whether a large last frame is received without a copy, as a memoryview
 
     def __post_init__(self) -> None:
         if not isinstance(self.max_frame_bytes, int):
@@ -78,23 +84,26 @@ class SocketConfig:
 
     def open(self, context: Context) -> Socket:
         """The socket, bound and connected. Raises ``ConfigurationError`` and ``AddressInUse``."""
-        cut_off_bytes = min(self.max_frame_bytes * CUT_OFF_FACTOR, 2**63 - 1) if self.max_frame_bytes >= 0 else -1
+        limit = self.max_frame_bytes
+        cut_off_bytes = min(limit * CUT_OFF_FACTOR, limit + MAX_EXCESS_BYTES, 2**63 - 1) if limit >= 0 else -1
         options: dict[int, int | bytes] = {zmq.LINGER: self.linger_ms, zmq.MAXMSGSIZE: cut_off_bytes}
         if self.kind == zmq.ROUTER:
             options[zmq.ROUTER_MANDATORY] = 1  # report messages to peers that have gone, instead of dropping them
         if self.kind in (zmq.SUB, zmq.XSUB):
             options[zmq.SNDHWM] = 0  # of subscriptions: on a new connection libzmq drops those beyond it
+        if self.accepts_errors:  # new each time: a ROUTER ignores a connection whose id it still knows
+            options[zmq.ROUTING_ID] = ACCEPTS_ERRORS + secrets.token_hex(10).encode()
         socket = _new_socket(context, self.kind)
         try:
             for option, value in {**_DEFAULT_OPTIONS, **options, **self.defaults, **(self.options or {})}.items():
                 _set_option(socket, option, value)
             for topic in topics_of(self.subscriptions):
                 socket.set(zmq.SUBSCRIBE, topic)
-            for attach, endpoints in ((socket.bind, self.bind), (socket.connect, self.connect)):
+            for attach, endpoints in ((_bind, self.bind), (_connect, self.connect)):
                 for endpoint in endpoints_of(endpoints):
                     if zmq.IPV6 not in (self.options or {}):
                         socket.set(zmq.IPV6, not prefers_ipv4(endpoint))
-                    _attach(attach, endpoint)
+                    attach(socket, endpoint)
         except BaseException:
             socket.close(0)
             raise
@@ -141,6 +150,16 @@ def prefers_ipv4(endpoint: str) -> bool:
         return any(family == AF_INET for family, *_ in getaddrinfo(host[1], None))
     except (OSError, UnicodeError):
         return False
+
+
+def _bind(socket: Socket, endpoint: str) -> None:
+    with claiming(endpoint):
+        _attach(socket.bind, endpoint)
+    register_listener(socket)
+
+
+def _connect(socket: Socket, endpoint: str) -> None:
+    _attach(socket.connect, endpoint)
 
 
 def _attach(attach: object, endpoint: str) -> None:

@@ -74,10 +74,10 @@ def test_a_request_whose_handler_failed_is_handled_when_the_worker_serves_again(
 
     def work() -> None:
         try:
-            worker.serve(handle)
+            worker.serve(handle, raise_errors=True)
         except ValueError as error:
             failures.append(str(error))
-            worker.serve(handle)
+            worker.serve(handle, raise_errors=True)
 
     with (
         ParanoidPirateQueue("tcp://127.0.0.1:*", "tcp://127.0.0.1:*", pulse=FAST) as queue,
@@ -110,7 +110,7 @@ def test_another_worker_gets_the_request_at_once(ends: str) -> None:
                 is_working.set()
                 await (raise_error() if ends == "fails" else asyncio.Event().wait())
 
-            serving = asyncio.create_task(first.serve(failing_once(fail)))
+            serving = asyncio.create_task(first.serve(failing_once(fail), raise_errors=True))
             answer = asyncio.create_task(client.request("echo", b"x"))
             await is_working.wait()
             async with AsyncMajordomoWorker(broker.endpoint(), "echo") as second:

@@ -21,7 +21,7 @@ from zmesh.patterns.machine import DeliverItem, ReopenSocket, ReportError, SendM
 from zmesh.testing import Host, World, between
 
 ONE, TWO, THREE = "tcp://one", "tcp://two", "tcp://three"
-FIRST = b"\0\0\0\0\0\0\0\1"
+FIRST = b"zmesh1:\0\0\0\0\0\0\0\1"
 FAST = Pulse(heartbeat_s=0.1, silence_s=1.0)
 
 
@@ -176,7 +176,7 @@ def test_a_cancelled_error_of_the_handler_ends_serving_and_not_just_one_of_its_t
             AsyncFreelanceServer("tcp://127.0.0.1:*") as server,
             AsyncFreelanceClient([server.endpoint()]) as client,
         ):
-            serving, asking = asyncio.create_task(server.serve(handle)), asyncio.ensure_future(client.request(b"a"))
+            serving, asking = asyncio.create_task(server.serve(handle, raise_errors=True)), asyncio.ensure_future(client.request(b"a"))
             ended, _ = await asyncio.wait([serving], timeout=10.0)
             asking.cancel()
             assert ended

@@ -525,7 +525,7 @@ def test_an_asyncio_server_accepts_a_plain_function_and_raises_its_error() -> No
             return frames
 
         async with AsyncFreelanceServer(endpoint) as server:
-            serving = asyncio.create_task(server.serve(handle))
+            serving = asyncio.create_task(server.serve(handle, raise_errors=True))
             assert await asyncio.to_thread(_ask, endpoint, b"x") == [b"x"]
             with raw_socket(zmq.DEALER, connect=endpoint) as client:
                 client.send_multipart([b"1", b"end"])

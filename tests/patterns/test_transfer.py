@@ -123,7 +123,7 @@ def test_a_client_is_told_at_once_that_the_server_fails() -> None:
     ):
         fetching = threads.submit(next, client.fetch(b"film"))
         with pytest.raises(FileNotFoundError):
-            server.serve(read)
+            server.serve(read, raise_errors=True)
         with pytest.raises(Refused, match=r"could not read chunk 0: FileNotFoundError$"):
             fetching.result()
 

@@ -1,0 +1,177 @@
+"""What users send and receive, and the frames that carry it: buffers as they are, or values with ``codec=``."""
+
+from __future__ import annotations
+
+import json
+import math
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from zmesh.base.public import exported_from
+from zmesh.errors import ConfigurationError, PeerError, UsageError
+from zmesh.patterns.machine.frames import as_frame, is_buffer
+from zmesh.patterns.machine.protocol import Frames
+
+Body = Any  # of a message, as the user sees it: a list of frames, or with a codec one value
+
+PLAIN_DTYPE_KINDS: Final = "biufcmMSU"  # arrays that their dtype's name, their shape and their bytes describe in full
+
+
+@exported_from("zmesh.patterns")
+@dataclass(frozen=True, slots=True)
+class Json:
+    """A ``codec`` for typed values as JSON: ``codec=Json(Order)``."""
+
+    kind: object = Any  # the type of the values that this side receives
+
+
+class FrameCodec:
+    """The default: the user gives buffers, and gets lists of ``bytes``."""
+
+    takes_views = False  # whether ``decode`` accepts a memoryview as the last frame
+
+    def __init__(self, max_frame_bytes: int) -> None:
+        if not isinstance(max_frame_bytes, int):
+            raise ConfigurationError(f"max_frame_bytes={max_frame_bytes!r} must be a whole number")
+        self.limit_bytes = max_frame_bytes if max_frame_bytes >= 0 else math.inf
+
+    def encode(self, arguments: Sequence[Any], copy: bool = False) -> Frames:
+        """The frames for the arguments of a call. Raises ``UsageError`` if they cannot be sent.
+
+        With ``copy``, the caller may change the buffers afterwards.
+        """
+        limit_bytes = self.limit_bytes
+        for frame in arguments:
+            if type(frame) is not bytes or len(frame) > limit_bytes:
+                return [as_frame(each, limit_bytes, copy) for each in arguments]
+        if not arguments:
+            raise UsageError("a message must have at least one frame: pass b'' for an empty one")
+        return arguments
+
+    def encode_body(self, body: Body) -> Frames:
+        """The frames for a handler's reply or a pipeline's task. Raises ``UsageError`` if it cannot be sent."""
+        if type(body) is list:
+            return self.encode(body)
+        if type(body) is bytes or is_buffer(body):
+            return self.encode((body,))
+        if not isinstance(body, Sequence) or isinstance(body, str):
+            raise UsageError(
+                f"a reply or task must be bytes or a list of bytes, not {type(body).__name__}: encode it first, "
+                "or pass codec='json' to both sides"
+            )
+        return self.encode(body)
+
+    def decode(self, frames: Frames) -> Body:
+        """What the user gets. Raises ``PeerError`` if the frames are not what the codec expects."""
+        return frames
+
+    def encode_frame(self, value: Any) -> bytes:
+        """For patterns that have room for a single frame, and keep it. Raises ``UsageError``."""
+        return bytes(as_frame(value, self.limit_bytes, copy=True))
+
+    def decode_frame(self, frame: bytes) -> Any:
+        return frame
+
+
+class ValueCodec(FrameCodec):
+    """One value per message, serialized like the arguments of zmesh's functions, and validated on arrival.
+
+    A value that is a numpy array is not serialized. It is sent as two frames: its dtype and shape as JSON, and its
+    memory.
+    """
+
+    takes_views = True
+
+    def __init__(self, max_frame_bytes: int, kind: object, *, as_json: bool) -> None:
+        from zmesh.functions import encoding  # programs that send only bytes start faster without it
+
+        super().__init__(max_frame_bytes)
+        self._encoding = encoding
+        self._kind = kind
+        self._as_json = as_json
+        try:
+            self._reader = encoding.reader_of(kind)
+        except encoding.Mismatch as error:
+            raise ConfigurationError(f"codec={encoding.name_of(kind)} cannot be used: {error}") from None
+
+    def encode(self, arguments: Sequence[Any], copy: bool = False) -> Frames:
+        if len(arguments) != 1:
+            raise UsageError(f"with a codec, a message is one value, not {len(arguments)}: put them into a list")
+        (value,) = arguments
+        numpy = sys.modules.get("numpy")
+        if numpy is not None and type(value) is numpy.ndarray and value.dtype.kind in PLAIN_DTYPE_KINDS:
+            header = json.dumps({"dtype": value.dtype.str, "shape": value.shape}).encode()
+            return super().encode((header, value), copy)
+        return [self.encode_frame(value)]
+
+    def encode_body(self, body: Body) -> Frames:
+        return self.encode((body,))
+
+    def decode(self, frames: Frames) -> Body:
+        if len(frames) == 2:
+            return self._validate_array(_array_of(*frames))
+        if len(frames) != 1:
+            raise PeerError(f"expected one value, but the message has {len(frames)} frames: {_SAME_CODEC}")
+        return self.decode_frame(frames[0])
+
+    def encode_frame(self, value: Any) -> bytes:
+        try:
+            return as_frame(self._encoding.write(value, self._as_json), self.limit_bytes, copy=False)
+        except self._encoding.Mismatch as error:
+            raise UsageError(f"cannot serialize this value: {error}") from None
+
+    def decode_frame(self, frame: bytes) -> Any:
+        try:
+            return self._reader.read(frame, as_json=self._as_json)
+        except self._encoding.Mismatch as error:
+            expected = "JSON" if self._as_json else "MessagePack"
+            if self._kind is not Any:
+                expected = f"{self._encoding.name_of(self._kind)} as {expected}"
+            raise PeerError(f"the message is not a valid {expected}: {error}") from None
+
+    def _validate_array(self, array: Any) -> Any:
+        """The array as the expected type. An empty one of the same dtype shows whether that needs a conversion."""
+        if self._kind is Any:
+            return array
+        try:
+            if self._encoding.is_array_type(self._kind):
+                empty = self._reader.read(self._encoding.write(array.reshape(-1)[:0]))
+                if empty.dtype == array.dtype:
+                    return array
+            return self._reader.read(self._encoding.write(array))
+        except self._encoding.Mismatch as error:
+            raise PeerError(f"the array is not a valid {self._encoding.name_of(self._kind)}: {error}") from None
+
+
+_SAME_CODEC: Final = "give both sides the same codec"
+
+
+def _array_of(header: bytes, data: bytes) -> Any:
+    """A read-only view of ``data``. Raises ``PeerError``."""
+    try:
+        described = json.loads(header)
+        import numpy  # optional
+
+        dtype = numpy.dtype(described["dtype"])
+        if dtype.kind not in PLAIN_DTYPE_KINDS:
+            raise ValueError(dtype)
+        return numpy.frombuffer(data, dtype).reshape(described["shape"])
+    except ImportError:
+        raise PeerError("the message is a numpy array: install numpy to receive it") from None
+    except (ValueError, TypeError, LookupError, OverflowError, RecursionError, SyntaxError):
+        raise PeerError(f"expected one value, but the message has 2 frames that are no array: {_SAME_CODEC}") from None
+
+
+def codec_of(given: object, max_frame_bytes: int) -> FrameCodec:
+    """The codec for a user's ``codec=``. Raises ``ConfigurationError``."""
+    if given is None:
+        return FrameCodec(max_frame_bytes)
+    if isinstance(given, Json):
+        return ValueCodec(max_frame_bytes, given.kind, as_json=True)
+    if given is Json or (isinstance(given, str) and given in ("json", "msgpack")):
+        return ValueCodec(max_frame_bytes, Any, as_json=given != "msgpack")
+    if not isinstance(given, type) and type(given).__module__ not in ("types", "typing", "typing_extensions"):
+        raise ConfigurationError(f"codec={given!r} must be 'json', 'msgpack', a type such as Order, or Json(Order)")
+    return ValueCodec(max_frame_bytes, given, as_json=False)

@@ -1,0 +1,135 @@
+"""Users' request handlers, and how their failures reach the client (docs/patterns/errors.md).
+
+None of the Guide's protocols has an error message. So an error travels as an ordinary reply, which every queue, broker
+and proxy passes on, and only to a client that can tell it from a result. Such a client says so in its return address,
+the one part of a request that all of these protocols carry to the worker unchanged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+from zmesh.base.process.tasks import is_cancelled
+from zmesh.errors import HandlerFailed, InvalidArguments, PeerError, UsageError
+from zmesh.patterns.machine.codec import FrameCodec
+from zmesh.patterns.machine.protocol import Frames
+
+logger = logging.getLogger("zmesh.patterns")
+
+ACCEPTS_ERRORS: Final = b"zmesh1:"  # begins a frame of the return address of a client that understands an ErrorReply
+ERROR_MARKER: Final = b"\xffzmesh-error\xff"
+MAX_ERROR_BYTES: Final = 4096  # of an exception's text, as in the mesh
+
+
+class ErrorReply(NamedTuple):
+    """The body of the reply to a request whose handler has failed."""
+
+    marker: bytes
+    error_type: bytes
+    error_text: bytes
+
+    @classmethod
+    def of(cls, error_type: str, error_text: str, limit_bytes: float = MAX_ERROR_BYTES) -> ErrorReply:
+        room = int(min(MAX_ERROR_BYTES, limit_bytes))
+        return cls(ERROR_MARKER, *(each.encode(errors="replace")[:room] for each in (error_type, error_text)))
+
+
+def accepts_errors(address: Frames) -> bool:
+    """Whether the client with this return address may be sent an ``ErrorReply``."""
+    return any(frame.startswith(ACCEPTS_ERRORS) for frame in address)
+
+
+def error_in(body: Frames) -> HandlerFailed | None:
+    """The error that a reply reports; None if the reply is a result."""
+    if len(body) != len(ErrorReply._fields) or body[0] != ERROR_MARKER:
+        return None
+    error_type, error_text = (str(frame[:MAX_ERROR_BYTES], "utf-8", "replace") for frame in body[1:])
+    return HandlerFailed(error_type, error_text)
+
+
+def is_failure(error: BaseException) -> bool:
+    """Whether it fails one request. Ctrl-C, ``sys.exit`` and the cancellation of ``serve`` end ``serve`` instead."""
+    if isinstance(error, asyncio.CancelledError):
+        return not is_cancelled()  # the handler has awaited something that somebody else has cancelled
+    return isinstance(error, Exception)
+
+
+def check_blocking(handle: object, result: object) -> None:
+    """Raise ``UsageError`` for a handler that a blocking ``serve`` cannot run, whatever the request."""
+    if inspect.iscoroutine(result):
+        result.close()
+        raise UsageError(
+            f"the handler {name_of(handle)} is a coroutine function: use the asyncio class, whose name starts with "
+            "Async"
+        )
+
+
+def check_handler(handle: object) -> None:
+    if not callable(handle):
+        raise UsageError(f"the handler must be a function, not {type(handle).__name__}")
+
+
+def name_of(handle: object) -> str:
+    return str(getattr(handle, "__qualname__", type(handle).__name__))
+
+
+class RequestHandler:
+    """Runs a user's function on the frames of a request, and returns the frames of its reply.
+
+    If the function raises, or returns what cannot be sent, that is logged, and the reply is an ``ErrorReply``. With
+    ``raise_errors`` the exception propagates instead. A request that the codec cannot decode never reaches the
+    function, and always gets an ``ErrorReply``.
+    """
+
+    def __init__(self, handle: Callable[..., Any], codec: FrameCodec, raise_errors: bool) -> None:
+        check_handler(handle)
+        self._handle = handle
+        self._codec = codec
+        self._raise_errors = raise_errors
+
+    def call(self, frames: Frames, *arguments: object) -> Frames:
+        try:
+            request = self._codec.decode(frames)
+        except PeerError as error:
+            return self._reject(error)
+        result = None
+        try:
+            result = self._handle(request, *arguments)
+            return self._codec.encode_body(result)
+        except Exception as error:
+            check_blocking(self._handle, result)
+            if self._raise_errors:
+                raise
+            return self._fail(error)
+
+    async def call_async(self, frames: Frames, *arguments: object) -> Frames:
+        try:
+            request = self._codec.decode(frames)
+        except PeerError as error:
+            return self._reject(error)
+        try:
+            result = self._handle(request, *arguments)
+            return self._codec.encode_body(await result if inspect.isawaitable(result) else result)
+        except BaseException as error:
+            if self._raise_errors or not is_failure(error):
+                raise
+            return self._fail(error)
+
+    def _reject(self, error: PeerError) -> ErrorReply:
+        logger.warning("a request for the handler %s was rejected: %r", name_of(self._handle), str(error))
+        return self._reply_with(InvalidArguments(str(error)))
+
+    def _fail(self, error: BaseException) -> ErrorReply:
+        logger.error("the handler %s failed, and so did its request", name_of(self._handle), exc_info=error)
+        return self._reply_with(error)
+
+    def _reply_with(self, error: BaseException) -> ErrorReply:
+        try:
+            text = str(error)
+        except Exception:  # noqa: BLE001  # a broken ``__str__``
+            text = ""
+        return ErrorReply.of(type(error).__name__, text, self._codec.limit_bytes)

@@ -1,0 +1,153 @@
+"""What libzmq does not do for a socket that listens: respect an ipc address in use, and drop a client's connections."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+import stat
+import threading
+import time
+import weakref
+from collections.abc import Collection, Iterator
+from typing import Any, Final
+
+import zmq
+
+from zmesh.base.process.portability import open_descriptors
+from zmesh.errors import AddressInUse, ConfigurationError
+
+IPC: Final = "ipc://"
+RELEASE_WAIT_S: Final = 0.25  # ZeroMQ closes sockets in the background, so one that was just closed may still listen
+POLL_S: Final = 0.01
+
+
+# -- ipc addresses -----------------------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def claiming(endpoint: str) -> Iterator[None]:
+    """For a ``with`` block that binds. Raises ``AddressInUse`` and ``ConfigurationError``.
+
+    libzmq deletes whatever is at the path of an ipc endpoint. That is right only for the socket file of a server that
+    has gone, and for an empty placeholder such as ``tempfile`` creates.
+    """
+    path = endpoint.removeprefix(IPC)
+    if not endpoint.startswith(IPC) or path[:1] in ("", "*", "@") or "\0" in path or not hasattr(socket, "AF_UNIX"):
+        yield
+        return
+    with _directory_lock(os.path.dirname(path) or "."):
+        until = time.monotonic() + RELEASE_WAIT_S
+        while _has_listener(endpoint, path):
+            if time.monotonic() >= until:
+                raise AddressInUse(f"{endpoint} is already in use by another program: stop it, or choose another path")
+            time.sleep(POLL_S)
+        yield
+
+
+@contextlib.contextmanager
+def _directory_lock(directory: str) -> Iterator[None]:
+    """Lets only one of two servers that start together find the path free. Without the lock, the check still runs."""
+    with contextlib.ExitStack() as held:
+        with contextlib.suppress(ImportError, OSError):
+            import fcntl
+
+            descriptor = os.open(directory, os.O_RDONLY)
+            held.callback(os.close, descriptor)
+            held.callback(_unlock, descriptor)
+            until = time.monotonic() + 4 * RELEASE_WAIT_S  # another program may lock the directory for good
+            while time.monotonic() < until:
+                try:
+                    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                except BlockingIOError:
+                    time.sleep(POLL_S)
+        yield
+
+
+def _unlock(descriptor: int) -> None:
+    """Closing is not enough if another thread has forked meanwhile."""
+    import fcntl
+
+    with contextlib.suppress(OSError):
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+
+
+def _has_listener(endpoint: str, path: str) -> bool:
+    try:
+        status = os.stat(path)
+    except OSError:
+        return False  # if it is not for lack of a file, the bind fails with the reason
+    if not stat.S_ISSOCK(status.st_mode):
+        if status.st_size or not stat.S_ISREG(status.st_mode):
+            raise ConfigurationError(
+                f"cannot listen at {endpoint}: {path} exists and is no socket, choose another path"
+            )
+        return False
+    with socket.socket(socket.AF_UNIX) as probe:
+        probe.setblocking(False)
+        try:
+            probe.connect(path)
+        except (ConnectionRefusedError, FileNotFoundError):
+            return False
+        except OSError:
+            return True  # its backlog is full, or it belongs to another user
+    return True
+
+
+# -- connections of authenticated clients ------------------------------------------------------------------------------
+
+_authenticating: Final[weakref.WeakKeyDictionary[zmq.Socket[Any], list[str]]] = weakref.WeakKeyDictionary()
+_lock: Final = threading.Lock()
+
+
+def register_listener(listener: zmq.Socket[Any]) -> None:
+    """Remember where a socket has just bound, if it authenticates its clients."""
+    if listener.get(zmq.MECHANISM) != zmq.NULL:
+        with _lock:
+            _authenticating.setdefault(listener, []).append(listener.get_string(zmq.LAST_ENDPOINT))
+
+
+def disconnect_clients(context: zmq.Context[Any], addresses: Collection[str]) -> None:
+    """Shut down the connections from these addresses to the context's registered listeners. Any thread may call this.
+
+    ZeroMQ tells an authenticator a client's address, but not its connection. So other clients at the same address are
+    disconnected too, as are all clients of an ipc endpoint. They reconnect and are authenticated again.
+    """
+    with _lock:
+        listeners = list(_authenticating.items())
+    endpoints = [each for listener, bound in listeners if listener.context is context for each in bound]
+    if not endpoints or not hasattr(socket, "AF_UNIX"):  # Windows cannot list a process's sockets
+        return
+    hosts = {_host(address) for address in addresses}
+    for descriptor in open_descriptors():
+        with contextlib.suppress(OSError), _duplicate(descriptor) as connection:
+            peer = connection.getpeername()  # raises for the listener itself
+            if not any(_is_accepted_at(endpoint, connection.getsockname()) for endpoint in endpoints):
+                continue
+            if connection.family == socket.AF_UNIX or _host(peer[0]) in hosts:
+                connection.shutdown(socket.SHUT_RDWR)
+
+
+def _is_accepted_at(endpoint: str, own_address: Any) -> bool:
+    if isinstance(own_address, str | bytes):
+        return IPC + os.fsdecode(own_address).replace("\0", "@", 1) == endpoint
+    host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
+    return port == str(own_address[1]) and _host(host) in ("0.0.0.0", "::", _host(own_address[0]))
+
+
+def _host(address: str) -> str:
+    return address.strip("[]").removeprefix("::ffff:").partition("%")[0]
+
+
+def _duplicate(descriptor: int) -> socket.socket:
+    """Raises ``OSError`` for what is no socket. Closing a duplicate of a file would release its POSIX locks."""
+    if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+        raise OSError("not a socket")
+    duplicate = os.dup(descriptor)
+    try:
+        # With SOCK_NONBLOCK, Python leaves the mode of the connection alone even if it has a default timeout.
+        return socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=duplicate)
+    except OSError:
+        os.close(duplicate)
+        raise
