@@ -22,7 +22,8 @@ import zmesh
 from zmesh.base.config import PORTS_PER_NODE, parse_peer_address
 from zmesh.base.model import NodeStatus, show_count
 from zmesh.base.process.portability import open_descriptors
-from zmesh.errors import JournalError, KeystoreError, NetworkError, RequestTimeout, UsageError
+from zmesh.base.records import addresses_of, contact_of
+from zmesh.errors import ConfigurationError, JournalError, KeystoreError, NetworkError, RequestTimeout, UsageError
 from zmesh.tools.framework.command_socket import describe_unresponsive_node
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
@@ -44,6 +45,7 @@ MIN_DISK_BYTES: Final = 256 * 1024 * 1024
 SPARE_FILES: Final = 200
 ZMTP_START: Final = b"\xff"  # the first byte of any ZeroMQ connection, from either side
 PURPOSES: Final = ("handshakes", "heartbeats", "messages", "groups")
+AT_ONE_ADDRESS: Final = ("seed_unanswered", "nobody_answered", "foreign_mesh")  # kinds of incidents
 
 
 def _checked_address(text: str) -> str:
@@ -171,15 +173,44 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
         yield finding
     wanted = None if network.is_alone else network.info().discovery.get("bootstrap", "").replace(",", " ").split()
     for incident in latest_incidents(network.past_incidents(), wanted):
+        if incident.kind in AT_ONE_ADDRESS and _owners_of(network, incident.source):
+            continue  # its node was reached after all, or at another address
         if incident.kind == zmesh.IncidentKind.FOREIGN_MESH and incident.source in addresses:
             continue  # ``other_mesh`` gives the advice, and the doctor itself may have caused the incident
         is_elsewhere = incident.kind == zmesh.IncidentKind.MESSAGES_ELSEWHERE
         if is_elsewhere and not await asyncio.to_thread(_still_wait, network, incident.source):
             continue
         yield incident_finding(incident)
-    for address in dict.fromkeys(addresses):
-        for finding in await _probe(network, address):
-            yield finding
+    probes = {address: await _probe(network, address) for address in dict.fromkeys(addresses)}
+    for finding in merge_alternatives(probes, {address: _owners_of(network, address) for address in probes}):
+        yield finding
+
+
+def _owners_of(network: AgentNetwork, addresses: str) -> set[str]:
+    """The other members that are up, and announce one of these addresses, which are separated by commas."""
+    try:
+        wanted = {parse_peer_address(address) for address in addresses.split(", ")}
+    except ConfigurationError:
+        return set()
+    outer = {(host, port) for host, port in wanted if _outer([f"[{host}]"])}  # every machine has the others
+    others = [record for record in network.registry.records_up() if record.node_id != network.node_id]
+    return {record.node_id for record in others if not outer.isdisjoint(addresses_of(contact_of(record)))}
+
+
+def merge_alternatives(probes: Mapping[str, Sequence[Finding]], owners: Mapping[str, set[str]]) -> list[Finding]:
+    """List the findings of each address. A failure is no fault if the same node responds at another of them."""
+    working = [address for address, found in probes.items() if all(finding.is_well for finding in found)]
+    findings: list[Finding] = []
+    for address, found in probes.items():
+        alternatives = [each for each in working if owners[each] & owners[address]]
+        if address in working or not alternatives:
+            findings += found
+        else:
+            details = tuple(finding.text for finding in found if not finding.is_well)
+            findings.append(
+                Finding(True, f"{address} is not needed: its node responds at {alternatives[0]}", "", details)
+            )
+    return findings
 
 
 async def _probe(network: AgentNetwork, address: str) -> list[Finding]:
@@ -425,8 +456,8 @@ def discovery_findings(network: AgentNetwork) -> list[Finding]:
 
 
 def _one_way_problems(network: AgentNetwork) -> list[Incident]:
-    """The problems with peers that can be reached in only one direction. They say more than a general finding."""
-    kinds = (zmesh.IncidentKind.NOT_DIALLED, zmesh.IncidentKind.ONE_SIDED)
+    """The problems with peers that can be reached in one direction at most. They say more than a general finding."""
+    kinds = (zmesh.IncidentKind.NOT_DIALLED, zmesh.IncidentKind.ONE_SIDED, zmesh.IncidentKind.NO_PATH)
     return [problem for problem in network.problems() if problem.kind in kinds]
 
 

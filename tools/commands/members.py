@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
 
+from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import AgentNode, NodeInfo, NodeStatus, now_ms
-from zmesh.errors import UsageError
+from zmesh.errors import NetworkError, UsageError
 from zmesh.tools.framework.command_socket import describe_unresponsive_node
 from zmesh.tools.framework.console import Incomplete, Report
 from zmesh.tools.framework.context import CommandContext, is_unheard, table_reports
-from zmesh.tools.framework.options import SWITCH, Argument, Reports, network_command, parse_as
+from zmesh.tools.framework.options import SWITCH, Argument, Reports, keystore_of, network_command, parse_as
 from zmesh.tools.framework.output import MINORITY, node_address, node_route, partition_line, relays_text
 
 if TYPE_CHECKING:
@@ -35,13 +38,51 @@ async def members(context: CommandContext) -> Reports:
         nodes = [replace(node, is_self=False, last_heartbeat=now_ms()) if node.is_self else node for node in nodes]
     status = context.network.coordinator.status()
     missing = {node.node_id for node in status.missing}
-    for report in table_reports("member", nodes, lambda node: node_row(node, is_cut_off=node.node_id in missing)):
+    reasons = await _path_problems(context)
+    nodes = _with_unreachable(nodes, reasons)
+    cut_off = missing | reasons.keys()
+    for report in table_reports("member", nodes, lambda node: node_row(node, is_cut_off=node.node_id in cut_off)):
         yield report
     lines = [partition_line(status)] if missing else []
+    lines += reasons.values()
     if status.has_majority is False:
         lines.append(MINORITY)
     if lines:
         yield Report("", [f"! {line}" for line in lines], beside_output=True)
+
+
+PATH_PROBLEMS = (IncidentKind.NO_PATH, IncidentKind.ONE_SIDED, IncidentKind.NOT_DIALLED)
+LOCAL_ANSWER_S = 1.0  # for a node of this machine; a node that is blocked must not delay the list for long
+
+
+async def _path_problems(context: CommandContext) -> dict[str, str]:
+    """The members that this machine cannot exchange messages with, and why.
+
+    A command that has joined as a client ends before it could find that out, so it asks a node of its machine.
+    """
+    network = context.network
+    problems = list(network.problems())
+    if context.is_client:
+        keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
+        local = {node.node_id for node in await asyncio.to_thread(keystore.running)}
+        up = [node for node in network.registry.nodes(NodeStatus.ACTIVE) if not (node.is_self or node.is_client)]
+        if asked := next((node.node_id for node in up if node.node_id in local), None):
+            with suppress(NetworkError):
+                problems += (await network.activity(asked, LOCAL_ANSWER_S)).problems or ()
+    return {problem.source: problem.reason for problem in problems if problem.kind in PATH_PROBLEMS and problem.source}
+
+
+def _with_unreachable(nodes: list[NodeInfo], reasons: dict[str, str]) -> list[NodeInfo]:
+    """Add the members that the registry lacks, because there has never been a route to them. None of them is active."""
+    listed = {node.node_id: node for node in nodes}
+    for name in reasons:
+        if name not in listed:
+            listed[name] = NodeInfo(
+                node_id=name, status=NodeStatus.INACTIVE, address="", port=0, incarnation=0, last_heartbeat=0
+            )
+        elif listed[name].status is NodeStatus.ACTIVE:
+            listed[name] = replace(listed[name], status=NodeStatus.INACTIVE)
+    return sorted(listed.values(), key=lambda node: node.node_id) if reasons else nodes
 
 
 # By ``NodeInfo.connection``, which is empty if nothing was sent recently.

@@ -111,7 +111,7 @@ class CommandContext:
 
     def why_missing(self) -> str:
         """The end of an error about an unknown agent, if connections to a peer work in only one direction."""
-        kinds = ("not_dialled", "one_sided")
+        kinds = ("not_dialled", "one_sided", "no_path")
         return "".join([f"; {each.reason}" for each in self.network.problems() if each.kind in kinds][:1])
 
     async def _wait_for_agent(self, to: int | Capability) -> None:

@@ -41,6 +41,7 @@ class IncidentKind(enum.StrEnum):
     # Connections
     ONE_SIDED = "one_sided"  # a peer reaches this node, but this node cannot reach the peer
     NOT_DIALLED = "not_dialled"  # this node reaches a peer, but the peer has no path back, not even through a relay
+    NO_PATH = "no_path"  # a member and this node cannot connect, neither directly nor through a relay
     RELAY_FULL = "relay_full"  # this node cannot relay for more nodes or connections
     LINK_STALLED = "link_stalled"  # a peer sends heartbeats, but acknowledges no message
     GROUPS_STALLED = "groups_stalled"  # a peer sends heartbeats, but what it publishes to groups does not arrive

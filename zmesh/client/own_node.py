@@ -16,6 +16,7 @@ from zmesh.node.network import AgentNetwork
 
 EXPLANATIONS: Final = (
     IncidentKind.ONE_SIDED,
+    IncidentKind.NO_PATH,
     IncidentKind.SEED_UNANSWERED,
     IncidentKind.REFUSED_BY_PEER,
     IncidentKind.REFUSED_CERTIFICATE,

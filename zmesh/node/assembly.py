@@ -210,7 +210,7 @@ class Node:
         self.recovery = RecoveryService(plane, registry, self.rpc, self.auditor, lambda: self.state_host)
         self.inventory = MeshInventory(plane, registry, self.home, self.rpc)
         self._stall_detector = StallDetector(
-            plane, registry, self.agent_manager.groups.subscriptions, self.peer_finder.discovery_states
+            plane, registry, self.agent_manager.groups.subscriptions, self.peer_finder.discovery_states, self.control
         )
         self.policy = MeshPolicy(plane, registry, self.agent_manager, self.rpc, self._rulings)
         self.administrator = Administrator(

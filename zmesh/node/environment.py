@@ -168,7 +168,7 @@ class ControlPlaneApi(Protocol):
         """The digest of the rulings that are in force on this node, or in a neighbour's last heartbeat; else 0."""
 
     def check(self, node_id: str) -> None:
-        """Poll a neighbour that sends this node no heartbeats, until it is heard."""
+        """Check the path to a member that does not acknowledge messages. A neighbour is polled until it is heard."""
 
     def disconnected(self, node_id: str) -> None:
         """Check whether a node is alive after a data connection to it broke."""

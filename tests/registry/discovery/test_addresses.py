@@ -101,9 +101,16 @@ def test_a_node_with_mapped_ports_announces_those_first_and_then_its_own() -> No
     assert own.on_link() == ("desk.lan", "10.0.0.5")
 
 
-def test_a_node_without_mapped_ports_announces_only_the_advertised_hosts() -> None:
+def test_the_machines_own_addresses_follow_an_advertised_host() -> None:
     own = OwnAddresses("*", 7660, (("home.example", None),))
-    assert (own.hosts(), own.port, own.more(), own.on_link()) == (("home.example",), 7660, (), ("home.example",))
+    hosts = ("home.example", *advertised_hosts("*"))[:16]
+    assert (own.hosts(), own.port, own.more(), own.on_link()) == (hosts, 7660, (), hosts)
+
+
+def test_a_choice_among_the_machines_own_addresses_is_kept() -> None:
+    chosen = usable_addresses()[0]
+    assert OwnAddresses("*", 7650, ((chosen, None),)).hosts() == (chosen,)
+    assert OwnAddresses("10.0.0.5", 7650, (("proxy.example", None),)).hosts() == ("proxy.example",)
 
 
 def test_more_hosts_than_peers_accept_cannot_be_advertised() -> None:

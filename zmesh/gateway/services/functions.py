@@ -141,7 +141,7 @@ def unknown_function(rights: ClientRights, name: str) -> UnknownFunction:
 def _one_way_hint(rights: ClientRights) -> str:
     """A hint if connections work in only one direction. It omits names and addresses that the caller may not see."""
     kinds = {problem.kind for problem in rights.network.problems()}
-    return ONE_WAY_HINT if kinds & {"not_dialled", "one_sided"} else ""
+    return ONE_WAY_HINT if kinds & {"not_dialled", "one_sided", "no_path"} else ""
 
 
 @contextlib.contextmanager

@@ -11,12 +11,12 @@ from zmesh.base.incidents import Incident, IncidentKind
 from zmesh.errors import KeystoreError
 from zmesh.node.environment import NodeHome, OpenEnvironment
 
-HALF_CONNECTED: Final = (IncidentKind.NOT_DIALLED, IncidentKind.ONE_SIDED)
+HALF_CONNECTED: Final = (IncidentKind.NOT_DIALLED, IncidentKind.ONE_SIDED, IncidentKind.NO_PATH)
 READ_INTERVAL_S: Final = 1.0  # between two reads of the files: a program may fail with an unknown agent in a loop
 
 
 class OneWayDiagnosis:
-    """Knows the peers to which connections work in only one direction. Used on the event loop's thread.
+    """Knows the peers to which connections work in one direction at most. Used on the event loop's thread.
 
     A firewall or NAT can let one node dial another, but not the reverse. Such a peer never enters the registry, so a
     user sees only an unknown agent or function. This class supplies the real cause for those errors. A short program

@@ -22,6 +22,7 @@ from zmesh.messaging.groups.subscriber import Subscriptions, TopicFeed
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.link import LinkTable
 from zmesh.messaging.mailboxes.mailbox import Mailbox, Mailboxes
+from zmesh.node.environment import ControlPlaneApi
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import KEYED
 
@@ -41,11 +42,12 @@ class StallDetector:
         registry: Registry,
         subscriptions: Subscriptions,
         discovery_states: Callable[[], Mapping[str, str]],
+        control: ControlPlaneApi,
     ) -> None:
         """``discovery_states`` returns the state of each discovery method."""
         self._runtime = runtime = plane.runtime
         self._discovery_states = discovery_states
-        self._links = LinkWatch(runtime, plane.links, registry)
+        self._links = LinkWatch(runtime, plane.links, registry, control)
         self._feeds = FeedWatch(runtime, subscriptions, registry)
         self._loop = LoopWatch(runtime, registry)
         self._agents = AgentWatch(runtime, plane.mailboxes, registry)
@@ -72,6 +74,7 @@ def _is_up(registry: Registry, node_id: str) -> bool:
 # -- links -------------------------------------------------------------------------------------------------------------
 
 STALLED_S: Final = 10.0  # twice as long as a connection takes to break and to be reopened
+CHECK_PATH_S: Final = 2.0  # without an acknowledgement: no heartbeats may take this path, so nobody else would notice
 BY_MTU: Final = (
     "the network may be dropping large packets, as a VPN or tunnel with a wrong MTU does (try 'ping -M do -s 1472' to "
     "that machine, and lower the MTU)"
@@ -88,7 +91,8 @@ class _Stall(Struct):
 class LinkWatch:
     """Finds peers that are alive, but acknowledge nothing. It does not matter which transport or direction fails."""
 
-    def __init__(self, runtime: NodeContext, links: LinkTable, registry: Registry) -> None:
+    def __init__(self, runtime: NodeContext, links: LinkTable, registry: Registry, control: ControlPlaneApi) -> None:
+        self._control = control
         self._incidents = runtime.incidents
         self._limit_s = runtime.with_min_wait(STALLED_S)
         self._links = links
@@ -122,6 +126,8 @@ class LinkWatch:
         if all(record.node_id != node_id for record in self._registry.records_up()):
             return  # it sends no heartbeats either
         stall.waited_s += CHECK_INTERVAL_S
+        if stall.waited_s >= CHECK_PATH_S:
+            self._control.check(node_id)
         if stall.waited_s >= self._limit_s:
             reason = (
                 f"messages to {node_id} are not getting through: it sends heartbeats, but has acknowledged nothing "

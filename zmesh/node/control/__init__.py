@@ -18,6 +18,7 @@ it an introduction. The *CURVE handshake* is ZeroMQ's own, at the start of every
 - ``connections``: the poll loop, routes, outgoing connections and port probes
 - ``one_way``: reports peers that reach this node, but cannot be dialled
 - ``nat_traversal``: finds out whether this node can be dialled, and gets it relays if not
+- ``path_repair``: tells members that this node cannot dial them, and reports those to which it has no path
 - ``dial_back``: answers peers that ask the same about themselves
 - ``dial_probes``: checks whether a node answers at all its ports
 """

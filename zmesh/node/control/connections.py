@@ -258,6 +258,7 @@ class ControlLinks:
         self._clock = clock
         self._on_down = on_down
         self._routes: dict[str, ControlAddress] = {}
+        self.relayed: set[str] = set()  # the nodes whose route leads through a relay
         self.open_links: dict[str, _Link] = {}
         self.sent = 0
         self.unsent = 0
@@ -286,6 +287,10 @@ class ControlLinks:
         new address.
         """
         self._routes[node_id] = route
+        if route.path.relay:
+            self.relayed.add(node_id)
+        else:
+            self.relayed.discard(node_id)
         link = self.open_links.get(node_id)
         if link is not None and not (link.is_connected and link.route == route):
             self.close(node_id)
@@ -327,6 +332,7 @@ class ControlLinks:
         """Close the connection, and forget the route."""
         self.close(node_id)
         self._routes.pop(node_id, None)
+        self.relayed.discard(node_id)
 
     def close_all(self, *, flush: bool) -> None:
         """Close all connections. With ``flush``, ZeroMQ may still send the queued frames."""

@@ -138,14 +138,18 @@ class DialBackService:
     def find_direct_path(self, contact: Contact) -> None:
         """Search for a direct path to a node that lists relays."""
         self._direct_checks[contact.node_id] = self._clock() + CONNECT_S, 0
-        self._checks.check(contact, max(CONNECT_S, self._settings.probe_wait_s), partial(self._use, contact))
+        self._checks.join(contact, max(CONNECT_S, self._settings.probe_wait_s), partial(self._use, contact))
 
     def _use(self, contact: Contact, result: DialResult) -> None:
         if result.address is not None and relays_of(contact):
             self._handshakes.dial(*result.address, persistent=False)
 
     def reconcile(self, now: float) -> None:
+        """Retry the direct addresses of every member whose route is relayed, however it came to be."""
         members = self._membership.view.members
+        for node_id in self._links.relayed - self._direct_checks.keys():
+            if node_id in members and relays_of(members[node_id].contact):
+                self._direct_checks[node_id] = now, 0
         for node_id, (due, attempts) in list(self._direct_checks.items()):
             route = self._links.route_of(node_id)
             member = members.get(node_id)
@@ -153,7 +157,7 @@ class DialBackService:
                 continue
             if member is None or not relays_of(member.contact) or (route is not None and not route.path.relay):
                 del self._direct_checks[node_id]
-            elif self._checks.check(member.contact, CONNECT_S, partial(self._use, member.contact)):
+            elif self._checks.join(member.contact, CONNECT_S, partial(self._use, member.contact)):
                 self._direct_checks[node_id] = now + CONNECT_S + DIRECT_RETRY.pause_s(attempts + 1), attempts + 1
 
 

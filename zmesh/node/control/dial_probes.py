@@ -73,11 +73,11 @@ class DirectChecks:
     def check(self, contact: Contact, wait_s: float, done: Callable[[DialResult], None]) -> bool:
         """Begin a check, in which each connection may take ``wait_s``. Returns False if too many are running."""
         earlier = self._checks.get(contact.node_id)
-        if earlier is None and len(self._checks) >= MAX_CHECKS:
+        if (len(self._checks) if earlier is None else len(earlier.callbacks)) >= MAX_CHECKS:
             return False
         callbacks = [done]
         if earlier is not None:  # it may have begun before the path existed
-            callbacks = [*earlier.callbacks[-MAX_CHECKS:], done]
+            callbacks = [*earlier.callbacks, done]
             self._close(earlier)
         check = self._checks[contact.node_id] = _DialCheck(contact, wait_s, self._clock() + wait_s, callbacks)
         is_local = contact.machine == self._request().contact.machine
@@ -89,6 +89,14 @@ class DirectChecks:
             else:
                 self._look_up(check, (host, port))
         self._reactor.call(partial(self._end_if_hopeless, check))
+        return True
+
+    def join(self, contact: Contact, wait_s: float, done: Callable[[DialResult], None]) -> bool:
+        """As ``check``, but a running check of the same contact continues: one that always restarts never ends."""
+        running = self._checks.get(contact.node_id)
+        if running is None or running.contact != contact:
+            return self.check(contact, wait_s, done)
+        running.callbacks.append(done)
         return True
 
     def next_deadline(self) -> float | None:

@@ -27,10 +27,11 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.base.process.threads import start_thread
 from zmesh.base.records import Alive, Contact, addresses_of, relays_of
-from zmesh.errors import ConfigurationError, InvitationError, KeystoreError, ProtocolViolation
+from zmesh.errors import ConfigurationError, InvitationError, KeystoreError, MessageTooLarge, ProtocolViolation
 from zmesh.node.control.connections import Resolver, client_socket, is_literal, report_no_more_files
 from zmesh.node.control.context import ControlContext
 from zmesh.node.control.membership import MembershipDriver
+from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.registry.protocol.codec import (
     CONTROL_VERSION,
     decode_answer,
@@ -52,6 +53,7 @@ from zmesh.registry.protocol.handshake import (
     HandshakeMessage,
     HandshakeRequest,
     OpenDial,
+    PathReport,
     Rejection,
     RelayQuestion,
     Renew,
@@ -406,6 +408,7 @@ class _Dial(Struct):
     port: int
     path: NetworkPath = DIRECT
     question: RelayQuestion = RelayQuestion.NOTHING
+    report: PathReport | None = None
     dealers: list[_Dealer] = field(default_factory=list)
 
 
@@ -463,9 +466,10 @@ class HandshakeSockets:
         port: int,
         path: NetworkPath = DIRECT,
         question: RelayQuestion = RelayQuestion.NOTHING,
+        report: PathReport | None = None,
     ) -> None:
         """Connect to the host, and send the request once connected."""
-        self._dials[dial] = _Dial(port, path, question)
+        self._dials[dial] = _Dial(port, path, question, report)
         if path.relay or is_literal(host):
             self._connect(dial, host)
         else:
@@ -516,8 +520,13 @@ class HandshakeSockets:
     def _send_request(self, dial: int, address: _Address, dealer: zmq.Socket[bytes]) -> None:
         if dial not in self._dials:
             return
+        request = replace(self._request(), question=self._dials[dial].question, report=self._dials[dial].report)
         try:
-            dealer.send(encode_handshake(replace(self._request(), question=self._dials[dial].question)), zmq.NOBLOCK)
+            frame = encode_handshake(request)
+        except MessageTooLarge:  # the contacts in a report come from other nodes
+            frame = encode_handshake(replace(request, report=None))
+        try:
+            dealer.send(frame, zmq.NOBLOCK)
         except zmq.Again:
             return  # not connected yet
         self._reactor.unwatch(dealer)
@@ -629,6 +638,10 @@ class HandshakeClient:
         """The addresses at which somebody answers who was not introduced yet. Safe on any thread."""
         return self._dials.answering(self._dialler.is_overdue)
 
+    def is_answering(self, node_id: str) -> bool:
+        """Whether a dial to this node is connected, and its answer is not overdue."""
+        return not set(self._dialler.dials_to(node_id)).isdisjoint(self._dials.connected())
+
     def next_deadline(self) -> float | None:
         """When ``handle_timeout`` is due, by this object's clock."""
         return self._admission_delay.until if self._held else self._dialler.next_deadline()
@@ -671,6 +684,13 @@ class HandshakeClient:
     def dial(self, host: str, port: int, *, persistent: bool) -> None:
         """Connect to the node at this address."""
         self._do(self._dialler.dial_address(self._clock(), host, port, persistent=persistent))
+
+    def dial_any(self, addresses: Sequence[tuple[str, int]], *, persistent: bool) -> None:
+        """Connect to all these addresses, which are alternatives."""
+        for host, port in addresses:
+            self.dial(host, port, persistent=persistent)
+        if persistent:
+            self._dialler.group(addresses)
 
     def forget(self, host: str, port: int) -> None:
         """Stop connecting to this address."""
@@ -850,6 +870,8 @@ class HandshakeClient:
         # The control port is the one after the introduction port, at the address that answered (docs/spec/02).
         route = ControlAddress(host, port + 1, verified.curve_public, self._relays.path_to(host))
         self._membership.introduced(verified, certificate, contact, route)
+        addresses = [address for address in addresses_of(contact) if not is_loopback(address[0])]
+        self._do(self._dialler.met(self._clock(), contact.node_id, addresses))
 
 
 # -- enrolment: a new machine asks the creator of its invitation, before its node starts -------------------------------
@@ -858,6 +880,7 @@ POLL_MS: Final = 50  # how soon a resolved address is used, and an abandoned att
 PROBE_TIMEOUT_S: Final = 1.0  # a refusal takes one round trip; a longer silence is probably caused by a firewall
 NO_RULINGS: Final = 1  # the digest of a machine without any rulings
 SPARE_AFTER_S: Final = 0.5  # before further addresses are asked: another holder of the authority reports a refusal
+REFUSED: Final = "connection refused"
 TRY_ELSEWHERE: Final = ("no_authority",)  # after this answer, other addresses may still succeed
 
 
@@ -1039,13 +1062,14 @@ class _EnrolmentAttempt:
         }
         reasons = [self._why.get(address) or probes[address].result() for address in addresses]
         tried = "; ".join(f"{address}: {reason}" for address, reason in zip(addresses, reasons, strict=True))
-        return (
-            f"this machine was not admitted within {timeout_s:g} s ({tried}): start `zmesh-node` on the machine that "
-            "created the join string, and open its port in any firewalls. If that machine has a different public "
-            "address, as cloud servers do, start it with `--advertise HOST` and create a new join string. If it is "
-            "behind a NAT, as a laptop is, machines cannot join through it: create the join string on a reachable "
-            "machine, after `zmesh authority give MEMBER`, or create the mesh on such a machine"
-        )
+        if REFUSED in reasons:  # the machine was reached
+            remedy = "start `zmesh-node` on the machine that created the join string, and check its firewalls"
+        else:
+            remedy = (
+                "open the inviting node's port in its firewalls, or `--advertise` its public address. If it is behind "
+                "a NAT, invite from a reachable machine (`zmesh authority give`)"
+            )
+        return f"this machine was not admitted within {timeout_s:g} s ({tried}): {remedy}"
 
 
 def _probe(address: str) -> str:
@@ -1055,6 +1079,8 @@ def _probe(address: str) -> str:
         connection = socket.create_connection((host, port), PROBE_TIMEOUT_S)
     except TimeoutError:
         return "no response"
+    except ConnectionRefusedError:
+        return REFUSED
     except OSError as error:
         return (error.strerror or str(error)).lower()
     with connection, contextlib.suppress(ConnectionError):

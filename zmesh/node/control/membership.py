@@ -60,6 +60,7 @@ from zmesh.registry.protocol.messages import (
     ViewRequest,
     ViewUpdate,
 )
+from zmesh.registry.protocol.path_search import Symptom
 from zmesh.registry.protocol.view import View
 from zmesh.security import CertificateRefused, VerifiedCertificate
 from zmesh.security.crypto.certificates import StatementSigner
@@ -82,8 +83,11 @@ class MembershipListener(Protocol):
     def start_handshake(self, contact: Contact) -> None:
         """Connect to a node at all its addresses."""
 
-    def member_lost(self, node_id: str) -> None:
-        """Handle a member that has died or left."""
+    def member_lost(self, node_id: str, *, has_ended: bool) -> None:
+        """Handle a member that has died or left. ``has_ended``: its process is known to have ended."""
+
+    def suspect_path(self, node_id: str, symptom: Symptom) -> None:
+        """Handle a sign that this node may have no path to a member."""
 
     def relayed_record_received(self, record: NodeRecord) -> None:
         """Handle the record of a member that lists relays."""
@@ -211,6 +215,10 @@ class MembershipDriver:
     def records(self) -> Iterator[NodeRecord]:
         """The records of the other members, as far as they have arrived."""
         return filter(None, map(self._notices.record_of, self.view.members))
+
+    def record_of(self, node_id: str) -> NodeRecord | None:
+        """The record of another member, if it has arrived."""
+        return self._notices.record_of(node_id)
 
     def _is_excused(self, node_id: str) -> bool:
         """An earlier version cannot call through a relay. Those that it can dial know whether it lives."""
@@ -423,6 +431,7 @@ class MembershipDriver:
         """Handle a node that has not answered at any of its addresses."""
         tried = self._routes.failed(node_id)
         self._notices.unreachable(node_id)
+        self._listener.suspect_path(node_id, Symptom.NO_ROUTE)
         member = self.machine.view.members.get(node_id)
         # A node that is taken for dead keeps greeting this one, which may have been stalled at the first failure.
         is_current = member.contact == tried if member else self._links.connected_route(node_id) is None
@@ -471,10 +480,12 @@ class MembershipDriver:
         may_have_other_route = member is not None and len(member.contact.hosts) > 1 and not is_slow
         if member is not None and node_id != self.record.node_id and (is_small or may_have_other_route):
             self._routes.find_again(member.contact)
+        self._listener.suspect_path(node_id, Symptom.SILENT)
         self._do(self.machine.disconnected(self._clock(), node_id))
 
     def check(self, node_id: str) -> None:
         """See ``ControlPlaneApi.check``."""
+        self._listener.suspect_path(node_id, Symptom.STALLED)
         self._do(self.machine.check(self._clock(), node_id))
 
     def find(self, node_id: str) -> None:
@@ -483,6 +494,17 @@ class MembershipDriver:
         if member is not None and node_id != self.record.node_id:
             self._routes.find(member.contact, is_member=True)
             self._notices.settle(node_id)
+
+    def find_again(self, node_id: str) -> None:
+        """Search for another route to a member, because the present one may be broken."""
+        member = self.machine.view.members.get(node_id)
+        if member is not None:
+            self._routes.find_again(member.contact)
+            self.find(node_id)
+
+    def propose_through(self, node_id: str) -> None:
+        """See ``Membership.propose_through``."""
+        self._do(self.machine.propose_through(self._clock(), node_id))
 
     def update_record(self, record: NodeRecord) -> None:
         """Announce this node's new record to the mesh."""
@@ -619,7 +641,7 @@ class MembershipDriver:
             self._outgoing.knows_us(node_id)
             self._routes.lost(node_id)
             self._one_way.member_gone(node_id, has_left=kind is MemberEventKind.LEFT, has_ended=change.has_ended)
-            self._listener.member_lost(node_id)
+            self._listener.member_lost(node_id, has_ended=change.has_ended or kind is MemberEventKind.LEFT)
 
     def _record_received(self, alive: Alive, record: bytes) -> None:
         try:

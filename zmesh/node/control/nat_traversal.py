@@ -24,7 +24,7 @@ from zmesh.node.control.handshake import HandshakeClient, HandshakeSockets
 from zmesh.node.control.membership import MembershipDriver
 from zmesh.registry.discovery.addresses import usable_addresses
 from zmesh.registry.protocol.codec import decode_answer
-from zmesh.registry.protocol.handshake import DialBack, RelayQuestion, Welcome
+from zmesh.registry.protocol.handshake import DialBack, PathReport, RelayQuestion, Welcome
 from zmesh.registry.protocol.relay_selection import (
     AnnounceRelays,
     AskDialBack,
@@ -46,6 +46,7 @@ NO_ROUTE_S: Final = 0.1  # polling interval while there is no route to that peer
 SPREAD_S: Final = 0.02  # jitter per member of a large mesh, in which all members check a new relay
 MOVED_S: Final = 30.0  # for this long after the machine's addresses change, a NAT is assumed to be a new one
 MAX_WATCHED: Final = 64
+MAX_REPORTS: Final = 16  # under way at the same time; one that is dropped is repeated by its caller
 
 
 class _Question(Struct):
@@ -55,6 +56,7 @@ class _Question(Struct):
     done: Callable[[Welcome | None, bool], None]  # the answer, and whether it came directly
     dial: int = 0  # 0: there is no route yet
     is_direct: bool = False
+    report: PathReport | None = None
 
 
 class NatTraversal:
@@ -178,6 +180,19 @@ class NatTraversal:
                 member.contact, RelayQuestion.DIAL_BACK, lambda welcome, _: done(welcome.dial_back if welcome else None)
             )
 
+    def send_report(self, to: Contact, report: PathReport) -> None:
+        """Send a report to its target, or to the intermediary that forwards it."""
+        if sum(1 for each in self._questions if each.report is not None) < MAX_REPORTS:
+            self._ask(to, RelayQuestion.REPORT, lambda _welcome, _is_direct: None, report)
+
+    def report_received(self, report: PathReport) -> None:
+        """Take a relay for a peer that cannot dial this node."""
+        self._do(self._selector.reported(self._clock(), report.caller, report.answer))
+
+    def presume_undialled(self, contact: Contact, relays: tuple[Contact, ...]) -> None:
+        """See ``RelaySelector.presume``."""
+        self._do(self._selector.presume(self._clock(), contact, relays))
+
     def next_deadline(self) -> float | None:
         if not (self._watched or self._questions):
             return None
@@ -241,8 +256,14 @@ class NatTraversal:
 
     # -- questions -----------------------------------------------------------------------------------------------------
 
-    def _ask(self, contact: Contact, kind: RelayQuestion, done: Callable[[Welcome | None, bool], None]) -> None:
-        question = _Question(contact, kind, self._clock(), done)
+    def _ask(
+        self,
+        contact: Contact,
+        kind: RelayQuestion,
+        done: Callable[[Welcome | None, bool], None],
+        report: PathReport | None = None,
+    ) -> None:
+        question = _Question(contact, kind, self._clock(), done, report=report)
         self._questions.append(question)
         if self._links.connected_route(contact.node_id) is None:  # it may answer at another address by now
             self._handshakes.introduce(contact)
@@ -253,7 +274,7 @@ class NatTraversal:
             question.dial = next(self._numbers)
             question.since = self._clock()
             question.is_direct = not route.path.relay
-            self._dials.open(question.dial, route.host, route.port - 1, route.path, question.kind)
+            self._dials.open(question.dial, route.host, route.port - 1, route.path, question.kind, question.report)
 
     def _answered(self, dial: int, _address: tuple[str, int], frame: bytes) -> None:
         try:
@@ -297,6 +318,8 @@ class NatTraversal:
                     self._membership.reconnect(is_hidden=self._selector.is_active)
                 case AnnounceRelays(via):
                     self._announce(via)
+                    if via:
+                        self._membership.propose_through(via[-1].relay)
                     for _, stranger in list(self._unheard.values()):  # no view brings them the new contact
                         self._handshakes.introduce(stranger)
                 case PeerCannotDial():

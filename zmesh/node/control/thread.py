@@ -49,10 +49,12 @@ from zmesh.node.control.dial_probes import DirectChecks
 from zmesh.node.control.handshake import FindAuthority, HandshakeClient, HandshakeServer
 from zmesh.node.control.membership import MembershipDriver
 from zmesh.node.control.nat_traversal import NatTraversal
+from zmesh.node.control.path_repair import PathRepair
 from zmesh.registry.control_events import ControlNotice, RelaysNotice
 from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.registry.protocol.codec import remembered_alive, remembered_record
-from zmesh.registry.protocol.handshake import DialBack
+from zmesh.registry.protocol.handshake import DialBack, HandshakeRequest, RelayQuestion, Welcome
+from zmesh.registry.protocol.path_search import Symptom
 from zmesh.security import Identity, Verifier
 from zmesh.security.crypto.certificates import check_signature
 from zmesh.security.rulings_file import Rulings
@@ -515,7 +517,7 @@ class ControlLoop:
             shared,
             self.membership,
             relays=relays,
-            welcomed=lambda welcome: self.nat_traversal.welcomed(welcome),
+            welcomed=self._welcomed,
             find_direct_path=lambda contact: self.dial_back.find_direct_path(contact),
             is_informed=is_informed,
         )
@@ -525,6 +527,9 @@ class ControlLoop:
         )
         self.dial_back: DialBackService = DialBackService(
             shared, self.membership, self.handshakes, self._checks, relays
+        )
+        self.path_repair: PathRepair = PathRepair(
+            shared, self.membership, self.handshakes, self._checks, self.nat_traversal
         )
         self._attach_relays(record)
         self.server = HandshakeServer(
@@ -537,7 +542,7 @@ class ControlLoop:
             self.handshakes.accept,
             rulings,
             lambda: self.membership.view.members,
-            self.dial_back.answer,
+            self._answer_question,
             self.membership.machine.ended_in,
         )
         # Of the four ports, only connections to the control port show whether a node is alive.
@@ -575,12 +580,20 @@ class ControlLoop:
 
     def start_handshake(self, contact: Contact) -> None:
         self.handshakes.introduce(contact)
+        if self.links.route_of(contact.node_id) is None:
+            self.path_repair.suspect(contact.node_id, Symptom.NO_ROUTE)
 
-    def member_lost(self, node_id: str) -> None:
+    def member_lost(self, node_id: str, *, has_ended: bool) -> None:
         self.handshakes.lost(node_id)
+        if has_ended:
+            self.path_repair.member_ended(node_id)
+
+    def suspect_path(self, node_id: str, symptom: Symptom) -> None:
+        self.path_repair.suspect(node_id, symptom)
 
     def relayed_record_received(self, record: NodeRecord) -> None:
         self.nat_traversal.record_received(record)
+        self.path_repair.record_received(record)
 
     def open_handshakes(self) -> int:
         return self.listeners[0].connections
@@ -589,6 +602,18 @@ class ControlLoop:
         return self.dial_back.why_not_dialled(contact)
 
     # -- relays --------------------------------------------------------------------------------------------------------
+
+    def _welcomed(self, welcome: Welcome) -> None:
+        self.nat_traversal.welcomed(welcome)
+        self.path_repair.answered(welcome.contact.node_id)
+
+    def _answer_question(self, request: HandshakeRequest, reply: Callable[[DialBack], None]) -> None:
+        if request.question != RelayQuestion.REPORT:
+            self.dial_back.answer(request, reply)
+            return
+        reply(DialBack())
+        if request.report is not None:
+            self.path_repair.report_received(request.contact, request.report)
 
     def _attach_relays(self, record: NodeRecord) -> None:
         tls_offset = record.tls_port - record.introduction_port if record.tls_port else 0
@@ -657,8 +682,7 @@ class ControlLoop:
 
     def dial(self, addresses: Sequence[tuple[str, int]], persistent: bool) -> None:
         """Connect to the nodes at these addresses."""
-        for host, port in addresses:
-            self.handshakes.dial(host, port, persistent=persistent)
+        self.handshakes.dial_any(addresses, persistent=persistent)
 
     def forget(self, addresses: Sequence[tuple[str, int]]) -> None:
         """Stop connecting to these addresses."""
@@ -715,6 +739,7 @@ class ControlLoop:
             self.server.next_deadline(),
             self._checks.next_deadline(),
             self.nat_traversal.next_deadline(),
+            self.path_repair.next_deadline(),
             self._reconcile_at if self._needs_reconcile or membership.needs_reconcile else None,
             self._idle_check_at + self._idle_interval_s * EARLY_SHARE,
             self._ends_at,
@@ -745,6 +770,7 @@ class ControlLoop:
             self.server.handle_timeout()
         self._checks.handle_timeout()
         self.nat_traversal.handle_timeout()
+        self.path_repair.handle_timeout()
         slack_s = self._idle_interval_s * EARLY_SHARE
         idle_check_at = self._idle_check_at - slack_s if is_awake else self._idle_check_at + slack_s
         is_idle_check = now >= idle_check_at
@@ -767,6 +793,7 @@ class ControlLoop:
             self.membership.reconcile(now)
             self.dial_back.reconcile(now)
             is_hidden = self.nat_traversal.reconcile(now)
+            self.path_repair.reconcile(now)
         self.zap.reconcile()
         are_all_up = self.links.reconcile()
         for listener in self.listeners:

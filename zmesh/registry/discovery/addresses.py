@@ -131,7 +131,8 @@ class OwnAddresses(Struct, frozen=True):
     def hosts(self) -> tuple[str, ...]:
         """The hosts of the node's record, best first."""
         given = [host for host, port in self.advertise if (port or self.listen_port) == self.port]
-        return advertised_hosts(self.listen_host, given)
+        is_mapped = any(port is not None for _, port in self.advertise)
+        return advertised_hosts(self.listen_host, given) if is_mapped else self.on_link()
 
     def more(self) -> tuple[tuple[str, int], ...]:
         """The other addresses of a node with a mapped one, each with its first port.
@@ -149,9 +150,20 @@ class OwnAddresses(Struct, frozen=True):
     def on_link(self) -> tuple[str, ...]:
         """The hosts at which machines of the same network reach the ``listen_port``."""
         unmapped = [host for host, port in self.advertise if port is None]
-        if len(unmapped) == len(self.advertise):
-            return advertised_hosts(self.listen_host, unmapped)
-        return tuple(dict.fromkeys((*unmapped, *advertised_hosts(self.listen_host))))[:MAX_HOSTS]
+        given = advertised_hosts(self.listen_host, unmapped)
+        if len(unmapped) == len(self.advertise) and not self._is_behind_router(unmapped):
+            return given
+        return tuple(dict.fromkeys((*given, *advertised_hosts(self.listen_host))))[:MAX_HOSTS]
+
+    def _is_behind_router(self, hosts: Sequence[str]) -> bool:
+        """Whether these advertised hosts may lead through a router, so that the machine's own are alternatives.
+
+        They are not if the user has chosen among the machine's addresses, by listening at one or advertising some.
+        """
+        if not hosts or self.listen_host not in WILDCARDS:
+            return False
+        own = _interface_addresses()
+        return any(host not in own and not is_loopback(host) for host in hosts)
 
 
 def most_useful(addresses: Sequence[str], interfaces: Mapping[str, str]) -> list[str]:

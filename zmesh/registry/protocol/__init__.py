@@ -21,6 +21,7 @@ sockets, and ``zmesh.testing`` in the simulator. docs/spec/06-membership.md has 
 - ``join_batching``: admits many nodes that start together in one view
 - ``handshake``: the first contact of two nodes, and which addresses to dial when
 - ``relay_selection``: which members relay for a node that cannot be dialled
+- ``path_search``: how a node tells a member that it cannot dial it
 - ``codec``: the encoding of all these messages
 """
 

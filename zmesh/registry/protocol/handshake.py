@@ -49,6 +49,7 @@ class RelayQuestion(enum.IntEnum):
     NOTHING = 0
     DIAL_BACK = 1  # can you dial me?
     RELAY = 2  # will you relay for me?
+    REPORT = 3  # the request has a ``PathReport``
 
 
 class DialBack(Struct, array_like=True, frozen=True):
@@ -61,6 +62,15 @@ class DialBack(Struct, array_like=True, frozen=True):
     offset: Annotated[int, Meta(ge=0, le=9)] = 0  # its open port for relaying, counted from its first one; 0 for none
 
 
+class PathReport(Struct, array_like=True, frozen=True):
+    """Tells ``target``, through a third member, that ``caller`` cannot dial it."""
+
+    caller: Contact
+    target: Name
+    answer: DialBack  # what the caller would answer to a request for a dial-back
+    is_lasting: bool = False  # earlier reports have not helped
+
+
 class HandshakeRequest(Struct, array_like=True, frozen=True, tag=16):
     """Identify this node, with proof, and ask to be accepted."""
 
@@ -71,6 +81,7 @@ class HandshakeRequest(Struct, array_like=True, frozen=True, tag=16):
     contact: Contact
     rulings: Unsigned = 0  # digest of the rulings that the dialler knows
     question: Count = 0  # a ``RelayQuestion``
+    report: PathReport | None = None
 
 
 class Welcome(Struct, array_like=True, frozen=True, tag=17):
@@ -221,7 +232,8 @@ class _DialTarget(Struct):
     failures: int = 0
     reason: str = NO_ANSWER
     answered_by: str = ""
-    has_answered: bool = False
+    has_answered: bool = False  # here, or at an alternative
+    alternatives: tuple[tuple[str, int], ...] = ()  # other seeds of the same name or announcement
 
 
 class Dialler:
@@ -254,6 +266,11 @@ class Dialler:
         """Whether an answer to this dial still matters."""
         return dial in self._of_dial
 
+    def dials_to(self, node_id: str) -> list[int]:
+        """The open dials to this node that are not overdue."""
+        target = self._targets.get(node_id)
+        return [] if target is None or target.timeouts else list(target.dials)
+
     def dial_node(self, now: float, contact: Contact, hosts: Sequence[str | tuple[str, int]]) -> list[DialEffect]:
         """Dial the node at all these hosts, some with another port. This replaces a running dial at other ones."""
         self._begin(now)
@@ -282,6 +299,31 @@ class Dialler:
             self._add(_DialTarget((host, port), ((host, port),), is_persistent=persistent))
         return self._end()
 
+    def group(self, addresses: Sequence[tuple[str, int]]) -> None:
+        """Treat these seeds as alternatives: once one of them has answered, the silence of the others is no fault."""
+        targets = [self._targets[address] for address in addresses if address in self._targets]
+        for target in targets:
+            target.alternatives = tuple(addresses)
+            target.has_answered = any(each.has_answered for each in targets)
+
+    def met(self, now: float, node_id: str, addresses: Sequence[tuple[str, int]]) -> list[DialEffect]:
+        """Process a node that has answered, and announces these addresses. One that works is enough.
+
+        If the node has answered as a seed, its other addresses are not dialled again until it is lost. Otherwise they
+        may belong to another machine too, as private addresses do, and are only no longer reported.
+        """
+        self._begin(now)
+        is_seed = any(target.answered_by == node_id for target in self._targets.values())
+        for address in addresses:
+            target = self._targets.get(address)
+            if target is None or not target.is_persistent or target.answered_by:
+                continue
+            target.has_answered = True
+            if is_seed:
+                target.retry_at = None
+                self._finish(target, node_id)
+        return self._end()
+
     def forget_address(self, now: float, host: str, port: int) -> list[DialEffect]:
         """Stop dialling this address."""
         self._begin(now)
@@ -297,6 +339,9 @@ class Dialler:
         if target is not None and target.key in (contact.node_id, *target.addresses):
             port = self._ports[dial]
             self._finish(target, contact.node_id)
+            for address in target.alternatives:
+                if address in self._targets:
+                    self._targets[address].has_answered = True
             self._effects.append(DialSucceeded(contact, host, port))
         elif target is not None:
             self._fail_dial(target, dial, f"a different node, {contact.node_id}, answered at that address")

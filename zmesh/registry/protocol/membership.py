@@ -320,6 +320,14 @@ class Membership:
         )
         return self._end()
 
+    def propose_through(self, now: float, node_id: str) -> Sequence[MembershipEffect]:
+        """Ask a member to propose this node's latest statement, because this node may not reach the view leaders."""
+        self.begin(now)
+        state = self.state
+        if not self.left and len(state.view) > 1 and state.is_new(state.own):
+            state.send(node_id, Hello(state.own, state.view.digest, 0))
+        return self._end()
+
     def report(self, loads: tuple[tuple[int, int], ...]) -> None:
         """Set the load of this node's agents, for the next heartbeats."""
         self._heartbeats.loads = loads

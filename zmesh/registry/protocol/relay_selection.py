@@ -89,11 +89,14 @@ class _FailedDialBack(Struct, frozen=True):
     contact: Contact
     answer: DialBack
     at: float
+    is_forwarded: bool = False  # it did not come from the peer itself, which this node may be unable to dial
 
     @property
     def relays(self) -> tuple[Contact, ...]:
-        """Those that it can reach, itself first."""
-        return (self.contact, *self.answer.relays) if self.answer.offers_relay else self.answer.relays
+        """Those that it can reach, in the order in which to try them."""
+        if not self.answer.offers_relay:
+            return self.answer.relays
+        return (*self.answer.relays, self.contact) if self.is_forwarded else (self.contact, *self.answer.relays)
 
 
 class RelaySelector:
@@ -161,6 +164,23 @@ class RelaySelector:
             self._failures.pop(node_id, None)
         self._serve(now)
         return self._take()
+
+    def reported(self, now: float, contact: Contact, answer: DialBack) -> list[RelayEffect]:
+        """Process a peer's ``PathReport``, which counts as a failed dial-back."""
+        node_id = contact.node_id
+        known = self._failures.get(node_id)
+        if known is not None and not known.is_forwarded and now - known.at < FAILED_S * self._timeout_scale:
+            return []
+        if known is not None or len(self._failures) < MAX_REMEMBERED:
+            self._failures[node_id] = _FailedDialBack(contact, answer, now, is_forwarded=True)
+        self._serve(now)
+        return self._take()
+
+    def presume(self, now: float, contact: Contact, relays: tuple[Contact, ...]) -> list[RelayEffect]:
+        """Take one of these relays for a peer that has said nothing, and probably cannot dial this node."""
+        if contact.node_id in self._failures or not relays:
+            return []
+        return self.reported(now, contact, DialBack("no connection in either direction", relays))
 
     def unanswered(self, node_id: str) -> None:
         self._open.pop(node_id, None)
@@ -313,6 +333,8 @@ class RelaySelector:
             if any(name in self._open and name not in self._relays for name in names) and now - failed.at < wait_s:
                 continue
             if any(self._ask_to_relay(now, contact) for contact in failed.relays) and now - failed.at < wait_s:
+                continue
+            if failed.is_forwarded:  # the peer says when its failure lasts
                 continue
             if tried:
                 relay = RelayAddress(tried[0].contact.node_id, tried[0].offset, 0)

@@ -1,0 +1,263 @@
+"""Carries out the decisions of ``PathSearch``, and reports the members to which this node has no path.
+
+For the control thread. docs/design/21-relays.md explains it.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.base.config import PORTS_PER_NODE
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.model import now_ms
+from zmesh.base.process.open_files import is_near_file_limit
+from zmesh.base.records import Contact, NodeRecord, RelayPart, contact_of, relays_of
+from zmesh.node.control.context import ControlContext
+from zmesh.node.control.dial_probes import DialResult, DirectChecks
+from zmesh.node.control.handshake import HandshakeClient
+from zmesh.node.control.membership import MembershipDriver
+from zmesh.node.control.nat_traversal import SILENT_S, NatTraversal
+from zmesh.registry.protocol.handshake import MAX_DETAIL, MAX_HINTS, DialBack, PathReport
+from zmesh.registry.protocol.path_search import (
+    MAX_SEARCHES,
+    CheckPath,
+    OfferPath,
+    PathEffect,
+    PathSearch,
+    Redial,
+    SendReport,
+    Symptom,
+)
+
+COMPLAINT_S: Final = 30.0  # for which a peer's report of a lasting failure counts; it sends one in each round
+
+
+class _Complaint(Struct, frozen=True):
+    """A member's report that it has had no path to this node for a while."""
+
+    failure: str
+    at_ms: int
+
+
+class PathRepair:
+    """Makes sure that this node has a path to the members that it needs, and implements ``PeerState``.
+
+    ``NatTraversal`` gets a node its relays, but only notices the peers that this node can dial. This class covers the
+    pairs of which neither can dial the other. It has three roles: as the caller it sends ``PathReport``, as the
+    intermediary it forwards them, and as the target it passes them to ``NatTraversal``.
+    """
+
+    def __init__(
+        self,
+        context: ControlContext,
+        membership: MembershipDriver,
+        handshakes: HandshakeClient,
+        checks: DirectChecks,
+        nat_traversal: NatTraversal,
+    ) -> None:
+        self._membership = membership
+        self._handshakes = handshakes
+        self._checks = checks
+        self._nat_traversal = nat_traversal
+        self._links = context.links
+        self._incidents = context.incidents
+        self._clock = context.clock
+        self._timeout_scale = context.settings.timeout_scale
+        self._search = PathSearch(self, self._timeout_scale)
+        self._complaints: dict[str, _Complaint] = {}
+
+    # -- ``PeerState`` -------------------------------------------------------------------------------------------------
+
+    def member(self, node_id: str) -> Contact | None:
+        alive = self._membership.view.members.get(node_id)
+        return None if alive is None else alive.contact
+
+    def is_responding(self, node_id: str, since: float) -> bool:
+        if self._handshakes.is_answering(node_id) or self._links.is_shaking_hands(node_id):
+            return True
+        since_ms = now_ms() - round(1000 * (self._clock() - since))
+        is_heard = self._membership.heard_ms.get(node_id, 0) >= since_ms
+        return is_heard and self._links.connected_route(node_id) is not None
+
+    def intermediaries(self, node_id: str) -> Sequence[Contact]:
+        target = self.member(node_id)
+        if target is None:
+            return self._ranked((), node_id)
+        return self._ranked([via.relay for via in relays_of(target)], node_id)
+
+    def _ranked(self, proven: Sequence[str], without: str) -> list[Contact]:
+        """The servers on other machines: first those that this node is connected to, and that relay already."""
+        own = self._membership.record
+        silent = set(self._membership.machine.suspects())
+        relays = {*proven, *(via.relay for via in own.via)}
+
+        def rank(record: NodeRecord) -> tuple[bool, ...]:
+            route = self._links.connected_route(record.node_id) or self._links.route_of(record.node_id)
+            return (
+                record.node_id in silent,
+                route is None or bool(route.path.relay),
+                record.machine == own.machine,
+                record.relay_part != RelayPart.OFFERS,
+                record.node_id not in relays,
+                bool(record.via),
+            )
+
+        records = [
+            record
+            for record in self._membership.records()
+            if record.node_id not in (without, own.node_id)
+            and not record.client
+            and record.relay_part != RelayPart.UNKNOWN
+        ]
+        return [contact_of(record) for record in sorted(records, key=rank)]
+
+    # -- as the caller -------------------------------------------------------------------------------------------------
+
+    def suspect(self, node_id: str, symptom: Symptom) -> None:
+        """Handle a sign that the path to a member is broken. With two members, nobody could forward a report."""
+        contact = self.member(node_id)
+        own = self._membership.record
+        if contact is not None and contact.machine != own.machine and len(self._membership.view) > 2:
+            self._search.suspect(self._clock(), contact, symptom)
+
+    def answered(self, node_id: str) -> None:
+        """Handle a node that has answered a handshake."""
+        route = self._links.route_of(node_id)
+        if route is not None:
+            self._search.answered(self._clock(), node_id, is_relayed=bool(route.path.relay))
+
+    def record_received(self, record: NodeRecord) -> None:
+        """Try a member's new relays at once. In a wide mesh, a route is otherwise found only for the next message."""
+        if self._search.is_failing(record.node_id):
+            self._membership.find(record.node_id)
+
+    def member_ended(self, node_id: str) -> None:
+        self._search.forget(node_id)
+
+    def next_deadline(self) -> float | None:
+        return self._search.next_deadline()
+
+    def handle_timeout(self) -> None:
+        due = self._search.next_deadline()
+        if due is not None and due <= self._clock():
+            self._do(self._search.handle_timeout(self._clock()))
+
+    def _do(self, effects: list[PathEffect]) -> None:
+        for effect in effects:
+            match effect:
+                case CheckPath(contact, timeout_s):
+                    if not self._checks.join(contact, timeout_s, partial(self._checked, contact)):
+                        self._do(self._search.checked(self._clock(), contact.node_id, ""))
+                case Redial(contact):
+                    self._membership.find_again(contact.node_id)
+                case SendReport():
+                    self._send_report(effect)
+                case OfferPath(contact):
+                    self._offer_path(contact)
+
+    def _checked(self, contact: Contact, result: DialResult) -> None:
+        node_id = contact.node_id
+        route = self._links.route_of(node_id)
+        if result.address is not None and (route is None or route.host != result.address[0]):
+            self._membership.find_again(node_id)  # only another of its addresses may work
+        is_uncertain = result.may_be_busy or (result.address is None and is_near_file_limit())
+        self._do(self._search.checked(self._clock(), node_id, "" if is_uncertain else result.failure))
+
+    def _relays(self, target: str, first: Contact | None = None) -> tuple[Contact, ...]:
+        """The relays that this node may be able to dial, best first."""
+        ranked = self.intermediaries(target)
+        offering = {each.node_id for each in self._membership.records() if each.relay_part == RelayPart.OFFERS}
+        usable: dict[str, Contact] = {}
+        for contact in itertools.chain([first] if first else [], ranked):
+            route = self._links.route_of(contact.node_id)
+            is_relayed = route is not None and bool(route.path.relay)
+            if contact.node_id in offering and not (is_relayed or self._search.is_failing(contact.node_id)):
+                usable[contact.node_id] = contact
+        return tuple(usable.values())[:MAX_HINTS]
+
+    def _send_report(self, effect: SendReport) -> None:
+        own = self._membership.record
+        relays = self._relays(effect.target, effect.intermediary)
+        answer = DialBack(effect.failure[:MAX_DETAIL], relays, own.relay_part == RelayPart.OFFERS)
+        report = PathReport(contact_of(own), effect.target, answer, effect.is_lasting)
+        self._nat_traversal.send_report(effect.intermediary, report)
+
+    def _offer_path(self, contact: Contact) -> None:
+        record = self._membership.record_of(contact.node_id)
+        can_use_relays = record is not None and record.relay_part != RelayPart.UNKNOWN
+        is_heard = self._membership.heard_ms.get(contact.node_id, 0) > now_ms() - 1000 * COMPLAINT_S / 6
+        if can_use_relays and not is_heard:
+            self._nat_traversal.presume_undialled(contact, self._relays(contact.node_id))
+
+    # -- as the intermediary, and as the target ------------------------------------------------------------------------
+
+    def report_received(self, sender: Contact, report: PathReport) -> None:
+        """Handle a report from an admitted node. It is forwarded once at most."""
+        caller = report.caller.node_id
+        own = self._membership.record.node_id
+        if report.target != own:
+            target = self.member(report.target)
+            if target is not None and caller == sender.node_id:
+                self._nat_traversal.send_report(target, report)
+            return
+        if caller == own or not report.answer.failure:
+            return
+        self._nat_traversal.report_received(report)
+        if self._links.connected_route(caller) is None:  # replies need a path too
+            self.suspect(caller, Symptom.NO_ROUTE)
+            self._membership.find(caller)
+        if report.is_lasting and (caller in self._complaints or len(self._complaints) < MAX_SEARCHES):
+            self._complaints[caller] = _Complaint(report.answer.failure, now_ms())
+
+    # -- the incident --------------------------------------------------------------------------------------------------
+
+    def reconcile(self, now: float) -> None:
+        """Suspect the paths to silent neighbours, and begin and end the incident ``NO_PATH``."""
+        machine = self._membership.machine
+        for contact in machine.silent_for(SILENT_S * self._timeout_scale + machine.interval_s):
+            self.suspect(contact.node_id, Symptom.SILENT)
+        reasons = {node_id: self._explain_complaint(node_id, failure) for node_id, failure in self._complaining()}
+        for node_id, failure in self._search.unreachable(now).items():
+            reasons[node_id] = self._explain(node_id, failure)
+        for kind in (IncidentKind.ONE_SIDED, IncidentKind.NOT_DIALLED) if reasons else ():  # these say more
+            for node_id in self._incidents.sources(kind):
+                reasons.pop(node_id, None)
+        for node_id in self._incidents.sources(IncidentKind.NO_PATH):
+            if node_id not in reasons:
+                self._incidents.end(IncidentKind.NO_PATH, source=node_id)
+        for node_id, reason in reasons.items():
+            self._incidents.begin(IncidentKind.NO_PATH, source=node_id, reason=reason)
+
+    def _complaining(self) -> list[tuple[str, str]]:
+        """The members that have reported a lasting failure, and have not been heard since; each with its failure."""
+        for node_id, complaint in list(self._complaints.items()):
+            is_heard = self._membership.heard_ms.get(node_id, 0) > complaint.at_ms
+            is_old = now_ms() - complaint.at_ms > 1000 * COMPLAINT_S * self._timeout_scale
+            if is_heard or is_old or self.member(node_id) is None:
+                del self._complaints[node_id]
+        return [(node_id, complaint.failure) for node_id, complaint in self._complaints.items()]
+
+    def _explain(self, node_id: str, failure: str) -> str:
+        contact = self._membership.view.members[node_id].contact
+        first = contact.introduction_port
+        if relays := relays_of(contact):
+            cause = f"nor through its relay {relays[0].relay}: open all ten ports of the relay's machine"
+        else:
+            cause = "and there is no relay that both can reach: start such a node without --no-relay"
+        return (
+            f"{node_id} is a member of the mesh, but this node cannot connect to it ({failure}), {cause}, or make "
+            f"ports {first} to {first + PORTS_PER_NODE - 1} of {node_id} reachable"
+        )
+
+    def _explain_complaint(self, node_id: str, failure: str) -> str:
+        first = self._membership.record.introduction_port
+        return (
+            f"{node_id} reports that it cannot connect to this node ({failure}), not even through a relay: start a "
+            f"node that both can reach without --no-relay, or make ports {first} to {first + PORTS_PER_NODE - 1} of "
+            "this machine reachable"
+        )

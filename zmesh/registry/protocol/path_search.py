@@ -1,0 +1,227 @@
+"""How a node gets a path to a member that it cannot dial (docs/spec/16-relays.md).
+
+A node chooses its own relays, so it must learn that somebody cannot dial it. If it can dial that peer, it asks
+(``relay_selection.py``). Otherwise the peer sends it a ``PathReport`` through a third member, the *intermediary*.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Sequence
+from typing import Final, Protocol
+
+from msgspec import Struct
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.records import Contact, relays_of
+
+MAX_SEARCHES: Final = 256
+MAX_CHECKING: Final = 4  # at the same time, so that the loss of many members causes no burst of handshakes
+REDIAL_S: Final = 1.5  # for a member to answer through the relays that it has, before it is asked for another
+RETRY: Final = Backoff(1.0, 8.0)  # between two rounds of a search
+REPORT_AFTER_S: Final = 5.0  # from the first failed check: by then a dead member is removed, and a live one has a relay
+REST_S: Final = 5.0  # after a check has found no fault: a member may be silent for other reasons
+UNUSED_S: Final = 60.0  # without a new symptom, after which nobody needs the path any more
+# The same for a removed member. If most nodes cannot dial it, they remove it again and again until it has a relay.
+REMOVED_S: Final = 10.0
+
+
+class Symptom(enum.Enum):
+    """A sign that the path to a member is broken. Its value: the wait before a check, and the check's timeout."""
+
+    NO_ROUTE = 0.5, 1.2  # it has not answered a handshake; the timeout allows for one lost packet
+    SILENT = 1.0, 2.5  # a connection is down, or heartbeats are missing; the link may only be congested
+    STALLED = 0.0, 2.5  # it has acknowledged no message for a while
+
+    def __init__(self, wait_s: float, timeout_s: float) -> None:
+        self.wait_s = wait_s
+        self.timeout_s = timeout_s
+
+
+class CheckPath(Struct, frozen=True):
+    """Dial the member at its direct addresses. ``checked`` must follow."""
+
+    contact: Contact
+    timeout_s: float
+
+
+class Redial(Struct, frozen=True):
+    """Find a new route to the member, through its relays if it has any."""
+
+    contact: Contact
+
+
+class SendReport(Struct, frozen=True):
+    """Tell ``target``, through ``intermediary``, that this node cannot dial it."""
+
+    intermediary: Contact
+    target: str
+    failure: str
+    is_lasting: bool
+
+
+class OfferPath(Struct, frozen=True):
+    """Take a relay, so that the member can dial this node and ask it: earlier versions ignore reports."""
+
+    contact: Contact
+
+
+PathEffect = CheckPath | Redial | SendReport | OfferPath
+
+
+class PeerState(Protocol):
+    """What a ``PathSearch`` needs to know about the other members."""
+
+    def member(self, node_id: str) -> Contact | None:
+        """The present contact of a member; None if it is not in the view."""
+
+    def is_responding(self, node_id: str, since: float) -> bool:
+        """Whether it has been heard since that time, or a handshake with it is making progress."""
+
+    def intermediaries(self, node_id: str) -> Sequence[Contact]:
+        """The members that could forward a report to it, best first."""
+
+
+class _Step(enum.Enum):
+    WAITING = enum.auto()  # for the next check
+    CHECKING = enum.auto()
+    REDIALLING = enum.auto()  # the check has failed, and a report is next
+    RESTING = enum.auto()  # there is a path, and symptoms are ignored
+
+
+class _Search(Struct):
+    contact: Contact
+    symptom: Symptom
+    began_at: float
+    wanted_at: float  # of the latest symptom
+    due: float
+    step: _Step = _Step.WAITING
+    failure: str = ""  # of the latest check
+    failed_at: float = 0.0  # of the first check
+    rounds: int = 0
+
+
+class PathSearch:
+    """Finds out which members this node cannot dial, and tells them.
+
+    A search begins with a symptom, so a node whose paths work does nothing, and no path is checked that nobody uses.
+    In each round, the node checks the member's direct addresses, tries its relays, and sends a report. The search ends
+    when one of these paths works. Inputs take the time, and return effects in order.
+    """
+
+    def __init__(self, peers: PeerState, timeout_scale: float = 1.0) -> None:
+        self._peers = peers
+        self._scale = timeout_scale
+        self._searches: dict[str, _Search] = {}
+
+    def is_failing(self, node_id: str) -> bool:
+        """Whether the last check of this member has failed, and no path was found since."""
+        search = self._searches.get(node_id)
+        return search is not None and bool(search.failure)
+
+    def unreachable(self, now: float) -> dict[str, str]:
+        """The members to which there has been no path for ``REPORT_AFTER_S``, with the failure at their addresses."""
+        return {node_id: each.failure for node_id, each in self._searches.items() if self._is_lasting(now, each)}
+
+    def next_deadline(self) -> float | None:
+        """When ``handle_timeout`` is due."""
+        if not self._searches:
+            return None
+        idle = (_Step.CHECKING,) if self._may_check() else (_Step.CHECKING, _Step.WAITING)
+        return min((each.due for each in self._searches.values() if each.step not in idle), default=None)
+
+    def suspect(self, now: float, contact: Contact, symptom: Symptom) -> None:
+        """Process a sign that this node may have no path to a member."""
+        search = self._searches.get(contact.node_id)
+        if search is not None and search.contact.incarnation >= contact.incarnation:
+            search.wanted_at = now
+        elif search is not None or len(self._searches) < MAX_SEARCHES:
+            due = now + symptom.wait_s * self._scale
+            self._searches[contact.node_id] = _Search(contact, symptom, now, now, due)
+
+    def answered(self, now: float, node_id: str, *, is_relayed: bool) -> None:
+        """Process a completed handshake. A relay leads to all ports, but a direct handshake proves only the first."""
+        search = self._searches.get(node_id)
+        if search is None or search.step is _Step.RESTING:
+            return
+        if search.step is _Step.WAITING and not search.failure:
+            if is_relayed or search.symptom is Symptom.NO_ROUTE:
+                del self._searches[node_id]
+        elif is_relayed:
+            self._rest(now, search)
+
+    def forget(self, node_id: str) -> None:
+        """End the search for a member whose process has ended."""
+        self._searches.pop(node_id, None)
+
+    def checked(self, now: float, node_id: str, failure: str) -> list[PathEffect]:
+        """Process the result of a ``CheckPath``. ``failure`` is "" unless the check has proved that there is one."""
+        search = self._searches.get(node_id)
+        if search is None or search.step is not _Step.CHECKING:
+            return []
+        if not failure:
+            had_failed = bool(search.failure)
+            self._rest(now, search)
+            return [Redial(search.contact)] if had_failed else []
+        if not search.failure:
+            search.failed_at = now
+        search.failure = failure
+        search.step = _Step.REDIALLING
+        search.due = now
+        if not relays_of(search.contact):
+            return []
+        search.due += REDIAL_S * self._scale
+        return [Redial(search.contact)]
+
+    def handle_timeout(self, now: float) -> list[PathEffect]:
+        effects: list[PathEffect] = []
+        due = [each for each in self._searches.values() if each.due <= now and each.step is not _Step.CHECKING]
+        for search in sorted(due, key=lambda each: each.due):
+            node_id = search.contact.node_id
+            member = self._peers.member(node_id)
+            search.contact = member or search.contact
+            if self._is_over(now, search, is_member=member is not None):
+                del self._searches[node_id]
+            elif search.step is _Step.REDIALLING:
+                effects += self._report(now, search)
+            elif self._may_check():
+                search.step = _Step.CHECKING
+                effects.append(CheckPath(search.contact, search.symptom.timeout_s * self._scale))
+        return effects
+
+    def _is_over(self, now: float, search: _Search, *, is_member: bool) -> bool:
+        unused_s = UNUSED_S if is_member else REMOVED_S
+        if search.step is _Step.RESTING or now - search.wanted_at > unused_s * self._scale:
+            return True
+        if search.failure or search.symptom is Symptom.STALLED:  # its frames prove only the other direction
+            return False
+        return self._peers.is_responding(search.contact.node_id, search.began_at)
+
+    def _may_check(self) -> bool:
+        return sum(1 for each in self._searches.values() if each.step is _Step.CHECKING) < MAX_CHECKING
+
+    def _is_lasting(self, now: float, search: _Search) -> bool:
+        if not search.failure or now - search.failed_at < REPORT_AFTER_S * self._scale:
+            return False
+        return self._peers.member(search.contact.node_id) is not None
+
+    def _rest(self, now: float, search: _Search) -> None:
+        search.step = _Step.RESTING
+        search.failure = ""
+        search.due = now + REST_S * self._scale
+
+    def _report(self, now: float, search: _Search) -> list[PathEffect]:
+        """Use the best intermediary, and in each round another one too: not all of them reach the member."""
+        node_id = search.contact.node_id
+        candidates = [each for each in self._peers.intermediaries(node_id) if not self.is_failing(each.node_id)]
+        chosen = list(candidates[:1])
+        if len(candidates) > 1:
+            chosen.append(candidates[1 + search.rounds % (len(candidates) - 1)])
+        is_lasting = self._is_lasting(now, search)
+        effects: list[PathEffect] = [SendReport(each, node_id, search.failure, is_lasting) for each in chosen]
+        if chosen and is_lasting:
+            effects.append(OfferPath(search.contact))
+        search.rounds += 1
+        search.step = _Step.WAITING
+        search.due = now + RETRY.pause_s(search.rounds) * self._scale
+        return effects
