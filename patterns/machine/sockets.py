@@ -14,6 +14,7 @@ from typing import Final
 
 import zmq
 
+from zmesh.base.process.port_conflicts import has_hidden_conflict
 from zmesh.errors import AddressInUse, ConfigurationError, UsageError
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS
@@ -153,9 +154,16 @@ def prefers_ipv4(endpoint: str) -> bool:
 
 
 def _bind(socket: Socket, endpoint: str) -> None:
+    tcp = re.fullmatch(r"tcp://\[?(.*?)\]?:(\d{1,5})", endpoint)
+    if tcp is not None and int(tcp[2]) <= 65535 and has_hidden_conflict(tcp[1], int(tcp[2])):
+        raise _in_use(endpoint)
     with claiming(endpoint):
         _attach(socket.bind, endpoint)
     register_listener(socket)
+
+
+def _in_use(endpoint: str) -> AddressInUse:
+    return AddressInUse(f"{endpoint} is already in use by another program: stop it, or choose another port")
 
 
 def _connect(socket: Socket, endpoint: str) -> None:
@@ -170,8 +178,6 @@ def _attach(attach: object, endpoint: str) -> None:
         attach(endpoint)  # type: ignore[operator]  # bind or connect: pyzmq's return types differ
     except zmq.ZMQError as error:
         if error.errno == zmq.EADDRINUSE:  # on Windows, the numbers of ``errno`` are not those of libzmq
-            raise AddressInUse(
-                f"{endpoint} is already in use by another program: stop it, or choose another port"
-            ) from None
+            raise _in_use(endpoint) from None
         reason = f"{zmq.strerror(error.errno or 0)}. Use an endpoint such as 'tcp://127.0.0.1:5555'"
         raise ConfigurationError(f"cannot use the endpoint {endpoint!r}: {reason}") from None

@@ -20,6 +20,7 @@ from zmesh.base.process.portability import socket_path
 from zmesh.base.process.private_sockets import bind_privately, is_unresponsive
 from zmesh.errors import AddressInUse
 from zmesh.gateway.server import _listen
+from zmesh.patterns.gap_detection import NumberedPublisher
 from zmesh.tools.framework.command_socket import command_socket_path, describe_unresponsive_node
 from zmesh.transport.tls import listen_beside
 
@@ -64,6 +65,8 @@ async def test_no_listener_binds_a_port_that_accepts_connections(monkeypatch, tm
             pass
     with pytest.raises(AddressInUse):
         _listen("127.0.0.1", port + 1)
+    with pytest.raises(AddressInUse):
+        NumberedPublisher(f"tcp://127.0.0.1:{port + 1}")
     with listen_beside("127.0.0.1", port, 10) as listener:
         assert listener.getsockname()[1] == port + 8
 
