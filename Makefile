@@ -130,7 +130,7 @@ mistakes: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.mistakes.plant
 
 $(VENV)/.installed-mutants: $(VENV)/.installed-dev
-	$(BIN)/python $(PIP) 'cosmic-ray>=8.4'
+	$(BIN)/python $(PIP) 'cosmic-ray>=8.4' 'coverage>=7.9'
 	@touch $@
 
 .PHONY: mutants

@@ -20,13 +20,12 @@ from pathlib import Path
 from cosmic_ray.work_db import WorkDB, use_db
 from cosmic_ray.work_item import TestOutcome, WorkerOutcome, WorkResult
 
+from tests.covering import MIN_TIMEOUT_S, PYTEST, TIMEOUT_FACTOR
 from tests.mistakes.plant import ROOT, copy_checkout
 
 COSMIC_RAY = [sys.executable, "-m", "cosmic_ray.cli"]
 SESSION = "session.sqlite"
 CONFIG = "cosmic-ray.toml"
-TIMEOUT_FACTOR = 3  # a mutant that makes the tests this many times slower counts as killed
-MIN_TIMEOUT_S = 20.0
 # Most of Cosmic Ray's mutants replace an operator by a bitwise one or by `is`. They take time and teach nothing.
 UNHELPFUL_OPERATORS = re.compile(r"ReplaceBinaryOperator_\w+_(Bit\w+|.Shift|Pow|Mod)$|Operator_(?!Is)\w+_Is(Not)?$")
 
@@ -103,7 +102,7 @@ def run(options: argparse.Namespace, copy: Path) -> int:
     if options.since and subprocess.run(verify, cwd=ROOT, capture_output=True).returncode:
         raise UsageError(f"SINCE={options.since} is not a commit of this checkout")
     tests = options.tests or sorted({str(mirrored_tests(file)) for file in options.files})
-    command = [sys.executable, "-m", "pytest", "-xq", "-m", "not slow and not system", *tests]
+    command = [*PYTEST, *(f"--record-lines={file}" for file in options.files), *tests]
     environment = os.environ | {"PYTHONPATH": str(copy)}
     copy_checkout(copy)
 
@@ -117,15 +116,15 @@ def run(options: argparse.Namespace, copy: Path) -> int:
     (copy / CONFIG).write_text(
         "[cosmic-ray]\n"
         f"module-path = {json.dumps([str(file) for file in options.files])}\n"
-        f"timeout = {max(MIN_TIMEOUT_S, TIMEOUT_FACTOR * duration_s)}\n"
-        f"test-command = {json.dumps(shlex.join(command))}\n"
+        f"timeout = {2 * MIN_TIMEOUT_S + TIMEOUT_FACTOR * duration_s}\n"  # tests.covering has a shorter one
+        f"test-command = {json.dumps(shlex.join([sys.executable, '-m', 'tests.covering']))}\n"
         '[cosmic-ray.distributor]\nname = "local"\n',
         encoding="utf-8",
     )
     subprocess.run([*COSMIC_RAY, "init", CONFIG, SESSION], cwd=copy, env=environment, check=True)
     with use_db(copy / SESSION) as session:
         chosen, eligible = select_mutants(session, options)
-    print(f"== {chosen} of {eligible} mutants; one that survives takes {duration_s:.0f} s", flush=True)
+    print(f"== {chosen} of {eligible} mutants; one that survives takes up to {duration_s:.0f} s", flush=True)
 
     # Python tells a stale compiled file by size and second, and a mutant may match both. A directory in its
     # place keeps it from being written: the tests' child processes ignore PYTHONDONTWRITEBYTECODE.

@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.covering import covering_tests
+
 pytestmark = [pytest.mark.computes, pytest.mark.system]  # `make test-rest` installs Cosmic Ray
 
 ROOT = Path(__file__).parents[2]
@@ -50,3 +52,17 @@ def test_an_unknown_commit_is_refused():
         2,
         "make mutants: SINCE=no-such-commit is not a commit of this checkout\n",
     )
+
+
+def test_a_mutant_runs_the_tests_of_its_line_and_the_quickest_first(tmp_path):
+    source = tmp_path / "source.py"
+    text = "LIMIT = 1\ndef f():\n    if LIMIT:\n        return 2\n"
+    record = {
+        "files": {str(source): {"text": text, "lines": {"4": ["slow", "quick"]}}},
+        "paths": dict.fromkeys(["slow", "quick", "other"]),
+        "durations_s": {"slow": 2, "quick": 1, "other": 0},
+    }
+    source.write_text(text.replace("2", "3"))
+    assert covering_tests(record) == ["quick", "slow"]
+    source.write_text(text.replace("1", "0"))
+    assert covering_tests(record) == ["quick", "slow", "other"]
