@@ -33,6 +33,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, RequestTimeout, UsageError
 from zmesh.patterns.binary_star import OWN_STATUS, PEER_STATUS, BinaryStarMachine, BinaryStarState, status_sockets
 from zmesh.patterns.machine import (
+    BACKLOG_BYTES,
     MAX_FRAME_BYTES,
     AsyncHandle,
     BlockingService,
@@ -43,6 +44,7 @@ from zmesh.patterns.machine import (
     Handle,
     Options,
     PatternMachine,
+    Progress,
     Pulse,
     ReopenSocket,
     ReportError,
@@ -389,16 +391,20 @@ STATES: Final = StateTable(
 )
 
 
+MAX_CHANGE_DELAY_S: Final = 120.0  # how long large incoming updates can keep a change from timing out
+
+
 class _OpenChange:
     """A change of this client's that has not come back among the updates yet."""
 
-    __slots__ = ("give_up_at", "resend_at", "ticket", "tries", "update")
+    __slots__ = ("began_at", "give_up_at", "resend_at", "ticket", "tries", "update")
 
-    def __init__(self, ticket: int, update: Update, give_up_at: float) -> None:
+    def __init__(self, ticket: int, update: Update, began_at: float, give_up_at: float) -> None:
         self.tries = 0
         self.resend_at = 0.0
         self.ticket = ticket
         self.update = update
+        self.began_at = began_at
         self.give_up_at = give_up_at
 
 
@@ -460,7 +466,7 @@ class CloneClientMachine(PatternMachine[bool]):
     def change(self, now: float, ticket: int, update: Update) -> list[Effect[bool]]:
         """Set or delete a key. The call ends when the change comes back among the updates, known by its UUID."""
         self._check_key(update.key)
-        change = self._changes[update.uuid] = _OpenChange(ticket, update, now + self._timeout_s)
+        change = self._changes[update.uuid] = _OpenChange(ticket, update, now, now + self._timeout_s)
         self._resend_at = min(self._resend_at, now + self._pulse.heartbeat_s)
         return [self._send(now, change)]
 
@@ -485,6 +491,27 @@ class CloneClientMachine(PatternMachine[bool]):
         if socket == snapshot_socket(self._server):
             return self._receive_snapshot(now, update)
         return self._receive_update(now, update) if socket == update_socket(self._server) else []
+
+    def progress(self, now: float, progress: Progress) -> None:
+        """Asking or sending again would only queue a copy behind the message that is in transit."""
+        if progress.socket not in (name(self._server) for name in (snapshot_socket, update_socket, change_socket)):
+            return
+        self._silent_at = now + self._pulse.silence_s
+        self._repeat_at = max(self._repeat_at, now + self._pulse.heartbeat_s)
+        self._waiting = dict.fromkeys(self._waiting, now + self._timeout_s)
+        for change in self._changes.values():
+            # The updates of other clients can fill the link for ever, and the server may have dropped this change.
+            if progress.sent_bytes or now < change.began_at + MAX_CHANGE_DELAY_S:
+                change.resend_at = now + self._pulse.heartbeat_s
+                change.give_up_at = now + self._timeout_s
+
+    def backlog_bytes(self, socket: str) -> float:
+        """A snapshot is as large as the map, which the client holds anyway."""
+        return math.inf if socket in map(snapshot_socket, range(self._servers)) else BACKLOG_BYTES
+
+    def overflowed(self, now: float, socket: str) -> list[Effect[bool]]:
+        """Updates are lost. With a subtree, their numbers would not show that."""
+        return self._reload(now) if socket == update_socket(self._server) else []
 
     def handle_timeout(self, now: float) -> list[Effect[bool]]:
         effects = self._give_up(now)
@@ -814,6 +841,15 @@ class ClonePairMachine(PatternMachine[Any]):
 
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[Any]]:
         return self.server.unsent(now, socket, frames)
+
+    def progress(self, now: float, progress: Progress) -> None:
+        self.client.progress(now, progress)
+
+    def backlog_bytes(self, socket: str) -> float:
+        return self.client.backlog_bytes(socket)
+
+    def overflowed(self, now: float, socket: str) -> list[Effect[Any]]:
+        return [] if self.is_active else self.client.overflowed(now, socket)
 
     def handle_timeout(self, now: float) -> list[Effect[Any]]:
         effects: list[Effect[Any]] = []

@@ -17,7 +17,7 @@ import zmq
 
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, RequestTimeout
-from zmesh.patterns.lazy_pirate import outcome_of
+from zmesh.patterns.lazy_pirate import MultiplexedRequest, delayed_requests, outcome_of
 from zmesh.patterns.machine import (
     ACCEPTS_ERRORS,
     MAX_FRAME_BYTES,
@@ -33,6 +33,7 @@ from zmesh.patterns.machine import (
     Listener,
     Options,
     PatternMachine,
+    Progress,
     Pulse,
     ReopenSocket,
     ReportError,
@@ -228,14 +229,12 @@ class _KnownServer:
     def __init__(self) -> None:
         self.state = STATES.first
         self.pinged_at: float | None = None  # the first ping since it last sent something
+        self.answered_sent_at = 0.0  # of the latest request that it has answered
 
 
-class _OpenRequest:
+class _OpenRequest(MultiplexedRequest):
     def __init__(self, ticket: int, frames: Frames, tries: int) -> None:
-        self.ticket = ticket
-        self.frames = frames
-        self.tries_left = tries
-        self.retry_at = 0.0
+        super().__init__(ticket, frames, tries)
         self.asked: dict[str, None] = {}  # servers that work on it now
         self.tried: dict[str, None] = {}  # servers that have had it
         self.failure: ReportError | None = None  # of one server, while others work on it
@@ -303,6 +302,8 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         if request is None:
             self.refused += 1
             return effects
+        if request.sent_at > server.answered_sent_at:
+            server.answered_sent_at = request.sent_at
         outcome = outcome_of(list(frames[1:]), request.ticket)
         if type(outcome) is ReportError:
             request.asked.pop(socket, None)
@@ -311,6 +312,17 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
                 return effects
         del self._requests[frames[0]]
         return [*effects, outcome]
+
+    def progress(self, now: float, progress: Progress) -> None:
+        """Pings and their answers wait behind a large message too."""
+        server = self._servers[progress.socket]
+        asked = {number: request for number, request in self._requests.items() if progress.socket in request.asked}
+        delayed = delayed_requests(asked, progress, server.answered_sent_at)
+        if delayed or progress.received_bytes:
+            server.pinged_at = None
+        for number in delayed:
+            self._requests[number].retry_at = now + self._timeout_s
+            self._requests.move_to_end(number)
 
     def handle_timeout(self, now: float) -> list[Effect[list[bytes]]]:
         effects: list[Effect[list[bytes]]] = []
@@ -341,8 +353,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         return effects
 
     def _try(self, now: float, number: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
-        request.tries_left -= 1
-        request.retry_at = now + self._timeout_s
+        request.begin_attempt(now, self._timeout_s)
         self._requests.move_to_end(number)
         request.asked = {}
         return self._send(number, request)
@@ -355,6 +366,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
             request.tried.clear()
             chosen = present[: self._at_once]
         request.asked = dict.fromkeys(chosen)
+        request.uploaded_bytes.clear()
         request.tried |= request.asked
         return [SendMessage(endpoint, [number, *request.frames]) for endpoint in chosen]
 

@@ -7,7 +7,7 @@ special. (P. Hintjens, The ZeroMQ Guide, chapter 4, "Client-Side Reliability".)
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import zmq
@@ -27,6 +27,7 @@ from zmesh.patterns.machine import (
     Handle,
     Options,
     PatternMachine,
+    Progress,
     ReopenSocket,
     ReportError,
     SendMessage,
@@ -105,6 +106,50 @@ class AsyncLazyPirateClient(_LazyPirateClient, AsyncHandle[list[bytes]]):
         request = self._codec.encode(frames)
         async with self._driver.lock:
             return self._codec.decode(await self._driver.ask(self._machine.request, request))
+
+
+class MultiplexedRequest:
+    """One of several requests that share a connection, and so wait behind each other on a slow link."""
+
+    __slots__ = ("frames", "retry_at", "sent_at", "ticket", "tries_left", "uploaded_bytes")
+
+    def __init__(self, ticket: int, frames: Frames, tries: int) -> None:
+        self.ticket = ticket
+        self.frames = frames
+        self.tries_left = tries
+        self.sent_at = 0.0
+        self.retry_at = 0.0
+        self.uploaded_bytes: dict[str, int] = {}  # of this attempt by socket, as far as ``Progress`` has reported them
+
+    def begin_attempt(self, now: float, timeout_s: float) -> None:
+        self.tries_left -= 1
+        self.sent_at = now
+        self.retry_at = now + timeout_s
+        self.uploaded_bytes.clear()
+
+
+def delayed_requests(
+    requests: Mapping[bytes, MultiplexedRequest], progress: Progress, answered_sent_at: float
+) -> list[bytes]:
+    """The numbers of the ``requests`` that wait for the link and not for the server. Both are in the order of sending.
+
+    An upload delays its own request and all later ones. A download may be any request's reply, unless the server has
+    passed that request over: ``answered_sent_at`` is when the latest request that it has answered was sent. With these
+    limits, other traffic cannot keep an unanswered request from timing out.
+    """
+    delayed = []
+    unassigned_bytes = progress.sent_bytes
+    is_behind_upload = False
+    for number, request in requests.items():
+        if unassigned_bytes:
+            uploaded_bytes = request.uploaded_bytes.get(progress.socket, 0)
+            share = min(unassigned_bytes, sum(map(len, request.frames)) - uploaded_bytes)
+            request.uploaded_bytes[progress.socket] = uploaded_bytes + share
+            unassigned_bytes -= share
+            is_behind_upload |= share > 0
+        if is_behind_upload or (progress.received_bytes and request.sent_at >= answered_sent_at):
+            delayed.append(number)
+    return delayed
 
 
 class LazyPirateState(enum.Enum):
@@ -193,6 +238,10 @@ class LazyPirateMachine(PatternMachine[list[bytes]]):
             return []
         self._change_state(LazyPirateEvent.ANSWER)
         return [outcome_of(list(frames[len(envelope) :]), self._ticket)]
+
+    def progress(self, now: float, progress: Progress) -> None:
+        if self._deadline is not None and progress.socket == self._servers[0]:
+            self._deadline = now + self._timeout_s
 
     def handle_timeout(self, now: float) -> list[Effect[list[bytes]]]:
         if self._deadline is None or now < self._deadline:

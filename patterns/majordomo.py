@@ -10,6 +10,7 @@ The worker's and the queue's states are those of Paranoid Pirate, in ``paranoid_
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 from collections.abc import AsyncGenerator, Callable, Generator, Mapping, Sequence
 from contextlib import closing
@@ -19,7 +20,15 @@ import zmq
 
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, UsageError
-from zmesh.patterns.lazy_pirate import ONE_AT_A_TIME, SERVER, TIMEOUT_S, TRIES, LazyPirateMachine, client_socket
+from zmesh.patterns.lazy_pirate import (
+    ONE_AT_A_TIME,
+    SERVER,
+    TIMEOUT_S,
+    TRIES,
+    LazyPirateMachine,
+    LazyPirateState,
+    client_socket,
+)
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
     AsyncHandle,
@@ -33,7 +42,9 @@ from zmesh.patterns.machine import (
     Frames,
     Handle,
     Options,
+    Progress,
     Pulse,
+    ReportError,
     SendMessage,
     SocketConfig,
     codec_of,
@@ -153,7 +164,7 @@ class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
     of a reply.
     """
 
-    _is_asking = False
+    _asked_in = 0  # the id of the process in which a request is open: a fork does not inherit it
 
     def request(self, service: str | bytes, *frames: Any) -> Body:
         """Send a request, and return the frames of all parts of the reply. With a ``codec``, each is one value.
@@ -179,18 +190,18 @@ class MajordomoClient(_MajordomoClient, BlockingHandle[list[bytes]]):
 
     def _stream(self, name: bytes, frames: Frames) -> Generator[list[bytes], None, None]:
         with self._driver.turn():
-            if self._is_asking:
+            if self._asked_in == os.getpid():
                 raise UsageError(ONE_AT_A_TIME)
             self._driver.act(self._machine.ask, name, frames)
             self._driver.discard_arrived()
-            self._is_asking = True
+            self._asked_in = os.getpid()
         try:
             while part := self._driver.expect():
                 yield part
         finally:
             if self._driver.is_open:
                 self._driver.act(self._machine.cancel, 0)
-            self._is_asking = False
+            self._asked_in = 0
 
 
 @exported_from("zmesh.patterns")
@@ -377,6 +388,16 @@ class MajordomoBrokerMachine(QueueMachine):
             return []
         return receive(now, frames[0], frames[1:])
 
+    def metered_peers(self, socket: str) -> dict[bytes, bool]:
+        peers: dict[bytes, bool] = {}
+        for queue in self._versions.values():
+            peers |= queue.metered_peers(socket) or {}
+        return peers
+
+    def progress(self, now: float, progress: Progress) -> None:
+        for queue in self._versions.values():
+            queue.progress(now, progress)
+
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
         return [effect for queue in self._versions.values() for effect in queue.unsent(now, socket, frames)]
 
@@ -393,6 +414,9 @@ class MajordomoBrokerMachine(QueueMachine):
 
 
 # -- the client's machine ----------------------------------------------------------------------------------------------
+
+
+MAX_UNREAD_PARTS_BYTES: Final = 256 * 1024 * 1024  # generous, because the request fails beyond it
 
 
 class MajordomoClientMachine(LazyPirateMachine):
@@ -427,6 +451,19 @@ class MajordomoClientMachine(LazyPirateMachine):
             self.refused += 1
             return []
         return [DeliverItem(list(frames[len(header) + 1 :]))]
+
+    def backlog_bytes(self, socket: str) -> float:
+        return MAX_UNREAD_PARTS_BYTES
+
+    def overflowed(self, now: float, socket: str) -> list[Effect[list[bytes]]]:
+        """Parts of the reply are lost, and the protocol cannot ask for them again."""
+        if self.state is LazyPirateState.IDLE:
+            return []
+        error = UsageError(
+            f"more than {MAX_UNREAD_PARTS_BYTES // 2**20} MiB of the reply were waiting to be read, so parts were "
+            "dropped: read the stream faster, or use Transfer, which has flow control"
+        )
+        return [*self.cancel(now, 0), ReportError(error)]
 
     def _request_envelope(self) -> tuple[bytes, ...]:
         return (*self._request_header, self.service)

@@ -36,6 +36,7 @@ from zmesh.patterns.machine import (
     NamedListener,
     Options,
     PatternMachine,
+    Progress,
     Pulse,
     ReopenSocket,
     RequestHandler,
@@ -400,6 +401,10 @@ class WorkerMachine(PatternMachine[list[bytes]]):
         self._waiting.append(message)
         return self._begin_next() if self.state is WorkerState.IDLE else []
 
+    def progress(self, now: float, progress: Progress) -> None:
+        """The queue's heartbeats wait behind a request, and some queues send none until they have the whole reply."""
+        self._lost_at = now + self._pulse.silence_s
+
     def send_part(self, now: float, body: Frames) -> WorkerEffects:
         """Send a part of the reply; more follows."""
         self._check_working()
@@ -658,6 +663,21 @@ class WorkerQueueMachine(QueueMachine):
         if worker.request is not None and frames[1:] != self._heartbeat:
             worker.request.tries -= 1  # it did not reach the worker
         return self._remove(now, worker)
+
+    def metered_peers(self, socket: str) -> dict[bytes, bool] | None:
+        if socket != WORKERS:
+            return None
+        return {routing_id: worker.request is not None for routing_id, worker in self._workers.items()}
+
+    def progress(self, now: float, progress: Progress) -> None:
+        """The time in which a request or its reply is in transit does not count as the worker's."""
+        worker = self._workers.get(progress.peer)
+        if worker is None or worker.request is None:
+            return
+        if progress.sent_bytes:
+            worker.asked_at = now
+        worker.reply_by = now + self._limits.work_s
+        self._expect_sign_of_life(now, worker)
 
     def start(self, now: float) -> list[Effect[None]]:
         self._heartbeat_at = now + self._pulse.heartbeat_s

@@ -196,6 +196,10 @@ class PipelineMachine(WorkerQueueMachine):
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[Any]]:
         return self.receive_from_worker(now, frames[0], frames[1:])
 
+    def backlog_bytes(self, socket: str) -> float:
+        """A dropped result would be computed again. The protocol bounds the backlog at one result per worker."""
+        return math.inf
+
     def answer_client(self, service: ServiceQueue, request: QueuedRequest, message: WorkerMessage) -> Effect[Any]:
         return DeliverItem(TaskDone(request.address[0], list(message.body)))
 

@@ -7,6 +7,7 @@ Pirate does.
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
 from collections import OrderedDict
 from concurrent.futures import Future
@@ -16,7 +17,15 @@ from typing import Any, Self
 from zmesh.base.process.threads import new_runner
 from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
-from zmesh.patterns.lazy_pirate import SERVER, TIMEOUT_S, TRIES, client_socket, outcome_of
+from zmesh.patterns.lazy_pirate import (
+    SERVER,
+    TIMEOUT_S,
+    TRIES,
+    MultiplexedRequest,
+    client_socket,
+    delayed_requests,
+    outcome_of,
+)
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
     AsyncHandle,
@@ -26,6 +35,7 @@ from zmesh.patterns.machine import (
     Frames,
     Options,
     PatternMachine,
+    Progress,
     ReopenSocket,
     ReportError,
     SendMessage,
@@ -91,13 +101,9 @@ class SharedClient:
             options=options,
             context=context,
         )
-        self._lock = threading.Lock()  # so that no call comes after the loop's last turn
         self._is_closed = False
-        self._end = asyncio.Event()
-        opened: Future[asyncio.AbstractEventLoop] = Future()
-        self._thread = threading.Thread(target=self._run, args=(opened,), name="shared-client", daemon=True)
-        self._thread.start()
-        self._loop = opened.result()
+        self._locks: dict[int, threading.Lock] = {}  # by process id
+        self._start()
 
     def request(self, *frames: Any) -> Body:
         """Send a request, and return the frames of the reply.
@@ -105,11 +111,11 @@ class SharedClient:
         The request must be idempotent, because the server may execute it several times. Raises ``RequestTimeout`` if no
         attempt is answered, and ``HandlerFailed`` if the server's handler has failed.
         """
-        with self._lock:
+        with self._lock():
+            if not self._is_closed and self._process_id != os.getpid():
+                self._start()
             if self._is_closed or not self._thread.is_alive():
-                raise UsageError(
-                    "this client is closed, or this process has forked since it was opened: create a new one"
-                )
+                raise UsageError("this client is closed: create a new one")
             answer = asyncio.run_coroutine_threadsafe(self._client.request(*frames), self._loop)
         try:
             return answer.result()
@@ -119,7 +125,7 @@ class SharedClient:
 
     def close(self) -> None:
         """Close the connection. Calls that wait for an answer raise ``UsageError``."""
-        with self._lock:
+        with self._lock():
             if not self._is_closed and self._thread.is_alive():
                 self._loop.call_soon_threadsafe(self._end.set)
             self._is_closed = True
@@ -130,6 +136,19 @@ class SharedClient:
 
     def __exit__(self, *error: object) -> None:
         self.close()
+
+    def _lock(self) -> threading.Lock:
+        """So that no call comes after the loop's last turn. The lock of a parent process may never be released."""
+        return self._locks.setdefault(os.getpid(), threading.Lock())
+
+    def _start(self) -> None:
+        """Start the thread, and wait until it has opened the socket. A forked process needs its own."""
+        self._end = asyncio.Event()
+        opened: Future[asyncio.AbstractEventLoop] = Future()
+        self._thread = threading.Thread(target=self._run, args=(opened,), name="shared-client", daemon=True)
+        self._thread.start()
+        self._loop = opened.result()
+        self._process_id = os.getpid()
 
     def _run(self, opened: Future[asyncio.AbstractEventLoop]) -> None:
         with new_runner(asyncio.SelectorEventLoop) as runner:
@@ -146,16 +165,6 @@ class SharedClient:
             opened.set_exception(error)
 
 
-class _OpenRequest:
-    __slots__ = ("message", "retry_at", "ticket", "tries_left")
-
-    def __init__(self, ticket: int, message: Frames, tries: int) -> None:
-        self.ticket = ticket
-        self.message = message
-        self.tries_left = tries
-        self.retry_at = 0.0
-
-
 class SharedClientMachine(PatternMachine[list[bytes]]):
     """Sends requests with the frames of a REQ socket that has ``REQ_CORRELATE`` set, without waiting in between.
 
@@ -169,14 +178,16 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         self.refused = 0  # messages that answer nothing; mostly further answers to a request that has one
         self._timeout_s = timeout_s
         self._tries = tries
-        self._requests: OrderedDict[bytes, _OpenRequest] = OrderedDict()  # by number; the next to retry comes first
+        # By number. The next to retry comes first.
+        self._requests: OrderedDict[bytes, MultiplexedRequest] = OrderedDict()
         self._number = 0
         self._heard_at = 0.0  # or connected
+        self._answered_sent_at = 0.0  # of the latest request that was answered
 
     def request(self, now: float, ticket: int, frames: Frames) -> list[Effect[list[bytes]]]:
         self._number = (self._number + 1) % 2**32
         number = self._number.to_bytes(4, "big")
-        request = self._requests[number] = _OpenRequest(ticket, (number, b"", *frames), self._tries)
+        request = self._requests[number] = MultiplexedRequest(ticket, (number, b"", *frames), self._tries)
         return self._try(now, number, request)
 
     def cancel(self, now: float, ticket: int) -> list[Effect[list[bytes]]]:
@@ -190,15 +201,25 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         if request is None:
             self.refused += 1
             return []
+        if request.sent_at > self._answered_sent_at:
+            self._answered_sent_at = request.sent_at
         return [outcome_of(list(frames[2:]), request.ticket)]
+
+    def progress(self, now: float, progress: Progress) -> None:
+        for number in delayed_requests(self._requests, progress, self._answered_sent_at):
+            self._heard_at = now
+            self._requests[number].retry_at = now + self._timeout_s
+            self._requests.move_to_end(number)
 
     def handle_timeout(self, now: float) -> list[Effect[list[bytes]]]:
         due = list(takewhile(lambda entry: entry[1].retry_at <= now, self._requests.items()))
         effects: list[Effect[list[bytes]]] = []
         if any(self._heard_at <= request.retry_at - self._timeout_s for _, request in due):
             self._heard_at = now
-            others = islice(self._requests.values(), len(due), None)
-            effects = [ReopenSocket(SERVER), *(SendMessage(SERVER, request.message) for request in others)]
+            others = list(islice(self._requests.values(), len(due), None))
+            for request in others:
+                request.uploaded_bytes.clear()
+            effects = [ReopenSocket(SERVER), *(SendMessage(SERVER, request.frames) for request in others)]
         for number, request in due:
             if request.tries_left:
                 effects += self._try(now, number, request)
@@ -210,13 +231,12 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
     def next_deadline(self) -> float | None:
         return next((request.retry_at for request in self._requests.values()), None)
 
-    def _try(self, now: float, number: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
-        request.tries_left -= 1
-        request.retry_at = now + self._timeout_s
+    def _try(self, now: float, number: bytes, request: MultiplexedRequest) -> list[Effect[list[bytes]]]:
+        request.begin_attempt(now, self._timeout_s)
         self._requests.move_to_end(number)
-        return [SendMessage(SERVER, request.message)]
+        return [SendMessage(SERVER, request.frames)]
 
-    def _give_up(self, request: _OpenRequest) -> ReportError:
+    def _give_up(self, request: MultiplexedRequest) -> ReportError:
         waited = f"{self._tries} attempt(s) of {self._timeout_s} s each"
         error = RequestTimeout(f"no answer after {waited}: the server may or may not have processed the request")
         return ReportError(error, request.ticket)

@@ -30,6 +30,7 @@ from zmesh.base.process.portability import SQLITE_FULL_SYNC
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, JournalError, PeerError, RequestTimeout
+from zmesh.patterns.lazy_pirate import SERVER
 from zmesh.patterns.machine import (
     MAX_FRAME_BYTES,
     AsyncHandle,
@@ -42,6 +43,7 @@ from zmesh.patterns.machine import (
     Handle,
     Options,
     PatternMachine,
+    Progress,
     Pulse,
     ReopenSocket,
     ReportError,
@@ -378,6 +380,9 @@ class TitanicMachine(PatternMachine[DiskJob]):
 
     def receive(self, now: float, socket: str, frames: Frames) -> Effects:
         return self._translate(now, socket, self._parts[socket].receive(now, socket, frames))
+
+    def progress(self, now: float, progress: Progress) -> None:
+        self._parts[progress.socket].progress(now, progress._replace(socket=SERVER))
 
     def handle_timeout(self, now: float) -> Effects:
         effects: Effects = []

@@ -8,6 +8,7 @@ flow control for ATM networks, 1994.)
 from __future__ import annotations
 
 import enum
+import math
 import struct
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Final, NamedTuple
@@ -30,6 +31,7 @@ from zmesh.patterns.machine import (
     Listener,
     Options,
     PatternMachine,
+    Progress,
     ReopenSocket,
     ReportError,
     SendMessage,
@@ -362,6 +364,14 @@ class TransferClientMachine(PatternMachine[Chunk]):
                 return [DeliverItem(Chunk(rest[0]))]
         self.refused += 1
         return []
+
+    def progress(self, now: float, progress: Progress) -> None:
+        if self._deadline is not None:
+            self._deadline = now + self._timeout_s
+
+    def backlog_bytes(self, socket: str) -> float:
+        """The window is the bound."""
+        return math.inf
 
     def take(self, now: float, chunk: Chunk) -> list[Effect[Chunk]]:
         """The user has taken this chunk, so there is room for another."""

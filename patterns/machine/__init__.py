@@ -13,6 +13,7 @@ The classes that users hold are ``Handle``s: one on each driver, with a common b
     handlers.py      users' request handlers, and error replies
     listeners.py     ipc addresses that are in use, and the connections of revoked clients
     sockets.py       ``SocketConfig``: options and endpoints
+    connections/     messages in transit, faults of connections, and bounded backlogs
     driver.py        what both drivers share
     blocking.py      ``BlockingDriver``
     asynchronous.py  ``AsyncDriver``
@@ -42,12 +43,14 @@ from zmesh.patterns.machine.handles import (
     StoppableHandle,
 )
 from zmesh.patterns.machine.protocol import (
+    BACKLOG_BYTES,
     DeliverItem,
     Effect,
     Event,
     Frames,
     Item,
     PatternMachine,
+    Progress,
     ReopenSocket,
     ReportError,
     SendMessage,
@@ -78,6 +81,7 @@ from zmesh.patterns.machine.sockets import (
 
 __all__ = [
     "ACCEPTS_ERRORS",
+    "BACKLOG_BYTES",
     "CATCH_UP_S",
     "CLOSED",
     "CUT_OFF_FACTOR",
@@ -113,6 +117,7 @@ __all__ = [
     "Options",
     "P",
     "PatternMachine",
+    "Progress",
     "Pulse",
     "ReopenSocket",
     "ReportError",

@@ -5,17 +5,19 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Concatenate, Generic, TypeVar
+from typing import Concatenate, Final, Generic, TypeVar
 
 import zmq
 
 from zmesh.base.process.threads import in_thread
 from zmesh.errors import InternalError, NetworkError, UsageError
-from zmesh.patterns.machine.driver import CLOSED, Driver, P
+from zmesh.patterns.machine.driver import CLOSED, SAMPLE_INTERVAL_S, Driver, P
 from zmesh.patterns.machine.frames import EVENTS, POLLIN
 from zmesh.patterns.machine.protocol import DeliverItem, Effect, Item, PatternMachine, ReportError, SendMessage
 from zmesh.patterns.machine.settings import endpoints_of
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs, prefers_ipv4
+
+IDLE_SAMPLE_INTERVAL_S: Final = 1.0  # while the machine has no deadline, only faults of connections matter
 
 
 class AsyncDriver(Driver[Item], Generic[Item]):
@@ -63,12 +65,27 @@ class AsyncDriver(Driver[Item], Generic[Item]):
                 self.perform(self._machine.abandon(self._now(), outcome.item))
         self._set_timer()
 
+    def forget_after_fork(self) -> None:
+        """The event loop and its tasks belong to the parent too."""
+        super().forget_after_fork()
+        self._abandoned_tickets += [0, *self._waiting]
+        self._waiting = {}
+        left = self._take_arrived()
+        self._arrived = asyncio.Queue()
+        for outcome in left:
+            self._arrived.put_nowait(outcome)
+        self.lock = asyncio.Lock()
+        self._descriptors = {}
+        self._read_soon = {}
+        self._timer = None
+
     async def close(self) -> None:
         """Close the sockets.
 
         Unsent messages have ``SocketConfig.linger_ms`` to leave; the loop keeps running meanwhile.
         """
         if not self.is_open:
+            self._is_inherited = False
             return
         for ticket in (0, *self._waiting):
             self.act(self._machine.cancel, ticket)
@@ -85,6 +102,11 @@ class AsyncDriver(Driver[Item], Generic[Item]):
     ) -> None:
         """Call a method of the machine with the time and these arguments, and carry out its effects."""
         super().act(step, *arguments, **keywords)
+        self._set_timer()
+
+    def receive_all(self) -> None:
+        """Receive all that has arrived, without waiting."""
+        super().receive_all()
         self._set_timer()
 
     async def ask(
@@ -110,7 +132,7 @@ class AsyncDriver(Driver[Item], Generic[Item]):
                 self.act(self._machine.cancel, ticket)
             raise
         finally:
-            del self._waiting[ticket]
+            self._waiting.pop(ticket, None)
 
     async def next(self) -> Item:
         """The next item that arrives. Raises ``UsageError`` while the driver is not open."""
@@ -181,17 +203,16 @@ class AsyncDriver(Driver[Item], Generic[Item]):
     def catch_up(self) -> None:
         """Receive what has arrived, then do what is due. The timer calls this at the machine's deadline."""
         self._timer = None
-        for name in list(self.sockets):
-            self._read_all(name)
-        deadline = self._machine.next_deadline()
-        now = self._now()
-        if deadline is not None and deadline <= now:
-            self.perform(self._machine.handle_timeout(now))
+        self._process_all()
 
     def _set_timer(self) -> None:
         """Leaves an earlier timer as it is: one that fires too early costs less than a new one for each message."""
         deadline = self._machine.next_deadline()
-        if deadline is None or self._loop is None or not self.is_open:
+        if self._is_sampled and deadline is None:
+            deadline = self._sampled_at + IDLE_SAMPLE_INTERVAL_S
+        elif self._is_sampled and deadline is not None:
+            deadline = min(deadline, self._sampled_at + SAMPLE_INTERVAL_S)
+        if deadline is None or self._loop is None or not self._sockets:
             return
         if self._timer is not None:
             if self._timer_at <= deadline:
@@ -201,8 +222,13 @@ class AsyncDriver(Driver[Item], Generic[Item]):
         self._timer = self._loop.call_at(deadline, self._from_loop, self.catch_up)
 
     def _check_open(self) -> None:
-        if not self.is_open:
-            raise UsageError(f"{self._owner} is not open: use it in an `async with` block")
+        if self._sockets:
+            return
+        if not self._can_reopen:
+            raise self._not_open("is not open: use it in an `async with` block")
+        self._loop = asyncio.get_running_loop()
+        self._open()
+        self._set_timer()
 
     def _now(self) -> float:
         return self._loop.time() if self._loop is not None else 0.0
@@ -219,9 +245,10 @@ class AsyncDriver(Driver[Item], Generic[Item]):
 
     def _send(self, effect: SendMessage) -> bool:
         is_sent = super()._send(effect)
-        if effect.socket not in self._readable_names:
+        target = self._sockets[effect.socket]
+        if not target.can_receive:
             return is_sent
-        if self.sockets[effect.socket].getsockopt(EVENTS) & POLLIN:  # type: ignore[operator]  # this option is an integer
+        if target.socket.getsockopt(EVENTS) & POLLIN:  # type: ignore[operator]  # this option is an integer
             self._read_later(effect.socket)
         else:
             self._read_soon.pop(effect.socket, None)

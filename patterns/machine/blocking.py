@@ -7,13 +7,16 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Concatenate, Final, Generic
 
 import zmq
 
-from zmesh.errors import MessageTooLarge, UsageError
-from zmesh.patterns.machine.driver import CLOSED, Driver, P
-from zmesh.patterns.machine.frames import POLLIN
+from zmesh.errors import UsageError
+from zmesh.patterns.machine.connections.backlog import drain_thread
+from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
+from zmesh.patterns.machine.driver import CLOSED, SAMPLE_INTERVAL_S, Driver, P, close_sockets
+from zmesh.patterns.machine.frames import NOBLOCK, POLLIN
 from zmesh.patterns.machine.protocol import DeliverItem, Effect, Item, PatternMachine, ReportError
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs
 
@@ -21,6 +24,7 @@ MAX_WAIT_S: Final = 0.1  # how long one wait lasts before it checks whether anot
 SHARED_WAIT_S: Final = 0.001  # the same, if one has wanted something in the last ``SHARED_S``
 SHARED_S: Final = 1.0
 CATCH_UP_S: Final = 0.05  # how often ``catch_up`` does its work, so that heartbeats are sent and answered in time
+MAX_READ_AHEAD_BYTES: Final = 4096  # of a message's last frame: reading ahead saves nothing on larger ones
 
 
 class _SocketLock:
@@ -28,21 +32,18 @@ class _SocketLock:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._owner = 0  # the thread that holds the lock
+        self._owner = 0  # the thread that is in a ``with`` block
         self._depth = 0  # of its ``with`` blocks
         self._waiting: set[int] = set()  # threads
         self._shared_until = 0.0
+        # For short sections that never give way. These take a sixth of the time of a ``with`` block.
+        self.try_acquire = partial(self._lock.acquire, False)
+        self.release = self._lock.release
 
     def __enter__(self) -> None:
-        thread = threading.get_ident()
-        if not self._lock.acquire(blocking=False):
-            self._waiting.add(thread)
-            self._shared_until = time.monotonic() + SHARED_S
-            try:
-                self._lock.acquire()
-            finally:
-                self._waiting.discard(thread)
-        self._owner = thread
+        if not self.try_acquire():
+            self.acquire()
+        self._owner = threading.get_ident()
         self._depth += 1
 
     def __exit__(self, *error: object) -> None:
@@ -52,6 +53,21 @@ class _SocketLock:
         if not self._depth:
             self._owner = 0
         self._lock.release()
+
+    def acquire(self) -> None:
+        """Ask the thread that holds the lock to give way, and wait for that."""
+        thread = threading.get_ident()
+        self._waiting.add(thread)
+        if self._owner:
+            self._shared_until = time.monotonic() + SHARED_S
+        try:
+            self._lock.acquire()
+        finally:
+            self._waiting.discard(thread)
+
+    @property
+    def is_held_by_another_thread(self) -> bool:
+        return self._owner not in (0, threading.get_ident())
 
     def give_way(self) -> None:
         """Release the lock for a moment if another thread waits for it, unless this is a nested use."""
@@ -64,10 +80,35 @@ class _SocketLock:
         return SHARED_WAIT_S if now < self._shared_until else MAX_WAIT_S
 
 
+class _IdleSockets:
+    """What the drain thread knows of a driver. It has no reference to the driver, which can therefore be collected."""
+
+    def __init__(self, lock: _SocketLock, sockets: dict[str, PatternSocket], more_to_read: dict[str, None]) -> None:
+        self._lock = lock
+        self._sockets = sockets
+        self._more_to_read = more_to_read
+
+    def drain(self) -> None:
+        """Move what has arrived to the backlogs, unless a call is in progress."""
+        if self._lock.try_acquire():
+            try:
+                for name, socket in list(self._sockets.items()):
+                    if socket.drain():
+                        self._more_to_read[name] = None
+            finally:
+                self._lock.release()
+
+    def close(self) -> None:
+        drain_thread.remove(self.drain, waits=False)
+        with self._lock:
+            close_sockets(self._sockets)
+
+
 class BlockingDriver(Driver[Item], Generic[Item]):
     """Runs the machine only while one of its methods runs; Ctrl-C ends each of them.
 
-    It opens its sockets at once. Threads that share it take turns; signal handlers may only call ``stop``.
+    It opens its sockets at once. Threads that share it take turns; signal handlers may only call ``stop``. In a
+    forked process it opens new sockets at its first use, unless it listens.
     """
 
     def __init__(
@@ -78,29 +119,58 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         owner: str = "a driver",
     ) -> None:
         super().__init__(machine, configs, context, owner)
-        self._poller = zmq.Poller()
-        self._names: dict[Socket, str] = {}
         self._outcomes: dict[int, DeliverItem[Item] | ReportError] = {}
         self._arrived: deque[DeliverItem[Item] | ReportError] = deque()
+        self._is_stopped = False
+        self._is_closing = False
+        self._caught_up_at = 0.0
+        self._reset()
+        self._open()
+
+    def _reset(self) -> None:
+        """Create the state that belongs to the sockets and threads of one process."""
+        self._poller = zmq.Poller()
+        self._names: dict[Socket, str] = {}
         self._socket_lock = _SocketLock()
         self.lock = threading.Lock()  # for threads that wait for the same item
-        self._is_stopped = self._is_closing = False
-        self._caught_up_at = 0.0
+        self._asking: dict[int, None] = {}  # the tickets of calls in progress
         self._more_to_read: dict[str, None] = {}  # sockets that may have further messages
         self._receive_timeout: tuple[Socket | None, int] = (None, 0)  # the last one set, in ms
-        self._open()
+        self._idle_sockets = _IdleSockets(self._socket_lock, self._sockets, self._more_to_read)
+
+    def forget_after_fork(self) -> None:
+        """Other threads do not exist in the child, so their calls are abandoned."""
+        super().forget_after_fork()
+        self._abandoned_tickets += self._asking
+        if self._socket_lock.is_held_by_another_thread:
+            self._abandoned_tickets.append(0)
+        self._reset()
+
+    def _open(self) -> None:
+        super()._open()
+        drain_thread.add(self._idle_sockets.drain)
+
+    def _socket_closer(self) -> Callable[[], None]:
+        return self._idle_sockets.close
 
     def turn(self) -> _SocketLock:
         """For a ``with`` block, during which no other thread uses this."""
-        self._check_open()  # first: in a forked process the lock may never be free
+        self._check_open()
         return self._socket_lock
 
     def act(
         self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
     ) -> None:
         """Call a method of the machine with the time and these arguments, and carry out its effects."""
-        with self.turn():
-            super().act(step, *arguments, **keywords)
+        lock = self._socket_lock
+        if not lock.try_acquire():
+            lock.acquire()
+        try:
+            if not self._sockets:
+                self._check_open()
+            self.perform(step(time.monotonic(), *arguments, **keywords))
+        finally:
+            lock.release()
 
     def ask(
         self,
@@ -112,10 +182,11 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
         If the wait is interrupted, the machine's ``cancel`` is called.
         """
-        self._check_open()
-        ticket = self._new_ticket()
         with self._socket_lock:
+            self._check_open()
+            ticket = self._new_ticket()
             try:
+                self._asking[ticket] = None
                 self.perform(begin(self._now(), ticket, *arguments, **keywords))
                 while ticket not in self._outcomes:
                     if self._is_closing:
@@ -125,6 +196,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                 if self._outcomes.pop(ticket, None) is None and self.is_open:
                     self.perform(self._machine.cancel(self._now(), ticket))
                 raise
+            finally:
+                self._asking.pop(ticket, None)
             return _item_of(self._outcomes.pop(ticket))
 
     def next(self, timeout_s: float | None = None) -> Item | None:
@@ -172,6 +245,11 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             with self._socket_lock:
                 self._process_all()
 
+    def receive_all(self) -> None:
+        """Receive all that has arrived, without waiting."""
+        with self.turn():
+            super().receive_all()
+
     def stop(self) -> None:
         """End ``run`` and ``next`` within ``MAX_WAIT_S``, and each later call of them at once."""
         self._is_stopped = True
@@ -181,15 +259,18 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
         This waits up to ``SocketConfig.linger_ms`` for unsent messages.
         """
-        if not self.is_open:
+        if not self.is_open and self._is_inherited:
+            self._is_inherited = False
             return
-        self._is_stopped = self._is_closing = True
+        self._is_stopped = True
+        self._is_closing = True
         with self._socket_lock:
             if self.is_open:
                 if farewell is not None:
                     self.act(farewell)
                 self._close_sockets()
                 self._end_context()
+        drain_thread.remove(self._idle_sockets.drain)
 
     def end_of(self, wait_s: object) -> float:
         """When a wait is over that begins now. Raises ``UsageError``."""
@@ -202,6 +283,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def _wait(self, until: float) -> None:
         """Wait for a message or a deadline, for ``MAX_WAIT_S`` at most, and let the machine handle it."""
         now = self._caught_up_at = self._now()
+        if now >= self._sampled_at + SAMPLE_INTERVAL_S:
+            self._sample(now)
         deadline = self._machine.next_deadline()
         if deadline is not None and now >= deadline:
             self._process_all()
@@ -217,11 +300,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
     def _process_all(self) -> None:
         self._caught_up_at = self._now()
-        for name in list(self.sockets):
-            self._read_all(name)
-        deadline = self._machine.next_deadline()
-        if deadline is not None and self._now() >= deadline:
-            self.perform(self._machine.handle_timeout(self._now()))
+        super()._process_all()
 
     def _wait_in_socket(self, wait_ms: int) -> None:
         """Receiving with a timeout takes one or two system calls, where polling takes six."""
@@ -229,30 +308,31 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         if self._receive_timeout != (socket, wait_ms):
             socket.setsockopt(zmq.RCVTIMEO, wait_ms)
             self._receive_timeout = (socket, wait_ms)
-        try:
-            message = self._receivers[name](0)
-        except zmq.Again:
-            return
-        except MessageTooLarge as error:
-            self._report_too_long(name, error)
-            return
-        self.perform(self._machine.receive(self._now(), name, message))
+        source = self._sockets[name]
+        message = self._receive(source, 0)
+        for _ in range(1, self._machine.read_ahead):
+            if not message or len(message[-1]) > MAX_READ_AHEAD_BYTES:
+                break
+            message = self._receive(source, NOBLOCK)
 
     def _poll(self, wait_ms: int) -> None:
         """Receive one message of each socket, so that the call that waits for it continues before more are read."""
         if self._more_to_read:
-            names = self._more_to_read
-            self._more_to_read = {}
+            names = self._more_to_read.copy()
+            self._more_to_read.clear()
             self._more_to_read |= {name: None for name in names if self._read_all(name)}
             return
         names = {self._names[socket]: None for socket, _ in self._poller.poll(wait_ms) if socket in self._names}
         self._more_to_read |= {name: None for name in names if self._read_one(name)}
 
     def _check_open(self) -> None:
-        if not self.is_open:
-            raise UsageError(
-                f"{self._owner} is closed, or this process has forked since it was opened: create a new one"
-            )
+        if self._sockets:
+            return
+        with self._socket_lock:  # another thread may be reopening a socket
+            if self._can_reopen:
+                self._open()
+            elif not self._sockets:
+                raise self._not_open("is closed: create a new one")
 
     def _now(self) -> float:
         return time.monotonic()

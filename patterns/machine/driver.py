@@ -11,13 +11,16 @@ import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Concatenate, Final, Generic, ParamSpec
 
 import zmq
 
 from zmesh.base.process.open_files import raise_file_limit
-from zmesh.errors import ConfigurationError, MessageTooLarge, UsageError
-from zmesh.patterns.machine.frames import NOBLOCK, receiver_of, sender_of
+from zmesh.errors import ConfigurationError, MessageTooLarge, RequestTimeout, UsageError
+from zmesh.patterns.machine.connections.backlog import BacklogOverflow
+from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
+from zmesh.patterns.machine.frames import NOBLOCK
 from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
@@ -37,7 +40,10 @@ P = ParamSpec("P")
 
 UNDELIVERABLE: Final = (int(zmq.EAGAIN), int(zmq.EHOSTUNREACH))
 MESSAGES_PER_BATCH: Final = 1000  # read from one socket before other sockets and deadlines get their turn
+MAX_RECEIVE_ALL_S: Final = 1.0  # enough for a full backlog of small messages
 LOG_AGAIN_S: Final = 60.0  # strangers must not fill the log
+SAMPLE_INTERVAL_S: Final = 0.2  # between two checks for messages in transit, and for faults of connections
+MIN_SAMPLE_INTERVAL_S: Final = 0.05  # a deadline causes a check of its own, unless the last one is more recent
 CLOSED: Final = "this client or server was closed while the call was in progress"
 
 
@@ -64,13 +70,16 @@ class Driver(ABC, Generic[Item]):
         self._given_context = context
         self._owner = owner
         self._context: Context | None = None
-        self.sockets: dict[str, Socket] = {}
-        self._senders: dict[str, Callable[[Frames], None]] = {}
-        self._receivers: dict[str, Callable[[int], list[bytes]]] = {}  # of the sockets that can receive
-        self._readable_names = frozenset(name for name, config in configs.items() if config.can_receive)
+        self._all_sockets = {name: PatternSocket(name, config, machine, owner) for name, config in configs.items()}
+        self._sockets: dict[str, PatternSocket] = {}  # the open ones
+        self._is_sampled = False  # whether any of them is
+        self._sampled_at = 0.0
         self._too_long = 0  # messages with a frame beyond that, since the log's last line about them
         self._log_at = -math.inf
+        self._log_overflow_at = -math.inf
         self._last_ticket = 0
+        self._is_inherited = False  # whether it was open in the parent of this process, and is not open here yet
+        self._abandoned_tickets: list[int] = []  # of calls that were in progress in the parent
 
     @abstractmethod
     def _check_open(self) -> None:
@@ -94,7 +103,12 @@ class Driver(ABC, Generic[Item]):
 
     @property
     def is_open(self) -> bool:
-        return self._context is not None and bool(self.sockets)
+        return bool(self._sockets)
+
+    @property
+    def sockets(self) -> dict[str, Socket]:
+        """The open ZeroMQ sockets, by name."""
+        return {name: each.socket for name, each in self._sockets.items()}
 
     def endpoint(self, name: str) -> str:
         """Where a bound socket listens, with the port that was chosen for ``tcp://...:*``."""
@@ -123,10 +137,19 @@ class Driver(ABC, Generic[Item]):
                     self._close_socket(effect.socket, None if effect.lingers else 0)
                     self._open_socket(effect.socket)
                 else:
+                    if isinstance(effect, ReportError) and isinstance(effect.error, RequestTimeout):
+                        self._add_faults(effect.error)
                     self._hand_over(effect)
             if not more:
                 return
             effects = more
+
+    def receive_all(self) -> None:
+        """Receive all that has arrived, without waiting. In a flood, it returns after ``MAX_RECEIVE_ALL_S``."""
+        until = self._now() + MAX_RECEIVE_ALL_S
+        for name in list(self._sockets):
+            while self._read_all(name) and self._now() < until:
+                pass
 
     @contextmanager
     def handling(self, item: Item) -> Iterator[None]:
@@ -141,9 +164,29 @@ class Driver(ABC, Generic[Item]):
             raise
 
     def forget_after_fork(self) -> None:
-        """In a child process: the sockets belong to the parent, so leave them alone."""
+        """In a child process: the sockets and the context belong to the parent, so leave them alone."""
         self._finalizer.detach()
+        _inherited.append((self._context, self._all_sockets))
         self._context = None
+        self._given_context = None
+        self._all_sockets = {
+            name: PatternSocket(name, config, self._machine, self._owner) for name, config in self._configs.items()
+        }
+        self._sockets = {}
+        self._is_inherited = True
+
+    @property
+    def _can_reopen(self) -> bool:
+        """Whether this process can open the sockets that it has inherited: the parent keeps those that listen."""
+        return self._is_inherited and not any(config.bind for config in self._configs.values())
+
+    def _not_open(self, advice: str) -> UsageError:
+        if self._is_inherited and not self._can_reopen:
+            return UsageError(
+                f"{self._owner} was opened before this process forked, and its endpoint belongs to the parent: create "
+                "it after the fork"
+            )
+        return UsageError(f"{self._owner} {advice}")
 
     def _open(self) -> None:
         if self._context is not None:
@@ -157,7 +200,7 @@ class Driver(ABC, Generic[Item]):
             )
         self._context = self._given_context or zmq.Context()
         own_context = self._context if self._given_context is None else None
-        self._finalizer = weakref.finalize(self, _close_abandoned, self._owner, self.sockets, own_context)
+        self._finalizer = weakref.finalize(self, _close_abandoned, self._owner, self._socket_closer(), own_context)
         self._finalizer.atexit = False  # at exit the operating system closes the sockets
         _open_drivers.add(self)
         try:
@@ -167,7 +210,15 @@ class Driver(ABC, Generic[Item]):
             self._close_sockets()
             self._end_context()
             raise
+        self._is_inherited = False
+        self._sampled_at = self._now()
+        while self._abandoned_tickets:  # the effects would be for the parent's connections
+            self._machine.cancel(self._now(), self._abandoned_tickets.pop())
         self.perform(self._machine.start(self._now()))
+
+    def _socket_closer(self) -> Callable[[], None]:
+        """Closes the sockets if the user never does. It must not refer to the driver."""
+        return partial(close_sockets, self._sockets)
 
     def _check_reachable(self) -> None:
         """With a context of its own, nobody can be there."""
@@ -181,23 +232,21 @@ class Driver(ABC, Generic[Item]):
     def _open_socket(self, name: str) -> None:
         if self._context is None:
             raise UsageError(f"{self._owner} is closed")
-        socket = self.sockets[name] = self._configs[name].open(self._context)
-        self._senders[name] = sender_of(socket)
-        if name in self._readable_names:
-            self._receivers[name] = receiver_of(
-                socket, self._configs[name].longest_frame, self._configs[name].gives_views
-            )
-            self._watch(name, socket)
+        opened = self._all_sockets[name]
+        opened.open(self._context)
+        self._sockets[name] = opened
+        self._is_sampled |= opened.is_sampled
+        if opened.can_receive:
+            self._watch(name, opened.socket)
 
     def _close_socket(self, name: str, linger_ms: int | None) -> None:
-        socket = self.sockets.pop(name)
-        del self._senders[name]
-        if self._receivers.pop(name, None) is not None:
-            self._unwatch(name, socket)
-        socket.close(linger_ms)
+        closed = self._sockets.pop(name)
+        if closed.can_receive:
+            self._unwatch(name, closed.socket)
+        closed.close(linger_ms)
 
     def _close_sockets(self) -> None:
-        for name in list(self.sockets):
+        for name in list(self._sockets):
             self._close_socket(name, None)
 
     def _end_context(self) -> None:
@@ -211,7 +260,7 @@ class Driver(ABC, Generic[Item]):
 
     def _send(self, effect: SendMessage) -> bool:
         try:
-            self._senders[effect.socket](effect.frames)
+            self._sockets[effect.socket].send(effect.frames)
         except zmq.ZMQError as error:
             if error.errno not in UNDELIVERABLE:
                 raise
@@ -224,18 +273,71 @@ class Driver(ABC, Generic[Item]):
 
     def _read_one(self, name: str) -> bool:
         """Receive a message; False if there is none. Polling the socket first would cost a system call a message."""
-        receive = self._receivers.get(name)  # None if the previous message made the machine close it
-        if receive is None:
-            return False
+        source = self._sockets.get(name)  # None if the previous message made the machine close it
+        return source is not None and source.can_receive and self._receive(source, NOBLOCK) is not None
+
+    def _receive(self, source: PatternSocket, flags: int) -> Frames | None:
+        """Pass the next message to the machine, and return it. It is empty if it was dropped, None if there is none."""
         try:
-            message = receive(NOBLOCK)
+            message = source.receive(flags)
         except zmq.Again:
-            return False
+            return None
         except MessageTooLarge as error:
-            self._report_too_long(name, error)
-            return True
-        self.perform(self._machine.receive(self._now(), name, message))
-        return True
+            source.note_message(is_valid=True)
+            self._report_too_long(source.name, error)
+            return ()
+        except BacklogOverflow as overflow:
+            self._report_overflow(source.name, overflow)
+            return ()
+        if source.wants_next_message:
+            refused = self._machine.refused
+            effects = self._machine.receive(self._now(), source.name, message)
+            source.note_message(is_valid=self._machine.refused == refused)
+            self.perform(effects)
+        else:
+            self.perform(self._machine.receive(self._now(), source.name, message))
+        return message
+
+    def _process_all(self) -> None:
+        """Receive what has arrived, tell the machine what is still arriving, and only then let it judge a deadline."""
+        for name in list(self._sockets):
+            self._read_all(name)
+        now = self._now()
+        interval_s = MIN_SAMPLE_INTERVAL_S if self._is_due(now) else SAMPLE_INTERVAL_S
+        if now >= self._sampled_at + interval_s:
+            self._sample(now)
+        if self._is_due(now):
+            self.perform(self._machine.handle_timeout(now))
+
+    def _is_due(self, now: float) -> bool:
+        deadline = self._machine.next_deadline()
+        return deadline is not None and now >= deadline
+
+    def _sample(self, now: float) -> None:
+        self._sampled_at = now
+        for each in self._sockets.values():
+            for progress in each.sample():
+                self._machine.progress(now, progress)
+
+    def _add_faults(self, error: RequestTimeout) -> None:
+        """Machines know that no answer came. Only the sockets' monitors know why."""
+        faults = dict.fromkeys(fault for each in self._sockets.values() for fault in each.faults())
+        if faults:
+            error.args = (f"{error}. Last connection error: {'; '.join(faults)}",)
+
+    def _report_overflow(self, name: str, overflow: BacklogOverflow) -> None:
+        now = self._now()
+        if now >= self._log_overflow_at:
+            self._log_overflow_at = now + LOG_AGAIN_S
+            logger.warning(
+                "%s dropped the oldest %d message(s) on %s, because more than %d MiB arrived between two calls: call "
+                "it more often",
+                self._owner,
+                overflow.messages,
+                self.endpoint(name),
+                overflow.limit_bytes / 2**20,
+            )
+        self.perform(self._machine.overflowed(now, name))
 
     def _report_too_long(self, name: str, error: MessageTooLarge) -> None:
         self._too_long += 1
@@ -257,10 +359,14 @@ class Driver(ABC, Generic[Item]):
 # then.
 
 
-def _close_abandoned(owner: str, sockets: dict[str, Socket], context: Context | None) -> None:
+def close_sockets(sockets: dict[str, PatternSocket]) -> None:
+    while sockets:
+        sockets.popitem()[1].close(0)
+
+
+def _close_abandoned(owner: str, close: Callable[[], None], context: Context | None) -> None:
     warnings.warn(f"{owner} was never closed: use it in a `with` block", ResourceWarning, stacklevel=2)
-    for socket in sockets.values():
-        socket.close(0)
+    close()
     if context is not None:
         context.term()
 
@@ -271,6 +377,7 @@ def _forget_after_fork() -> None:
     _open_drivers.clear()
 
 
+_inherited: list[object] = []  # the parent's sockets: if they were collected, pyzmq would warn that they are open
 _open_drivers: weakref.WeakSet[Driver[Any]] = weakref.WeakSet()
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_forget_after_fork)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Sequence
-from typing import Generic, NamedTuple, TypeVar
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final, Generic, NamedTuple, TypeVar
 
 from zmesh.errors import InternalError, NetworkError, check
 
@@ -47,11 +47,26 @@ class ReportError(NamedTuple):
 Effect = SendMessage | ReopenSocket | DeliverItem[Item] | ReportError
 
 
+class Progress(NamedTuple):
+    """A large message is in transit on a socket: so many of its bytes have moved since the last report."""
+
+    socket: str
+    received_bytes: int
+    sent_bytes: int
+    peer: bytes = b""  # on a ROUTER, the routing id
+
+
+BACKLOG_BYTES: Final = 32 * 1024 * 1024  # per socket, of what arrives between two calls of a blocking driver
+
+
 class PatternMachine(Generic[Item]):
     """The protocol of one side of a pattern. A subclass overrides what it needs; the rest does nothing.
 
     Machines know their sockets by the names that the pattern's ``SocketConfig``s have. The order of effects counts.
     """
+
+    refused = 0  # messages that were of no use. A peer that sends only such messages has the wrong protocol.
+    read_ahead = 1  # how many small messages a blocking driver may pass to ``receive`` before the user takes an item
 
     def start(self, now: float) -> Iterable[Effect[Item]]:
         """The sockets are open."""
@@ -59,6 +74,21 @@ class PatternMachine(Generic[Item]):
 
     def receive(self, now: float, socket: str, frames: Frames) -> Iterable[Effect[Item]]:
         """A message has arrived. It may come from anybody, so this must not raise, whatever the frames are."""
+        return ()
+
+    def progress(self, now: float, progress: Progress) -> None:
+        """The link is slow, but it works. Postpone the deadlines that wait for this message, or for one behind it."""
+
+    def metered_peers(self, socket: str) -> Mapping[bytes, bool] | None:
+        """For a ROUTER that needs ``progress``: its peers by routing id, and whether it needs that for them now."""
+        return None
+
+    def backlog_bytes(self, socket: str) -> float:
+        """How much may wait for ``receive`` while the user of a blocking driver is busy elsewhere."""
+        return BACKLOG_BYTES
+
+    def overflowed(self, now: float, socket: str) -> Iterable[Effect[Item]]:
+        """Messages beyond ``backlog_bytes`` were dropped, between the last one received and the next."""
         return ()
 
     def unsent(self, now: float, socket: str, frames: Frames) -> Iterable[Effect[Item]]:

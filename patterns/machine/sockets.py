@@ -7,7 +7,7 @@ import functools
 import math
 import re
 import secrets
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from socket import AF_INET, getaddrinfo, if_nameindex
 from typing import Final
@@ -32,7 +32,7 @@ MAX_EXCESS_BYTES: Final = 64 * 1024 * 1024  # or one that exceeds the limit by t
 Options = Mapping[int, int | bytes]  # ZeroMQ's socket options
 
 # There are no ZMTP heartbeats here: with a bounded receive queue a peer can abort the process with them (libzmq #3937).
-# For the same reason receive queues are unbounded. Machines bound what they hold.
+# For the same reason receive queues are unbounded. connections/backlog.py bounds them instead.
 _DEFAULT_OPTIONS: Final[Options] = {
     zmq.RCVHWM: 0,
     zmq.IPV6: 1,
@@ -83,8 +83,8 @@ class SocketConfig:
         is_theirs = self.max_frame_bytes < 0 or zmq.MAXMSGSIZE in (self.options or {})
         return math.inf if is_theirs else self.max_frame_bytes
 
-    def open(self, context: Context) -> Socket:
-        """The socket, bound and connected. Raises ``ConfigurationError`` and ``AddressInUse``."""
+    def open(self, context: Context, prepare: Callable[[Socket], None] = lambda _: None) -> Socket:
+        """The socket, bound and connected after ``prepare``. Raises ``ConfigurationError`` and ``AddressInUse``."""
         limit = self.max_frame_bytes
         cut_off_bytes = min(limit * CUT_OFF_FACTOR, limit + MAX_EXCESS_BYTES, 2**63 - 1) if limit >= 0 else -1
         options: dict[int, int | bytes] = {zmq.LINGER: self.linger_ms, zmq.MAXMSGSIZE: cut_off_bytes}
@@ -100,6 +100,7 @@ class SocketConfig:
                 _set_option(socket, option, value)
             for topic in topics_of(self.subscriptions):
                 socket.set(zmq.SUBSCRIBE, topic)
+            prepare(socket)
             for attach, endpoints in ((_bind, self.bind), (_connect, self.connect)):
                 for endpoint in endpoints_of(endpoints):
                     if zmq.IPV6 not in (self.options or {}):

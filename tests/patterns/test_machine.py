@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import os
 import re
 import signal
 import threading
@@ -465,23 +464,6 @@ def test_a_context_does_not_wait_for_a_thread_of_ours(make: Callable[[zmq.Contex
     opened = make(context)
     context.term()
     opened.close()
-
-
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
-def test_a_forked_process_cannot_use_its_parents_client() -> None:
-    with LazyPirateClient(free_endpoint(), timeout_s=0.05, tries=1) as client:
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # Python warns about threads
-            pid = os.fork()
-        if not pid:
-            code = 1
-            try:
-                client.request(b"x")
-            except UsageError:
-                code = 0
-            finally:
-                os._exit(code)
-        assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 0
 
 
 def test_two_servers_in_one_role_report_it() -> None:

@@ -1,0 +1,7 @@
+"""What ZeroMQ hides from its users, and a pattern must know: the state of the connections behind a socket.
+
+pattern_socket.py  ``PatternSocket``: one socket of a driver, with the three parts below
+traffic.py         detects a large message in transit, so that a slow link does not look like a dead peer
+monitor.py         the last fault of each connection, for timeouts and for the log
+backlog.py         bounds what arrives between two calls of a blocking driver
+"""

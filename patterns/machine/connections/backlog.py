@@ -1,0 +1,140 @@
+"""Bounds what arrives for a blocking driver while its user is busy elsewhere.
+
+ZeroMQ's own bound, a finite ``RCVHWM``, lets a peer abort the process (libzmq #3937), and counts messages instead of
+bytes. So ZeroMQ's queues are unbounded, and one thread per process empties them into backlogs that have a limit. That
+thread never runs a machine: it sends nothing, so a program that hangs still falls silent.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import zmq
+
+from zmesh.errors import MessageTooLarge
+from zmesh.patterns.machine.frames import NOBLOCK
+
+DRAIN_INTERVAL_S: Final = 0.1
+MAX_DRAIN_S: Final = 0.5  # for one socket: a flood must not keep the user's next call, or other sockets, waiting
+FRAME_OVERHEAD_BYTES: Final = 64  # what Python needs to hold a frame, beside its content
+
+
+class BacklogOverflow(Exception):  # an event for the driver, which users never see
+    """Messages were dropped at this point of the stream."""
+
+    def __init__(self, messages: int, limit_bytes: float) -> None:
+        super().__init__(messages, limit_bytes)
+        self.messages = messages
+        self.limit_bytes = limit_bytes
+
+
+class Backlog:
+    """Messages that wait for the user's next call. Beyond the limit it drops the oldest, but never the only one."""
+
+    def __init__(self, limit_bytes: float) -> None:
+        self._limit_bytes = limit_bytes
+        self._entries: deque[tuple[list[bytes] | MessageTooLarge, int]] = deque()  # with their sizes
+        self._size_bytes = 0
+        self._dropped = 0
+
+    def __bool__(self) -> bool:
+        return bool(self._entries)
+
+    def fill(self, receive: Callable[[int], list[bytes]]) -> bool:
+        """Take all that has arrived on a socket. Returns whether the backlog holds anything."""
+        until = time.monotonic() + MAX_DRAIN_S
+        while time.monotonic() < until:
+            try:
+                message = receive(NOBLOCK)
+            except zmq.Again:
+                break
+            except MessageTooLarge as error:
+                self._append(MessageTooLarge(*error.args), FRAME_OVERHEAD_BYTES)  # its traceback holds the frames
+            else:
+                self._append(message, sum(map(len, message)) + FRAME_OVERHEAD_BYTES * len(message))
+        return bool(self._entries)
+
+    def pop(self) -> list[bytes]:
+        """The oldest message. Raises ``BacklogOverflow`` once before the first after a gap, and ``MessageTooLarge``."""
+        if self._dropped:
+            dropped = self._dropped
+            self._dropped = 0
+            raise BacklogOverflow(dropped, self._limit_bytes)
+        entry, size = self._entries.popleft()
+        self._size_bytes -= size
+        if isinstance(entry, MessageTooLarge):
+            raise entry
+        return entry
+
+    def _append(self, entry: list[bytes] | MessageTooLarge, size: int) -> None:
+        self._entries.append((entry, size))
+        self._size_bytes += size
+        while self._size_bytes > self._limit_bytes and len(self._entries) > 1:
+            self._size_bytes -= self._entries.popleft()[1]
+            self._dropped += 1
+
+
+class DrainThread:
+    """Calls each registered function every ``DRAIN_INTERVAL_S``. The thread runs while there is one."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Begin without functions or a thread, as a forked process must."""
+        self._lock = threading.RLock()  # the garbage collector may call ``remove`` at any point
+        self._drains: dict[Callable[[], None], None] = {}
+        self._running: tuple[threading.Thread, threading.Event] | None = None  # the event stops the thread
+
+    def add(self, drain: Callable[[], None]) -> None:
+        with self._lock:
+            self._drains[drain] = None
+            if self._running is None:
+                stop = threading.Event()
+                thread = threading.Thread(target=self._run, args=(stop,), name="zmesh-patterns-drain", daemon=True)
+                with suppress(RuntimeError):  # the interpreter exits, or is out of threads: the next call tries again
+                    thread.start()
+                    self._running = (thread, stop)
+
+    def remove(self, drain: Callable[[], None], *, waits: bool = True) -> None:
+        """With ``waits``, the thread has ended on return if this was the last function."""
+        with self._lock:
+            self._drains.pop(drain, None)
+            thread = None if self._drains else self._signal_stop()
+        if thread is not None and waits:
+            thread.join()
+
+    def stop(self) -> None:
+        thread = self._signal_stop()
+        if thread is not None:
+            thread.join()
+
+    def _signal_stop(self) -> threading.Thread | None:
+        running = self._running
+        self._running = None
+        if running is None:
+            return None
+        running[1].set()
+        return running[0]
+
+    def _run(self, stop: threading.Event) -> None:
+        while not stop.wait(DRAIN_INTERVAL_S):
+            self._drain_all()
+
+    def _drain_all(self) -> None:
+        for drain in self._drains.copy():
+            with suppress(zmq.ZMQError):  # the user has terminated the context: the next call reports that
+                drain()
+
+
+drain_thread: Final = DrainThread()
+atexit.register(drain_thread.stop)  # the interpreter must not destroy a socket that the thread is reading
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=drain_thread.reset)

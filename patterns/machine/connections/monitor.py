@@ -1,0 +1,210 @@
+"""Why a peer is unusable: ZeroMQ connects and fails in the background, and reports that only to a socket monitor."""
+
+from __future__ import annotations
+
+import enum
+import errno
+import itertools
+import logging
+import struct
+import weakref
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Final
+
+import zmq
+
+from zmesh.patterns.machine.connections.traffic import TrafficMeter
+from zmesh.patterns.machine.sockets import Context, Socket
+
+logger = logging.getLogger("zmesh.patterns")
+
+
+class ConnectionFault(enum.Enum):
+    """What went wrong with a connection, and what to check."""
+
+    NO_RESPONSE = "the host does not respond to connection attempts (check the address and the firewall)"
+    REFUSED = "the connection was refused, or the host is unreachable (check the address, and that the peer runs)"
+    LOST = "the connection was lost"
+    HANDSHAKE_TIMEOUT = "the handshake timed out (the peer is frozen, or is not a ZeroMQ socket)"
+    HANDSHAKE_CLOSED = (
+        "the handshake failed: the peer closed the connection (it may require a key, or use another protocol)"
+    )
+    SERVER_KEY = (
+        "the CURVE handshake failed: the peer closed the connection (check the server's public key, and its pattern)"
+    )
+    MECHANISM = "the handshake failed: the security mechanisms differ (use CURVE keys on both sides, or on neither)"
+    REJECTED = "the handshake failed: the server rejected this client's key or credentials (authorize them there)"
+    PROTOCOL = "the handshake failed: wrong protocol (the peer's socket type does not match this pattern)"
+    MESSAGES = "wrong protocol: the peer's messages are not valid in this pattern (use the same pattern on both sides)"
+
+
+# A fault is logged when it has occurred so often without a valid message in between. The others are not logged: it is
+# normal for a peer to start later or to restart. A restart can also interrupt one handshake.
+_LOG_AFTER: Final = {
+    ConnectionFault.HANDSHAKE_CLOSED: 3,
+    ConnectionFault.SERVER_KEY: 3,
+    ConnectionFault.MECHANISM: 1,
+    ConnectionFault.REJECTED: 1,
+    ConnectionFault.PROTOCOL: 1,
+    ConnectionFault.MESSAGES: 3,
+}
+_OUTLASTS_HANDSHAKE: Final = (ConnectionFault.LOST, ConnectionFault.MESSAGES)
+
+EVENTS: Final = int(
+    zmq.Event.CONNECTED
+    | zmq.Event.CONNECT_RETRIED
+    | zmq.Event.DISCONNECTED
+    | zmq.Event.HANDSHAKE_SUCCEEDED
+    | zmq.Event.HANDSHAKE_FAILED_NO_DETAIL
+    | zmq.Event.HANDSHAKE_FAILED_PROTOCOL
+    | zmq.Event.HANDSHAKE_FAILED_AUTH
+)
+_EVENT: Final = struct.Struct("=HI")  # the first frame of an event: its kind and its value
+
+
+class _Phase(enum.Enum):
+    CONNECTING = enum.auto()
+    HANDSHAKING = enum.auto()
+    ESTABLISHED = enum.auto()
+    FAILED = enum.auto()  # the cause is recorded, and the events that follow from it say nothing new
+
+
+class EndpointStatus:
+    """The connection to one endpoint, and its last fault. It outlasts the socket, which machines reopen to retry."""
+
+    def __init__(self, owner: str, endpoint: str, *, has_server_key: bool = False) -> None:
+        self.endpoint = endpoint
+        self.fault: ConnectionFault | None = None
+        self.meter: TrafficMeter | None = None  # while the connection is established
+        self.is_verified = False  # whether a valid message has arrived on this connection
+        self._owner = owner
+        self._has_server_key = has_server_key
+        self._phase = _Phase.CONNECTING
+        self._descriptor = -1
+        self._occurrences: dict[ConnectionFault, int] = {}
+
+    def receive_event(self, event: int, value: int) -> None:
+        """Process an event of the socket's monitor."""
+        if event == zmq.Event.CONNECTED:
+            self._phase = _Phase.HANDSHAKING
+            self._descriptor = value
+            if self.fault in (ConnectionFault.NO_RESPONSE, ConnectionFault.REFUSED):
+                self.fault = None
+        elif event == zmq.Event.HANDSHAKE_SUCCEEDED:
+            self._phase = _Phase.ESTABLISHED
+            self.meter = TrafficMeter(self._descriptor)
+            if self.fault not in _OUTLASTS_HANDSHAKE:
+                self.fault = None
+        elif event == zmq.Event.CONNECT_RETRIED:
+            if self._phase is _Phase.CONNECTING:
+                self._record(ConnectionFault.REFUSED)
+            self.reset()
+        elif self._phase is not _Phase.FAILED:
+            self._record(self._fault_of(event, value))
+            self.reset()
+            self._phase = _Phase.FAILED
+
+    def receive_message(self, *, is_valid: bool) -> None:
+        """Until the first valid message, invalid ones mean that the peer has another protocol."""
+        if is_valid:
+            self.is_verified = True
+            self.fault = None
+            self._occurrences.clear()
+        elif not self.is_verified:
+            self._record(ConnectionFault.MESSAGES)
+
+    def reset(self) -> None:
+        """The connection has ended."""
+        self._phase = _Phase.CONNECTING
+        self.meter = None
+        self.is_verified = False
+
+    def check_established(self) -> None:
+        """The machine gives up this connection. Record how far it got, unless it has another fault."""
+        if self.fault is None and self._phase is _Phase.CONNECTING:
+            self.fault = ConnectionFault.NO_RESPONSE
+        elif self.fault is None and self._phase is _Phase.HANDSHAKING:
+            self.fault = ConnectionFault.HANDSHAKE_TIMEOUT
+
+    def _fault_of(self, event: int, value: int) -> ConnectionFault:
+        if event == zmq.Event.HANDSHAKE_FAILED_AUTH:
+            return ConnectionFault.REJECTED
+        if event == zmq.Event.HANDSHAKE_FAILED_PROTOCOL and value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
+            return ConnectionFault.MECHANISM
+        if event == zmq.Event.HANDSHAKE_FAILED_NO_DETAIL:
+            if value == errno.EAGAIN:
+                return ConnectionFault.HANDSHAKE_TIMEOUT
+            return ConnectionFault.SERVER_KEY if self._has_server_key else ConnectionFault.HANDSHAKE_CLOSED
+        # libzmq disconnects from a socket of the wrong type without an event for the handshake.
+        return ConnectionFault.LOST if self._phase is _Phase.ESTABLISHED else ConnectionFault.PROTOCOL
+
+    def _record(self, fault: ConnectionFault) -> None:
+        self.fault = fault
+        occurrences = self._occurrences[fault] = self._occurrences.get(fault, 0) + 1
+        if occurrences == _LOG_AFTER.get(fault):
+            logger.warning("%s cannot use %s: %s", self._owner, self.endpoint, fault.value)
+
+
+# A monitor takes two of a context's sockets. With one monitor per so many, three quarters remain for other uses.
+SOCKETS_PER_MONITOR: Final = 8
+
+_numbers = itertools.count()
+_monitors: weakref.WeakKeyDictionary[Context, weakref.WeakSet[SocketMonitor]] = weakref.WeakKeyDictionary()
+
+
+class SocketMonitor:
+    """The events of one socket. Create it before the socket connects, and close it before the socket."""
+
+    def __init__(self, watched: Socket, reader: Socket) -> None:
+        self._watched = watched
+        self._reader = reader
+
+    @classmethod
+    def attach(cls, watched: Socket) -> SocketMonitor | None:
+        """None if the context, or the process, has no sockets to spare."""
+        context = watched.context
+        others = _monitors.setdefault(context, weakref.WeakSet())
+        if len(others) >= int(context.get(zmq.MAX_SOCKETS)) // SOCKETS_PER_MONITOR:
+            return None
+        try:
+            reader = context.socket(zmq.PAIR, socket_class=zmq.Socket)  # also in a context of zmq.asyncio
+        except zmq.ZMQError:
+            return None
+        monitor = cls(watched, reader)
+        address = f"inproc://zmesh-monitor-{next(_numbers)}"
+        try:
+            reader.set(zmq.RCVHWM, 0)  # a full queue would block ZeroMQ's I/O thread
+            watched.monitor(address, EVENTS)
+            reader.connect(address)
+        except zmq.ZMQError:
+            monitor.close()
+            return None
+        others.add(monitor)
+        return monitor
+
+    def events(self) -> Iterator[tuple[str, int, int]]:
+        """The endpoint, the kind and the value of each event since the last call."""
+        while int(self._reader.get(zmq.EVENTS)) & int(zmq.POLLIN):
+            frames = self._reader.recv_multipart()
+            if len(frames) == 2:  # Ctrl-C may have interrupted the last call between the two
+                event, value = _EVENT.unpack(frames[0])
+                yield frames[1].decode(errors="replace"), event, value
+
+    def close(self) -> None:
+        """Stop the events first: without a reader, the next one would block ZeroMQ's I/O thread."""
+        with suppress(zmq.ZMQError):  # the context was terminated
+            self._watched.monitor(None, 0)
+        self._reader.close(0)
+        _monitors.get(self._reader.context, weakref.WeakSet()).discard(self)
+
+
+def status_of(statuses: Sequence[EndpointStatus], address: str) -> EndpointStatus | None:
+    """The endpoint that an event is about. Events may name the address that a host name was resolved to."""
+    if len(statuses) == 1:
+        return statuses[0]
+    matches = [status for status in statuses if status.endpoint == address.replace("[::ffff:", "").replace("]:", ":")]
+    matches = matches or [status for status in statuses if status.endpoint == address]
+    port = address.rpartition(":")[2]
+    matches = matches or [status for status in statuses if status.endpoint.endswith(f":{port}")]
+    return matches[0] if len(matches) == 1 else None

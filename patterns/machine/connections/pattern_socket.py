@@ -1,0 +1,146 @@
+"""One named socket of a driver, with all that is known about its connections."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any
+
+import zmq
+
+from zmesh.patterns.machine.connections.backlog import Backlog
+from zmesh.patterns.machine.connections.monitor import EndpointStatus, SocketMonitor, status_of
+from zmesh.patterns.machine.connections.traffic import PeerMeters
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, receiver_of, sender_of
+from zmesh.patterns.machine.protocol import Frames, PatternMachine, Progress
+from zmesh.patterns.machine.settings import endpoints_of
+from zmesh.patterns.machine.sockets import Context, Socket, SocketConfig
+
+
+class PatternSocket:
+    """A ZeroMQ socket with its monitor, its traffic meters and its backlog. The faults of its peers outlast a reopen.
+
+    ``send`` and ``receive`` are attributes, so that the path of a message has no call that it does not need.
+    """
+
+    socket: Socket
+    send: Callable[[Frames], None]
+    receive: Callable[[int], list[bytes]]
+
+    def __init__(self, name: str, config: SocketConfig, machine: PatternMachine[Any], owner: str) -> None:
+        self.name = name
+        self.config = config
+        self.can_receive = config.can_receive
+        self.wants_next_message = True  # whether ``note_message`` must be called for it
+        self._machine = machine
+        options = config.options or {}
+        self._statuses = [
+            EndpointStatus(owner, endpoint, has_server_key=zmq.CURVE_SERVERKEY in options)
+            for endpoint in endpoints_of(config.connect)
+        ]
+        self._monitor: SocketMonitor | None = None
+        self._peer_meters: PeerMeters | None = None
+        self._has_message = False  # since the last sample
+        self._backlog: Backlog | None = None
+
+    @property
+    def is_sampled(self) -> bool:
+        """Whether ``sample`` has anything to do."""
+        return self._monitor is not None or self._peer_meters is not None
+
+    def open(self, context: Context) -> None:
+        try:
+            self.socket = self.config.open(context, self._attach_monitor)
+        except BaseException:
+            self._close_monitor()
+            raise
+        self.send = sender_of(self.socket)
+        self.receive = receiver_of(self.socket, self.config.longest_frame, self.config.gives_views)
+        if self._machine.metered_peers(self.name) is not None:
+            self._peer_meters = PeerMeters()
+            self.receive = self._peer_meters.receiver(self.socket, self.receive)
+        self._receive_from_socket = self.receive
+        self.wants_next_message = True
+        if self.can_receive and zmq.RCVHWM not in (self.config.options or {}):
+            # A raised frame limit raises this one, so that two of the largest messages fit.
+            excess_bytes = max(self.config.max_frame_bytes - MAX_FRAME_BYTES, 0)
+            self._backlog = Backlog(self._machine.backlog_bytes(self.name) + 2 * excess_bytes)
+
+    def close(self, linger_ms: int | None) -> None:
+        with suppress(zmq.ZMQError):  # the context was terminated
+            self.read_events()
+        for status in self._statuses:
+            if self._monitor is not None and not status.endpoint.startswith("inproc:"):
+                status.check_established()
+            status.reset()
+        self._close_monitor()
+        self._backlog = None
+        self.socket.close(linger_ms)
+
+    # -- faults --------------------------------------------------------------------------------------------------------
+
+    def read_events(self) -> None:
+        if self._monitor is None:
+            return
+        for address, event, value in self._monitor.events():
+            status = status_of(self._statuses, address)
+            if status is not None:
+                status.receive_event(event, value)
+            self.wants_next_message = True
+
+    def note_message(self, *, is_valid: bool) -> None:
+        """A whole message has arrived: the first since the last sample, or one from a peer that is not verified."""
+        self._has_message = True
+        if not all(status.is_verified for status in self._statuses):
+            self.read_events()
+            for status in self._statuses:
+                if status.meter is not None or self._monitor is None:
+                    status.receive_message(is_valid=is_valid)
+        self.wants_next_message = not is_valid
+
+    def faults(self) -> Iterator[str]:
+        """Each endpoint that has a fault, and its last one."""
+        self.read_events()
+        for status in self._statuses:
+            if status.fault is not None:
+                yield f"{status.endpoint}: {status.fault.value}"
+
+    def _attach_monitor(self, socket: Socket) -> None:
+        if any(not status.endpoint.startswith("inproc:") for status in self._statuses):
+            self._monitor = SocketMonitor.attach(socket)
+
+    def _close_monitor(self) -> None:
+        if self._monitor is not None:
+            self._monitor.close()
+            self._monitor = None
+
+    # -- messages in transit -------------------------------------------------------------------------------------------
+
+    def sample(self) -> list[Progress]:
+        """The messages that were in transit since the last call."""
+        if self._peer_meters is not None:
+            return list(self._peer_meters.sample(self.name, self._machine.metered_peers(self.name) or {}))
+        self.read_events()
+        samples = [status.meter.sample() for status in self._statuses if status.meter is not None]
+        # The machine has judged whole messages itself. If it has refused them, their bytes are no progress either.
+        received_bytes = 0 if self._has_message else sum(received for received, _ in samples)
+        sent_bytes = sum(sent for _, sent in samples)
+        self._has_message = False
+        self.wants_next_message = True
+        return [Progress(self.name, received_bytes, sent_bytes)] if received_bytes or sent_bytes else []
+
+    # -- between the calls of a blocking driver ------------------------------------------------------------------------
+
+    def drain(self) -> bool:
+        """Move what has arrived to the backlog, from which ``receive`` then reads first. Returns whether it has any."""
+        self.read_events()
+        if self._backlog is None or not self._backlog.fill(self._receive_from_socket):
+            return False
+        self.receive = self._receive_from_backlog
+        return True
+
+    def _receive_from_backlog(self, flags: int) -> list[bytes]:
+        if self._backlog:
+            return self._backlog.pop()
+        self.receive = self._receive_from_socket
+        return self.receive(flags)

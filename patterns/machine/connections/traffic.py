@@ -1,0 +1,102 @@
+"""Detects a message in transit, from the kernel's byte counters of ZeroMQ's TCP connections.
+
+ZeroMQ delivers only whole messages, and heartbeats wait behind them. To a machine, a message that takes seconds on a
+slow link therefore looks like silence. The counters show that its bytes are still moving, with any peer and without
+a change to any protocol.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Iterator, Mapping
+from typing import Final
+
+import zmq
+
+from zmesh.base.process.portability import TcpCounters, tcp_counters
+from zmesh.patterns.machine.protocol import Progress
+
+# Fewer bytes between two samples are heartbeats or a handshake. One full TCP segment has more.
+MIN_PROGRESS_BYTES: Final = 1024
+_SRCFD: Final = int(zmq.SRCFD)
+
+
+class TrafficMeter:
+    """Measures one connection. ZeroMQ owns the file descriptor, and may close it and reuse its number at any time."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+        self._peer_address: object = None  # at the first sample: identifies the connection
+        self._last = TcpCounters(0, 0, has_send_queue=False)
+
+    def sample(self) -> tuple[int, int]:
+        """The bytes of large messages that were received, and those that were sent, since the last sample."""
+        counters = self._read()
+        if counters is None:
+            return 0, 0
+        last = self._last
+        self._last = counters
+        received = counters.received_bytes - last.received_bytes
+        # Without a queue, the link has kept up with the sender.
+        sent = counters.sent_bytes - last.sent_bytes if counters.has_send_queue or last.has_send_queue else 0
+        return (received if received >= MIN_PROGRESS_BYTES else 0, sent if sent >= MIN_PROGRESS_BYTES else 0)
+
+    def _read(self) -> TcpCounters | None:
+        try:
+            borrowed = socket.SocketType(fileno=self._descriptor)
+        except (OSError, ValueError):
+            return None
+        try:
+            peer_address = borrowed.getpeername()
+            if self._peer_address is None:
+                self._peer_address = peer_address
+            return tcp_counters(borrowed) if peer_address == self._peer_address else None
+        except OSError:
+            return None
+        finally:
+            borrowed.detach()
+
+
+class PeerMeters:
+    """Measures the connections of a ROUTER's peers. Each message tells on which descriptor it has arrived."""
+
+    def __init__(self) -> None:
+        self._seen: dict[bytes, int] = {}  # descriptors by routing id, since the last sample
+        self._meters: dict[int, tuple[bytes, TrafficMeter]] = {}  # by descriptor
+
+    def receiver(self, router: zmq.Socket[bytes], rest: Callable[[int], list[bytes]]) -> Callable[[int], list[bytes]]:
+        """Receives a whole message: the routing id itself, and the other frames with ``rest``."""
+        receive = super(zmq.Socket, router).recv
+        seen = self._seen
+
+        def receive_message(flags: int) -> list[bytes]:
+            frame = receive(flags, False)
+            routing_id = frame.bytes
+            frames = rest(flags)
+            frames.insert(0, routing_id)
+            if routing_id not in seen:
+                seen[routing_id] = _descriptor_of(frame)
+            return frames
+
+        return receive_message
+
+    def sample(self, name: str, peers: Mapping[bytes, bool]) -> Iterator[Progress]:
+        """Keep the meters of ``peers``, and sample those that map to True. ``name`` is the socket's."""
+        for routing_id, descriptor in self._seen.items():
+            known = self._meters.get(descriptor)
+            if descriptor >= 0 and (known is None or known[0] != routing_id):
+                self._meters[descriptor] = (routing_id, TrafficMeter(descriptor))
+        self._seen.clear()
+        self._meters = {descriptor: entry for descriptor, entry in self._meters.items() if entry[0] in peers}
+        for routing_id, meter in self._meters.values():
+            if peers[routing_id]:
+                received, sent = meter.sample()
+                if received or sent:
+                    yield Progress(name, received, sent, routing_id)
+
+
+def _descriptor_of(frame: zmq.Frame) -> int:
+    try:
+        return int(frame.get(_SRCFD))
+    except zmq.ZMQError:  # inproc has none
+        return -1
