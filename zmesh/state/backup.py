@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
+from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
@@ -42,7 +43,7 @@ from zmesh.errors import JournalError
 from zmesh.messaging.durable.tables import MESSAGES_FILE
 from zmesh.security.auditing.log import AuditEvent, record_file_change
 from zmesh.state.protocol.kv_codec import encode_piece
-from zmesh.state.protocol.kv_store import KeyValueStore
+from zmesh.state.protocol.kv_store import KeyValueStore, StoreSnapshot
 from zmesh.state.protocol.raft import Configuration, EntryKind
 from zmesh.state.protocol.recovery import leaped, replay
 from zmesh.state.strong.disk import load_store
@@ -80,7 +81,7 @@ def _back_up_file(path: Path, copy: Path, kind: Schema) -> list[JournalLoss]:
     losses: list[JournalLoss] = []
     journal = Journal(path, kind, on_loss=losses.append)
     try:
-        back_up(journal, copy)
+        back_up(journal, copy, partial(purge_raft_copy, starts_new_group=True) if kind is RAFT_FILE else None)
     finally:
         journal.close()
     record_file_change(path, AuditEvent.BACKUP_MADE, str(copy))
@@ -110,19 +111,51 @@ def restore_strong_state(copy: Path | str, path: Path | str, node_id: str) -> Pa
     return replaced
 
 
-def back_up(journal: Journal, target: Path) -> None:
+def back_up(journal: Journal, target: Path, purge: Callable[[Path], None] | None = None) -> None:
     """Copy an open journal to a new file. Blocks, but commits continue meanwhile. Raises ``JournalError``.
 
     The new file is complete, or is not created at all. It has everything that was committed before this call.
+    ``purge`` may change it before it appears.
     """
     if target.exists():
         raise JournalError(f"{target} already exists: choose another file name for the backup")
     try:
-        with written_atomically(target) as new, closing(connect(new, like=journal.path)) as connection:
-            connection.execute("PRAGMA synchronous = OFF")  # synced when it appears, and not by the thread that commits
-            journal.copy_into(connection)
+        with written_atomically(target) as new:
+            with closing(connect(new, like=journal.path)) as connection:
+                connection.execute(
+                    "PRAGMA synchronous = OFF"
+                )  # synced when it appears, not by the journal's thread
+                journal.copy_into(connection)
+            if purge is not None:
+                purge(new)
     except OSError as error:
         raise JournalError(f"cannot write the backup {target} ({error.strerror}): check {error.filename}") from error
+
+
+def purge_raft_copy(copy: Path, *, starts_new_group: bool = False) -> None:
+    """Remove deleted values, such as the arguments of finished jobs, from an unencrypted copy of a Raft replica.
+
+    They remain in free pages, and in the log until a snapshot replaces it. The copy only gets a new snapshot if all its
+    entries will count as committed: if it has one member, or is restored as a new group. Raises ``JournalError``.
+    """
+    import tempfile  # slow to import, and every program loads this module
+
+    if not is_plain(copy):
+        return
+    with tempfile.TemporaryDirectory(dir=copy.parent) as directory:  # a journal creates files beside itself
+        work = copy.rename(Path(directory, "copy"))
+        with closing(Journal(work, RAFT_FILE)) as journal:
+            log = RaftLog(journal)
+            found = log.load_now()
+            members = _members_of(found)
+            is_alone = found.hard_state is not None and members == Configuration((found.hard_state.node,)).to_bytes()
+            if found.entries and (is_alone or starts_new_group):
+                store, index, term = _replayed(log, found)
+                _store_snapshot(log, store.freeze(), index, term, members)
+            elif found.snapshot is not None:
+                wait_for(partial(log.compact, found.snapshot.last_index))
+            wait_for(partial(journal.scrub, rewrites=True))
+        work.rename(copy)
 
 
 def restore(copy: Path, path: Path, kind: Schema | None = None) -> Path | None:
@@ -264,16 +297,18 @@ def leap_if_alone(path: Path, node_id: str) -> bool:
     with closing(Journal(path, RAFT_FILE)) as journal:
         log = RaftLog(journal)
         found = log.load_now()
-        changes = [each.payloads[-1] for each in found.entries if each.kind == EntryKind.CONFIGURATION]
-        members = b""
-        if changes:
-            members = changes[-1]
-        elif found.snapshot is not None:
-            members = found.snapshot.configuration
-        is_alone = not log.damage and members == Configuration((node_id,)).to_bytes()
+        is_alone = not log.damage and _members_of(found) == Configuration((node_id,)).to_bytes()
         if is_alone:
             _write_snapshot(log, _replayed(log, found), node_id)
     return is_alone
+
+
+def _members_of(found: StoredLog) -> bytes:
+    """The latest configuration of the group, encoded."""
+    changes = [each.payloads[-1] for each in found.entries if each.kind == EntryKind.CONFIGURATION]
+    if changes:
+        return changes[-1]
+    return b"" if found.snapshot is None else found.snapshot.configuration
 
 
 def _replayed(log: RaftLog, found: StoredLog) -> tuple[KeyValueStore, int, int]:
@@ -298,10 +333,12 @@ def _replayed(log: RaftLog, found: StoredLog) -> tuple[KeyValueStore, int, int]:
 
 def _write_snapshot(log: RaftLog, last: tuple[KeyValueStore, int, int], node_id: str) -> None:
     store, index, term = last
-    later = leaped(store.freeze(), now_ms())
+    _store_snapshot(log, leaped(store.freeze(), now_ms()), index, term, Configuration((node_id,)).to_bytes())
+
+
+def _store_snapshot(log: RaftLog, snapshot: StoreSnapshot, index: int, term: int, configuration: bytes) -> None:
     wait_for(log.snapshots.begin)
-    for piece in later.pieces():
+    for piece in snapshot.pieces():
         wait_for(partial(log.snapshots.append, encode_piece(piece)))
-    configuration = Configuration((node_id,)).to_bytes()
     wait_for(partial(log.snapshots.finish, index, term, configuration))
     wait_for(partial(log.compact, index))

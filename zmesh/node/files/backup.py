@@ -33,6 +33,7 @@ from zmesh.security.auditing.log import DIRECTORY as AUDIT
 from zmesh.security.backup_file import MAX_DEPTH, BackupEntry, BackupHeader, BackupReader, BackupWriter
 from zmesh.security.crypto.keys import OTHERS, FileLock, sync_directory
 from zmesh.security.keystore import RESTORED_ON, Keystore, StateFiles, default_node_name
+from zmesh.state.backup import purge_raft_copy
 
 # The names of all that is left out. Any other file is stored, so a new kind of file needs no change here.
 TRANSIENT: Final = (
@@ -165,9 +166,12 @@ def _write(keystore: Keystore, directory: Path, new: Path, key: StorageKey | Non
         # The other files come first: what they say of a journal must not be ahead of it.
         for path, source in _other_files(keystore, directory):
             count += _add(writer, directory, path, source)
+        replicas = {files.strong for files in keystore.state_files().values()}
         work = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=new.parent)))
         for path, copy in _copy_journals(keystore, directory, work, stack, timeout_s).items():
             _settle(copy, path)
+            if path in replicas:
+                purge_raft_copy(copy)
             with copy.open("rb") as source:
                 count += _add(writer, directory, path, source)
             copy.unlink()
