@@ -7,7 +7,8 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakSet
 
 from zmesh.base.lazy import load
@@ -34,6 +35,23 @@ def is_serving_here() -> bool:
     return any(server.threads.loop is loop for functions in serving for server in functions._servers)
 
 
+class _Origin(NamedTuple):
+    """Where a served function is defined."""
+
+    module: str
+    qualified_name: str
+
+    def __str__(self) -> str:
+        return f"{self.module}.{self.qualified_name}"
+
+
+def _origin_of(function: Any) -> _Origin:
+    while isinstance(function, partial):
+        function = function.func
+    named = function if hasattr(function, "__qualname__") else type(function)
+    return _Origin(getattr(named, "__module__", ""), named.__qualname__)
+
+
 class FunctionService:
     """The functions that one network serves, and the agent from which it calls those of the mesh.
 
@@ -52,6 +70,7 @@ class FunctionService:
         self._catalog: Catalog | None = None
         self._jobs: Jobs | None = None
         self._servers: dict[FunctionServer, Agent] = {}
+        self._origins: dict[FunctionServer, _Origin] = {}
 
     def caller(self) -> Agent:
         """The agent that this task's calls come from."""
@@ -109,6 +128,8 @@ class FunctionService:
         server = FunctionServer(function, options, node.plane.runtime, self._context, self._network)
         if server.name in ("", "<lambda>", "__call__"):
             raise UsageError(f"{function!r:.100} has no name that callers could use: write serve(function, name=...)")
+        if options.name is None:
+            self._check_namesakes(server, function)
         namesakes = node.registry.agents(capability=server.name)
         others = [agent for agent in namesakes if DESCRIPTION_HASH_KEY not in agent.metadata]
         if others:
@@ -127,11 +148,35 @@ class FunctionService:
         for closed in [each for each, own in self._servers.items() if own.agent_id not in node.plane.mailboxes]:
             closed.close()
             del self._servers[closed]
+            del self._origins[closed]
         self._servers[server] = agent
+        self._origins[server] = _origin_of(function)
         if server.is_durable:
             self.jobs._serve(server, agent.agent_id)
         vars(_in_thread).setdefault("serving", WeakSet()).add(self)
         return agent
+
+    def _check_namesakes(self, server: FunctionServer, function: object) -> None:
+        """Two functions that have one name by accident would share their calls and jobs. Raises ``UsageError``.
+
+        Methods of two classes only get a warning, since they may be two implementations of one interface.
+        """
+        origin = _origin_of(function)
+        mailboxes = self.node().plane.mailboxes
+        for other, agent in self._servers.items():
+            if other.name != server.name or self._origins[other] == origin or agent.agent_id not in mailboxes:
+                continue
+            are_durable = server.is_durable and other.is_durable
+            problem = (
+                f"{self._origins[other]} and {origin} are both served as {server.name!r}, so either would get the "
+                f"{'jobs' if are_durable else 'calls'} of the other: give one of them another name, with "
+                "@zmesh.function(name=...)"
+            )
+            if are_durable and origin.qualified_name == self._origins[other].qualified_name == server.name:
+                server.close()
+                raise UsageError(problem)
+            logger.warning("%s", problem)
+            return
 
     def close(self) -> None:
         """Forget the node, which has left. Threads end when their calls do."""
@@ -141,3 +186,4 @@ class FunctionService:
         self._catalog = None
         self._jobs = None
         self._servers = {}
+        self._origins = {}
