@@ -431,7 +431,7 @@ async def strong_store(network: AgentNetwork) -> Finding:
 
 
 async def jobs(network: AgentNetwork) -> list[Finding]:
-    """Name the functions whose jobs no worker can take. A mesh without jobs gets no finding."""
+    """Name the functions whose jobs have no worker, are blocked or are stalled. A mesh without jobs gets none."""
     try:
         counts = await network.jobs.counts()
     except NetworkError as error:
@@ -441,11 +441,13 @@ async def jobs(network: AgentNetwork) -> list[Finding]:
     stuck = []
     total = 0
     for each in counts:
-        count = each.queued + each.running + each.asking
+        count = each.queued + each.running + each.asking + each.blocked
         total += count
         if count and each.obstacle:
             noun = "jobs" if count > 1 else "job"
             text = f"no worker is available for the {count:,} unfinished {noun} of {each.function}"
+            if each.workers:
+                text = f"{each.stuck:,} of the {count:,} unfinished {noun} of {each.function} cannot continue"
             stuck.append(Finding(False, text, each.obstacle))
     return stuck or [Finding(True, f"unfinished jobs: {total:,}; a worker is available for all of them")]
 

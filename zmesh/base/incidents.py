@@ -119,6 +119,7 @@ class IncidentKind(enum.StrEnum):
     JOBS_WAITING = "jobs_waiting"  # this node waits for a job that no worker can take, or may not take jobs itself
     JOBS_STALLED = "jobs_stalled"  # this node cannot store a step, a result or a claim of a job, and tries again
     JOBS_BLOCKED = "jobs_blocked"  # the code of a job has diverged from its history, so it waits for an operator
+    JOBS_UNDECODABLE = "jobs_undecodable"  # no worker's code accepts the arguments of a job, so it waits
     QUEUE_STALLED = "queue_stalled"  # jobs are queued behind others that make no progress
     JOB_STEPS_UNUSED = "job_steps_unused"  # a job has resumed without some recorded steps, so work may be done twice
     KEYED_FAILED = "keyed_failed"  # the factory, handler or ``stop()`` of a keyed agent has raised an error

@@ -7,73 +7,84 @@ record. The links go with the parent's steps, when it is done or removed.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from zmesh.coordinator.retry import retry_until_available
-from zmesh.errors import UnknownJob
+from zmesh.errors import BacklogFull, Refused, UnknownJob
 from zmesh.functions.jobs.records import JobRecord
 from zmesh.functions.jobs.status import JobState, JobStatus
 from zmesh.functions.jobs.store import JobStore, Parent, ParentFenced
 
+logger = logging.getLogger("zmesh.jobs")
 FENCED_PAUSE_S: Final = 0.1  # until the parent's worker has learned why the claim has changed
-BATCH: Final = 100  # children that are read or cancelled at a time
+BATCH: Final = 100  # children that are read, cancelled or retried at a time
 T = TypeVar("T")
 
 StoreOf = Callable[[str], Awaitable[JobStore]]
+Links = list[tuple[str, str]]  # the function and the id of each child
 
 
 class RunningJob(Protocol):
-    """What spawning a child needs of the parent's execution."""
+    """What this module needs of a parent's ``Execution``."""
 
-    def as_parent(self) -> Parent:
-        """The job, with the present revision of its claim."""
+    job_id: str
+    revision: int
 
-    def add_data_key(self, key: str) -> None:
-        """Delete this key together with the job's steps."""
+    @property
+    def function(self) -> str: ...
 
-    def has_handled_failure(self, function: str, job_id: str) -> bool:
-        """Whether the history has this child's failure, so that a replay raises it whatever the child does now."""
+    @property
+    def record(self) -> JobRecord: ...
+
+    def add_data_key(self, key: str) -> None: ...
 
 
 async def spawn_child(
-    store: JobStore,
-    job: RunningJob,
-    job_id: str,
-    arguments: bytes,
-    owner: str,
-    tags: Mapping[str, str],
-    *,
-    is_own: bool,
+    store: JobStore, job: RunningJob, job_id: str, arguments: bytes, owner: str, tags: Mapping[str, str]
 ) -> bool:
-    """Spawn a child, or find it again. Returns whether it is new. Waits while the store is unavailable.
+    """Spawn a child, or find it again. Returns whether it is new. Raises as ``JobStore.spawn`` does."""
 
-    A child that has failed is retried once for each retry of its parent. ``is_own`` means that the id is derived from
-    the parent's. Any other id may belong to a job that somebody else has spawned, and which is no child.
-    """
-    while True:
-        parent = job.as_parent()
+    async def spawn(parent: Parent) -> bool:
         job.add_data_key(parent.link(store.function, job_id).key)
+        _, is_new = await store.spawn(job_id, arguments, owner, tags, parent)
+        return is_new
+
+    return await _as_parent(job, spawn)
+
+
+async def retry_children(store_of: StoreOf, job: RunningJob, links: Links) -> None:
+    """Before a job's function starts: retry each child that had failed when the job was last retried."""
+
+    async def retry(function: str, job_id: str, parent: Parent) -> None:
+        store = await store_of(function)
+        while True:
+            child, status = await store.read(job_id)
+            is_child = child.parent_uid in ("", parent.record.uid)  # a worker of an earlier version drops the field
+            if not (is_child and needs_retry(child, parent.record)):
+                return
+            if await store.requeue_ended(job_id, child, status, parent):
+                return
+
+    async def try_to_retry(function: str, job_id: str) -> None:
         try:
-            _, is_new = await retry_until_available(store.spawn, job_id, arguments, owner, tags, parent)
-            if not is_new and parent.record.generation and not job.has_handled_failure(store.function, job_id):
-                await retry_until_available(_retry_child, store, parent, job_id, is_own)
-        except ParentFenced:  # the parent is about to be stopped, or to get a new revision for its cleanup
-            await asyncio.sleep(FENCED_PAUSE_S)
-        except UnknownJob:  # the child has just been removed
-            continue
-        else:
-            return is_new
+            await retry_until_available(_as_parent, job, partial(retry, function, job_id))
+        except (UnknownJob, BacklogFull, Refused) as error:
+            logger.warning("job %r cannot retry its child %r of %s: %s", job.job_id, job_id, function, error)
+
+    await _for_each(try_to_retry, links)
 
 
-async def _retry_child(store: JobStore, parent: Parent, job_id: str, is_own: bool) -> None:
+async def _as_parent(job: RunningJob, write: Callable[[Parent], Awaitable[T]]) -> T:
+    """Write under the job's fence. If that fails, the job is about to be stopped, or to get a new revision."""
     while True:
-        child, status = await store.read(job_id)
-        if not ((is_own or child.parent_uid == parent.record.uid) and needs_retry(child, parent.record)):
-            return
-        if await store.requeue_ended(job_id, child, status, parent):
-            return
+        try:
+            return await write(Parent(job.function, job.job_id, job.record, job.revision))
+        except ParentFenced:
+            await asyncio.sleep(FENCED_PAUSE_S)
 
 
 def needs_retry(child: JobRecord, parent: JobRecord) -> bool:
@@ -105,7 +116,7 @@ async def list_children(store_of: StoreOf, function: str, job_id: str) -> list[J
 async def cancel_descendants(store_of: StoreOf, function: str, job_id: str) -> None:
     """Cancel the children of a job that has ended, and theirs. Each is cancelled before its children are read."""
 
-    async def cancel(child_function: str, child_id: str) -> list[tuple[str, str]]:
+    async def cancel(child_function: str, child_id: str) -> Links:
         store = await store_of(child_function)
         with suppress(UnknownJob):
             await store.cancel(child_id, with_parent=True)
@@ -121,7 +132,7 @@ async def cancel_descendants(store_of: StoreOf, function: str, job_id: str) -> N
         seen.update(generation)
 
 
-async def _for_each(action: Callable[[str, str], Awaitable[T]], links: list[tuple[str, str]]) -> list[T]:
+async def _for_each(action: Callable[[str, str], Awaitable[T]], links: Links) -> list[T]:
     results = []
     for first in range(0, len(links), BATCH):
         actions = (action(function, job_id) for function, job_id in links[first : first + BATCH])

@@ -5,6 +5,7 @@ The names and the order of the fields here are a stored format, which nodes of e
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Annotated, Final
 
 import msgspec
@@ -62,6 +63,7 @@ class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True):
     earlier_retries: int = 0  # the ``generation`` at its last retry by hand
     parent_uid: str = ""
     parent_generation: int = 0  # that of its parent, when the parent spawned it or last retried it
+    can_clean_up: bool = False  # the worker that ran it last runs cleanup steps; earlier versions drop this field
     is_cancelled_with_parent: bool = False
 
     @property
@@ -186,10 +188,11 @@ class JobKeys:
     def __init__(self, function: str) -> None:
         root = f"{JOBS}{function}/"
         self.directory_entry = DIRECTORY + function
-        self.live = f"{root}live/"  # what workers watch: the next three
+        self.live = f"{root}live/"  # what workers watch: the next four
         self.open = f"{self.live}job/"  # by id: an unfinished job. Its revision fences all writes of its worker
         self.worker = f"{self.live}worker/"  # by name, under its lease: empty, or why the worker is stalled
         self.answered = f"{self.live}bell"  # its value is the id of the job that was answered last
+        self.interval = f"{self.live}interval"  # how long healthy jobs have gone without showing progress
         self.status = f"{root}status/"  # by id
         self.result = f"{root}result/"  # by id, so that one read gets it with the status
         self.timeline = f"{root}timeline/"  # by uid, once the steps are deleted
@@ -237,6 +240,13 @@ class JobKeys:
             Put(self.status + job_id, value),
             Put(self.end_key(record), _encode(ended)),
         )
+
+
+def children_in(data: Iterable[KeyValue], prefix: str) -> list[tuple[str, str]]:
+    """The function and the id of each child whose link begins with this prefix, the oldest first."""
+    links = sorted((entry for entry in data if entry.key.startswith(prefix)), key=lambda link: link.create_revision)
+    names = (link.key.removeprefix(prefix).partition("/") for link in links)
+    return [(function, job_id) for function, _, job_id in names]
 
 
 def parent_key_of(record: JobRecord) -> str:

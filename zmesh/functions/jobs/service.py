@@ -13,10 +13,12 @@ from typing import Any, Final
 
 from zmesh.base.public import exported_from
 from zmesh.coordinator.coordination import processes_of
+from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import InvalidArguments, Refused, UnknownJob, UsageError
 from zmesh.functions.catalog import Catalog
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.encoding import Mismatch, is_json, read_untyped, reader_of, write_in_order
+from zmesh.functions.jobs.children import spawn_child
 from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.handle import Job
 from zmesh.functions.jobs.index import JobIndex
@@ -62,7 +64,7 @@ class Jobs:
     def _serve(self, server: FunctionServer, agent_id: int) -> None:
         """Start to run the jobs of a function that this node serves."""
         if self._supervisor is None:
-            self._supervisor = WorkerSupervisor(self._node)
+            self._supervisor = WorkerSupervisor(self._node, self._synced_store)
         self._supervisor.add(server, agent_id, self._store(server.name))
 
     async def spawn(
@@ -88,19 +90,38 @@ class Jobs:
             raise UsageError(
                 f"a job's owner can have at most {MAX_OWNER_CHARS} characters, and its tags {MAX_TAG_CHARS:,}"
             )
+        if current_scope() is None:
+            return await self._spawn(function, arguments, job_id, owner, tags)
+        job_id = choose_job_id(function, arguments, job_id)  # a job must not fail because the store is unavailable
+        return await retry_until_available(self._spawn, function, arguments, job_id, owner, tags)
+
+    async def _spawn(
+        self, function: str, arguments: bytes, job_id: str | None, owner: str, tags: Mapping[str, str]
+    ) -> Job[Any]:
         await self._check_with_worker(function, arguments)
         job_id = choose_job_id(function, arguments, job_id)
         store = await self._current_store_of(function)
         if owner and store.backlog.is_half_full:  # before that, no owner can have reached its quota
             await self._index(function).check_quota(owner, job_id)
-        job_id, is_new = await store.spawn(job_id, arguments, owner, tags)
+        job_id, is_new = await self._store_job(store, job_id, arguments, owner, tags)
         return Job(self._current_store_of, function, job_id, read_untyped, is_new=is_new)
 
     async def _enqueue(self, function: str, arguments: bytes, job_id: str | None) -> tuple[str, bool]:
         """Store a job of ``Remote.spawn``, which has checked the arguments. Returns its id, and whether it is new."""
         job_id = choose_job_id(function, arguments, job_id)
         store = await self._synced_store(function)
-        return await store.spawn(job_id, arguments, owner="", tags={})
+        return await self._store_job(store, job_id, arguments, owner="", tags={})
+
+    async def _store_job(
+        self, store: JobStore, job_id: str | None, arguments: bytes, owner: str, tags: Mapping[str, str]
+    ) -> tuple[str, bool]:
+        """Within a job of this node, the new job is its child. A job of another node may belong to another mesh."""
+        scope = current_scope()
+        if scope is not None and job_id is not None and self._supervisor is not None:
+            parent = scope.execution
+            if self._supervisor.runs(parent.function, parent.job_id):
+                return job_id, await spawn_child(store, parent, job_id, arguments, owner, tags)
+        return await store.spawn(job_id, arguments, owner, tags)
 
     async def _check_with_worker(self, function: str, arguments: bytes) -> None:
         """Have a worker validate the arguments. If there is none now, the function must have had one before."""

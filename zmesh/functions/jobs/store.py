@@ -33,6 +33,7 @@ from zmesh.functions.jobs.records import (
     JobRecord,
     StepRecord,
     absent,
+    children_in,
     item_at,
     page_at,
     read_record,
@@ -340,9 +341,7 @@ class JobStore:
         record, _ = await self.read(job_id)
         prefix = self.keys.data(record) + JOB_CHILD
         links, _ = await self.strong.items(prefix, self.timeout_s)
-        links.sort(key=lambda link: link.create_revision)
-        names = (link.key.removeprefix(prefix).partition("/") for link in links)
-        return [(function, child_id) for function, _, child_id in names]
+        return children_in(links, prefix)
 
     # -- waiting -------------------------------------------------------------------------------------------------------
 
@@ -556,7 +555,7 @@ class JobStore:
                 changed_ms=self.runtime.wall_ms(),
                 is_cancelled_with_parent=with_parent,
             )
-            cleanup = replace(ended, worker=record.worker) if _is_interrupted(record) else None
+            cleanup = replace(ended, worker=record.worker) if record.can_clean_up and _is_interrupted(record) else None
             writes = self.keys.end_writes(job_id, ended, record.data_bytes, has_data=True, cleanup=cleanup)
             done = await self.strong.transact(Txn((unchanged(open_key, entry.mod_revision),), writes), self.timeout_s)
             if done.succeeded:

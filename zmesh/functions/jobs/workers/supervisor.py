@@ -13,10 +13,11 @@ from zmesh.base.process.logs import escape_logs
 from zmesh.base.process.tasks import Tasks
 from zmesh.coordinator.coordination import add_drainable, processes_of
 from zmesh.errors import NetworkError, NotJoined, PeerLost
+from zmesh.functions.jobs.children import StoreOf
 from zmesh.functions.jobs.execution import STEP_GRACE_S, WorkerContext
 from zmesh.functions.jobs.retry import StalledWrites
 from zmesh.functions.jobs.store import JobStore
-from zmesh.functions.jobs.workers.worker import Worker, incident_source
+from zmesh.functions.jobs.workers.worker import SharedByWorkers, Worker, incident_source
 from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import DEFAULT_THREADS, FunctionServer
 from zmesh.messaging.pending_requests import without_deadline
@@ -35,7 +36,7 @@ class WorkerSupervisor:
     hand all jobs over to other nodes.
     """
 
-    def __init__(self, node: NodeParts) -> None:
+    def __init__(self, node: NodeParts, store_of: StoreOf) -> None:
         self._node = node
         self._runtime = node.plane.runtime
         self._processes = processes_of(node.coordination)
@@ -48,7 +49,7 @@ class WorkerSupervisor:
 
         self._hand_overs: dict[Worker, asyncio.Task[None]] = {}  # of workers that are stopping
         self._worker_numbers = count(1)
-        self._isolation = asyncio.Lock()  # held by the poison candidate that runs on this node
+        self._shared = SharedByWorkers(self._processes, store_of)
         self._stalled_writes = StalledWrites(self._runtime.incidents)
         self._is_watching_agents = False
         self._shutdown_grace_s: float | None = None  # set when the node's grace period begins
@@ -67,6 +68,10 @@ class WorkerSupervisor:
                 self._runtime.tasks.supervise("job worker supervisor", self._watch_agents)
             self._start_workers()
 
+    def runs(self, function: str, job_id: str) -> bool:
+        """Whether this node runs the job."""
+        return (function, job_id) in self._shared.attempts
+
     def _start_workers(self) -> None:
         for agent_id in self._contexts:
             if agent_id not in self._worker_tasks and not self._is_draining:
@@ -79,7 +84,7 @@ class WorkerSupervisor:
         waited_s = 0.0
         while True:
             name = f"{self._processes.own()} {next(self._worker_numbers)}"
-            worker = Worker(name, context, self._processes, partial(self._is_healthy, agent_id), self._isolation)
+            worker = Worker(name, context, self._shared, partial(self._is_healthy, agent_id))
             self._workers[agent_id] = worker
             try:
                 await worker.run()
@@ -127,7 +132,7 @@ class WorkerSupervisor:
     async def _hand_over(self, worker: Worker, worker_task: asyncio.Task[None]) -> None:
         """The worker keeps watching the store meanwhile, so that its jobs can still be cancelled."""
         try:
-            await worker.hand_over(self._shutdown_grace_s or STEP_GRACE_S, waits_for_threads=True)
+            await worker.hand_over(self._node.config.grace_period_s, waits_for_threads=True)
         finally:
             worker_task.cancel()
             worker.close()

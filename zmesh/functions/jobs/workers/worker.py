@@ -8,24 +8,40 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, NoReturn
 
+import msgspec
 from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.coordinator.processes import ProcessDirectory
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import LeaseGone, MinorityPartition, NetworkError
+from zmesh.functions.jobs.children import StoreOf, retry_children
 from zmesh.functions.jobs.execution import Execution, WorkerContext
-from zmesh.functions.jobs.records import JobRecord, absent, item_at, page_at, read_record, unchanged
+from zmesh.functions.jobs.records import (
+    JOB_CHILD,
+    JobRecord,
+    absent,
+    children_in,
+    is_same_claim,
+    item_at,
+    page_at,
+    read_record,
+    unchanged,
+)
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.status import JobState
+from zmesh.functions.jobs.workers.interim import IS_INTERIM
 from zmesh.functions.jobs.workers.ready_queue import STEAL_AFTER_S, ReadyQueue
+from zmesh.functions.jobs.workers.watchdog import QueueWatchdog, StallDetector
 from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Put, Range, Txn
+from zmesh.state.strong.access_check import JOB_STEP
 
 LEASE_S: Final = 60.0  # for how long an event loop may be blocked; others revoke the lease of a dead worker at once
 UNKNOWN_NODE_GRACE_S: Final = 5.0  # until a worker counts as dead whose node this node has never heard of
 POISON_CRASHES: Final = 2  # after so many crashes, a job does not share its node with another poison candidate
 MAX_ISOLATION_S: Final = 30.0  # for how long one poison candidate keeps the next one waiting
 PRUNE_INTERVAL_S: Final = 3600.0
+WATCHDOG_INTERVAL_S: Final = 1.0  # while jobs are waiting
 LOAD_BATCH: Final = 5000  # jobs that are loaded without yielding to the event loop
 
 
@@ -37,6 +53,18 @@ def incident_source(function: str) -> str:
 class _RegisteredWorker(NamedTuple):
     lease: int
     seen_at: float  # when this node first saw the registration, by the loop's clock
+    stall_reason: str
+
+
+class SharedByWorkers:
+    """What all workers of one node have in common."""
+
+    def __init__(self, processes: ProcessDirectory, store_of: StoreOf) -> None:
+        self.processes = processes
+        self.store_of = store_of
+        self.isolation = asyncio.Lock()  # held by the poison candidate that runs on this node
+        # By function and id: the jobs that have a task or a thread here. Each is resolved when the last has ended.
+        self.attempts: dict[tuple[str, str], asyncio.Future[None]] = {}
 
 
 class Worker:
@@ -51,22 +79,14 @@ class Worker:
     """
 
     def __init__(
-        self,
-        name: str,
-        context: WorkerContext,
-        processes: ProcessDirectory,
-        is_healthy: Callable[[], bool],
-        isolation: asyncio.Lock,
+        self, name: str, context: WorkerContext, shared: SharedByWorkers, is_healthy: Callable[[], bool]
     ) -> None:
-        """``name`` is "NODE INCARNATION NUMBER". Jobs are claimed only while ``is_healthy()``.
-
-        All workers of a node share the lock ``isolation``, which lets one poison candidate run at a time.
-        """
+        """``name`` is "NODE INCARNATION NUMBER". Jobs are claimed only while ``is_healthy()``."""
         self._name = name
         self._context = context
-        self._processes = processes
+        self._shared = shared
+        self._processes = shared.processes
         self._is_healthy = is_healthy
-        self._isolation = isolation
         self._store = context.store
         self._strong = context.store.strong
         self._keys = context.store.keys
@@ -83,6 +103,14 @@ class Worker:
         # The jobs of this worker, by id.
         self._job_tasks: dict[str, asyncio.Task[None]] = {}  # from the start of the claim
         self._executions: dict[str, Execution] = {}  # from its success
+        self._interrupted: set[str] = set()  # cancelled, or taken by another worker
+        self._deferred: set[str] = set()  # free, but an earlier attempt is still running on this node
+
+        self._stalls = StallDetector()
+        self._watchdog = QueueWatchdog(context.store.function, self._runtime.incidents)
+        self._watchdog_wakeup = asyncio.Event()
+        self._stored_interval = self._stalls.longest
+        self._claimed_at = 0.0  # when the latest claim began
 
         self._wakeup = asyncio.Event()  # of the claim loop
         self._store_error = self._loop.create_future()  # gets the first error of a job's task as its result
@@ -103,6 +131,7 @@ class Worker:
             self._keep_registered(),
             watch_forever(self._strong, self._keys.live, self._load, self._apply),
             self._claim_loop(),
+            self._watchdog_loop(),
         )
         tasks = [asyncio.ensure_future(loop) for loop in loops]
         try:
@@ -148,6 +177,7 @@ class Worker:
         """Stop all executions without writing to the store. Their jobs are free when the lease has ended."""
         self._is_leaving = True
         self._has_left = True
+        self._watchdog.close()
         for execution in self._executions.values():
             execution.stop()
         for task in self._job_tasks.values():
@@ -214,13 +244,17 @@ class Worker:
     def _apply_worker(self, name: str, entry: KeyValue) -> None:
         known = self._workers.pop(name, None)
         if entry.version:
-            self._workers[name] = _RegisteredWorker(entry.lease, self._loop.time())
+            self._workers[name] = _RegisteredWorker(
+                entry.lease, self._loop.time(), entry.value.decode(errors="replace")
+            )
         elif name == self._name:
             if known is not None and known.lease == self._lease:  # another worker has presumed this one dead
                 self._lease_lost.set()
         else:
             for job_id in reversed(list(self._jobs_by_worker.get(name, ()))):  # each goes to the front
                 self._enqueue_if_free(job_id)
+        self._watchdog.is_outdated = True
+        self._watchdog_wakeup.set()
         earlier_workers = [other for other in self._workers if other < self._name]
         self._ready.set_position(len(earlier_workers), len(self._workers))
 
@@ -252,6 +286,9 @@ class Worker:
             elif entry.key.startswith(keys.worker):
                 self._apply_worker(entry.key.removeprefix(keys.worker), entry)
                 has_worker_changes = True
+            elif entry.key == keys.interval:
+                self._stalls.receive(entry.value)
+                self._stored_interval = self._stalls.longest
             else:  # ``keys.answered``
                 execution = self._executions.get(entry.value.decode(errors="replace"))
                 if execution is not None:
@@ -264,13 +301,30 @@ class Worker:
         if known is not None and known.mod_revision >= entry.mod_revision:
             return
         execution = self._executions.get(job_id)
-        if execution is not None and execution.revision < entry.mod_revision:
-            execution.abandon()
+        if execution is not None:
+            self._check_claim(execution, entry)
         if entry.version:
             self._open_jobs[job_id] = entry
         else:
             self._open_jobs.pop(job_id, None)
         self._enqueue_if_free(job_id)
+
+    def _check_claim(self, execution: Execution, entry: KeyValue) -> None:
+        """Tell an execution of a write to its job's open key that came after its claim."""
+        if entry.mod_revision <= execution.revision:
+            return
+        record = read_record(entry.value)
+        if record is None or not is_same_claim(record, execution.record):
+            if not execution.is_stopped:
+                self._note_interruption(execution.job_id)
+            execution.abandon()
+        elif record.state is JobState.CANCELLED:
+            self._note_interruption(execution.job_id)
+            execution.cancel(entry.mod_revision)
+
+    def _note_interruption(self, job_id: str) -> None:
+        self._interrupted.add(job_id)
+        self._stalls.restart(self._loop.time())
 
     def _enqueue_if_free(self, job_id: str, *, is_dropped: bool = False) -> None:
         """Record which worker has a job, and put the job into the ready queue if none has.
@@ -280,15 +334,15 @@ class Worker:
         self._ready.discard(job_id)
         self._forget_claim(job_id)
         entry = self._open_jobs.get(job_id)
-        if entry is None:
-            return
-        record = read_record(entry.value)
-        if record is None:
+        record = None if entry is None else read_record(entry.value)
+        self._watchdog.update_job(job_id, record)
+        self._watchdog_wakeup.set()
+        if entry is None or record is None:
             return
         if record.worker:
             self._worker_by_job[job_id] = record.worker
             self._jobs_by_worker.setdefault(record.worker, {})[job_id] = None
-            is_dropped = is_dropped or record.state is JobState.CANCELLED
+            is_dropped = is_dropped or record.state is JobState.CANCELLED  # it may have no execution to clean up
             is_held = not is_dropped if record.worker == self._name else record.worker in self._workers
             if is_held:
                 return
@@ -342,10 +396,26 @@ class Worker:
 
     def _start_job(self, job_id: str) -> None:
         """Claim and run a job in a task of its own. The job now owns the slot that the claim loop has taken."""
+        earlier = self._shared.attempts.get((self._store.function, job_id))
+        if earlier is not None:  # a thread cannot be stopped
+            self._context.slots.leave()
+            if job_id not in self._deferred:
+                self._deferred.add(job_id)
+                earlier.add_done_callback(partial(self._on_earlier_attempt_done, job_id))
+            return
+        self._shared.attempts[self._store.function, job_id] = self._loop.create_future()
+        self._claimed_at = self._loop.time()
         claim = _Claim(self._open_jobs[job_id])
         task = self._context.tasks.spawn(self._claim_and_run(job_id, claim), "job")
         self._job_tasks[job_id] = task
         task.add_done_callback(partial(self._on_job_task_done, job_id, claim))
+
+    def _on_earlier_attempt_done(self, job_id: str, _attempt: object) -> None:
+        self._deferred.remove(job_id)
+        self._enqueue_if_free(job_id)
+
+    def _end_attempt(self, job_id: str, _task: object = None) -> None:
+        self._shared.attempts.pop((self._store.function, job_id)).set_result(None)
 
     def _on_job_task_done(self, job_id: str, claim: _Claim, _task: object) -> None:
         del self._job_tasks[job_id]
@@ -356,6 +426,12 @@ class Worker:
             execution.close()
         elif claim.has_slot:
             self._context.slots.leave()
+        if execution is None or not (execution.has_threads or job_id in self._interrupted or self._is_leaving):
+            self._end_attempt(job_id)
+        else:
+            closing = self._context.tasks.spawn(execution.wait_closed(), "end of a job's attempt")
+            closing.add_done_callback(partial(self._end_attempt, job_id))
+        self._interrupted.discard(job_id)
         if entry is None or self._is_leaving:
             return
         if execution is not None and not execution.is_settled:
@@ -368,25 +444,44 @@ class Worker:
 
     async def _claim_and_run(self, job_id: str, claim: _Claim) -> None:
         try:
-            if claim.record.state is JobState.CANCELLED:
-                await self._skip_cleanup(claim)
+            if claim.record.state is JobState.CANCELLED and not await self._needs_cleanup(claim.record):
+                txn = Txn((unchanged(claim.entry.key, claim.entry.mod_revision),), (Delete(claim.entry.key),))
+                await retry_until_available(self._strong.transact, txn, STORE_TIMEOUT_S)
                 return
             record = await self._claimed_record(job_id, claim)
             data = await self._write_claim(job_id, claim, record)
             if data is not None:
-                await self._executions[job_id].run(data)
+                await self._run(self._executions[job_id], data)
         except NetworkError as error:  # a refusal, or a full etcd
             if not self._store_error.done():
                 self._store_error.set_result(error)
 
-    async def _skip_cleanup(self, claim: _Claim) -> None:
-        """Remove a cancelled job from the queue without running it."""
-        txn = Txn((unchanged(claim.entry.key, claim.entry.mod_revision),), (Delete(claim.entry.key),))
-        await retry_until_available(self._strong.transact, txn, STORE_TIMEOUT_S)
+    async def _needs_cleanup(self, record: JobRecord) -> bool:
+        """Whether to replay a job that was cancelled between two workers. Without a step, it has nothing to undo."""
+        if record.crashes >= self._context.max_crashes or IS_INTERIM:
+            return False
+        first_step = Range(self._keys.data(record) + JOB_STEP, limit=1)
+        done = await retry_until_available(self._strong.read, (first_step,), STORE_TIMEOUT_S)
+        return item_at(done, 0) is not None
+
+    async def _run(self, execution: Execution, data: Sequence[KeyValue]) -> None:
+        record = execution.record
+        if record.generation and record.state is not JobState.CANCELLED:
+            handled = execution.handled_children(data)
+            unhandled = (entry for entry in data if entry.key not in handled)
+            links = children_in(unhandled, self._keys.data(record) + JOB_CHILD)
+            await retry_children(self._shared.store_of, execution, links)
+            if execution.is_stopped:
+                return
+        await execution.run(data)
+        if not (execution.job_id in self._interrupted or self._is_leaving):
+            self._stalls.learn(self._loop.time() - execution.progressed_at, self._runtime.wall_ms())
 
     async def _claimed_record(self, job_id: str, claim: _Claim) -> JobRecord:
         """The record that assigns a job to this worker. A job of a dead worker continues from its last status."""
         record = claim.record
+        if record.state is JobState.CANCELLED:
+            return replace(record, worker=self._name, starts=record.starts + 1, crashes=record.crashes + 1)
         if record.worker:
             status = await retry_until_available(self._strong.value, self._keys.status + job_id, STORE_TIMEOUT_S)
             stored = None if status is None else read_record(status.value)
@@ -407,6 +502,7 @@ class Worker:
             wakes_ms=0,
             obstacle="",
             is_blocked=False,
+            can_clean_up=True,
             declined_by=tuple(name for name in record.declined_by if name in self._workers),
         )
 
@@ -414,8 +510,8 @@ class Worker:
         """Wait, without a slot, until no other job that may crash its node runs here. So the innocent ones finish."""
         claim.has_slot = False
         self._context.slots.leave()
-        await self._isolation.acquire()
-        claim.isolation = self._isolation, self._loop.call_later(MAX_ISOLATION_S, claim.release_isolation)
+        await self._shared.isolation.acquire()
+        claim.isolation = self._shared.isolation, self._loop.call_later(MAX_ISOLATION_S, claim.release_isolation)
         await self._context.slots.take()
         claim.has_slot = True
 
@@ -427,9 +523,11 @@ class Worker:
         conditions = [unchanged(entry.key, entry.mod_revision)]
         if previous_worker not in ("", self._name):
             conditions.append(absent(keys.worker + previous_worker))
-        put_open, put_status = keys.open_writes(job_id, record)
+        writes = keys.open_writes(job_id, record)
+        put_open = writes[0]
         data_prefix = keys.data(record)
-        txn = Txn(tuple(conditions), (Range(data_prefix), put_open, put_status), (Get(entry.key),))
+        is_cleanup = record.state is JobState.CANCELLED  # its status is final
+        txn = Txn(tuple(conditions), (Range(data_prefix), *(writes[:1] if is_cleanup else writes)), (Get(entry.key),))
         write = partial(self._strong.transact, txn, STORE_TIMEOUT_S)
         try:
             done = await write()
@@ -452,9 +550,67 @@ class Worker:
         else:
             data, _ = await retry_until_available(self._strong.items, data_prefix, STORE_TIMEOUT_S)
         known = self._open_jobs.get(job_id)
-        if known is None or known.mod_revision > execution.revision:  # the watch was faster than the reply
+        if known is None:  # the watch was faster than the reply
             execution.abandon()
+        else:
+            self._check_claim(execution, known)
         return None if execution.is_stopped else data
+
+    # -- stalls --------------------------------------------------------------------------------------------------------
+
+    async def _watchdog_loop(self) -> NoReturn:
+        """Publish whether this worker is stalled, and report what all workers have published. Sleeps while idle."""
+        while True:
+            await self._watchdog_wakeup.wait()
+            await asyncio.sleep(WATCHDOG_INTERVAL_S)
+            self._watchdog_wakeup.clear()
+            if self._watchdog.is_outdated:
+                self._watchdog.report({name: worker.stall_reason for name, worker in self._workers.items()})
+            has_waiting_jobs = bool(self._ready or self._deferred) and not self._is_leaving
+            if has_waiting_jobs:
+                self._watchdog_wakeup.set()
+            reason = self._stall_reason(has_waiting_jobs=has_waiting_jobs)
+            try:
+                await self._publish(reason)
+            except (MinorityPartition, LeaseGone):  # these have incidents of their own
+                self._watchdog_wakeup.set()
+
+    def _stall_reason(self, *, has_waiting_jobs: bool) -> str:
+        """Why this worker is stalled; otherwise ""."""
+        now_ms = self._runtime.wall_ms()
+        executions = self._executions.values() if has_waiting_jobs else ()
+        progressed_at = max([self._claimed_at, *(execution.progressed_at for execution in executions)])
+        if not self._stalls.is_stalled(self._loop.time(), now_ms, progressed_at, has_waiting_jobs=has_waiting_jobs):
+            return ""
+        node = self._runtime.node_id
+        running = next((execution.job_id for execution in executions if not execution.is_suspended), None)
+        if not self._is_healthy():
+            cause = f"the health check of the worker on {node} fails"
+        elif running is not None and self._ready:
+            cause = (
+                f"all concurrency slots on {node} are held by jobs that show none, such as {running!r}. Cancel them if "
+                "they hang. If they are just long, call context.progress() in them, or add workers"
+            )
+        else:
+            cause = (
+                f"calls, or the threads of jobs that were stopped, are still running on {node}. Restart that worker if "
+                "they hang"
+            )
+        limit_s = self._stalls.limit_s(now_ms)
+        return f"no progress in the queue of {self._store.function} for more than {limit_s:.0f} s: {cause}"
+
+    async def _publish(self, stall_reason: str) -> None:
+        """Write what has changed, which is usually nothing."""
+        own = self._workers.get(self._name)
+        interval = self._stalls.longest
+        writes = []
+        if own is not None and own.stall_reason != stall_reason:
+            writes.append(Put(self._keys.worker + self._name, stall_reason.encode(), own.lease))
+        if interval != self._stored_interval:
+            writes.append(Put(self._keys.interval, msgspec.msgpack.encode(interval)))
+        if writes:
+            await self._strong.transact(Txn((), tuple(writes)), STORE_TIMEOUT_S)
+            self._stored_interval = interval
 
 
 class _Claim:
