@@ -98,29 +98,36 @@ class Catalog:
         self._registry = registry
         self._caller = caller
         self._known: dict[Version, FunctionInfo] = {}
+        self._known_after_pruning = 0
         self._parameters: dict[str, list[str]] = {}
         self._parameters_until = 0.0
         self._fetches: dict[Version, tuple[asyncio.Task[None], float]] = {}  # and until when lists wait for each
 
     def workers(self, name: str | None = None) -> list[FunctionInstance]:
         """The agents that serve a function, or any, on nodes that are not gone and may offer it; the oldest first."""
-        registry = self._registry
-        may_offer = self._runtime.access.may_offer
-        return sorted(
-            FunctionInstance(agent.since_ms, node.node_id, agent.agent_id, version, node.status is NodeStatus.INACTIVE)
-            for node in registry.nodes()
-            if node.status is not NodeStatus.DISCONNECTED
-            for agent in registry.agents_of(node.node_id).values()
-            if DESCRIPTION_HASH_KEY in agent.metadata and agent.capabilities
-            for version in [(agent.capabilities[0], agent.metadata[DESCRIPTION_HASH_KEY])]
-            if name in (None, version[0]) and may_offer(node.node_id, version[0])
-        )
+        nodes = self._registry.table.nodes
+        if name is None:
+            homes = [(agent_id, node_id) for node_id, node in nodes.items() for agent_id in node.agents]
+        else:
+            homes = self._registry.table.index.offering(name)
+        found = []
+        for agent_id, node_id in homes:
+            status = nodes[node_id].status
+            agent = nodes[node_id].agents[agent_id]
+            if status is NodeStatus.DISCONNECTED or not (DESCRIPTION_HASH_KEY in agent.metadata and agent.capabilities):
+                continue
+            served = agent.capabilities[0]
+            if name in (None, served) and self._runtime.access.may_offer(node_id, served):
+                version = served, agent.metadata[DESCRIPTION_HASH_KEY]
+                is_silent = status is NodeStatus.INACTIVE
+                found.append(FunctionInstance(agent.since_ms, node_id, agent_id, version, is_silent))
+        return sorted(found)
 
     def has_new_worker(self, name: str, within_s: float) -> bool:
         """Whether an active node has begun to serve a function within this time, by the two nodes' wall clocks."""
         now_ms = self._runtime.wall_ms()
         new = {each.node_id for each in self.workers(name) if abs(now_ms - each.since_ms) < 1000 * within_s}
-        return any(node.node_id in new for node in self._registry.nodes(NodeStatus.ACTIVE))
+        return any(self._registry.table.nodes[node_id].status is NodeStatus.ACTIVE for node_id in new)
 
     def unknown(self, name: str) -> UnknownFunction:
         error = unknown_function(name, {worker.version[0] for worker in self.workers()} - {name})
@@ -178,10 +185,8 @@ class Catalog:
 
     def _is_served(self, name: str) -> bool:
         """Whether an agent with this capability is on a responsive node. It may still refuse calls."""
-        if not self._registry.is_offered(name):
-            return False
-        responsive = {node.node_id for node in self._registry.nodes() if node.status not in UNRESPONSIVE}
-        return any(agent.node_id in responsive for agent in self._registry.agents(name))
+        table = self._registry.table
+        return any(table.nodes[node_id].status not in UNRESPONSIVE for _, node_id in table.index.offering(name))
 
     def parameters(self, name: str) -> list[str] | None:
         """The names of a function's parameters, in order; None until ``describe`` has fetched them."""
@@ -201,10 +206,11 @@ class Catalog:
         if name:
             await self._wait_for_young_nodes(name, timeout_s or inf)
         versions: dict[Version, list[FunctionInstance]] = {}
-        for worker in self.workers():
+        for worker in self.workers(name):
             versions.setdefault(worker.version, []).append(worker)
-        self._known = {version: info for version, info in self._known.items() if version in versions}
-        missing = [version for version in versions if name in (None, version[0]) and version not in self._known]
+        missing = [version for version in versions if version not in self._known]
+        if name is None or len(self._known) > 2 * self._known_after_pruning:
+            self._prune()
         if fetches := [self._fetches.get(version) or self._start_fetch(versions[version]) for version in missing]:
             for task, until in fetches:
                 await asyncio.wait([task], timeout=max(0.0, (deadline or until) - self._runtime.clock()))
@@ -213,17 +219,24 @@ class Catalog:
             by_name.setdefault(worker.version[0], []).append(worker)
         return [info for each in sorted(by_name) if (info := self._described(by_name[each])) is not None]
 
+    def _prune(self) -> None:
+        """Drop the descriptions that nobody serves. This reads all agents, so calls wait until the cache has doubled."""
+        served = {worker.version for worker in self.workers()}
+        self._known = {version: info for version, info in self._known.items() if version in served}
+        self._known_after_pruning = len(self._known)
+
     async def check_job(self, name: str, arguments: bytes) -> bool:
         """Have a worker check the arguments of a job. Returns whether one has. Raises ``UsageError``."""
         infos = await self.describe(name)
-        versions = [version for version, info in self._known.items() if version[0] == name and info.durable]
-        if infos and not versions:
+        described = [worker for worker in self.workers(name) if worker.version in self._known]
+        durable = [worker for worker in described if self._known[worker.version].durable]
+        if infos and not durable:
             raise UsageError(
                 f"cannot spawn {name} as a job, because it is not durable: decorate it with "
                 "@zmesh.function(durable=True) on the worker"
             )
-        for worker in self.workers(name):
-            if worker.version in versions and not worker.is_silent and self._may_ask(worker):
+        for worker in durable:
+            if not worker.is_silent and self._may_ask(worker):
                 payload = DESCRIBE + (arguments or b"{}")
                 timeout_s = self._runtime.with_min_wait(CHECK_S)
                 try:
