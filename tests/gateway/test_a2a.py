@@ -187,7 +187,7 @@ async def test_texts_data_and_files_become_arguments_and_results_become_parts(de
         ("pick", ["Large."], "large"),
         ("count", [{"data": {"item": "tea", "count": 2}}], 2),
         ("count", ['{"line": {"item": "tea"}}'], 1),
-        ("ping", ["hello"], None),
+        ("ping", ["hello"], "null"),
         ("turn", [{"raw": "-_8"}, "!"], base64.b64encode(b"\xff\xfb!").decode()),
         ("keep", [link], link["url"]),
         ("spell", [{"data": ["a", "b"]}], "ab"),

@@ -65,10 +65,12 @@ HTTP = {
     "GET /v1/jobs/{function}/{id}/events": ("ask report", "report/one/events..."),
     "GET /v1/jobs/{function}/{id}/result": ("ask report", "report/one/result..."),
     "GET /v1/jobs/{function}/{id}/steps": ("ask report", "report/one/steps"),
+    "GET /v1/jobs/{function}/{id}/children": ("ask report", "report/one/children"),
     "GET /v1/jobs/{function}/{id}/arguments": ("ask report", "report/one/arguments"),
     "POST /v1/jobs/{function}/{id}/answer": ("ask report", "report/one/answer"),
     "POST /v1/jobs/{function}/{id}/cancel": ("ask report", "report/one/cancel"),
     "POST /v1/jobs/{function}/{id}/retry": ("ask report", "report/one/retry"),
+    "POST /v1/jobs/{function}/{id}/unblock": ("administer",),  # and the right to ask: see test_jobs.py
     "GET /v1/losses": ("administer", ""),
     "GET /v1/incidents": ("administer", ""),
     "GET /v1/audit": ("administer", ""),
@@ -78,6 +80,7 @@ HTTP = {
 }
 WITHOUT_TOKEN = {"/", "/health", "/openapi.json", "/.well-known/{rest:path}", "/v1/socket", "/zmesh.js", "/zmesh.d.ts"}
 WITHOUT_TOKEN |= {"/a2a/{name:path}/.well-known/agent-card.json"}  # a token makes it reveal more: see A2A
+WITHOUT_TOKEN |= {"/a2a/.well-known/agent-card.json"}
 WITHOUT_TOKEN |= {"/page.js", "/page.css", "/icon.svg", "/grafana.json", "/alerts.yml"}
 WITHOUT_TOKEN |= {"/elements.js", "/tables.js", "/functions.js", "/fields.js", "/jobs.js"}
 

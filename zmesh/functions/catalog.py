@@ -220,7 +220,7 @@ class Catalog:
         return [info for each in sorted(by_name) if (info := self._described(by_name[each])) is not None]
 
     def _prune(self) -> None:
-        """Drop the descriptions that nobody serves. This reads all agents, so calls wait until the cache has doubled."""
+        """Drop the descriptions that nobody serves. It reads all agents, so a call waits for the cache to double."""
         served = {worker.version for worker in self.workers()}
         self._known = {version: info for version, info in self._known.items() if version in served}
         self._known_after_pruning = len(self._known)

@@ -11,6 +11,8 @@ so it is the same on all of them. ``app(network)`` returns an ASGI application, 
 - ``limits.py``: rate limits, and limits on open requests and their memory.
 - ``errors.py``: the gateway's own errors, and their names in responses.
 - ``json_input.py``: JSON that is nested too deeply, or has lone surrogates.
+- ``raw_json.py``: takes a request apart without decoding the arguments in it.
+- ``schemas.py``: reads the unions and references of JSON schemas.
 - ``coercion.py``: typed values from the free text that language models write.
 - ``metrics.py``: the node's Prometheus metrics.
 - ``services/``: authorization, and the operations that all frontends share.

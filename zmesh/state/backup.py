@@ -122,9 +122,7 @@ def back_up(journal: Journal, target: Path, purge: Callable[[Path], None] | None
     try:
         with written_atomically(target) as new:
             with closing(connect(new, like=journal.path)) as connection:
-                connection.execute(
-                    "PRAGMA synchronous = OFF"
-                )  # synced when it appears, not by the journal's thread
+                connection.execute("PRAGMA synchronous = OFF")  # synced when it appears, not by the journal's thread
                 journal.copy_into(connection)
             if purge is not None:
                 purge(new)

@@ -242,3 +242,13 @@ async def test_a_collector_in_the_loop_has_the_numbers_of_jobs_from_its_second_s
     for count in (None, 1):
         assert samples(generate_latest(registry)).get("zmesh_jobs double done") == count
         await asyncio.sleep(MOMENT_S)
+
+
+@at_desk
+async def test_only_an_operator_may_unblock_a_job(desk):
+    await open_office(desk)
+    anna = client(desk, "anna", "ask report")
+    await anna("POST", "jobs/report?id=one", TIDES)
+    callers = anna, client(desk, "looker", "administer"), client(desk, "operator", "administer", "ask report")
+    errors = [(await caller("POST", "jobs/report/anna:one/unblock"))[1]["error"] for caller in callers]
+    assert errors == ["Refused", "Refused", "WrongJobState"]

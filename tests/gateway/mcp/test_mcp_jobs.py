@@ -109,7 +109,8 @@ async def test_a_task_ends_with_an_error_a_crash_a_refusal_or_a_cancellation(des
     task = await polled(desk, token, expected)
     assert (task["status"], task["result"]["isError"]) == ("completed", True)
     task = await polled(desk, token, crashed)
-    assert (task["status"], "no ink" in task["error"]["message"]) == ("failed", True)
+    assert (task["status"], task["result"]["isError"], "error" in task) == ("completed", True, False)
+    assert task["result"]["content"][0]["text"] == "ValueError: no ink"
     responses = {key: {"action": "decline"} for key in (await polled(desk, token, declined))["inputRequests"]}
     await asked(desk, token, "tasks/update", taskId=declined, inputResponses=responses)
     await asked(desk, token, "tasks/cancel", taskId=cancelled)

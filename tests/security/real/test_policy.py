@@ -15,6 +15,7 @@ from zmesh import Capability, Refused
 from zmesh.errors import MessageRefused
 from zmesh.gateway.mcp.assistant import Assistant
 from zmesh.gateway.mcp.jsonrpc import ToolRequest
+from zmesh.gateway.raw_json import raw_of
 from zmesh.gateway.server import ServerSettings, serving
 from zmesh.messaging.protocol.frames import RefusalsLeft
 from zmesh.node.admin.policy import MAX_INHERITED
@@ -479,7 +480,7 @@ async def test_the_commands_for_shared_state_ask_only_for_what_they_need(home: P
         assert answer.lines == ["the amount was added; this node is not allowed to read the total"]
         assistant = Assistant("helper")
         await assistant.register(phone)
-        put = ToolRequest("put", {"key": "mail.phone", "text": "later still"}, None, lambda *_: None, {}, 0.0)
+        put = ToolRequest("put", raw_of({"key": "mail.phone", "text": "later still"}), None, lambda *_: None, {}, 0.0)
         assert "written" in (await assistant.run(put)).texts[0]
         async with (
             serving(phone, ServerSettings()) as url,

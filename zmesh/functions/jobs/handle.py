@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing, nullcontext, suppress
 from typing import Any, Final, Generic, TypeVar
 
+import msgspec
 from msgspec.structs import replace
 
 from zmesh.base.model import check_timeout
@@ -204,11 +205,9 @@ class Job(Generic[R]):
 
     async def answer_json(self, data: bytes, *, question_id: str | None = None, early: bool = False) -> None:
         """``answer``, with a value in JSON."""
-        try:
-            text = write(reader_of(Any).read(data, as_json=True), as_json=True)
-        except Mismatch as error:
-            raise InvalidArguments(f"the answer is not valid JSON: {error}") from None
-        await self._answer(b"\n" + text, question_id, early=early)  # a digit alone would be MessagePack
+        await self._answer(
+            b"\n" + _compact_answer(data), question_id, early=early
+        )  # a digit alone would be MessagePack
 
     async def _answer(self, data: bytes, question_id: str | None, *, early: bool) -> None:
         store = await self._store_of(self.function)
@@ -247,6 +246,16 @@ class Job(Generic[R]):
 
     def __repr__(self) -> str:
         return f"Job({self.function!r}, {self.id!r})"
+
+
+def _compact_answer(data: bytes) -> bytes:
+    """Validate JSON without decoding it, so that a large answer costs no memory, and a number loses no digit."""
+    with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
+        return msgspec.json.format(str(data, "utf-8"), indent=-1).encode()
+    try:  # it is invalid, or has a byte order mark
+        return write(reader_of(Any).read(checked_size(data, "the answer"), as_json=True), as_json=True)
+    except Mismatch as error:
+        raise InvalidArguments(f"the answer is not valid JSON: {error}") from None
 
 
 def _checked_question_id(question_id: object) -> str:

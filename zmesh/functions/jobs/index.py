@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import cached_property
 from typing import Final
 
 from zmesh.errors import BacklogFull, NetworkError
@@ -98,14 +99,14 @@ class JobIndex:
         return self._matching((entry for entry in entries if entry.create_revision < before), state, owner)
 
     async def check_quota(self, owner: str, job_id: str | None) -> None:
-        """Raise ``BacklogFull`` if an owner has as much of the backlog as is free, so that some is left for others."""
+        """Raise ``BacklogFull`` if an owner has more of the backlog than is free, so that some is left for others."""
         store = self._store
         free_bytes = await store.count_free_bytes()
         await self._refresh()
         is_new = f"{store.keys.status}{job_id or ''}" not in self._jobs
-        if is_new and 0 < free_bytes <= self._backlog_bytes[owner]:
+        if is_new and 0 < free_bytes < self._backlog_bytes[owner]:
             raise BacklogFull(
-                f"{owner!r} has reached its quota in the job queue of {store.function}, so the job was not stored: "
+                f"{owner!r} has reached its quota in the job queue of {store.function}, so the job was not queued: "
                 "try again when some of its jobs have finished, or cancel some"
             )
 
@@ -223,3 +224,15 @@ class JobIndex:
             if not self._backlog_bytes[record.owner]:
                 del self._backlog_bytes[record.owner]
         return *buckets, record.owner
+
+
+class IndexedJobStore(JobStore):
+    """A ``JobStore`` with its index, which knows how much of the backlog each owner has."""
+
+    @cached_property
+    def index(self) -> JobIndex:
+        return JobIndex(self)
+
+    async def _check_quota(self, owner: str, new_id: str | None) -> None:
+        if self.backlog.is_half_full:  # before that, no owner can have reached its quota
+            await self.index.check_quota(owner, new_id)

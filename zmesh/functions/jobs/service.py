@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import builtins
 import re
+from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from heapq import merge
 from itertools import islice
 from math import inf
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from zmesh.base.public import exported_from
 from zmesh.coordinator.coordination import processes_of
@@ -21,7 +23,7 @@ from zmesh.functions.encoding import Mismatch, is_json, read_untyped, reader_of,
 from zmesh.functions.jobs.children import spawn_child
 from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.handle import Job
-from zmesh.functions.jobs.index import JobIndex
+from zmesh.functions.jobs.index import IndexedJobStore
 from zmesh.functions.jobs.records import DIRECTORY, JobKeys, checked_size, page_at, read_record
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S
 from zmesh.functions.jobs.status import ID_SUFFIX_CHARS, JobCounts, JobState, JobStatus, checked_id, id_suffix
@@ -57,8 +59,8 @@ class Jobs:
         self._processes = processes_of(node.coordination)
         self._strong = authorized(node.state_host.strong.client, self._runtime.node_id, self._runtime.access)
         self._functions_by_suffix: dict[str, builtins.list[str]] = {}  # as of the last search: see ``id_suffix``
-        self._stores: dict[str, JobStore] = {}
-        self._indexes: dict[str, JobIndex] = {}
+        self._stores = WeakValueDictionary[str, IndexedJobStore]()  # one that is in use stays
+        self._newest_stores = deque[JobStore](maxlen=MAX_STORES)
         self._supervisor: WorkerSupervisor | None = None
 
     def _serve(self, server: FunctionServer, agent_id: int) -> None:
@@ -101,8 +103,6 @@ class Jobs:
         await self._check_with_worker(function, arguments)
         job_id = choose_job_id(function, arguments, job_id)
         store = await self._current_store_of(function)
-        if owner and store.backlog.is_half_full:  # before that, no owner can have reached its quota
-            await self._index(function).check_quota(owner, job_id)
         job_id, is_new = await self._store_job(store, job_id, arguments, owner, tags)
         return Job(self._current_store_of, function, job_id, read_untyped, is_new=is_new)
 
@@ -205,7 +205,7 @@ class Jobs:
         job_state = None if state is None else JobState(state)
         lists = []
         for name in await self._function_names(function):
-            newest = await self._index(name).newest(job_state, owner, int(before) if before else inf)
+            newest = await self._store(name).index.newest(job_state, owner, int(before) if before else inf)
             lists.append([*islice(newest, limit)])
         return [*islice(merge(*lists, key=lambda status: -int(status.cursor)), limit)]
 
@@ -214,7 +214,7 @@ class Jobs:
         found = []
         for function in await self._function_names():
             try:
-                found.append(await self._index(function).counts())
+                found.append(await self._store(function).index.counts())
             except Refused:  # the store has a newer policy
                 continue
         return found
@@ -236,19 +236,14 @@ class Jobs:
         access = self._runtime.access
         return access.allows(Act.ASK, function) or access.allows(Act.OFFER, function)
 
-    def _index(self, function: str) -> JobIndex:
-        if function not in self._indexes:
-            self._indexes[function] = JobIndex(self._store(function))
-        return self._indexes[function]
-
-    def _store(self, function: str) -> JobStore:
-        if function not in self._stores:
-            if len(self._stores) >= MAX_STORES:  # those in use stay with their users
-                self._stores.clear()
+    def _store(self, function: str) -> IndexedJobStore:
+        store = self._stores.get(function)
+        if store is None:
             limit_bytes = self._node.config.durable_limit_bytes
-            store = JobStore(function, self._strong, self._processes, self._catalog, self._runtime, limit_bytes)
+            store = IndexedJobStore(function, self._strong, self._processes, self._catalog, self._runtime, limit_bytes)
             self._stores[function] = store
-        return self._stores[function]
+            self._newest_stores.append(store)
+        return store
 
     async def _synced_store(self, function: str) -> JobStore:
         if not self._strong.exists:  # a node that has just joined must not create a second strong store

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, suppress
 from math import inf
@@ -126,7 +127,7 @@ class _StatusWaiter:
         self.status: KeyValue | None = None  # the latest change
 
 
-class JobStore:
+class JobStore(ABC):
     """The jobs of one function in the strong store, as this node reads and writes them.
 
     Nothing about a job is cached: each method is a read or a conditional transaction, so any number of nodes can use
@@ -224,6 +225,8 @@ class JobStore:
             writes.append(parent.link(self.function, job_id))
         writes += keys.open_writes(job_id, record)
         while True:
+            if record.owner:  # for each grant, or simultaneous requests of one owner would all pass
+                await self._check_quota(record.owner, None if revision else job_id)
             otherwise = tuple(reads)
             if not self.backlog.has_grants:  # the first spawn always fails its condition, and lists the function
                 otherwise += (Put(keys.directory_entry, b""),)
@@ -237,6 +240,10 @@ class JobStore:
             if parent is not None and _revision_at(done, 2) != parent.revision:
                 raise ParentFenced
             self.backlog.grant(record.size_class, page_at(done, 1).items)
+
+    @abstractmethod
+    async def _check_quota(self, owner: str, new_id: str | None) -> None:
+        """Raise ``BacklogFull`` if an owner may add no job. A spawn has a ``new_id``, and adds none if it is taken."""
 
     async def count_free_bytes(self) -> int:
         """The free bytes of the backlog."""

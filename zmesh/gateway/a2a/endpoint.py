@@ -42,9 +42,10 @@ from zmesh.gateway.a2a.tasks import FunctionTasks, TaskFilter, TaskParams
 from zmesh.gateway.coercion import accepts_string
 from zmesh.gateway.errors import Overloaded
 from zmesh.gateway.http.context import caller_of, gateway_of
-from zmesh.gateway.http.rest import payload_response, read_body
+from zmesh.gateway.http.rest import json_response, payload_response, read_body
 from zmesh.gateway.http.sse import Events, event, event_stream, while_connected
 from zmesh.gateway.mcp.function_tools import MAX_COLLECTED_BYTES
+from zmesh.gateway.schemas import linked
 from zmesh.gateway.services.authorization import TOKEN_ADVICE
 from zmesh.gateway.services.functions import (
     ASK,
@@ -104,6 +105,12 @@ async def card(request: Request) -> Response:
     return Response(body, headers=headers, media_type=DATA)
 
 
+async def card_without_name(_: Request) -> Response:
+    """A client resolves the card's path against the agent's URL, which drops the name unless a slash follows it."""
+    text = "this path names no function: end the agent's URL with a slash, as in /a2a/FUNCTION/"
+    return json_response(Problem("NotFound", text), HTTPStatus.NOT_FOUND)
+
+
 def _card(request: Request, name: str, info: FunctionInfo | None) -> Json:
     text = usage = (
         "Send a token with the request for this card, or request the extended card, to see what this agent does."
@@ -142,7 +149,7 @@ def _usage(info: FunctionInfo) -> str:
     name = text_parameter(info)
     if name is None:
         return f"Send its arguments as one JSON object, in a data part or as the whole text. Its schema: {schema}"
-    what = "Plain text" if accepts_string(info.arguments["properties"][name]) else "A bare value as text"
+    what = "Plain text" if accepts_string(linked(info.arguments)["properties"][name]) else "A bare value as text"
     return f"{what} is its argument {name!r}. Or send a data part with this schema: {schema}"
 
 
@@ -286,7 +293,7 @@ async def _call(request: Request, info: FunctionInfo, message: ClientMessage) ->
                     parts.append(part_of(bytes(value), is_bytes=is_bytes))
     except InvalidArguments as error:
         raise with_schema(error, info.arguments) from None
-    if all("text" in part for part in parts):
+    if all(part.keys() == {"text"} for part in parts):
         parts = [{"text": "".join(part["text"] for part in parts)}]
     return {"message": agent_message(uuid.uuid4().hex, message.context_id or uuid.uuid4().hex, parts)}
 
@@ -316,4 +323,7 @@ async def _in_responses(rpc: RpcRequest, events: Events) -> AsyncGenerator[bytes
 
 
 routes: Final = [Route("/a2a/{name:path}", receive, methods=["POST"])]
-open_routes: Final = [Route("/a2a/{name:path}/.well-known/agent-card.json", card)]
+open_routes: Final = [
+    Route("/a2a/.well-known/agent-card.json", card_without_name),
+    Route("/a2a/{name:path}/.well-known/agent-card.json", card),
+]

@@ -11,18 +11,35 @@ from collections.abc import Sequence
 from typing import Annotated, Any, Final, Literal, TypeVar
 
 import msgspec
+from msgspec import Raw
 
-from zmesh import FunctionInfo, InvalidArguments
-from zmesh.gateway.coercion import accepts_string, choices_of, coerce_text, parse_json_text
-from zmesh.gateway.json_input import TOO_DEEP, decode_json, outline
+from zmesh import FunctionInfo, InvalidArguments, MessageTooLarge
+from zmesh.gateway.coercion import accepts_string, coerce_text, parse_json_text
+from zmesh.gateway.json_input import decode_json, outline
+from zmesh.gateway.raw_json import (
+    EMPTY_OBJECT,
+    MAX_DECODED_BYTES,
+    compact,
+    decoded,
+    fields_of,
+    is_array,
+    is_null,
+    is_object,
+    items_of,
+    members_of,
+    raw_of,
+    validated,
+)
+from zmesh.gateway.schemas import alternatives, linked
 
-T = TypeVar("T")
+P = TypeVar("P", bound="A2AParams")
 Json = dict[str, Any]
 Name = Annotated[str, msgspec.Meta(max_length=256)]  # an id that the client chooses; that of a context is stored
 
 MAX_PARTS: Final = 1000  # of one message
 MAX_SCHEMA_CHARS: Final = 4000  # in the text of an error
-MAX_EXACT_INTEGER: Final = 2**53  # up to here a double holds each whole number
+# A string, or the fraction of a whole number. Protocol Buffers have only doubles, so clients write 3.0 for 3.
+_WHOLE_FRACTIONS: Final = re.compile(rb'("(?:[^"\\]++|\\.)*+")|\.0++(?![0-9eE])')
 _FILE_FIELDS: Final = {"raw": "raw", "url": "url", "filename": "filename", "media_type": "mediaType"}
 
 
@@ -62,7 +79,7 @@ class Part(A2AParams, frozen=True):
     """One piece of a message: text, JSON data, or a file, which is given as base64 or by its URL."""
 
     text: str | None = None
-    data: Any = msgspec.UNSET
+    data: Any = msgspec.UNSET  # ``Raw``
     raw: str | None = None
     url: str | None = None
     filename: str = ""
@@ -98,13 +115,7 @@ class SendMessageParams(A2AParams, frozen=True):
     configuration: SendOptions = SendOptions()
 
 
-def _number(text: str) -> float:
-    """Protocol Buffers have only doubles in their data, so clients write 3.0 for 3."""
-    number = float(text)
-    return int(number) if number.is_integer() and abs(number) <= MAX_EXACT_INTEGER else number
-
-
-_DECODER: Final = msgspec.json.Decoder(float_hook=_number)
+_NESTED: Final[dict[str, type[A2AParams]]] = {"message": ClientMessage, "configuration": SendOptions}
 
 
 class RpcRequest:
@@ -112,13 +123,18 @@ class RpcRequest:
 
     def __init__(self, body: bytes) -> None:
         self._unreadable = ""
+        self._params = EMPTY_OBJECT
         try:
-            content = decode_json(_DECODER.decode, body.removeprefix(b"\xef\xbb\xbf"))
+            fields = fields_of(validated(body), ("jsonrpc", "id", "method", "params"))
+            self._params = fields.pop("params", EMPTY_OBJECT)
+            self._fields: Json = {name: decoded(value) for name, value in fields.items()}
         except msgspec.DecodeError as error:
-            content = outline(body)
+            self._fields = outline(body)
             self._unreadable = str(error)
-        self._fields: Json = content if isinstance(content, dict) else {}
-        self._id = self._fields.get("id") if type(self._fields.get("id")) in (str, int, float) else None
+        found = self._fields.get("id")
+        if type(found) is float and found.is_integer():
+            found = int(found)
+        self._id = found if type(found) in (str, int, float) else None
 
     def method(self) -> str:
         """Raises ``A2AError`` if this is no valid request."""
@@ -131,11 +147,11 @@ class RpcRequest:
             )
         return method
 
-    def params(self, kind: type[T]) -> T:
+    def params(self, kind: type[P]) -> P:
         """Raises ``A2AError``."""
         try:
-            return msgspec.convert(_in_camel_case(self._fields.get("params") or {}), kind, strict=False)
-        except msgspec.ValidationError as error:
+            return msgspec.convert(_known_fields(self._params, kind) or {}, kind, strict=False)
+        except msgspec.DecodeError as error:
             raise A2AError(A2AErrorCode.INVALID_PARAMS, f"invalid params: {error}") from None
 
     def response(self, **outcome: object) -> Json:
@@ -143,75 +159,99 @@ class RpcRequest:
         return {"jsonrpc": "2.0", "id": self._id, **outcome}
 
 
-def _in_camel_case(fields: object, inner: Sequence[str] = ("message", "configuration")) -> object:
-    """The JSON of Protocol Buffers also allows ``task_id`` for ``taskId``, and null for a field that is left out."""
-    if not isinstance(fields, dict):
-        return fields
+def _known_fields(raw: Raw, kind: type[A2AParams]) -> object:
+    """Decode the fields that a structure has, except for the data of a part.
+
+    The JSON of Protocol Buffers also allows ``task_id`` for ``taskId``, and null for a field that is left out.
+    """
+    if not is_object(raw):
+        return decoded(raw)
+    camel_case = kind.__struct_encode_fields__
+    names = dict(zip(kind.__struct_fields__ + camel_case, camel_case * 2, strict=True))
     found: Json = {}
-    for key, value in fields.items():
-        if key == "parts" and "parts" in inner and isinstance(value, list):
-            found[key] = [_in_camel_case(part, ()) for part in value[: MAX_PARTS + 1]]
-        elif value is not None or key == "data":
-            name = re.sub(r"_([a-z])", lambda match: match[1].upper(), key)
-            found[name] = _in_camel_case(value, ("parts",)) if key in inner else value
+    for given, value in fields_of(raw, names).items():
+        name = names[given]
+        if name == "data":
+            found[name] = value
+        elif name == "parts" and is_array(value):
+            found[name] = [_known_fields(part, Part) for part in items_of(value, MAX_PARTS + 1)]
+        elif not is_null(value):
+            found[name] = _known_fields(value, _NESTED[name]) if name in _NESTED else decoded(value)
     return found
 
 
 # -- from parts to values ----------------------------------------------------------------------------------------------
 
 
+def _with_linked_schemas(info: FunctionInfo) -> FunctionInfo:
+    return msgspec.structs.replace(info, arguments=linked(info.arguments))
+
+
 def text_parameter(info: FunctionInfo) -> str | None:
     """The parameter that gets the text of a message without other parts; None if that text must be JSON."""
+    info = _with_linked_schemas(info)
     name = _text_goes_to(info, {})
-    return name if name is not None and not _is_object(info.arguments["properties"][name]) else None
+    return name if name is not None and not _takes_object(info.arguments["properties"][name]) else None
 
 
 def file_parameters(info: FunctionInfo) -> list[str]:
     """The parameters that take files."""
-    return [name for name, schema in info.arguments.get("properties", {}).items() if _takes_file(schema)]
+    return [name for name, schema in linked(info.arguments).get("properties", {}).items() if _takes_file(schema)]
 
 
 def arguments_in(parts: Sequence[Part], info: FunctionInfo) -> bytes:
     """The arguments that a message means, in JSON. The function checks them. Raises ``A2AError``, ``UsageError``."""
+    for_files = file_parameters(info)
+    info = _with_linked_schemas(info)
     parameters: Json = info.arguments.get("properties", {})
     arguments: Json = {}
     data = [part.data for part in parts if part.data is not msgspec.UNSET]
     for each in data:
         arguments |= _by_name(each, info, arguments)
+        if len(arguments) > len(parameters):  # the function refuses these, and further parts could add millions
+            break
     for part in _files(parts):
-        name = next((name for name in file_parameters(info) if name not in arguments), None)
+        name = next((name for name in for_files if name not in arguments), None)
         if name is None:
-            more = "no more files" if file_parameters(info) else "no files"
+            more = "no more files" if for_files else "no files"
             raise A2AError(A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, f"{info.name} takes {more}: send text or data")
         arguments[name] = _file_value(part, parameters[name])
     text = _text(parts)
-    if text is None or not parameters or (data and not _missing(info, arguments)):  # it only accompanies the data
-        return _encoded(arguments)
-    name = _text_goes_to(info, arguments)
-    if name is not None and accepts_string(parameters[name]):
-        return _encoded(arguments | {name: text})
-    value: object = text if name is None else coerce_text(text, parameters[name])
-    if name is None:
-        with contextlib.suppress(msgspec.DecodeError):
-            value = parse_json_text(text)
-    if isinstance(value, dict) or name is not None or _missing(info, arguments):
-        arguments = _by_name(value, info, arguments) | arguments
-    return _encoded(arguments)
+    if text is not None and parameters and not (data and not _missing(info, arguments)):  # or it only accompanies them
+        arguments = _from_text(text, info, arguments) | arguments
+    return _encoded(arguments, for_job=f"the arguments of {info.name}" if info.durable else "")
 
 
-def answer_in(parts: Sequence[Part], schema: object) -> bytes:
+def _from_text(text: str, info: FunctionInfo, given: Json) -> Json:
+    """The arguments that the text of a message adds."""
+    name = _text_goes_to(info, given)
+    if name is not None:
+        schema = info.arguments["properties"][name]
+        return {name: text} if accepts_string(schema) else _by_name(coerce_text(text, schema), info, given)
+    try:
+        value = parse_json_text(text)
+    except msgspec.DecodeError:
+        value = raw_of(text)
+    return _by_name(value, info, given) if is_object(value) or _missing(info, given) else {}
+
+
+def answer_in(parts: Sequence[Part], schema: Json | None) -> bytes:
     """The answer to a question that a message means, in JSON. Raises ``A2AError``, ``UsageError``."""
+    return _encoded(_answer_value(parts, linked(schema or {})), for_job="the answer")
+
+
+def _answer_value(parts: Sequence[Part], schema: Json) -> object:
     for part in _files(parts):
         if not _takes_file(schema):
             raise A2AError(
                 A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED,
                 "the task's request for input does not accept a file: send text or data",
             )
-        return _encoded(_file_value(part, schema))
+        return _file_value(part, schema)
     for part in parts:
         if part.data is not msgspec.UNSET:
-            return _encoded(part.data)
-    return _encoded(coerce_text(_text(parts) or "", schema))
+            return part.data
+    return coerce_text(_text(parts) or "", schema)
 
 
 def with_schema(error: InvalidArguments, schema: object) -> InvalidArguments:
@@ -248,19 +288,22 @@ def _text_goes_to(info: FunctionInfo, given: Json) -> str | None:
     return None
 
 
-def _by_name(value: object, info: FunctionInfo, given: Json) -> Json:
+def _by_name(value: Raw, info: FunctionInfo, given: Json) -> Json:
     """Data is the arguments by name, or else the value of the only parameter that is missing."""
     parameters = info.arguments.get("properties", {})
     name = _text_goes_to(info, given)
-    if isinstance(value, dict) and (name is None or name in value or not _is_object(parameters[name])):
-        return value
+    try:
+        if is_object(value) and (name is None or not _takes_object(parameters[name]) or fields_of(value, [name])):
+            return members_of(value, parameters)
+    except msgspec.DecodeError as error:
+        raise InvalidArguments(f"{info.name}: {error!s:.200}") from None
     if name is None:
         raise InvalidArguments(f"{info.name} takes its arguments by name, in one JSON object")
     return {name: value}
 
 
-def _is_object(schema: object) -> bool:
-    return any(each.get("type") == "object" for each in choices_of(schema))
+def _takes_object(schema: object) -> bool:
+    return any(each.get("type") == "object" for each in alternatives(schema))
 
 
 def _file_fields(choice: Json) -> set[str]:
@@ -270,12 +313,12 @@ def _file_fields(choice: Json) -> set[str]:
 
 
 def _takes_file(schema: object) -> bool:
-    return any(each.get("contentEncoding") == "base64" or _file_fields(each) for each in choices_of(schema))
+    return any(each.get("contentEncoding") == "base64" or _file_fields(each) for each in alternatives(schema))
 
 
 def _file_value(part: Part, schema: object) -> object:
     content = {"url": part.url} if part.raw is None else {"raw": _standard_base64(part.raw)}
-    for each in choices_of(schema):
+    for each in alternatives(schema):
         if content.keys() <= _file_fields(each):
             return content | {"filename": part.filename, "media_type": part.media_type}
         if "raw" in content and each.get("contentEncoding") == "base64":
@@ -298,11 +341,15 @@ def _standard_base64(raw: str) -> str:
     return standard
 
 
-def _encoded(value: object) -> bytes:
-    try:
-        return msgspec.json.encode(value)
-    except RecursionError:
-        raise InvalidArguments(f"the data is {TOO_DEEP}") from None
+def _encoded(value: object, *, for_job: str) -> bytes:
+    """``for_job`` names a value that a job would store. One that is far too large for that is refused at once."""
+    json = compact(raw_of(value))
+    if for_job and len(json) > MAX_DECODED_BYTES:
+        raise MessageTooLarge(
+            f"{for_job}: {len(json):,} bytes, which is more than a job can store: keep large data in a file or a "
+            "database, and pass a reference to it"
+        )
+    return _WHOLE_FRACTIONS.sub(rb"\1", json) if b".0" in json else json
 
 
 # -- from values to parts ----------------------------------------------------------------------------------------------
@@ -312,17 +359,19 @@ _FileFields = dict[Literal["raw", "url", "filename", "media_type"], str | None]
 
 def returns_bytes(info: FunctionInfo) -> bool:
     """Whether a string in the JSON of a function's result stands for bytes."""
-    choices = choices_of(info.result)
-    return any(each.get("contentEncoding") == "base64" for each in choices) and not accepts_string(info.result)
+    schema = linked(info.result)
+    return any(each.get("contentEncoding") == "base64" for each in alternatives(schema)) and not accepts_string(schema)
 
 
 def may_return_file(info: FunctionInfo) -> bool:
     """Whether a result can be bytes, or an object that stands for a file."""
-    return _takes_file(info.result)
+    return _takes_file(linked(info.result))
 
 
 def part_of(value: bytes, *, is_bytes: bool = False) -> Json:
     """A function's result, which is valid JSON, as a part."""
+    if value == b"null":  # some clients take the data null for a part without content
+        return {"text": "null", "mediaType": "application/json"}
     if value.startswith(b'"'):
         text = decode_json(msgspec.json.Decoder(str).decode, value)
         return {"raw": text, "mediaType": "application/octet-stream"} if is_bytes else {"text": text}

@@ -43,12 +43,29 @@ STATES: Final = {
     JobState.QUEUED: "TASK_STATE_SUBMITTED",
     JobState.RUNNING: "TASK_STATE_WORKING",
     JobState.ASKING: "TASK_STATE_INPUT_REQUIRED",
+    JobState.BLOCKED: "TASK_STATE_WORKING",  # it continues when an operator or a deploy has resolved it
     JobState.DONE: "TASK_STATE_COMPLETED",
     JobState.FAILED: "TASK_STATE_FAILED",
     JobState.CANCELLED: "TASK_STATE_CANCELED",
 }
 ANY_STATE: Final = "TASK_STATE_UNSPECIFIED"
-OTHER_STATES: Final = ("TASK_STATE_REJECTED", "TASK_STATE_AUTH_REQUIRED")  # which no job has
+# By their numbers in Protocol Buffers, which JSON may have instead. No job has the last two.
+NUMBERED_STATES: Final = (
+    ANY_STATE,
+    "TASK_STATE_SUBMITTED",
+    "TASK_STATE_WORKING",
+    "TASK_STATE_COMPLETED",
+    "TASK_STATE_FAILED",
+    "TASK_STATE_CANCELED",
+    "TASK_STATE_INPUT_REQUIRED",
+    "TASK_STATE_REJECTED",
+    "TASK_STATE_AUTH_REQUIRED",
+)
+_FILTERS: Final[dict[str | int, str]] = {
+    **dict(enumerate(NUMBERED_STATES)),
+    **{name: name for name in NUMBERED_STATES},
+    "UNRECOGNIZED": ANY_STATE,  # how the official JavaScript client writes a status that was left out
+}
 
 
 class TaskParams(A2AParams, frozen=True):
@@ -60,7 +77,7 @@ class TaskFilter(A2AParams, frozen=True):
     """The parameters of ``ListTasks``."""
 
     context_id: Name = ""
-    status: str = ANY_STATE
+    status: str | int = ANY_STATE
     status_timestamp_after: Annotated[datetime, msgspec.Meta(tz=True)] = datetime.fromtimestamp(0, UTC)
     page_size: Annotated[int, msgspec.Meta(ge=1, le=100)] = 50
     page_token: Annotated[str, msgspec.Meta(pattern=r"^([0-9]{16}:.+)?$")] = ""  # the ``_sort_key`` of the last task
@@ -68,13 +85,13 @@ class TaskFilter(A2AParams, frozen=True):
     include_artifacts: bool = False
 
     def __post_init__(self) -> None:
-        if self.status not in (ANY_STATE, *STATES.values(), *OTHER_STATES):
-            raise ValueError(f"the status must be one of {', '.join(STATES.values())}")
+        if self.status not in _FILTERS:
+            raise ValueError(f"the status must be one of {', '.join(dict.fromkeys(STATES.values()))}")
 
     def matches(self, status: JobStatus) -> bool:
         return (
             self.context_id in ("", _context_of(status))
-            and self.status in (ANY_STATE, _state_of(status))
+            and _FILTERS[self.status] in (ANY_STATE, _state_of(status))
             and status.changed_ms >= round(self.status_timestamp_after.timestamp() * 1000)
         )
 
@@ -161,7 +178,7 @@ class FunctionTasks:
         last = ""
         while left and len(tasks) < task_filter.page_size and size < PAGE_BYTES:
             status = left.pop()
-            tasks.append(_task(status))
+            tasks.append(_task(status) | ({"artifacts": []} if task_filter.include_artifacts else {}))
             last = _sort_key(status)
             if task_filter.include_artifacts and status.state is JobState.DONE:
                 tasks[-1] = await self.get(status.id)

@@ -38,6 +38,11 @@ class ResultParams(QueryParams, frozen=True):
 
 class AnswerParams(QueryParams, frozen=True):
     question_id: Annotated[str | None, Meta(description="fail if the job has moved on to another question")] = None
+    early: Annotated[bool, Meta(description="the job need not have asked the question with this id yet")] = False
+
+
+class CancelParams(QueryParams, frozen=True):
+    children: Annotated[bool, Meta(description="also cancel the jobs that this job has spawned")] = False
 
 
 class Spawned(Struct, frozen=True):
@@ -136,25 +141,39 @@ async def job_steps(request: Request, _: NoParams) -> Response:
     return json_response(await (await _job(request)).steps())
 
 
+@operation("GET", "/v1/jobs/{function}/{id}/children", NoParams, list[JobStatus])
+async def job_children(request: Request, _: NoParams) -> Response:
+    """The jobs that a job has spawned, the oldest first."""
+    return json_response(await (await _job(request)).children())
+
+
 @operation("POST", "/v1/jobs/{function}/{id}/answer", AnswerParams, JobStatus, takes_json=True)
 async def answer_job(request: Request, params: AnswerParams) -> Response:
     """Answer the question of a job, with a JSON value that fits the schema in its status."""
     found = await _job(request)
-    await found.answer_json(await read_body(request), params.question_id)
+    await found.answer_json(await read_body(request), params.question_id, early=params.early)
     return json_response(await found.status())
 
 
-@operation("POST", "/v1/jobs/{function}/{id}/cancel", NoParams, JobStatus)
-async def cancel_job(request: Request, _: NoParams) -> Response:
+@operation("POST", "/v1/jobs/{function}/{id}/cancel", CancelParams, JobStatus)
+async def cancel_job(request: Request, params: CancelParams) -> Response:
     """Cancel a job. One that has ended stays as it is, which its state shows."""
     found = await _job(request)
-    await found.cancel()
+    await found.cancel(children=params.children)
     return json_response(await found.status())
 
 
 @operation("POST", "/v1/jobs/{function}/{id}/retry", NoParams, JobStatus)
 async def retry_job(request: Request, _: NoParams) -> Response:
-    """Continue a failed or cancelled job from its recorded steps."""
+    """Continue a failed, cancelled or blocked job from its recorded steps."""
     found = await _job(request)
     await found.retry()
+    return json_response(await found.status())
+
+
+@operation("POST", "/v1/jobs/{function}/{id}/unblock", NoParams, JobStatus)
+async def unblock_job(request: Request, _: NoParams) -> Response:
+    """Let a blocked job continue with the present code, which may repeat or skip an effect. This is for operators."""
+    found = await _job(request)
+    await found.unblock()
     return json_response(await found.status())

@@ -14,6 +14,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from zmesh import FunctionInfo
+from zmesh.gateway.schemas import DEFINITIONS
 
 _COMPONENTS: Final = "#/components/schemas/"
 _WITH_SCHEMA: Final = ("items", "additionalProperties", "propertyNames", "not")
@@ -94,38 +95,68 @@ class _Schemas:
         self._components = components
         self._taken = {_folded(name) for name in components}
         self._names: dict[str, str] = {}  # by the title and the content of a schema
+        self._references: dict[str, dict[str, str]] = {}  # by the content of ``$defs``: where each has moved to
 
-    def of(self, given: object) -> dict[str, Any]:
+    def of(self, root: dict[str, Any]) -> dict[str, Any]:
+        """A function's schema for the document. Each of its ``$defs`` becomes a component."""
+        definitions = root.get("$defs")
+        if not isinstance(definitions, dict):
+            return self._rewritten(root, {})
+        identity = repr(definitions)
+        if identity not in self._references:
+            names = {key: self._free_name(_identifier(key) or "Type") for key in definitions}
+            references = {DEFINITIONS + key: _COMPONENTS + name for key, name in names.items()}
+            for key, name in names.items():
+                self._components[name] = self._with_parts_rewritten(definitions[key], references) | {"title": name}
+            self._references[identity] = references
+        return self._rewritten(root, self._references[identity])
+
+    def _rewritten(self, given: object, references: dict[str, str]) -> dict[str, Any]:
+        return self._as_reference(self._with_parts_rewritten(given, references))
+
+    def _with_parts_rewritten(self, given: object, references: dict[str, str]) -> dict[str, Any]:
         if not isinstance(given, dict):
             return {}
         schema = {key: value for key, value in given.items() if not key.startswith("$") and key != "discriminator"}
+        if str(given.get("$ref")) in references:
+            schema["$ref"] = references[given["$ref"]]
         for key in _WITH_SCHEMA:
             if isinstance(schema.get(key), dict):
-                schema[key] = self.of(schema[key])
+                schema[key] = self._rewritten(schema[key], references)
         for key in _WITH_SCHEMAS:
             if isinstance(schema.get(key), list):
-                schema[key] = [self.of(each) for each in schema[key]]
+                schema[key] = [self._rewritten(each, references) for each in schema[key]]
         if isinstance(schema.get("properties"), dict):
-            schema["properties"] = {name: self.of(each) for name, each in schema["properties"].items()}
-        return self._as_reference(_for_generators(schema))
+            schema["properties"] = {
+                name: self._rewritten(each, references) for name, each in schema["properties"].items()
+            }
+        return _for_generators(schema)
 
     def _as_reference(self, schema: dict[str, Any]) -> dict[str, Any]:
-        title = re.sub(r"[^A-Za-z0-9]", "", str(schema.pop("title", "")))
+        title = _identifier(str(schema.pop("title", "")))
         if not title or not ("properties" in schema or "enum" in schema):
             return schema
         siblings: dict[str, Any] = {key: schema.pop(key) for key in ("default", "x-default") if key in schema}
         identity = f"{title} {sorted(schema.items())!r}"
         name = self._names.get(identity)
         if name is None:
-            name = title
-            number = 1
-            while _folded(name) in self._taken:
-                number += 1
-                name = f"{title}{number}"
-            self._taken.add(_folded(name))
+            name = self._free_name(title)
             self._names[identity] = name
             self._components[name] = {"title": name, **schema}
         return {"$ref": _COMPONENTS + name, **siblings}
+
+    def _free_name(self, title: str) -> str:
+        name = title
+        number = 1
+        while _folded(name) in self._taken:
+            number += 1
+            name = f"{title}{number}"
+        self._taken.add(_folded(name))
+        return name
+
+
+def _identifier(title: str) -> str:
+    return re.sub(r"[^A-Za-z0-9]", "", title)
 
 
 def _for_generators(schema: dict[str, Any]) -> dict[str, Any]:

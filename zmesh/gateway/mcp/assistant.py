@@ -18,19 +18,22 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
+from msgspec import Raw
 
 from zmesh.base.incidents import Incident, IncidentLog
 from zmesh.base.model import AgentMessage, Capability, MessageType, NodeStatus, Overflow, destination, now_ms
 from zmesh.base.process.tasks import Tasks
-from zmesh.errors import HandledElsewhere, MessageFailed, Refused, UnknownAgent, UsageError
+from zmesh.errors import HandledElsewhere, MessageFailed, Refused, UnknownAgent, UnknownFunction, UsageError
 from zmesh.gateway.json_input import for_json
 from zmesh.gateway.mcp.function_tools import as_tools, described_tool, progress_to, result_of, structured, summary_of
 from zmesh.gateway.mcp.job_tools import AssistantJobs
 from zmesh.gateway.mcp.jsonrpc import INVALID_PARAMS, Message, RpcError, ToolRequest, ToolResult, as_text
+from zmesh.gateway.raw_json import EMPTY_OBJECT, decoded, is_null, is_object, is_string, members_of, validated
 from zmesh.gateway.services.authorization import AuthorizedRequest, ClientRights, Frontend
 from zmesh.gateway.services.functions import (
     capability_destination,
     describe_agent,
+    function_at,
     function_named,
     functions_for,
     is_hidden,
@@ -262,7 +265,8 @@ _KINDS: Final[dict[str, tuple[dict[str, object], Any, str]]] = {
     "float": ({"type": "number", "minimum": 0}, Annotated[float, _FROM_0], "a non-negative number"),
     "int": ({"type": "integer"}, Annotated[int, _FROM_0], "a non-negative integer"),
     "int | None": ({"type": "integer", "minimum": 0}, Annotated[int, _FROM_0], "a non-negative integer"),
-    "dict[str, Any] | None": ({"type": "object", "additionalProperties": True}, dict[str, Any], "an object"),
+    "Raw | None": ({"type": "object", "additionalProperties": True}, Raw, "an object"),
+    "str | Raw | None": ({"type": "string"}, str, "a string"),
 }
 _PARAMETER_DESCRIPTIONS: Final = {
     "to": "an agent's id or capability, as 'who' lists them",
@@ -310,6 +314,7 @@ class Assistant:
         self.inbox = AssistantInbox()
         self.tasks = Tasks(IncidentLog(self._report))
         self._name = name
+        self._renamed: dict[str, str] = {}  # the functions whose tools have other names, as of the last list
         self._registered: tuple[ClientRights, ClientSubscriptions] | None = None
         self._agent: asyncio.Future[Agent] = asyncio.get_running_loop().create_future()
 
@@ -324,7 +329,19 @@ class Assistant:
 
     async def _function_tools(self, functions: Sequence[str]) -> dict[str, FunctionInfo]:
         self._rights.check_valid()
-        return as_tools(await functions_for(self._rights), functions, TOOLS)
+        found = as_tools(await functions_for(self._rights), functions, TOOLS)
+        self._renamed = {name: info.name for name, info in found.items() if name != info.name}
+        return found
+
+    async def _tools_for(self, call: ToolRequest) -> dict[str, FunctionInfo]:
+        """The tool that a call names. Only if that is not found, all tools."""
+        name = self._renamed.get(call.name, call.name)
+        if name and self._rights.may("ask", name) and function_at(self._rights.network, Capability(name)):
+            with contextlib.suppress(UnknownFunction):
+                found = as_tools([await function_named(self._rights, name)], call.functions, TOOLS)
+                if call.name in found:
+                    return found
+        return await self._function_tools(call.functions)
 
     async def run(self, call: ToolRequest) -> ToolResult:
         """Run a tool once the mesh is joined. Raises ``NetworkError``, ``RpcError``."""
@@ -348,7 +365,7 @@ class Assistant:
         found: dict[str, FunctionInfo] = {}
         if call.functions:
             async with self._authorized(call):
-                found = await self._function_tools(call.functions)
+                found = await self._tools_for(call)
                 if (info := found.get(call.name)) is not None:
                     self._rights.check("ask", info.name)
                     if info.durable:
@@ -369,7 +386,7 @@ class Assistant:
     async def serve_task(self, call: ToolRequest) -> dict[str, object]:
         """Serve a request about a task once the mesh is joined. Raises ``NetworkError``, ``RpcError``."""
         async with self._authorized(call):
-            return await AssistantJobs(self._rights).serve_task(call.name, call.arguments)
+            return await AssistantJobs(self._rights).serve_task(call.name, call.message["params"])
 
     @contextlib.asynccontextmanager
     async def _authorized(self, call: ToolRequest) -> AsyncIterator[None]:
@@ -507,17 +524,16 @@ class Assistant:
         return [summary_of(info) for info in await functions_for(self._rights)]
 
     @tool
-    async def call(
-        self, name: str, arguments: dict[str, Any] | None = None, timeout_s: float = DEFAULT_TIMEOUT_S
-    ) -> object:
+    async def call(self, name: str, arguments: Raw | None = None, timeout_s: float = DEFAULT_TIMEOUT_S) -> object:
         """Call a function that 'describe' lists, and wait for its result. Of a stream you get the list of its items.
         A durable function starts a job: if you get its id, follow it with 'job'.
         """
         info = await function_named(self._rights, name)
         limit_s = min(timeout_s, MAX_WAIT_S)
+        given = arguments or EMPTY_OBJECT
         if info.durable:
-            return await AssistantJobs(self._rights).start(info, arguments or {}, _call.get())
-        result = await result_of(self._rights, self._network_and_agent[1], info, arguments or {}, _call.get(), limit_s)
+            return await AssistantJobs(self._rights).start(info, given, _call.get())
+        result = await result_of(self._rights, self._network_and_agent[1], info, given, _call.get(), limit_s)
         return _ToolFields({"result": result})
 
     @tool
@@ -525,7 +541,7 @@ class Assistant:
         self,
         job: str = "",
         wait_s: float = 0.0,
-        answer: str | None = None,
+        answer: str | Raw | None = None,
         question_id: str = "",
         cancel: bool = False,
     ) -> object:
@@ -661,31 +677,43 @@ def _described(name: str, text: str, run: ToolMethod) -> dict[str, object]:
     return {"name": name, "description": text, "inputSchema": schema}
 
 
-def _checked(name: str, run: ToolMethod, given: dict[str, Any]) -> dict[str, Any]:
+def _checked(name: str, run: ToolMethod, given: Raw) -> dict[str, Any]:
     """Validate and convert a tool's arguments. Raises ``UsageError`` for missing and unknown ones.
 
     Assistants also write numbers as strings, ids as numbers, objects as JSON in a string, and null for omitted
     arguments. This is accepted.
     """
     parameters = _parameters(run)
-    arguments = {key: value for key, value in given.items() if value is not None or key not in parameters}
+    try:
+        members = members_of(given, parameters)
+    except msgspec.DecodeError as error:
+        raise UsageError(f"{name}: {error!s:.200}; it takes {', '.join(parameters) or 'no arguments'}") from None
+    arguments = {key: value for key, value in members.items() if not is_null(value) or key not in parameters}
     missing = [each.name for each in parameters.values() if each.default is each.empty and each.name not in arguments]
     unknown = [key for key in arguments if key not in parameters]
     if missing or unknown:
-        wrong = [f"needs {each!r}" for each in missing] + [f"has no {each!r:.80}" for each in unknown]
+        wrong = [f"needs {each!r}" for each in missing] + [f"has no {each!r:.80}" for each in unknown[:MAX_LISTED]]
         raise UsageError(f"{name} {' and '.join(wrong)}; it takes {', '.join(parameters) or 'no arguments'}")
     return {key: _converted(name, parameters[key], value) for key, value in arguments.items()}
 
 
-def _converted(name: str, parameter: inspect.Parameter, value: object) -> object:
+def _converted(name: str, parameter: inspect.Parameter, raw: Raw) -> object:
+    """The values that are for a function or a job are not decoded."""
+    _, kind, wanted = _KINDS[parameter.annotation]
+    if parameter.name == "answer" and not is_string(raw):
+        return raw
+    if parameter.name == "arguments" and is_object(raw):
+        return raw
+    try:
+        value = decoded(raw)
+    except msgspec.DecodeError as error:
+        raise UsageError(f"{parameter.name!r} of {name} must be {wanted}: {error}") from None
     if parameter.name in ("to", "job", "question_id") and isinstance(value, int):
         return str(value)
-    _, kind, wanted = _KINDS[parameter.annotation]
-    try:
-        if parameter.name == "answer" and not isinstance(value, str):
-            return msgspec.json.encode(value).decode()
-        if parameter.name == "arguments" and isinstance(value, str):
-            return msgspec.json.decode(value, type=kind)
-        return msgspec.convert(value, kind, strict=False)
-    except (msgspec.DecodeError, msgspec.ValidationError, RecursionError):
-        raise UsageError(f"{parameter.name!r} of {name} must be {wanted}, not {reprlib.repr(value)}") from None
+    with contextlib.suppress(msgspec.DecodeError, RecursionError):
+        if parameter.name != "arguments":
+            return msgspec.convert(value, kind, strict=False)
+        inner = validated(value) if isinstance(value, str) else raw
+        if is_object(inner):
+            return inner
+    raise UsageError(f"{parameter.name!r} of {name} must be {wanted}, not {reprlib.repr(value)}")

@@ -10,13 +10,14 @@ import zlib
 from collections.abc import Callable, Collection, Iterable, Sequence
 from fnmatch import fnmatchcase
 from math import inf
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from zmesh.errors import InvalidArguments, NetworkError, Refused, UsageError
-from zmesh.gateway.json_input import TOO_DEEP
 from zmesh.gateway.mcp.jsonrpc import ToolRequest
+from zmesh.gateway.raw_json import compact
+from zmesh.gateway.schemas import split_definitions
 from zmesh.gateway.services.authorization import ClientRights
 from zmesh.gateway.services.functions import call_function, capability_destination, problem_of, suggesting_names
 
@@ -71,7 +72,9 @@ def _is_wrapped(info: FunctionInfo) -> bool:
 
 def described_tool(name: str, info: FunctionInfo) -> dict[str, object]:
     """A function in the format of ``tools/list``."""
-    result: dict[str, Any] = {"type": "array", "items": info.result} if info.stream else info.result
+    result, definitions = split_definitions(info.result)
+    if info.stream:
+        result = {"type": "array", "items": result}
     text = info.description or f"Call the function {info.name}."
     if info.durable:  # a task ends with the result, and a client without tasks gets the id
         result = {"type": "object", "properties": {"result": result, "job": {"type": "string"}}}
@@ -83,7 +86,7 @@ def described_tool(name: str, info: FunctionInfo) -> dict[str, object]:
         "title": info.name,
         "description": text,
         "inputSchema": {**info.arguments, "type": "object"},
-        "outputSchema": result,
+        "outputSchema": result | definitions,
     }
 
 
@@ -103,7 +106,7 @@ def structured(info: FunctionInfo, result: object) -> object:
 
 
 async def result_of(
-    rights: ClientRights, agent: Agent, info: FunctionInfo, arguments: object, call: ToolRequest, timeout_s: float
+    rights: ClientRights, agent: Agent, info: FunctionInfo, arguments: msgspec.Raw, call: ToolRequest, timeout_s: float
 ) -> object:
     """Call a function for an assistant. Returns its result, or the list of its items. Raises ``NetworkError``."""
     steps = itertools.count(1)
@@ -113,7 +116,7 @@ async def result_of(
     size = 0
     found: list[msgspec.Raw] = []
     on_progress = progress_to(call, steps)
-    values = call_function(agent, to, info, encoded_arguments(info, arguments), on_progress, timeout_s=timeout_s)
+    values = call_function(agent, to, info, compact(arguments), on_progress, timeout_s=timeout_s)
     try:
         with suggesting_names(rights, to, timeout_s):
             async with contextlib.aclosing(values):
@@ -138,13 +141,6 @@ def progress_to(call: ToolRequest, steps: Iterable[int]) -> Callable[[Progress],
     """Forward progress to the assistant. MCP requires an increasing number, which a fraction need not be."""
     numbers = iter(steps)
     return lambda progress: call.progress(next(numbers), progress.text or f"{progress.fraction or 0:.0%}")
-
-
-def encoded_arguments(info: FunctionInfo, arguments: object) -> bytes:
-    try:
-        return msgspec.json.encode(arguments)
-    except RecursionError:
-        raise InvalidArguments(f"{info.name}: the arguments are {TOO_DEEP}") from None
 
 
 def explain_failure(info: FunctionInfo, error: NetworkError, items: Sequence[msgspec.Raw] = ()) -> str:

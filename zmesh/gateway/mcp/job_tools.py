@@ -11,13 +11,13 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
+from msgspec import Raw
 
 import zmesh
 from zmesh.errors import HandlerFailed, InvalidArguments, UnknownJob, UsageError, WrongJobState
-from zmesh.gateway.coercion import choices_of, coerce_text
-from zmesh.gateway.mcp.function_tools import MAX_SHOWN_CHARS, encoded_arguments, explain_failure
+from zmesh.gateway.coercion import accepts_only_strings, coerce_text
+from zmesh.gateway.mcp.function_tools import MAX_SHOWN_CHARS, explain_failure
 from zmesh.gateway.mcp.jsonrpc import (
-    INTERNAL_ERROR,
     INVALID_PARAMS,
     RpcError,
     ToolRequest,
@@ -25,6 +25,8 @@ from zmesh.gateway.mcp.jsonrpc import (
     as_text,
     tool_outcome,
 )
+from zmesh.gateway.raw_json import EMPTY_OBJECT, compact, decoded, fields_of, is_object, is_string, members_of, raw_of
+from zmesh.gateway.schemas import alternatives, linked
 from zmesh.gateway.services.authorization import ClientRights
 from zmesh.gateway.services.functions import compact_json
 from zmesh.gateway.services.jobs import ClientJob, ClientJobs
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
     from zmesh import FunctionInfo, JobStatus
 
 POLL_MS: Final = 1000  # between two requests of a client for the state of a task
+KEPT_MS: Final = 7 * 24 * 3600 * 1000  # after its end, at most: ``RETENTION_MS`` of jobs
 MAX_LISTED_JOBS: Final = 20  # in a list, which must leave room in a model's context
 FOLLOW: Final = (
     "the job continues in the background: call the tool 'job' with this id and wait_s to get its result or its question"
@@ -42,7 +45,7 @@ ANSWER: Final = (
 )
 FIELD: Final = "answer"  # the only one of a form, if a question wants no class of simple fields
 
-_TASK_STATES: Final = {"asking": "input_required", "done": "completed", "failed": "failed", "cancelled": "cancelled"}
+_TASK_STATES: Final = {"asking": "input_required", "done": "completed", "failed": "completed", "cancelled": "cancelled"}
 _SIMPLE: Final = ("string", "number", "integer", "boolean")
 _FORM_KEYS: Final = ("type", "title", "description", "default", "enum", "minimum", "maximum", "minLength", "maxLength")
 
@@ -81,10 +84,10 @@ class AssistantJobs:
     def __init__(self, rights: ClientRights) -> None:
         self._jobs = ClientJobs(rights, own_only=True)
 
-    async def start(self, info: FunctionInfo, arguments: object, call: ToolRequest) -> ToolResult:
+    async def start(self, info: FunctionInfo, arguments: Raw, call: ToolRequest) -> ToolResult:
         """Spawn a job, and give the assistant a task or its id."""
         try:
-            job = await self._jobs.spawn(info.name, encoded_arguments(info, arguments))
+            job = await self._jobs.spawn(info.name, compact(arguments))
         except InvalidArguments as error:
             raise UsageError(explain_failure(info, error)) from None
         if call.takes_tasks:
@@ -97,7 +100,9 @@ class AssistantJobs:
     async def newest(self) -> list[Json]:
         return [_summary(status) for status in await self._jobs.list(limit=MAX_LISTED_JOBS)]
 
-    async def use(self, job_id: str, wait_s: float, answer: str | None, question_id: str, *, cancel: bool) -> Json:
+    async def use(
+        self, job_id: str, wait_s: float, answer: str | Raw | None, question_id: str, *, cancel: bool
+    ) -> Json:
         """Answer or cancel a job, wait for it, and describe it."""
         if cancel and answer is not None:
             raise UsageError("'answer' and 'cancel' cannot be combined: either answer a job or cancel it")
@@ -107,13 +112,14 @@ class AssistantJobs:
             await job.cancel()
         elif answer is not None:
             answered = question_id or job.found.question_id
-            await _answer(job, coerce_text(answer, job.found.schema), answered)
+            await _answer(job, _value_of(answer, job.found.schema), answered)
         status = await job.status() if cancel or answer is not None else job.found
+        was_blocked = status.state == "blocked"
         if not _needs_client(status, answered) and wait_s:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s), contextlib.aclosing(job.watch()) as statuses:
                     async for status in statuses:
-                        if _needs_client(status, answered):
+                        if _needs_client(status, answered) or (status.state == "blocked" and not was_blocked):
                             break
         if status.state == "done":
             return _summary(status) | {"result": compact_json(await job.result_json())}
@@ -137,8 +143,8 @@ class AssistantJobs:
             if method == "tasks/cancel":
                 await job.cancel()
             else:
-                await _update(job, params.get("inputResponses"))
-        except (UnknownJob, UsageError) as error:
+                await _update(job, params.get("inputResponses", Raw()))
+        except (UnknownJob, UsageError, msgspec.DecodeError) as error:
             raise RpcError(INVALID_PARAMS, str(error)) from None
         return {}
 
@@ -155,9 +161,17 @@ def _summary(status: JobStatus) -> Json:
     return fields
 
 
-async def _answer(job: ClientJob, value: object, question_id: str) -> None:
+def _value_of(answer: str | Raw, schema: Json | None) -> Raw:
+    """The value that an answer means. Assistants also write a number or a boolean where a string is wanted."""
+    wanted = linked(schema or {})
+    if isinstance(answer, str):
+        return coerce_text(answer, wanted)
+    return raw_of(compact(answer).decode()) if accepts_only_strings(wanted) else answer
+
+
+async def _answer(job: ClientJob, value: Raw, question_id: str) -> None:
     try:
-        await job.answer_json(msgspec.json.encode(value), question_id=question_id or None)
+        await job.answer_json(compact(value), question_id=question_id or None)
     except InvalidArguments as error:
         schema = msgspec.json.encode(job.found.schema).decode()
         raise UsageError(
@@ -171,7 +185,8 @@ def _task(status: JobStatus) -> Json:
         "status": _TASK_STATES.get(status.state, "working"),
         "createdAt": timestamp(status.created_ms),
         "lastUpdatedAt": timestamp(status.changed_ms),
-        "ttlMs": None,  # it counts from the start, and a job may wait for any time
+        # It counts from the start, and a job may wait for any time.
+        "ttlMs": max(status.changed_ms - status.created_ms, 0) + KEPT_MS if status.has_ended else None,
         "pollIntervalMs": POLL_MS,
     }
     if text := status_text(status):
@@ -180,42 +195,58 @@ def _task(status: JobStatus) -> Json:
 
 
 async def _detailed(job: ClientJob) -> Json:
-    """An error that the function lists in ``raises`` is a tool's result. Only other errors make a task fail."""
+    """An error of the function is a tool's result, as in a call. MCP keeps "failed" for errors of the protocol."""
     status = job.found
-    task = _task(job.found)
+    task = _task(status)
     if status.state == "asking":
         asked = {"mode": "form", "message": status_text(status), "requestedSchema": _form(status.schema)}
-        return task | {"inputRequests": {status.question_id: {"method": "elicitation/create", "params": asked}}}
+        return task | {"inputRequests": {_request_key(status): {"method": "elicitation/create", "params": asked}}}
     if status.state not in ("done", "failed"):
         return task
+    result = await _result_of(job) if status.state == "done" else ToolResult([status_text(status)], is_error=True)
+    return task | {"result": {"resultType": "complete", **tool_outcome(result)}}
+
+
+async def _result_of(job: ClientJob) -> ToolResult:
     try:
-        fields = {"result": compact_json(await job.result_json(POLL_MS / 1000))}  # somebody may just have retried it
-    except HandlerFailed as error:
-        if not error.is_expected:
-            return task | {"status": "failed", "error": {"code": INTERNAL_ERROR, "message": str(error)}}
-        result = ToolResult([status_text(status)], is_error=True)
-    else:
-        result = ToolResult([as_text(fields)], fields)
-    return task | {"status": "completed", "result": {"resultType": "complete", **tool_outcome(result)}}
+        fields = {"result": compact_json(await job.result_json())}
+    except HandlerFailed as error:  # the result has no JSON
+        return ToolResult([str(error)], is_error=True)
+    return ToolResult([as_text(fields)], fields)
 
 
-async def _update(job: ClientJob, responses: object) -> None:
+def _request_key(status: JobStatus) -> str:
+    """The key of the open question. Clients answer each key once, so a question that is asked again gets a new one."""
+    number = status.question_number or len(status.complaint)  # workers of earlier versions do not count
+    return f"{status.question_id}.{number}"
+
+
+def _response_to(status: JobStatus, responses: Raw) -> Raw | None:
+    """The response to the open question. After an invalid answer, a correction may still have the earlier key."""
+    found = members_of(responses, [_request_key(status)], forbid_unknown=False)
+    keys = [_request_key(status), status.question_id]
+    if status.complaint:
+        keys += [key for key in found if key.rpartition(".")[0] == status.question_id]
+    return next((found[key] for key in keys if key in found), None)
+
+
+async def _update(job: ClientJob, responses: Raw) -> None:
     """Responses to other questions than the open one are ignored. So is a form that the user has only closed."""
-    if not isinstance(responses, dict):
+    if not is_object(responses):
         raise UsageError("tasks/update needs inputResponses, an object with the keys of inputRequests")
     status = job.found
-    response = responses.get(status.question_id)
-    if status.state != "asking" or response is None:
+    response = _response_to(status, responses) if status.state == "asking" else None
+    if response is None:
         return
-    if not isinstance(response, dict):
-        response = {}
-    action = response.get("action")
-    content = response.get("content")
+    fields = fields_of(response, ("action", "content"))
+    action = decoded(fields["action"]) if "action" in fields else None
+    content = fields.get("content", EMPTY_OBJECT)
     if action == "decline":
         await job.cancel()
     elif action == "accept":
+        value = _filled_in(content if is_object(content) else EMPTY_OBJECT, linked(status.schema or {}))
         with contextlib.suppress(WrongJobState):  # somebody else was quicker
-            await _answer(job, _filled_in(content if isinstance(content, dict) else {}, status), status.question_id)
+            await _answer(job, value, status.question_id)
     elif action != "cancel":
         raise UsageError("a response to an input request must have an action: accept, decline or cancel")
 
@@ -224,34 +255,40 @@ async def _update(job: ClientJob, responses: object) -> None:
 
 
 def _form(schema: Json | None) -> Json:
-    fields = _simple_fields(schema)
-    if fields is not None and schema is not None:
-        return {"type": "object", "properties": fields, "required": schema.get("required", [])}
+    wanted = linked(schema or {})
+    fields = _simple_fields(wanted)
+    if fields is not None:
+        return {"type": "object", "properties": fields, "required": wanted.get("required", [])}
     as_json = {"type": "string", "description": f"JSON that matches {msgspec.json.encode(schema).decode()}"}
-    return {"type": "object", "properties": {FIELD: _field(schema) or as_json}, "required": [FIELD]}
+    return {"type": "object", "properties": {FIELD: _field(wanted) or as_json}, "required": [FIELD]}
 
 
-def _filled_in(content: Json, status: JobStatus) -> object:
-    if _simple_fields(status.schema) is not None:
+def _filled_in(content: Raw, schema: Json) -> Raw:
+    if _simple_fields(schema) is not None:
         return content
-    if FIELD not in content:
+    value = fields_of(content, [FIELD]).get(FIELD)
+    if value is None:
         raise UsageError(f"the content needs the field {FIELD!r}, as the requestedSchema says")
-    return coerce_text(content[FIELD], status.schema) if isinstance(content[FIELD], str) else content[FIELD]
+    return coerce_text(decoded(value), schema) if is_string(value) else value
 
 
-def _simple_fields(schema: Json | None) -> Json | None:
+def _simple_fields(schema: Json) -> Json | None:
     """The fields of a class, if a form can have them all."""
-    properties = (schema or {}).get("properties")
+    properties = schema.get("properties")
     fields = {name: _field(each) for name, each in properties.items()} if isinstance(properties, dict) else {}
     return fields if fields and all(fields.values()) else None
 
 
-def _field(schema: Json | None) -> Json | None:
-    choices = [each for each in choices_of(schema) if each.get("type") != "null"]
+def _field(schema: object) -> Json | None:
+    choices = [each for each in alternatives(schema) if each.get("type") != "null"]
     if len(choices) != 1:
         return None
-    field = {key: value for key, value in (choices[0] | (schema or {})).items() if key in _FORM_KEYS}
-    if "enum" in field and not all(isinstance(name, str) for name in field["enum"]):
+    notes = {key: value for key, value in schema.items() if key != "type"} if isinstance(schema, dict) else {}
+    field = {key: value for key, value in (choices[0] | notes).items() if key in _FORM_KEYS}
+    if "const" in choices[0]:
+        field["enum"] = [choices[0]["const"]]
+    names = field.get("enum", [])
+    if not (isinstance(names, list) and all(isinstance(name, str) for name in names)):
         return None
     field = {"type": "string"} | {key: value for key, value in field.items() if value is not None}
     return field if field["type"] in _SIMPLE else None

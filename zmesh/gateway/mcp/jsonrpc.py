@@ -9,17 +9,28 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from codecs import BOM_UTF8
 from collections.abc import AsyncGenerator, Callable, Sequence
 from math import inf
 from typing import Any, Final, Protocol
 
 import msgspec
+from msgspec import Raw
 
 from zmesh.base.process.tasks import Tasks, is_cancelled
 from zmesh.base.version import __version__
 from zmesh.errors import NetworkError
-from zmesh.gateway.json_input import decode_json, outline
+from zmesh.gateway.json_input import outline
+from zmesh.gateway.raw_json import (
+    EMPTY_OBJECT,
+    decoded,
+    fields_of,
+    is_array,
+    is_null,
+    is_object,
+    items_of,
+    members_of,
+    validated,
+)
 
 CURRENT: Final = "2026-07-28"
 WITH_INITIALIZE: Final = ("2025-11-25", "2025-06-18", "2025-03-26", "2024-11-05")
@@ -48,6 +59,9 @@ INVALID_PARAMS = -32602
 INTERNAL_ERROR = -32603
 MISSING_CAPABILITY = -32021
 UNSUPPORTED_VERSION = -32022
+_FIELDS: Final = ("id", "method", "params", "result", "error")
+_DECODED_PARAMS: Final = ("_meta", "name", "notifications", "protocolVersion", "requestId", "taskId")
+_RAW_PARAMS: Final = ("arguments", "inputResponses")  # they are for functions and jobs
 
 Id = str | int | float
 Message = dict[str, Any]  # a request or a notification of the assistant
@@ -59,7 +73,7 @@ class ToolRequest(msgspec.Struct, frozen=True, eq=False):
     """One call of a tool."""
 
     name: str
-    arguments: dict[str, Any]
+    arguments: Raw  # a JSON object
     message: Message  # that has asked for it
     progress: Progress
     trace_headers: dict[str, str]
@@ -117,12 +131,11 @@ class ParsedMessages(msgspec.Struct, frozen=True):
 
 def read(data: bytes, version: str = "") -> ParsedMessages:
     """Parse what a client has sent. ``version`` is the one that the transport names, if any. Raises ``RpcError``."""
-    data = data.removeprefix(BOM_UTF8)  # some shells put it before piped text
     try:
-        content = decode_json(msgspec.json.decode, data)
+        content = validated(data)
     except msgspec.DecodeError as error:
         raise RpcError(NOT_JSON, str(error), request=_id_in(outline(data), "id")) from None
-    received = ParsedMessages(isinstance(content, list))
+    received = ParsedMessages(is_array(content))
     if not received.is_batch:
         _add(received, content)
         return received
@@ -130,9 +143,10 @@ def read(data: bytes, version: str = "") -> ParsedMessages:
         raise RpcError(
             INVALID_REQUEST, f"protocol version {version!r:.80} does not support batches: send one message at a time"
         )
-    if not 0 < len(content) <= MAX_BATCH_MESSAGES:
-        raise RpcError(INVALID_REQUEST, f"a batch must have 1 to {MAX_BATCH_MESSAGES} messages, not {len(content)}")
-    for part in content:
+    parts = items_of(content, MAX_BATCH_MESSAGES + 1)
+    if not 0 < len(parts) <= MAX_BATCH_MESSAGES:
+        raise RpcError(INVALID_REQUEST, f"a batch must have 1 to {MAX_BATCH_MESSAGES} messages")
+    for part in parts:
         try:
             _add(received, part)
         except RpcError as error:
@@ -140,12 +154,20 @@ def read(data: bytes, version: str = "") -> ParsedMessages:
     return received
 
 
-def _add(received: ParsedMessages, message: object) -> None:
-    if not isinstance(message, dict):
+def _add(received: ParsedMessages, raw: Raw) -> None:
+    if not is_object(raw):
         raise RpcError(INVALID_REQUEST, "a JSON-RPC message must be one JSON object")
-    method = message.get("method")
-    request = _id_in(message, "id")
-    params = _object_in(message, "params")
+    message = fields_of(raw, _FIELDS)
+    request = None
+    try:
+        envelope = {name: decoded(message[name]) for name in ("id", "method") if name in message}
+        request = _id_in(envelope, "id")
+        given = message.get("params", EMPTY_OBJECT)
+        members = members_of(given, _DECODED_PARAMS + _RAW_PARAMS, forbid_unknown=False) if is_object(given) else {}
+        params = {name: value if name in _RAW_PARAMS else decoded(value) for name, value in members.items()}
+    except msgspec.DecodeError as error:
+        raise RpcError(NOT_JSON, str(error), request=request) from None
+    method = envelope.get("method")
     if not isinstance(method, str):
         if "result" not in message and "error" not in message:
             raise RpcError(
@@ -262,7 +284,7 @@ async def _result(
     if method == "tools/call":
         return await _call(toolbox, message, notify, functions, takes_tasks=is_current and _has_tasks(message))
     if method in TASK_METHODS and is_current:
-        call = ToolRequest(method, message["params"], message, lambda *_: None, _trace_headers(message), -inf)
+        call = ToolRequest(method, EMPTY_OBJECT, message, lambda *_: None, _trace_headers(message), -inf)
         return await toolbox.serve_task(call)
     if method == LISTEN and is_current and functions:
         return await _listen(toolbox, message, notify, functions)
@@ -306,8 +328,10 @@ async def _call(
             notify({"jsonrpc": "2.0", "method": "notifications/progress", "params": fields})
 
     name = params.get("name")
-    arguments = params.get("arguments") or {}
-    if not isinstance(name, str) or not isinstance(arguments, dict):
+    arguments = params.get("arguments", EMPTY_OBJECT)
+    if is_null(arguments) or (is_array(arguments) and not items_of(arguments, 1)):  # PHP writes [] for {}
+        arguments = EMPTY_OBJECT
+    if not isinstance(name, str) or not is_object(arguments):
         raise RpcError(INVALID_PARAMS, "a call must have a tool name and an object of arguments")
     began = -inf if message.get("is_batched") else asyncio.get_running_loop().time()
     call = ToolRequest(name, arguments, message, report, _trace_headers(message), began, functions, takes_tasks)

@@ -10,6 +10,7 @@ can use those of every function that it may ask like its own.
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
     from zmesh import Job, JobCounts, JobState, JobStatus, JobStep
 
 OPERATE: Final = ("administer", "the mesh")  # the act and the target of an operator's right
+_GENERATED_ID: Final = re.compile("[0-9a-f]{32}")
+_VALID_ID: Final = re.compile("[^/]{1,200}")  # the owner's prefix can make an id too long
 
 
 class ClientJobs:
@@ -56,26 +59,39 @@ class ClientJobs:
 
     async def job(self, job_id: str, function: str | None = None) -> ClientJob:
         """Find a job by its id, or by the id that this caller gave to ``spawn``. Raises ``UnknownJob``, ``Refused``."""
-        jobs = self.rights.network.jobs
         if function is not None and not self._is_operator():
             self.rights.check(ASK, function)
-        for each in dict.fromkeys((job_id, self._own_id(job_id))):
-            try:
-                job = await jobs.find(each) if function is None else jobs.get(function, each)
-                status = await job.status()
-            except UnknownJob:
-                if not self.owner:  # nothing is hidden from this machine's user, and the node knows more
-                    raise
-                continue
-            except UsageError as error:
-                # An error about an ambiguous id would reveal the jobs of others.
-                if isinstance(error, NotJoined) or (each == job_id and (self._is_operator() or self._is_own_id(each))):
-                    raise
-                continue
-            if self._is_visible(status):
-                self.check(status)
-                return ClientJob(self, job, status)
-        raise self._unknown(job_id, function)
+        own_id = self._own_id(job_id)
+        ids = [own_id, job_id] if _VALID_ID.fullmatch(own_id) else [job_id]
+        if function is None and _GENERATED_ID.fullmatch(job_id):  # it is found with one read, and the other is not
+            ids.reverse()
+        visible: list[ClientJob] = []
+        for each in dict.fromkeys(ids):
+            job = await self._look_up(each, function)
+            if job is not None and self._is_visible(job.found):
+                visible.append(job)
+                if job.found.owner == self.owner:  # it goes before a program's job with the same id
+                    break
+        if not visible:
+            raise self._unknown(job_id, function)
+        self.check(visible[-1].found)
+        return visible[-1]
+
+    async def _look_up(self, job_id: str, function: str | None) -> ClientJob | None:
+        jobs = self.rights.network.jobs
+        try:
+            job = await jobs.find(job_id) if function is None else jobs.get(function, job_id)
+            return ClientJob(self, job, await job.status())
+        except UnknownJob:
+            if not self.owner:  # nothing is hidden from this machine's user, and the node knows more
+                raise
+        except NotJoined:
+            raise
+        except UsageError:
+            # An error about an ambiguous id would reveal the jobs of others.
+            if self._is_operator() or self._is_own_id(job_id):
+                raise
+        return None
 
     async def list(
         self, function: str | None = None, *, state: JobState | None = None, limit: int = 100, before: str = ""
@@ -113,6 +129,9 @@ class ClientJobs:
         if not (needs_ask and is_own):
             self.rights.check(*OPERATE)
         self.rights.check_valid()
+
+    def may_see_function(self, function: str) -> bool:
+        return self._is_operator() or self.rights.may(ASK, function)
 
     def _is_operator(self) -> bool:
         return not self._own_only and self.rights.may(*OPERATE)
@@ -173,15 +192,42 @@ class ClientJob:
         self._checked_for_use()
         return result
 
-    async def answer_json(self, data: bytes, question_id: str | None = None) -> None:
-        await self._checked_for_use().answer_json(data, question_id=question_id)
+    async def children(self) -> Sequence[JobStatus]:
+        """Only an operator sees the children of functions that the caller may not ask."""
+        children = await self._job.children()
+        self._jobs.check(self.found)
+        return [child for child in children if self._jobs.may_see_function(child.function)]
 
-    async def cancel(self) -> bool:
-        """Returns whether the job was still open."""
-        return await self._checked_for_use().cancel()
+    async def answer_json(self, data: bytes, question_id: str | None = None, *, early: bool = False) -> None:
+        await self._checked_for_use().answer_json(data, question_id=question_id, early=early)
+
+    async def cancel(self, *, children: bool = False) -> bool:
+        """Returns whether the job was still open. ``children`` needs the right to ask each of their functions."""
+        if children:
+            await self._check_descendants()
+        return await self._checked_for_use().cancel(children=children)
+
+    async def _check_descendants(self) -> None:
+        rights = self._jobs.rights
+        parents = [self._checked_for_use()]
+        seen = {(self.function, self.id)}
+        while parents:
+            with contextlib.suppress(UnknownJob):  # it has just been removed
+                for child in await parents.pop().children():
+                    if not child.has_ended:
+                        rights.check(ASK, child.function)
+                    if (child.function, child.id) not in seen:
+                        seen.add((child.function, child.id))
+                        parents.append(rights.network.jobs.get(child.function, child.id))
 
     async def retry(self) -> None:
         await self._checked_for_use().retry()
+
+    async def unblock(self) -> None:
+        """This may repeat an effect, so it is for operators, even if the caller has started the job."""
+        job = self._checked_for_use()
+        self._jobs.rights.check(*OPERATE)
+        await job.unblock()
 
     def _checked_for_use(self) -> Job[object]:
         self._jobs.check(self.found, is_use=True)

@@ -1,0 +1,103 @@
+"""Takes a request apart without decoding the values in it.
+
+Decoded JSON takes up to thirty times its size in memory, and its numbers lose digits as floats. So the arguments of a
+function stay ``Raw``, a view of the request's bytes, until the function's own node decodes them by their types. The
+gateway decodes only what it needs itself, up to a limit. Functions raise ``msgspec.DecodeError``.
+"""
+
+from __future__ import annotations
+
+import codecs
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Any, Final
+
+import msgspec
+from msgspec import Raw
+
+from zmesh.gateway.json_input import decode_json
+
+MAX_DECODED_BYTES: Final = 1024 * 1024  # of a list or an object; a string takes only its own size
+CACHED_DECODERS: Final = 256
+EMPTY_OBJECT: Final = Raw(b"{}")
+
+_decode_raw: Final = msgspec.json.Decoder(Raw).decode
+_decode_members: Final = msgspec.json.Decoder(dict[str, Raw]).decode
+
+
+def validated(text: str | bytes) -> Raw:
+    """Check the syntax of JSON, and replace its lone surrogates."""
+    return decode_json(_checked, text.removeprefix(codecs.BOM_UTF8) if isinstance(text, bytes) else text)
+
+
+def _checked(text: str | bytes) -> Raw:
+    if isinstance(text, bytes) and not text.isascii():
+        text.decode()  # msgspec does not check the UTF-8 of what it skips
+    return _decode_raw(text)
+
+
+def raw_of(value: object) -> Raw:
+    return Raw(msgspec.json.encode(value))
+
+
+def compact(raw: Raw) -> bytes:
+    """The JSON without whitespace."""
+    return msgspec.json.format(memoryview(raw), indent=-1)
+
+
+def is_object(raw: Raw) -> bool:
+    return memoryview(raw)[:1] == b"{"
+
+
+def is_array(raw: Raw) -> bool:
+    return memoryview(raw)[:1] == b"["
+
+
+def is_string(raw: Raw) -> bool:
+    return memoryview(raw)[:1] == b'"'
+
+
+def is_null(raw: Raw) -> bool:
+    return memoryview(raw) == b"null"
+
+
+def decoded(raw: Raw) -> Any:
+    """A value that the gateway needs itself."""
+    if len(raw) > MAX_DECODED_BYTES and not is_string(raw):
+        raise msgspec.DecodeError(f"a value has {len(raw):,} bytes, but the limit here is {MAX_DECODED_BYTES:,}")
+    return decode_json(msgspec.json.decode, bytes(raw))
+
+
+def fields_of(raw: Raw, names: Iterable[str]) -> dict[str, Raw]:
+    """The fields of an object that have one of these names. Other values have no fields."""
+    return _fields(raw, tuple(names), forbid_unknown=False) if is_object(raw) else {}
+
+
+def members_of(raw: Raw, expected: Iterable[str], *, forbid_unknown: bool = True) -> dict[str, Raw]:
+    """All fields of an object. In a large one, which could have millions, others than the expected are not read."""
+    if len(raw) > MAX_DECODED_BYTES:
+        return _fields(raw, tuple(expected), forbid_unknown=forbid_unknown)
+    return _decode_members(raw)
+
+
+def items_of(raw: Raw, limit: int) -> list[Raw]:
+    """The first items of an array, up to ``limit``."""
+    return [item for item in msgspec.structs.astuple(_array_decoder(limit).decode(raw)) if item]
+
+
+def _fields(raw: Raw, names: tuple[str, ...], *, forbid_unknown: bool) -> dict[str, Raw]:
+    values = msgspec.structs.astuple(_object_decoder(names, forbid_unknown).decode(raw))
+    return {name: value for name, value in zip(names, values, strict=True) if value}
+
+
+@lru_cache(CACHED_DECODERS)
+def _object_decoder(names: tuple[str, ...], forbid_unknown: bool) -> msgspec.json.Decoder[Any]:
+    """msgspec skips the unknown fields of a ``Struct`` without allocating anything."""
+    fields = [(f"field{at}", Raw, msgspec.field(default=Raw(), name=name)) for at, name in enumerate(names)]
+    return msgspec.json.Decoder(msgspec.defstruct("Fields", fields, forbid_unknown_fields=forbid_unknown))
+
+
+@lru_cache(CACHED_DECODERS)
+def _array_decoder(limit: int) -> msgspec.json.Decoder[Any]:
+    fields = [(f"item{at}", Raw, Raw()) for at in range(limit)]
+    return msgspec.json.Decoder(msgspec.defstruct("Items", fields, array_like=True))
