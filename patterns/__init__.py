@@ -45,7 +45,7 @@ from zmesh.patterns.gap_detection import (
     NumberedSubscriber,
     Published,
 )
-from zmesh.patterns.ironhouse import Certificate, IronhouseDoor, RefusedConnection, Visitor
+from zmesh.patterns.ironhouse import AsyncIronhouseDoor, Certificate, IronhouseDoor, RefusedConnection, Visitor
 from zmesh.patterns.last_value import AsyncLastValueCache, LastValueCache
 from zmesh.patterns.lazy_pirate import AsyncLazyPirateClient, LazyPirateClient
 from zmesh.patterns.machine import Pulse
@@ -103,6 +103,7 @@ __all__ = [
     "AsyncEspressoProxy",
     "AsyncFreelanceClient",
     "AsyncFreelanceServer",
+    "AsyncIronhouseDoor",
     "AsyncLastValueCache",
     "AsyncLazyPirateClient",
     "AsyncMajordomoBroker",

@@ -10,8 +10,9 @@ import enum
 import math
 import secrets
 import struct
+import time
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -42,6 +43,7 @@ from zmesh.patterns.machine import (
     check_counts,
     check_times,
     codec_of,
+    endpoints_of,
     is_number,
     setting,
     topics_of,
@@ -65,8 +67,13 @@ class Published(NamedTuple):
     frames: Frames  # what was published under it
 
     @property
+    def value(self) -> Any:
+        """The value, if the subscriber has a ``codec``; otherwise the first frame."""
+        return self.frames[0]
+
+    @property
     def size_bytes(self) -> int:
-        """Of all frames together."""
+        """Of all frames together. It has no meaning for a value."""
         return sum(map(len, self.frames))
 
 
@@ -135,22 +142,45 @@ def publisher_socket(endpoint: str, max_frame_bytes: int, options: Options | Non
 class _NumberedSubscriber(Handle[Published | Missed]):
     def __init__(
         self,
-        endpoint: str,
+        endpoint: str | Sequence[str],
         prefixes: bytes | Sequence[bytes] = (b"",),
         *,
+        newest: bool = False,
         from_first: bool = False,
         pulse: Pulse | None = None,
         window_bytes: int = WINDOW_BYTES,
+        codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
-        identity = secrets.token_bytes(IDENTITY_BYTES)
-        self._machine = NumberedSubscriberMachine(
-            prefixes, identity, from_first=from_first, pulse=pulse, window_bytes=window_bytes
-        )
-        config = SocketConfig(zmq.XSUB, [endpoint], options=options, max_frame_bytes=max_frame_bytes)
-        self._drive(self._machine, {PUBLISHER: config}, context)
+        endpoints = endpoints_of(endpoint)
+        if not endpoints:
+            raise ConfigurationError("a subscriber needs the endpoint of at least one publisher")
+        if newest and window_bytes != WINDOW_BYTES:
+            raise ConfigurationError("window_bytes has no effect with newest=True, which holds one message per topic")
+        self._codec = codec_of(codec, max_frame_bytes)
+        self._is_newest = newest
+        kind = NewestSubscriberMachine if newest else NumberedSubscriberMachine
+        topics = topics_of(prefixes)
+        machines: dict[str, NumberedSubscriberMachine] = {}
+        configs: dict[str, SocketConfig] = {}
+        for each in endpoints:
+            name = PUBLISHER if len(endpoints) == 1 else each
+            identity = secrets.token_bytes(IDENTITY_BYTES)
+            machines[name] = kind(topics, identity, from_first=from_first, pulse=pulse, window_bytes=window_bytes)
+            configs[name] = SocketConfig(
+                zmq.XSUB, [each], options=options, max_frame_bytes=max_frame_bytes, gives_views=self._codec.takes_views
+            )
+        self._machine = machines[PUBLISHER] if len(endpoints) == 1 else SeveralPublishersMachine(machines)
+        self._drive(self._machine, configs, context)
+
+    def _decode(self, item: Published | Missed) -> Published | Missed:
+        """A message that the codec rejects is lost."""
+        if isinstance(item, Missed):
+            return item
+        values = self._codec.decode_published(item.topic, item.frames)
+        return Published(item.topic, values) if values else Missed(item.topic, 1)
 
 
 @exported_from("zmesh.patterns")
@@ -158,16 +188,31 @@ class NumberedSubscriber(_NumberedSubscriber, StoppableHandle[Published | Missed
     """Receives the topics that begin with one of ``prefixes``: each message once and in order, or how many are lost.
 
     With ``from_first`` it also gets what was published before it subscribed, if the publisher still has it.
-    ``window_bytes`` is how much of a topic it holds for a slow user.
+    ``window_bytes`` is how much of a topic it holds for a slow user. ``endpoint`` may be a list of several publishers.
+
+    With ``newest`` it skips every message that a later one of the same topic and publisher has replaced.
     """
 
     def receive(self, timeout_s: float | None = None) -> Published | Missed | None:
         """The next message, or what is lost before it; None after ``timeout_s``, or once ``stop`` was called."""
+        if self._is_newest:
+            return self._receive_newest(timeout_s)
         item = self._driver.next(timeout_s)
         if item is not None and self._driver.is_open:
             with self._driver.turn():
                 self._machine.take(item)
-        return item
+        return self._decode(item) if self._codec.takes_views and item is not None else item
+
+    def _receive_newest(self, timeout_s: float | None) -> Published | None:
+        until = self._driver.end_of(timeout_s)
+        with self._driver.turn():
+            self._driver.receive_all()
+        while (first := self._driver.next(max(until - time.monotonic(), 0.0))) is not None:
+            item = self._machine.take_newest(first)
+            decoded = self._decode(item) if self._codec.takes_views else item
+            if isinstance(decoded, Published):
+                return decoded
+        return None
 
     def __iter__(self) -> Iterator[Published | Missed]:
         """Everything that arrives, until ``stop`` is called."""
@@ -181,10 +226,21 @@ class AsyncNumberedSubscriber(_NumberedSubscriber, AsyncHandle[Published | Misse
 
     async def receive(self) -> Published | Missed:
         """The next message, or what is lost before it."""
+        if self._is_newest:
+            return await self._receive_newest()
         item = await self._driver.next()
         if self._machine.take(item):
             self._driver.act(lambda now: ())  # the machine's deadline has changed
-        return item
+        return self._decode(item) if self._codec.takes_views else item
+
+    async def _receive_newest(self) -> Published:
+        while True:
+            first = await self._driver.next()
+            self._driver.receive_all()
+            item = self._machine.take_newest(first)
+            decoded = self._decode(item) if self._codec.takes_views else item
+            if isinstance(decoded, Published):
+                return decoded
 
     def __aiter__(self) -> AsyncNumberedSubscriber:
         return self
@@ -392,6 +448,10 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         self._carry_out(item.topic, ())
         return item.topic not in self._full
 
+    def take_newest(self, item: Published | Missed) -> Published | Missed:
+        """The user has taken this item. Returns the message that has replaced it, or else the item."""
+        return item
+
     def abandon(self, now: float, item: Published | Missed) -> SubscriberEffects:
         """It is missed, then. So the user is told on the next connection that nobody knows how many messages are."""
         self._run = None
@@ -498,6 +558,84 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
 
     def _change_state(self, event: NumberedSubscriberEvent) -> None:
         self.state = STATES.after(self.state, event)
+
+
+class NewestSubscriberMachine(NumberedSubscriberMachine):
+    """Holds only the newest message of each topic, and asks for a lost message only if no later one has followed.
+
+    It delivers the first message of a topic that the user has not seen, which ``take_newest`` exchanges for the newest.
+    """
+
+    def __init__(self, prefixes: bytes | Sequence[bytes], identity: bytes, **settings: Any) -> None:
+        super().__init__(prefixes, identity, **settings)
+        self._numbers: dict[bytes, int] = {}  # by topic: messages up to this number are no longer wanted
+        self._newest: dict[bytes, Published] = {}  # by topic: what the user has not taken
+
+    def take_newest(self, item: Published | Missed) -> Published | Missed:
+        return self._newest.pop(item.topic, item)
+
+    def abandon(self, now: float, item: Published | Missed) -> SubscriberEffects:
+        """Ask for the topic's newest message again on the next connection."""
+        self._newest.pop(item.topic, None)
+        self._numbers[item.topic] = 0
+        return []
+
+    def _join(self, now: float, run: int) -> SubscriberEffects:
+        if run != self._run:
+            self._numbers.clear()
+        return super()._join(now, run)
+
+    def _receive_topic(self, now: float, topic: bytes, header: PublisherHeader, frames: Frames) -> SubscriberEffects:
+        if header.kind is HeaderKind.BEGIN and not self._is_from_first:
+            self._numbers.setdefault(topic, header.number - 1)
+        last = self._numbers.get(topic, 0)
+        if header.kind is not HeaderKind.MESSAGE:
+            is_behind = header.kind is not HeaderKind.GONE and header.number - 1 > last
+            return [self._query(b"R", header.number - 1, topic)] if is_behind else []
+        if header.number <= last:
+            return []
+        self._numbers[topic] = header.number
+        is_first = topic not in self._newest
+        message = self._newest[topic] = Published(topic, frames)
+        return [DeliverItem(message)] if is_first else []
+
+
+class SeveralPublishersMachine(PatternMachine[Published | Missed]):
+    """Runs one subscriber per publisher, on a socket of its own, so that a silent one does not disturb the rest."""
+
+    def __init__(self, subscribers: Mapping[str, NumberedSubscriberMachine]) -> None:
+        self._subscribers = subscribers  # by the names of their sockets
+        self._origins: dict[int, NumberedSubscriberMachine] = {}  # of the items that the user has not taken, by ``id``
+
+    def start(self, now: float) -> SubscriberEffects:
+        return [effect for name, each in self._subscribers.items() for effect in self._translate(name, each.start(now))]
+
+    def receive(self, now: float, socket: str, frames: Frames) -> SubscriberEffects:
+        return self._translate(socket, self._subscribers[socket].receive(now, PUBLISHER, frames))
+
+    def handle_timeout(self, now: float) -> SubscriberEffects:
+        due = [name for name, each in self._subscribers.items() if each.next_deadline() <= now]
+        return [effect for name in due for effect in self._translate(name, self._subscribers[name].handle_timeout(now))]
+
+    def next_deadline(self) -> float:
+        return min(each.next_deadline() for each in self._subscribers.values())
+
+    def take(self, item: Published | Missed) -> bool:
+        return self._origins.pop(id(item)).take(item)
+
+    def take_newest(self, item: Published | Missed) -> Published | Missed:
+        return self._origins.pop(id(item)).take_newest(item)
+
+    def abandon(self, now: float, item: Published | Missed) -> SubscriberEffects:
+        return self._origins.pop(id(item)).abandon(now, item)
+
+    def _translate(self, name: str, effects: SubscriberEffects) -> SubscriberEffects:
+        for at, effect in enumerate(effects):
+            if isinstance(effect, SendMessage | ReopenSocket):
+                effects[at] = effect._replace(socket=name)
+            elif isinstance(effect, DeliverItem):
+                self._origins[id(effect.item)] = self._subscribers[name]
+        return effects
 
 
 # -- the publisher's machine -------------------------------------------------------------------------------------------

@@ -7,10 +7,13 @@ known. (P. Hintjens, Using ZeroMQ Security, 2013, "The Stonehouse Pattern" and "
 from __future__ import annotations
 
 import contextlib
+import errno
+import inspect
 import logging
 import os
 import re
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -21,6 +24,7 @@ import zmq
 import zmq.auth
 from zmq.utils import z85
 
+from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.errors import AddressInUse, KeystoreError, UsageError
 from zmesh.patterns.machine import (
@@ -34,12 +38,16 @@ from zmesh.patterns.machine import (
     SocketConfig,
     path_of,
 )
+from zmesh.patterns.machine.listeners import disconnect_clients
 
 logger = logging.getLogger("zmesh.patterns")
 
 # ZAP domains.
 IRONHOUSE: Final = b"ironhouse"
 STONEHOUSE: Final = b"stonehouse"
+
+RESCAN_S: Final = 1.0  # how soon a client is disconnected after its key file was removed
+MTIME_STEP_S: Final = 2.0  # the coarsest timestamps of file systems: a change within them may not show
 
 Z85_CHARACTERS: Final = 40  # of a key
 MAX_CERTIFICATE_BYTES: Final = 64 * 1024
@@ -177,12 +185,159 @@ class Visitor(NamedTuple):
 Decide = Callable[[Visitor], str | None]
 
 
+class AllowedKeys:
+    """The clients' names by their public keys: those of a directory, amended by ``allow`` and ``deny``.
+
+    Only the authenticator's thread reads the directory. Any thread may amend it.
+    """
+
+    def __init__(self, allowed: Mapping[bytes, str] | str | Path) -> None:
+        """Raises ``KeystoreError`` for a directory that cannot be read now. Later, that is logged."""
+        self._amended: dict[bytes, str | None] = {}  # None for a key that is denied
+        self._directory: Path | None = None
+        self._names: dict[bytes, str] = {}
+        self._files: dict[str, tuple[object, bytes | None]] = {}  # by name: its version, and its key if it has one
+        self._scanned_mtime_ns: int | None = None  # the directory's, unless that is too recent to rely on
+        self._removed: set[bytes] = set()
+        self._is_unreadable = False
+        if isinstance(allowed, Mapping):
+            self._amended = {_key(public): name for public, name in allowed.items()}
+        else:
+            self._names = Certificate.load_allowed(allowed)
+            self._directory = path_of(allowed).absolute()
+
+    def amend(self, public: bytes, name: str | None) -> None:
+        self._amended[public] = name
+
+    def get(self, public: bytes) -> str | None:
+        """The client's name, by the files that exist at this moment; None if the key is not allowed."""
+        if public in self._amended:
+            return self._amended[public]
+        try:
+            is_current = self._directory is None or self._directory.stat().st_mtime_ns == self._scanned_mtime_ns
+        except OSError:
+            is_current = False
+        if not is_current:
+            self._scan()
+        return self._names.get(public)
+
+    def take_revoked(self) -> set[bytes]:
+        """Read the directory. Returns the keys that have lost their files since the last call."""
+        self._scan()
+        removed = self._removed
+        self._removed = set()
+        return {public for public in removed if public not in self._names and not self._amended.get(public)}
+
+    def _scan(self) -> None:
+        if self._directory is None:
+            return
+        try:
+            mtime_ns = self._directory.stat().st_mtime_ns
+            files = {name: self._read(self._directory / name) for name in sorted(os.listdir(self._directory))}
+        except (FileNotFoundError, NotADirectoryError):
+            mtime_ns = time.time_ns()
+            files = {}
+        except OSError as error:  # such as too many open files, which must not disconnect every client
+            if not self._is_unreadable:
+                logger.warning(
+                    "cannot read %s, so the keys that were read last still apply: %s", self._directory, error
+                )
+            self._is_unreadable = True
+            return
+        self._is_unreadable = False
+        self._scanned_mtime_ns = mtime_ns if abs(time.time() - mtime_ns / 1e9) > MTIME_STEP_S else None
+        self._files = files
+        names = {public: name.removesuffix(".key") for name, (_, public) in files.items() if public is not None}
+        self._removed |= self._names.keys() - names.keys()
+        self._names = names
+
+    def _read(self, file: Path) -> tuple[object, bytes | None]:
+        """The file's version and key. It is parsed, and reported if damaged, only once for each version."""
+        try:
+            status = file.stat()
+        except OSError:
+            return None, None
+        version = (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+        known = self._files.get(file.name)
+        if known is not None and known[0] == version:
+            return known
+        if file.name.endswith("_secret") or not file.is_file() or not _is_certificate(file):
+            return version, None
+        try:
+            return version, zmq.auth.load_certificate(file)[0]
+        except (OSError, ValueError) as error:
+            if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
+                raise
+            logger.warning("%r admits nobody, because it cannot be read as a certificate: %s", str(file), error)
+            return version, None
+
+
+class _IronhouseDoor:
+    def __init__(
+        self, context: Context, allowed: Mapping[bytes, str] | str | Path, *, decide: Decide | None = None
+    ) -> None:
+        if not isinstance(context, zmq.Context):
+            raise UsageError(f"context={context!r} must be the zmq.Context of the sockets to protect")
+        if inspect.iscoroutinefunction(decide):  # its coroutine would count as a name, and admit everybody
+            raise UsageError("decide must be a plain function, because it runs in the thread of the authenticator")
+        self._context = context
+        self._keys = AllowedKeys(allowed)
+        self._machine = ZapMachine(self._keys, decide)
+
+    def allow(self, public: bytes | str, name: str) -> None:
+        """Allow this client to connect from now on, whatever the directory has."""
+        self._keys.amend(_key(public), name)
+
+    def deny(self, public: bytes | str) -> None:
+        """Refuse this client's new connections from now on, whatever the directory has. Those that it has stay open."""
+        self._keys.amend(_key(public), None)
+
+    def refusals(self) -> list[RefusedConnection]:
+        """The last 100 connections that were refused."""
+        return list(self._machine.refusals)
+
+    def _start(self) -> None:
+        try:
+            config = SocketConfig(zmq.ROUTER, bind=[ZAP_ENDPOINT])
+            self._driver = BlockingDriver(self._machine, {ZAP: config}, self._context, type(self).__name__)
+        except AddressInUse:
+            raise UsageError(
+                "this ZeroMQ context already has a ZAP (authentication) handler, and can have only one: share that "
+                "handler, or use another context"
+            ) from None
+        self._is_stopped = False
+        self._thread = threading.Thread(target=self._work, name="ironhouse-door", daemon=True)
+        self._thread.start()
+
+    def _stop(self) -> None:
+        self._is_stopped = True
+        self._driver.stop()
+        self._thread.join()
+
+    def _work(self) -> None:
+        with contextlib.suppress(zmq.ContextTerminated), contextlib.closing(self._driver):
+            while not self._is_stopped:
+                self._driver.run(RESCAN_S)
+                self._disconnect_revoked()
+
+    def _disconnect_revoked(self) -> None:
+        addresses: set[str] = set()
+        for public in self._keys.take_revoked():
+            addresses |= self._machine.addresses.pop(public, set())
+            logger.info("the key file of the client %s was removed, so it is no longer admitted", public.decode())
+        if addresses:
+            disconnect_clients(self._context, addresses)
+
+
 @exported_from("zmesh.patterns")
-class IronhouseDoor:
+class IronhouseDoor(_IronhouseDoor):
     """Decides who may connect to the sockets of ``context``.
 
     ``allowed`` has clients' names by their public keys, or is a directory for ``Certificate.load_allowed``. ``decide``
-    has the last word: it gets each ``Visitor``, and returns the name under which he may connect, or None.
+    has the last word: it gets each ``Visitor``, and returns the name under which the client may connect, or None.
+
+    Changes in the directory apply at once. A client whose file is removed also loses its connections to the patterns
+    of this context, within a second.
 
     Open it before the sockets and close it after them, best with ``with``. Any thread may use it. It works in a thread
     of its own, so that new connections do not wait for a busy event loop or handler.
@@ -191,35 +346,12 @@ class IronhouseDoor:
     def __init__(
         self, context: Context, allowed: Mapping[bytes, str] | str | Path, *, decide: Decide | None = None
     ) -> None:
-        names = allowed if isinstance(allowed, Mapping) else Certificate.load_allowed(allowed)
-        self._machine = ZapMachine({_key(public): name for public, name in names.items()}, decide)
-        try:
-            config = SocketConfig(zmq.ROUTER, bind=[ZAP_ENDPOINT])
-            self._driver = BlockingDriver(self._machine, {ZAP: config}, context, type(self).__name__)
-        except AddressInUse:
-            raise UsageError(
-                "this ZeroMQ context already has a ZAP (authentication) handler, and can have only one: share that "
-                "handler, or use another context"
-            ) from None
-        self._thread = threading.Thread(target=self._work, name="ironhouse-door", daemon=True)
-        self._thread.start()
-
-    def allow(self, public: bytes | str, name: str) -> None:
-        """Allow this client to connect from now on."""
-        self._machine.allowed[_key(public)] = name
-
-    def deny(self, public: bytes | str) -> None:
-        """Refuse this client's new connections from now on. Those that it has stay open."""
-        self._machine.allowed.pop(_key(public), None)
-
-    def refusals(self) -> list[RefusedConnection]:
-        """The last 100 connections that were refused."""
-        return list(self._machine.refusals)
+        super().__init__(context, allowed, decide=decide)
+        self._start()
 
     def close(self) -> None:
         """End the thread. After that the context can be terminated."""
-        self._driver.stop()
-        self._thread.join()
+        self._stop()
 
     def __enter__(self) -> Self:
         return self
@@ -227,9 +359,17 @@ class IronhouseDoor:
     def __exit__(self, *error: object) -> None:
         self.close()
 
-    def _work(self) -> None:
-        with contextlib.suppress(zmq.ContextTerminated), contextlib.closing(self._driver):
-            self._driver.run()
+
+@exported_from("zmesh.patterns")
+class AsyncIronhouseDoor(_IronhouseDoor):
+    """``IronhouseDoor`` for ``async with``. It has a thread too, and ``decide`` is a plain function that runs there."""
+
+    async def __aenter__(self) -> Self:
+        self._start()
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await in_thread(self._stop)
 
 
 VERSION: Final = b"1.0"
@@ -243,8 +383,9 @@ MAX_REFUSALS: Final = 100
 class ZapMachine(PatternMachine[None]):
     """Answers ZeroMQ's questions about new connections (rfc.zeromq.org/spec/27, 27/ZAP)."""
 
-    def __init__(self, allowed: Mapping[bytes, str], decide: Decide | None = None) -> None:
-        self.allowed = dict(allowed)
+    def __init__(self, allowed: Mapping[bytes, str] | AllowedKeys, decide: Decide | None = None) -> None:
+        self._allowed = allowed
+        self.addresses: dict[bytes, set[str]] = {}  # from which each allowed key has connected
         self._decide = decide
         self.accepted = 0
         self.refusals: deque[RefusedConnection] = deque(maxlen=MAX_REFUSALS)
@@ -254,10 +395,13 @@ class ZapMachine(PatternMachine[None]):
             return []
         has_key = len(frames) == FRAMES and frames[7] == b"CURVE" and len(frames[8]) == KEY_BYTES
         public = z85.encode(frames[8]) if has_key else b""
-        name = self.allowed.get(public)
+        address = frames[5].decode("utf-8", "replace")
+        name = self._allowed.get(public)
+        if name is not None:
+            host = "" if address.startswith("localhost:") else address  # over ipc, the address has a process id
+            self.addresses.setdefault(public, set()).add(host)
         if name is None and has_key and frames[4] == STONEHOUSE:
             name = public.decode()
-        address = frames[5].decode("utf-8", "replace")
         if self._decide is not None:
             login = [frame.decode("utf-8", "replace") for frame in frames[8:10]] if frames[7] == b"PLAIN" else []
             name = _ask(self._decide, Visitor(name or "", address, public, *(login if len(login) == 2 else ("", ""))))

@@ -12,7 +12,7 @@ import math
 import os
 import struct
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 import zmq
@@ -34,6 +34,7 @@ from zmesh.patterns.machine import (
     SendMessage,
     SocketConfig,
     StateTable,
+    StoppableHandle,
     check_counts,
     check_frames,
     check_times,
@@ -106,41 +107,88 @@ class _SnailSubscriber(Handle[TimedMessage]):
         endpoint: str | Sequence[str],
         *,
         topics: bytes | Sequence[bytes] = (b"",),
+        newest: bool = False,
         max_delay_s: float = MAX_DELAY_S,
         waiting: int = MAX_WAITING,
+        codec: object = None,
         max_frame_bytes: int = MAX_FRAME_BYTES,
         options: Options | None = None,
         context: Context | None = None,
     ) -> None:
-        self._machine = SnailSubscriberMachine(max_delay_s=max_delay_s, waiting=waiting)
-        config = SocketConfig(zmq.SUB, endpoint, options=options, subscriptions=topics, max_frame_bytes=max_frame_bytes)
+        self._machine = SnailSubscriberMachine(max_delay_s=max_delay_s, waiting=waiting, newest=newest)
+        self._codec = codec_of(codec, max_frame_bytes)
+        self._is_newest = newest
+        config = SocketConfig(
+            zmq.SUB,
+            endpoint,
+            options=options,
+            subscriptions=topics,
+            max_frame_bytes=max_frame_bytes,
+            gives_views=self._codec.takes_views,
+        )
         self._drive(self._machine, {FEED: config}, context)
+
+    def _decode(self, frames: list[bytes]) -> list[Any] | None:
+        """The topic and the value; None for a message that the codec rejects."""
+        values = self._codec.decode_published(frames[0], frames[1:])
+        return [frames[0], *values] if values else None
 
 
 @exported_from("zmesh.patterns")
-class SnailSubscriber(_SnailSubscriber, BlockingHandle[TimedMessage]):
-    """Subscribes to the publishers at ``endpoint``, one or several. ``topics`` are prefixes; ``b""`` is all topics."""
+class SnailSubscriber(_SnailSubscriber, StoppableHandle[TimedMessage]):
+    """Subscribes to the publishers at ``endpoint``, one or several. ``topics`` are prefixes; ``b""`` is all topics.
 
-    def next(self, timeout_s: float | None = None) -> list[bytes] | None:
-        """The next message, topic first; None after ``timeout_s``. Once it has raised ``TooSlow``, it always does."""
+    With ``newest`` it skips every message that a later one of the same topic and publisher has replaced.
+    """
+
+    def next(self, timeout_s: float | None = None) -> list[Any] | None:
+        """The next message: its topic, then its frames or its value. None after ``timeout_s``, or after ``stop``.
+
+        Once it has raised ``TooSlow``, it always does.
+        """
+        if not self._codec.takes_views:
+            return self._next_frames(timeout_s)
+        until = self._driver.end_of(timeout_s)
+        while (frames := self._next_frames(max(until - time.monotonic(), 0.0))) is not None:
+            decoded = self._decode(frames)
+            if decoded is not None:
+                return decoded
+        return None
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        """Every message, until ``stop`` is called."""
+        return iter(self.next, None)
+
+    def _next_frames(self, timeout_s: float | None) -> list[bytes] | None:
+        if self._is_newest:
+            with self._driver.turn():
+                self._driver.receive_all()
         self._machine.check_alive()
         message = self._driver.next(timeout_s)
-        if message is None:
-            return None
-        self._machine.take(time.monotonic(), message)
-        return message.frames
+        return None if message is None else self._machine.take(time.monotonic(), message)
 
 
 @exported_from("zmesh.patterns")
 class AsyncSnailSubscriber(_SnailSubscriber, AsyncHandle[TimedMessage]):
-    """``SnailSubscriber`` for asyncio: ``async with`` opens and closes it."""
+    """``SnailSubscriber`` for asyncio: ``async for topic, value in subscriber``."""
 
-    async def next(self) -> list[bytes]:
+    async def next(self) -> list[Any]:
         """The next message, topic first. Once it has raised ``TooSlow``, it always does."""
-        self._machine.check_alive()
-        message = await self._driver.next()
-        self._machine.take(asyncio.get_running_loop().time(), message)
-        return message.frames
+        while True:
+            self._machine.check_alive()
+            message = await self._driver.next()
+            if self._is_newest:
+                self._driver.receive_all()
+            frames = self._machine.take(asyncio.get_running_loop().time(), message)
+            decoded = self._decode(frames) if self._codec.takes_views else frames
+            if decoded is not None:
+                return decoded
+
+    def __aiter__(self) -> AsyncSnailSubscriber:
+        return self
+
+    async def __anext__(self) -> list[Any]:
+        return await self.next()
 
 
 # -- the publisher's machine -------------------------------------------------------------------------------------------
@@ -214,7 +262,7 @@ class PublisherClock:
 class SnailSubscriberMachine(PatternMachine[TimedMessage]):
     """Its user must pass each message to ``take`` when he is about to act on it."""
 
-    def __init__(self, *, max_delay_s: float = MAX_DELAY_S, waiting: int = MAX_WAITING) -> None:
+    def __init__(self, *, max_delay_s: float = MAX_DELAY_S, waiting: int = MAX_WAITING, newest: bool = False) -> None:
         check_times(max_delay_s=max_delay_s)
         check_counts(waiting=waiting)
         self.state = STATES.first
@@ -224,6 +272,7 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         self._waiting = 0
         self._clocks: dict[bytes, PublisherClock] = {}  # by run, in order of arrival
         self._reason = ""
+        self._newest: dict[tuple[PublisherClock, bytes], TimedMessage] | None = {} if newest else None  # not taken
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[TimedMessage]]:
         if len(frames) < 2 or len(frames[1]) != _STAMP.size:
@@ -234,7 +283,6 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         if self._waiting >= self._max_waiting:
             self._die(SnailEvent.FULL, f"{self._waiting} messages are queued")
             return []
-        self._waiting += 1
         run, sent_at_us = _STAMP.unpack(frames[1])
         clock = self._clocks.get(run)
         if clock is None:
@@ -243,20 +291,32 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
                 del self._clocks[next(iter(self._clocks))]
         sent_at = sent_at_us / 1e6
         clock.learn(now, sent_at)
-        return [DeliverItem(TimedMessage(sent_at, clock, [frames[0], *frames[2:]]))]
+        message = TimedMessage(sent_at, clock, [frames[0], *frames[2:]])
+        if self._newest is not None:
+            is_replacing = (clock, frames[0]) in self._newest
+            self._newest[clock, frames[0]] = message
+            if is_replacing:
+                return []
+        self._waiting += 1
+        return [DeliverItem(message)]
 
-    def take(self, now: float, message: TimedMessage) -> None:
-        """Raises ``TooSlow`` if the message is too old."""
+    def take(self, now: float, message: TimedMessage) -> list[bytes]:
+        """The frames of the message, or of the one that has replaced it. Raises ``TooSlow`` if that is too old."""
         self._waiting -= 1
+        if self._newest is not None:
+            message = self._newest.pop((message.clock, message.frames[0]), message)
         late_s = message.clock.delay_s(now, message.sent_at)
         if self.state is SnailState.KEEPING_UP and late_s > self._max_delay_s:
             self._die(
                 SnailEvent.LATE, f"a message was received {late_s:.1f} s late, but max_delay_s={self._max_delay_s}"
             )
         self.check_alive()
+        return message.frames
 
     def abandon(self, now: float, item: TimedMessage) -> list[Effect[TimedMessage]]:
         self._waiting -= 1
+        if self._newest is not None:
+            self._newest.pop((item.clock, item.frames[0]), None)
         return []
 
     def check_alive(self) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import logging
 import math
 import sys
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -14,8 +16,11 @@ from zmesh.errors import ConfigurationError, PeerError, UsageError
 from zmesh.patterns.machine.frames import as_frame, is_buffer
 from zmesh.patterns.machine.protocol import Frames
 
+logger = logging.getLogger("zmesh.patterns")
+
 Body = Any  # of a message, as the user sees it: a list of frames, or with a codec one value
 
+LOG_AGAIN_S: Final = 60.0  # a publisher with another codec must not fill the log
 PLAIN_DTYPE_KINDS: Final = "biufcmMSU"  # arrays that their dtype's name, their shape and their bytes describe in full
 
 
@@ -36,6 +41,7 @@ class FrameCodec:
         if not isinstance(max_frame_bytes, int):
             raise ConfigurationError(f"max_frame_bytes={max_frame_bytes!r} must be a whole number")
         self.limit_bytes = max_frame_bytes if max_frame_bytes >= 0 else math.inf
+        self._log_at = -math.inf
 
     def encode(self, arguments: Sequence[Any], copy: bool = False) -> Frames:
         """The frames for the arguments of a call. Raises ``UsageError`` if they cannot be sent.
@@ -66,6 +72,17 @@ class FrameCodec:
     def decode(self, frames: Frames) -> Body:
         """What the user gets. Raises ``PeerError`` if the frames are not what the codec expects."""
         return frames
+
+    def decode_published(self, topic: bytes, frames: Frames) -> list[Any]:
+        """A list with the message's value. If the message is invalid, that is logged and the list is empty."""
+        try:
+            return [self.decode(frames)]
+        except PeerError as error:
+            now = time.monotonic()
+            if now >= self._log_at:
+                self._log_at = now + LOG_AGAIN_S
+                logger.warning("a message on the topic %.200r was dropped: %r", topic, str(error))
+            return []
 
     def encode_frame(self, value: Any) -> bytes:
         """For patterns that have room for a single frame, and keep it. Raises ``UsageError``."""

@@ -176,7 +176,10 @@ def test_a_cancelled_error_of_the_handler_ends_serving_and_not_just_one_of_its_t
             AsyncFreelanceServer("tcp://127.0.0.1:*") as server,
             AsyncFreelanceClient([server.endpoint()]) as client,
         ):
-            serving, asking = asyncio.create_task(server.serve(handle, raise_errors=True)), asyncio.ensure_future(client.request(b"a"))
+            serving, asking = (
+                asyncio.create_task(server.serve(handle, raise_errors=True)),
+                asyncio.ensure_future(client.request(b"a")),
+            )
             ended, _ = await asyncio.wait([serving], timeout=10.0)
             asking.cancel()
             assert ended

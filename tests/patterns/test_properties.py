@@ -1,0 +1,172 @@
+"""What holds for every pattern, in its blocking and its asyncio form. ``table.py`` has the patterns."""
+
+from __future__ import annotations
+
+import array
+import asyncio
+import inspect
+import re
+import socket
+import tempfile
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, is_dataclass
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import numpy
+import pytest
+
+import zmesh.patterns
+from tests.patterns.peers import ROOT
+from tests.patterns.table import BUFFERS, CODEC, HANDLER, IPC, PATTERNS, Pattern, Stage, staged
+from zmesh.errors import AddressInUse, HandlerFailed, Refused
+from zmesh.patterns import Json
+
+Start = Callable[..., Any]  # ``staged`` for one form and directory
+Property = Callable[[Pattern, Start, pytest.LogCaptureFixture], Awaitable[None]]
+
+PROPERTIES: dict[Property, str] = {}  # with what a pattern needs to have it
+
+
+def holds(needs: str = "") -> Callable[[Property], Property]:
+    def register(check: Property) -> Property:
+        PROPERTIES[check] = needs
+        return check
+
+    return register
+
+
+def picture() -> Any:
+    return numpy.random.default_rng(0).integers(0, 256, (720, 1280, 3), numpy.uint8)
+
+
+@dataclass
+class Order:
+    item: str
+    amounts: list[int]
+
+
+# -- the properties ----------------------------------------------------------------------------------------------------
+
+
+@holds()
+async def every_class_is_in_the_table(pattern: Pattern, start: Start, log: pytest.LogCaptureFixture) -> None:
+    module = getattr(zmesh.patterns, pattern.name)
+    own = {name.removeprefix("Async") for name in zmesh.patterns.__all__ if _is_role(vars(module).get(name), module)}
+    async with start() as stage:
+        assert await (await pattern.start(stage))(b"hello") == [b"hello"]
+    assert own
+    assert own <= stage.used
+
+
+def _is_role(cls: Any, module: ModuleType) -> bool:
+    """Whether the module defines this class, and it is a client, a server or the like instead of data."""
+    if cls is None or issubclass(cls, tuple | Exception) or is_dataclass(cls):
+        return False
+    return re.search(rf"^class {cls.__name__}\b", inspect.getsource(module), re.MULTILINE) is not None
+
+
+@holds(BUFFERS)
+async def any_buffer_is_a_frame(pattern: Pattern, start: Start, log: pytest.LogCaptureFixture) -> None:
+    numbers = numpy.arange(40_000, dtype="<f8").reshape(200, 200)
+    buffers = [bytearray(b"abc"), memoryview(b"abcdef")[::2], array.array("i", [1, 2]), numbers.T, picture()]
+    async with start() as stage:
+        exchange = await pattern.start(stage)
+        for buffer in buffers:
+            (frame,) = await exchange(buffer)
+            assert type(frame) is bytes
+            assert frame == memoryview(buffer).tobytes()
+
+
+@holds(CODEC)
+async def json_takes_one_argument(pattern: Pattern, start: Start, log: pytest.LogCaptureFixture) -> None:
+    async with start(codec="json") as stage:
+        exchange = await pattern.start(stage)
+        for value in ({"name": "Zoë", "sizes": [1, 2.5, None]}, [], 0, ""):
+            assert await exchange(value) == value
+
+
+@holds(CODEC)
+async def typed_values_take_one_argument(pattern: Pattern, start: Start, log: pytest.LogCaptureFixture) -> None:
+    async with start(codec=Json(Order)) as stage:
+        assert await (await pattern.start(stage))(Order("tea", [1, 2])) == Order("tea", [1, 2])
+
+
+@holds(CODEC)
+async def a_picture_keeps_its_shape(pattern: Pattern, start: Start, log: pytest.LogCaptureFixture) -> None:
+    async with start(codec=numpy.ndarray) as stage:
+        arrived = await (await pattern.start(stage))(picture())
+    assert arrived.dtype == numpy.uint8
+    assert numpy.array_equal(arrived, picture())
+
+
+def fragile(request: list[bytes]) -> Any:
+    if request == [b"raise"]:
+        raise ValueError("planted")
+    return {b"unsendable": "text", b"too large": bytes(16 * 1024 * 1024 + 1)}.get(request[0], request)
+
+
+@holds(HANDLER)
+async def a_failing_handler_fails_one_request(pattern: Pattern, start: Start, log: pytest.LogCaptureFixture) -> None:
+    failures = {b"raise": "ValueError", b"unsendable": "UsageError", b"too large": "MessageTooLarge"}
+    async with start(handle=fragile) as stage:
+        exchange = await pattern.start(stage)
+        for request, error_type in failures.items():
+            with pytest.raises(Refused if pattern.name == "transfer" else HandlerFailed, match=error_type):
+                await exchange(request)
+            assert await exchange(b"good") == [b"good"]
+    logged = [type(record.exc_info[1]).__name__ for record in log.records if record.exc_info]
+    assert logged == list(failures.values())
+
+
+@holds(HANDLER)
+async def an_exception_can_end_serve(pattern: Pattern, start: Start, log: pytest.LogCaptureFixture) -> None:
+    stage: Stage
+    async with start(handle=fragile, raise_errors=True) as stage:
+        asking = asyncio.ensure_future((await pattern.start(stage))(b"raise"))
+        with pytest.raises(ValueError, match="planted"):
+            await stage.serving[0]
+        asking.cancel()
+        await asyncio.gather(asking, return_exceptions=True)
+
+
+@holds(IPC)
+async def an_ipc_address_is_not_taken_over(pattern: Pattern, start: Start, log: pytest.LogCaptureFixture) -> None:
+    with tempfile.TemporaryDirectory() as directory:  # the path of a socket must be short
+        with socket.socket(socket.AF_UNIX) as crashed:
+            crashed.bind(f"{directory}/server")
+        async with start(endpoint=f"ipc://{directory}/server") as stage:
+            exchange = await pattern.start(stage)
+            with pytest.raises(AddressInUse, match="choose another path"):
+                async with start(endpoint=stage.endpoint) as second:
+                    await pattern.start(second)
+            assert await exchange(b"first") == [b"first"]
+
+
+# -- the test ----------------------------------------------------------------------------------------------------------
+
+CASES = [
+    pytest.param(
+        pattern,
+        check,
+        is_async,
+        id=f"{pattern.name}-{check.__name__}-{'asyncio' if is_async else 'blocking'}",
+    )
+    for pattern in PATTERNS
+    for check, needs in PROPERTIES.items()
+    for is_async in (False, True)
+    if needs not in pattern.lacks
+]
+
+
+@pytest.mark.parametrize(("pattern", "check", "is_async"), CASES)
+def test_every_pattern_has_every_property(
+    pattern: Pattern, check: Property, is_async: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    asyncio.run(check(pattern, lambda **settings: staged(is_async, tmp_path, **settings), caplog))
+
+
+def test_every_pattern_is_in_the_table() -> None:
+    modules = {path.stem for path in (ROOT / "patterns").glob("*.py")} - {"__init__"}
+    assert sorted(pattern.name for pattern in PATTERNS) == sorted(modules)
