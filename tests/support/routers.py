@@ -23,6 +23,7 @@ __all__ = ["Internet", "Router", "internet"]
 PUBLIC, PRIVATE = "198.51.100", "192.168.1"  # the first is reserved for documentation
 FIRST_PORT = 7650
 _NFT = shutil.which("nft", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")
+_TC = shutil.which("tc", path=f"{os.environ.get('PATH', '')}:/usr/sbin:/sbin")  # installed with ``ip``
 _INSIDE = "lan0"
 
 
@@ -68,6 +69,12 @@ class Router:
 
     def next_address(self) -> str:
         return f"{PRIVATE}.{next(self._numbers)}"
+
+    def limit_bandwidth(self, rate: str, queue_ms: int = 100) -> None:
+        """Limit each direction to a rate such as "2mbit". A packet that would wait longer than ``queue_ms`` is lost."""
+        for link in (self.box.LINK, _INSIDE):
+            shaper = ["tbf", "rate", rate, "burst", "8kb", "latency", f"{queue_ms}ms"]
+            subprocess.run(self.box.inside([str(_TC), "qdisc", "replace", "dev", link, "root", *shaper]), check=True)
 
     def map_ports(self, machine: Machine, outer: int, count: int = 10, inner: int = FIRST_PORT) -> str:
         """Forward ``count`` ports from ``outer`` to the machine's from ``inner``. Returns the first as HOST:PORT."""
