@@ -18,14 +18,14 @@ from zmesh.gateway.services.jobs import ClientJob, ClientJobs
 from zmesh.tools.commands.functions import members_of, result_report, type_name
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
-from zmesh.tools.framework.options import Argument, Reports, check_utf_8, network_command, whole_number
+from zmesh.tools.framework.options import SWITCH, Argument, Reports, check_utf_8, network_command, whole_number
 from zmesh.tools.framework.output import clock_time, payload_text, table
 from zmesh.tools.framework.value_parser import Schema, alternatives, arguments_of, parse_assignment
 
 if TYPE_CHECKING:
     from zmesh import JobCounts, JobStatus, JobStep
 
-STATES: Final = ("queued", "running", "asking", "done", "failed", "cancelled")  # 'zmesh --help' has no JobState
+STATES: Final = ("queued", "running", "asking", "done", "failed", "cancelled", "blocked")  # without importing JobState
 LISTED: Final = 20
 PAGE: Final = 1000  # jobs that are read at once
 SHORT_S: Final = 100.0  # a longer step is shown in hours, minutes and seconds
@@ -145,9 +145,15 @@ async def show(context: CommandContext, job_id: str, function: str | None) -> Re
     lines = table([row for label, text in facts.items() for row in _wrapped(label, text)])
     if steps:
         lines += ["", *table([_step_row(step) for step in steps])]
+    children = [] if status.state == "done" else await job.children()
+    if children:
+        lines += ["", "children:", *table([_row(child) for child in children[-LISTED:]])]
+        if len(children) > LISTED:
+            lines.append(f"{len(children) - LISTED:,} more: use --json to list them")
     if advice := list(_advice(status, function)):
         lines += ["", *advice]
     fields = {**msgspec.to_builtins(status), "steps": msgspec.to_builtins(steps)}
+    fields["children"] = msgspec.to_builtins(children)
     yield Report("job", lines, fields | {name: data and result_report(name, {}, data).fields[name]})
 
 
@@ -158,11 +164,12 @@ def _wrapped(label: str, text: str) -> Iterator[list[str]]:
 
 
 def _facts(status: JobStatus) -> dict[str, str]:
-    where = f" on {status.node}" if status.node and status.state != "queued" else ""
+    where = f" on {status.node}" if status.node and status.state not in ("queued", "blocked") else ""
     runs = f", run {status.starts}" if status.starts > 1 else ""
     return {
         "job": status.id,
         "function": status.function,
+        "parent": status.parent,
         "state": f"{status.state.value}{where}{runs}",
         "stuck": status.obstacle,
         "progress": "" if status.state == "done" else _progress(status),
@@ -195,6 +202,9 @@ def _advice(status: JobStatus, function: str | None) -> Iterator[str]:
         yield f"expected answer: {type_name(schema)}"
         yield from members_of(schema, 1)
         yield f"answer it with: zmesh jobs answer {shlex.join(job)} {' '.join(words)}"
+    elif status.state == "blocked":
+        yield "to resume it as it was, start a worker with the earlier code: the job then continues by itself"
+        yield f"to continue with the present code, which may repeat an effect: zmesh jobs unblock {shlex.join(job)}"
     elif status.state in ("failed", "cancelled"):
         yield f"retry it from its recorded steps with: zmesh jobs retry {shlex.join(job)}"
 
@@ -247,6 +257,7 @@ async def result(context: CommandContext, job_id: str, function: str | None) -> 
         "the question_id from 'jobs show --json'; the command fails if the job has moved on to another question",
         "ID",
     ),
+    Argument("--early", "store the answer even if the job has not asked yet; needs --question", options=SWITCH),
     files=lambda arguments: [each.text for each in map(parse_assignment, arguments["words"]) if each.is_file],
 )
 async def answer(
@@ -256,9 +267,19 @@ async def answer(
     files: Mapping[str, bytes],
     function: str | None,
     question: str | None,
+    early: bool,
 ) -> Reports:
+    if early and not question:
+        raise UsageError("--early needs --question ID, with the id that the job passes to input()")
     job = await _job(context, job_id, function)
     status = job.found
+    if early and question != status.question_id:
+        schema: Schema = {"type": "object"} if parse_assignment(words[0]).name else {}
+        data = msgspec.json.encode(answer_of(job.function, schema, words, files))
+        await job.answer_json(data, question, early=True)
+        line = f"stored the answer {payload_text(data)} to the question {question!r}"
+        yield Report("job_answered", [line], {"function": job.function, "id": job.id, "question_id": question})
+        return
     if status.state != "asking":
         raise WrongJobState(f"job {job.id!r} is not waiting for input: it is {status.state.value}")
     data = msgspec.json.encode(answer_of(job.function, status.schema or {}, words, files))
@@ -281,10 +302,16 @@ def answer_of(function: str, schema: Schema, words: Sequence[str], files: Mappin
     return arguments_of(function, {"type": "object", "properties": {ANSWER: schema}}, given, files)[ANSWER]
 
 
-@network_command("jobs cancel", "cancel a job", JOB, FUNCTION)
-async def cancel(context: CommandContext, job_id: str, function: str | None) -> Reports:
+@network_command(
+    "jobs cancel",
+    "cancel a job",
+    JOB,
+    FUNCTION,
+    Argument("--children", "also cancel the jobs that it has spawned, and theirs", options=SWITCH),
+)
+async def cancel(context: CommandContext, job_id: str, function: str | None, children: bool) -> Reports:
     job = await _job(context, job_id, function)
-    was_open = await job.cancel()
+    was_open = await job.cancel(children=children)
     state = (await job.status()).state.value
     line = f"cancelled job {job.id!r}" if was_open else f"job {job.id!r} had already finished: it is {state}"
     yield Report(
@@ -292,7 +319,12 @@ async def cancel(context: CommandContext, job_id: str, function: str | None) -> 
     )
 
 
-@network_command("jobs retry", "retry a failed or cancelled job; its recorded steps are not repeated", JOB, FUNCTION)
+@network_command(
+    "jobs retry",
+    "retry a failed, cancelled or blocked job; its recorded steps are not repeated",
+    JOB,
+    FUNCTION,
+)
 async def retry(context: CommandContext, job_id: str, function: str | None) -> Reports:
     job = await _job(context, job_id, function)
     await job.retry()
@@ -301,3 +333,13 @@ async def retry(context: CommandContext, job_id: str, function: str | None) -> R
     if obstacle:
         lines.append(f"! {obstacle}")
     yield Report("job_retried", lines, {"function": job.function, "id": job.id, "obstacle": obstacle})
+
+
+@network_command(
+    "jobs unblock", "let a blocked job continue with the present code, which may repeat an effect", JOB, FUNCTION
+)
+async def unblock(context: CommandContext, job_id: str, function: str | None) -> Reports:
+    job = await _job(context, job_id, function)
+    await job.unblock()
+    line = f"job {job.id!r} continues with the present code"
+    yield Report("job_unblocked", [line], {"function": job.function, "id": job.id})

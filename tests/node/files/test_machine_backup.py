@@ -276,3 +276,28 @@ async def test_a_machine_that_is_restored_into_a_live_mesh_learns_what_it_has_fo
         assert got == [b"before", b"after", b"restored"]
         await until(lambda: Keystore(tmp_path / "desk", "default").rulings().in_force(), "it knows the revocation")
         assert (await desk.check_audit_log()).problem is not None
+
+
+def test_a_backup_has_the_arguments_of_unfinished_jobs_and_not_those_of_done_ones(tmp_path):
+    @zmesh.function(durable=True)
+    async def pay(context: zmesh.Context, card: str, asks: bool) -> bool:
+        return asks and await context.input("Pay?", bool)
+
+    async def back_up_while_running():
+        async with zmesh.AgentNetwork(config(tmp_path / "old", "desk")) as network:
+            await network.serve(pay)
+            await (await network.remote(pay).spawn("card of a done job " * 1000, False)).result(PATIENCE_S)
+            await network.remote(pay).spawn_as("open", "card of an open job", True)
+            await asyncio.to_thread(back_up, tmp_path / "old", tmp_path / "backup")
+
+    async def read_restored():
+        async with zmesh.AgentNetwork(config(tmp_path / "new", "desk")) as network:
+            return [status.state == "done" for status in await network.jobs.list()]
+
+    asyncio.run(back_up_while_running())
+    (replica,) = (tmp_path / "old").glob("default/nodes/*/strong.sqlite")
+    zmesh.back_up_strong_state(replica, tmp_path / "strong")
+    for backup in (tmp_path / "backup").read_bytes(), (tmp_path / "strong").read_bytes():
+        assert (b"card of an open job" in backup, b"card of a done job" in backup) == (True, False)
+    restore_machine(tmp_path / "backup", tmp_path / "new", None, None)
+    assert asyncio.run(read_restored()) == [False, True]

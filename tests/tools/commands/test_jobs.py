@@ -28,8 +28,9 @@ def test_a_job_is_started_answered_retried_and_read_from_a_shell(tmp_path):
         assert ("\x1b" in shown, "\nstate  done" in shown) == (False, False)
         assert shown.endswith("zmesh jobs answer one is_approved=...\n")
         assert shell("jobs", "answer", "one", "is_approved=perhaps")[0] == 2
-        assert "cancelled job 'one'" in shell("jobs", "cancel", "one")
+        assert "cancelled job 'one'" in shell("jobs", "cancel", "one", "--children")
         assert shell("jobs", "result", "one")[0] == 1
+        assert "only a blocked job can be unblocked" in shell("jobs", "unblock", "one")[1]
         shell("jobs", "retry", "one")
         until("asking")
         assert [job["id"] for job in node.type("jobs --state Asking")["found"] if "id" in job] == ["one"]

@@ -1,0 +1,73 @@
+"""Which finished jobs are removed."""
+
+import asyncio
+
+import msgspec
+import pytest
+
+import zmesh
+from tests.functions.jobs.test_jobs import KIB, serving, until
+from tests.support.meshes import simulated
+from zmesh import JobState
+from zmesh.functions.jobs.records import EndedJob
+from zmesh.functions.jobs.retention import expired_jobs
+from zmesh.state.protocol.kv_store import KeyValue
+
+
+def done(size=1):
+    return EndedJob("job", size, has_data=False, is_done=True)
+
+
+def failed(size=1):
+    return EndedJob("job", size, has_data=True, is_done=False)
+
+
+def expired(jobs, *, limit_bytes=100, oldest=0):
+    """The positions of the jobs that are removed. The oldest job comes first."""
+    entries = [KeyValue(f"{at:06}", msgspec.msgpack.encode(job), 1, 1, 1, 0) for at, job in enumerate(jobs)]
+    return [int(entry.key) for entry, _ in expired_jobs(entries, f"{oldest:06}", limit_bytes)]
+
+
+def test_ten_thousand_successful_jobs_are_kept_and_as_many_others():
+    assert expired([failed()] * 10_000 + [done()] * 10_000, limit_bytes=20_000) == []
+    assert expired([failed()] * 10_001 + [done()] * 10_002, limit_bytes=10**6) == [0, 10_001, 10_002]
+
+
+@pytest.mark.parametrize(
+    ("jobs", "positions"),
+    [
+        ([done(25)] * 5, [0]),
+        ([failed(25)] * 5, [0]),
+        ([failed(25)] + [done(25)] * 5, [1, 2]),
+        ([done(25)] + [failed(25)] * 5, [1, 2]),
+        ([failed(25)] * 4 + [done(25)] * 4, [0, 1, 4, 5]),
+        ([done(1), done(500)], [0]),
+    ],
+)
+def test_each_kind_uses_the_bytes_that_the_other_leaves_and_at_least_half(jobs, positions):
+    assert expired(jobs) == positions
+
+
+def test_an_entry_of_an_earlier_version_counts_as_failed_if_its_data_is_left():
+    assert expired([("job", 25, True)] + [("job", 25, False)] * 4) == [1]
+
+
+def test_old_half_deleted_and_malformed_entries_are_removed():
+    assert expired([failed(), done(), done(), EndedJob("", 0, True), "nonsense"], oldest=2) == [0, 1, 3, 4]
+
+
+@pytest.mark.computes
+@simulated
+async def test_a_failed_job_is_not_removed_by_those_that_succeed(mesh):
+    @zmesh.function(durable=True)
+    async def fetch(size: int) -> bytes:
+        return bytes(size)
+
+    node = await serving(mesh, fetch, durable_limit_bytes=4 * 256 * KIB)
+    job = await node.remote(fetch).spawn(-1)
+    await until(job, JobState.FAILED)
+    for _ in range(12):
+        await (await node.remote(fetch).spawn(50 * KIB)).result()
+    await asyncio.sleep(1.0)
+    assert [status.state for status in await node.jobs.list()] == ["done"] * 5 + ["failed"]
+    assert await job.arguments_json() == b'{"size":-1}'
