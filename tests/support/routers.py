@@ -130,6 +130,18 @@ class Internet:
             """,
         )
 
+    def block(self, machine: Machine, *sources: Machine, only_new: bool = False) -> None:
+        """Drop all that these machines send to this one, or only their new connections. Replaces the last call."""
+        match = "tcp flags & (syn | ack) == syn" if only_new else ""
+        rules = "".join(f"add rule ip block in ip saddr {source.ipv4} {match} drop\n" for source in sources)
+        table = "table ip block { chain in { type filter hook input priority filter; }; }"
+        _nft(machine, f"{table}\nflush chain ip block in\n{rules}")
+
+    def separate(self, *machines: Machine) -> None:
+        """Keep these machines from reaching each other, as a guest Wi-Fi does. ``block(machine)`` ends that."""
+        for machine in machines:
+            self.block(machine, *(other for other in machines if other is not machine))
+
     def _place(self, behind: Router | None, number: int) -> tuple[str, str]:
         return (self._bridge, f"{PUBLIC}.{number}") if behind is None else (behind.bridge, behind.next_address())
 

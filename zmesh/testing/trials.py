@@ -61,6 +61,8 @@ SUBJECTS: Final = {
     "membership": "tests.subjects.membership:MembershipSubject",
     "membership-machines": "tests.subjects.membership:MachinesMembershipSubject",
     "membership-wide": "tests.subjects.membership:WideMembershipSubject",
+    "reachability": "tests.subjects.reachability:ReachabilitySubject",
+    "reachability-wide": "tests.subjects.reachability:WideReachabilitySubject",
     "delivery": "tests.subjects.delivery:DeliverySubject",
     "broadcast": "tests.subjects.broadcast:BroadcastSubject",
     "broadcast-patterns": "tests.subjects.broadcast:PatternSubject",

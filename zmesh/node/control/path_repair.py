@@ -35,6 +35,7 @@ from zmesh.registry.protocol.path_search import (
 )
 
 COMPLAINT_S: Final = 30.0  # for which a peer's report of a lasting failure counts; it sends one in each round
+HEARD_MS: Final = 5000  # a peer that was heard within this time can dial this node
 
 
 class _Complaint(Struct, frozen=True):
@@ -85,19 +86,14 @@ class PathRepair:
         return is_heard and self._links.connected_route(node_id) is not None
 
     def intermediaries(self, node_id: str) -> Sequence[Contact]:
-        target = self.member(node_id)
-        if target is None:
-            return self._ranked((), node_id)
-        return self._ranked([via.relay for via in relays_of(target)], node_id)
-
-    def _ranked(self, proven: Sequence[str], without: str) -> list[Contact]:
-        """The servers on other machines: first those that this node is connected to, and that relay already."""
+        """The other servers: first those that this node reaches directly, and that relay for one of the two."""
         own = self._membership.record
+        target = self.member(node_id)
         silent = set(self._membership.machine.suspects())
-        relays = {*proven, *(via.relay for via in own.via)}
+        relays = {via.relay for via in (*own.via, *(relays_of(target) if target else ()))}
 
         def rank(record: NodeRecord) -> tuple[bool, ...]:
-            route = self._links.connected_route(record.node_id) or self._links.route_of(record.node_id)
+            route = self._links.route_of(record.node_id)
             return (
                 record.node_id in silent,
                 route is None or bool(route.path.relay),
@@ -110,7 +106,7 @@ class PathRepair:
         records = [
             record
             for record in self._membership.records()
-            if record.node_id not in (without, own.node_id)
+            if record.node_id not in (node_id, own.node_id)
             and not record.client
             and record.relay_part != RelayPart.UNKNOWN
         ]
@@ -190,7 +186,7 @@ class PathRepair:
     def _offer_path(self, contact: Contact) -> None:
         record = self._membership.record_of(contact.node_id)
         can_use_relays = record is not None and record.relay_part != RelayPart.UNKNOWN
-        is_heard = self._membership.heard_ms.get(contact.node_id, 0) > now_ms() - 1000 * COMPLAINT_S / 6
+        is_heard = self._membership.heard_ms.get(contact.node_id, 0) > now_ms() - HEARD_MS
         if can_use_relays and not is_heard:
             self._nat_traversal.presume_undialled(contact, self._relays(contact.node_id))
 
@@ -222,8 +218,8 @@ class PathRepair:
         for contact in machine.silent_for(SILENT_S * self._timeout_scale + machine.interval_s):
             self.suspect(contact.node_id, Symptom.SILENT)
         reasons = {node_id: self._explain_complaint(node_id, failure) for node_id, failure in self._complaining()}
-        for node_id, failure in self._search.unreachable(now).items():
-            reasons[node_id] = self._explain(node_id, failure)
+        for contact, failure in self._search.unreachable(now):
+            reasons[contact.node_id] = self._explain(contact, failure)
         for kind in (IncidentKind.ONE_SIDED, IncidentKind.NOT_DIALLED) if reasons else ():  # these say more
             for node_id in self._incidents.sources(kind):
                 reasons.pop(node_id, None)
@@ -242,8 +238,8 @@ class PathRepair:
                 del self._complaints[node_id]
         return [(node_id, complaint.failure) for node_id, complaint in self._complaints.items()]
 
-    def _explain(self, node_id: str, failure: str) -> str:
-        contact = self._membership.view.members[node_id].contact
+    def _explain(self, contact: Contact, failure: str) -> str:
+        node_id = contact.node_id
         first = contact.introduction_port
         if relays := relays_of(contact):
             cause = f"nor through its relay {relays[0].relay}: open all ten ports of the relay's machine"

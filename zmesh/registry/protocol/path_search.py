@@ -98,6 +98,7 @@ class _Search(Struct):
     step: _Step = _Step.WAITING
     failure: str = ""  # of the latest check
     failed_at: float = 0.0  # of the first check
+    is_lasting: bool = False
     rounds: int = 0
 
 
@@ -119,9 +120,9 @@ class PathSearch:
         search = self._searches.get(node_id)
         return search is not None and bool(search.failure)
 
-    def unreachable(self, now: float) -> dict[str, str]:
+    def unreachable(self, now: float) -> list[tuple[Contact, str]]:
         """The members to which there has been no path for ``REPORT_AFTER_S``, with the failure at their addresses."""
-        return {node_id: each.failure for node_id, each in self._searches.items() if self._is_lasting(now, each)}
+        return [(each.contact, each.failure) for each in self._searches.values() if self._is_lasting(now, each)]
 
     def next_deadline(self) -> float | None:
         """When ``handle_timeout`` is due."""
@@ -201,13 +202,15 @@ class PathSearch:
         return sum(1 for each in self._searches.values() if each.step is _Step.CHECKING) < MAX_CHECKING
 
     def _is_lasting(self, now: float, search: _Search) -> bool:
-        if not search.failure or now - search.failed_at < REPORT_AFTER_S * self._scale:
-            return False
-        return self._peers.member(search.contact.node_id) is not None
+        """Once true, it stays so until the search ends: a member without a path may be removed, and return."""
+        if search.failure and now - search.failed_at >= REPORT_AFTER_S * self._scale:
+            search.is_lasting |= self._peers.member(search.contact.node_id) is not None
+        return search.is_lasting
 
     def _rest(self, now: float, search: _Search) -> None:
         search.step = _Step.RESTING
         search.failure = ""
+        search.is_lasting = False
         search.due = now + REST_S * self._scale
 
     def _report(self, now: float, search: _Search) -> list[PathEffect]:
