@@ -23,6 +23,7 @@ from zmesh.errors import ConfigurationError, UsageError
 from zmesh.messaging.protocol.topics import Deliver as DeliverInOrder
 from zmesh.messaging.protocol.topics import Lost, ReportPosition, SubscriberEffect, TopicSubscriber
 from zmesh.patterns.machine import (
+    BACKLOG_BYTES,
     MAX_FRAME_BYTES,
     AsyncHandle,
     BlockingService,
@@ -34,6 +35,7 @@ from zmesh.patterns.machine import (
     Listener,
     Options,
     PatternMachine,
+    Progress,
     Pulse,
     ReopenSocket,
     SendMessage,
@@ -197,10 +199,7 @@ class NumberedSubscriber(_NumberedSubscriber, StoppableHandle[Published | Missed
         """The next message, or what is lost before it; None after ``timeout_s``, or once ``stop`` was called."""
         if self._is_newest:
             return self._receive_newest(timeout_s)
-        item = self._driver.next(timeout_s)
-        if item is not None and self._driver.is_open:
-            with self._driver.turn():
-                self._machine.take(item)
+        item = self._driver.next(timeout_s, self._machine.take)
         return self._decode(item) if self._codec.takes_views and item is not None else item
 
     def _receive_newest(self, timeout_s: float | None) -> Published | None:
@@ -274,6 +273,7 @@ class HeaderKind(enum.Enum):
 
 
 _KINDS: Final = {kind.value: kind for kind in HeaderKind}
+_MESSAGE: Final = HeaderKind.MESSAGE.value
 
 
 class PublisherHeader(NamedTuple):
@@ -329,6 +329,10 @@ def check_topic(topic: bytes) -> None:
 # -- the subscriber's machine ------------------------------------------------------------------------------------------
 
 MESSAGE_BYTES: Final = 100  # what a kept message takes beside its frames
+READ_AHEAD: Final = 64  # messages; reading in batches halves the driver's time per message
+# While a large message is in transit, the answer to a query may be that message, or behind it. It may also have been
+# dropped from a full queue, so the query is repeated after this long at the latest.
+MAX_ANSWER_DELAY_S: Final = 60.0
 
 
 class NumberedSubscriberState(enum.Enum):
@@ -356,6 +360,8 @@ STATES: Final = StateTable(
     ],
 )
 
+_LISTENING: Final = NumberedSubscriberState.LISTENING  # looking up a member of an enum is slow
+
 SubscriberEffects = list[Effect[Published | Missed]]
 
 
@@ -365,6 +371,8 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
     It is entitled to everything that is published after it has joined, and with ``from_first`` to what came before.
     ``identity`` is 16 random bytes.
     """
+
+    read_ahead = READ_AHEAD
 
     def __init__(
         self,
@@ -398,6 +406,9 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         self._page_topics = 0  # received of the present page
         self._ask_at = math.inf
         self._silent_at = 0.0
+        self._asked_for_topics_at = -math.inf
+        self._asked_for_repair_at = -math.inf
+        self._no_repair_before = -math.inf
 
     def start(self, now: float) -> SubscriberEffects:
         """Subscribe. The private topic comes last, so the answer to it shows that all subscriptions are in force."""
@@ -405,6 +416,20 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         return [SendMessage(PUBLISHER, [b"\1" + topic]) for topic in (*self._prefixes, HEARTBEAT, self._private)]
 
     def receive(self, now: float, socket: str, frames: Frames) -> SubscriberEffects:
+        subscriber = self._topics.get(frames[0]) if len(frames) > 2 else None
+        if subscriber is not None and len(frames[1]) == _HEADER.size:
+            # The fast path: the next message in order, while nothing is missing and the user keeps up.
+            letter, run, number = _HEADER.unpack(frames[1])
+            is_next = letter == _MESSAGE and run == self._run and number == subscriber.expected == subscriber.known_end
+            if is_next and subscriber.held_bytes < self._window_bytes and self.state is _LISTENING:
+                body = frames[2:]
+                subscriber.expected = subscriber.known_end = number + 1
+                subscriber.held_bytes += sum(map(len, body), MESSAGE_BYTES)
+                self._silent_at = now + self._pulse.silence_s
+                return [DeliverItem(Published(frames[0], body))]
+        return self._receive_any(now, frames)
+
+    def _receive_any(self, now: float, frames: Frames) -> SubscriberEffects:
         header = decode_header(frames[1]) if len(frames) > 1 else None
         if header is None:
             self.refused += 1
@@ -419,6 +444,25 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
             return []
         return self._receive_topic(now, topic, header, frames[2:])
 
+    def progress(self, now: float, progress: Progress) -> None:
+        """Heartbeats wait behind the message. Repeating a query would put another copy of its answer on the link."""
+        if not progress.received_bytes:
+            return
+        self._silent_at = now + self._pulse.silence_s
+        soon = now + self._pulse.heartbeat_s
+        self._ask_at = max(self._ask_at, min(soon, self._asked_for_topics_at + MAX_ANSWER_DELAY_S))
+        self._no_repair_before = min(soon, self._asked_for_repair_at + MAX_ANSWER_DELAY_S)
+
+    def backlog_bytes(self, socket: str) -> float:
+        return max(BACKLOG_BYTES, self._window_bytes)
+
+    def overflowed(self, now: float, socket: str) -> SubscriberEffects:
+        """Ask for the position of every topic: a quiet one may have lost both its last message and the news of it."""
+        if self._run is None or self.state is NumberedSubscriberState.ABSENT:
+            return []
+        self._silent_at = now + self._pulse.silence_s
+        return self._join(now, self._run)
+
     def handle_timeout(self, now: float) -> SubscriberEffects:
         """Ask for what is missing. If the publisher is silent, subscribe on a new connection."""
         if now >= self._silent_at:
@@ -426,23 +470,27 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
             self._ask_at = math.inf
             return [ReopenSocket(PUBLISHER), *self.start(now)]
         effects = self._ask_for_topics(now) if now >= self._ask_at else []
-        if now >= self._topic_deadline:
+        if now >= max(self._topic_deadline, self._no_repair_before):
             topics = self._with_deadline
             self._with_deadline = {}
             self._topic_deadline = math.inf
+            before = len(effects)
             for topic in topics:
                 effects += self._carry_out(topic, self._topics[topic].handle_timeout(now))
+            if len(effects) > before:
+                self._asked_for_repair_at = now
         return effects
 
     def next_deadline(self) -> float:
-        return min(self._silent_at, self._topic_deadline, self._ask_at)
+        return min(self._silent_at, max(self._topic_deadline, self._no_repair_before), self._ask_at)
 
     def take(self, item: Published | Missed) -> bool:
         """The user has taken this item. True if that made room in a full topic, and so changed the deadline."""
-        subscriber = self._topics.get(item.topic) if isinstance(item, Published) else None
+        subscriber = self._topics.get(item.topic)
         if subscriber is None or isinstance(item, Missed):
             return False
-        subscriber.held_bytes = max(subscriber.held_bytes - item.size_bytes - MESSAGE_BYTES, 0)
+        held_bytes = subscriber.held_bytes - sum(map(len, item.frames), MESSAGE_BYTES)
+        subscriber.held_bytes = held_bytes if held_bytes > 0 else 0
         if item.topic not in self._full:
             return False
         self._carry_out(item.topic, ())
@@ -486,6 +534,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
     def _ask_for_topics(self, now: float) -> SubscriberEffects:
         """Ask for one page of one prefix at a time. When all topics are known, the subscriber has joined."""
         self._page_topics = 0
+        self._asked_for_topics_at = now
         self._ask_at = now + self._pulse.heartbeat_s
         for prefix, position in self._unknown.items():
             return [self._query(b"T", position, prefix)]
@@ -519,11 +568,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         if header.kind is HeaderKind.MESSAGE:
             message = Published(topic, frames)
             size = message.size_bytes + MESSAGE_BYTES
-            effects = subscriber.receive(now, header.number, 1, size, message)
-            if subscriber.expected == header.number + 1 and topic not in self._with_deadline and len(effects) == 1:
-                subscriber.held_bytes += size
-                return [DeliverItem(message)]  # the fast path: the next message in order, and nothing is missing
-            return self._carry_out(topic, effects)
+            return self._carry_out(topic, subscriber.receive(now, header.number, 1, size, message))
         if header.kind is HeaderKind.GONE:
             return self._carry_out(topic, subscriber.receive_gone(now, header.number))
         effects = []
@@ -566,6 +611,8 @@ class NewestSubscriberMachine(NumberedSubscriberMachine):
     It delivers the first message of a topic that the user has not seen, which ``take_newest`` exchanges for the newest.
     """
 
+    skips_messages = True
+
     def __init__(self, prefixes: bytes | Sequence[bytes], identity: bytes, **settings: Any) -> None:
         super().__init__(prefixes, identity, **settings)
         self._numbers: dict[bytes, int] = {}  # by topic: messages up to this number are no longer wanted
@@ -606,12 +653,26 @@ class SeveralPublishersMachine(PatternMachine[Published | Missed]):
     def __init__(self, subscribers: Mapping[str, NumberedSubscriberMachine]) -> None:
         self._subscribers = subscribers  # by the names of their sockets
         self._origins: dict[int, NumberedSubscriberMachine] = {}  # of the items that the user has not taken, by ``id``
+        self.skips_messages = any(each.skips_messages for each in subscribers.values())
 
     def start(self, now: float) -> SubscriberEffects:
         return [effect for name, each in self._subscribers.items() for effect in self._translate(name, each.start(now))]
 
     def receive(self, now: float, socket: str, frames: Frames) -> SubscriberEffects:
-        return self._translate(socket, self._subscribers[socket].receive(now, PUBLISHER, frames))
+        subscriber = self._subscribers[socket]
+        refused = subscriber.refused
+        effects = subscriber.receive(now, PUBLISHER, frames)
+        self.refused += subscriber.refused - refused
+        return self._translate(socket, effects)
+
+    def progress(self, now: float, progress: Progress) -> None:
+        self._subscribers[progress.socket].progress(now, progress)
+
+    def backlog_bytes(self, socket: str) -> float:
+        return self._subscribers[socket].backlog_bytes(PUBLISHER)
+
+    def overflowed(self, now: float, socket: str) -> SubscriberEffects:
+        return self._translate(socket, self._subscribers[socket].overflowed(now, PUBLISHER))
 
     def handle_timeout(self, now: float) -> SubscriberEffects:
         due = [name for name, each in self._subscribers.items() if each.next_deadline() <= now]
@@ -650,8 +711,8 @@ class _PublishedTopic:
 
     def __init__(self) -> None:
         self.next_number = 1
-        self.kept: deque[Published] = deque()  # the last messages, without a gap
-        self.last: Published | None = None  # for late subscribers
+        self.kept: deque[Frames] = deque()  # the last messages, without a gap
+        self.last: Frames | None = None  # for late subscribers
 
 
 class NumberedPublisherMachine(PatternMachine[Any]):
@@ -692,16 +753,21 @@ class NumberedPublisherMachine(PatternMachine[Any]):
 
     def publish(self, now: float, topic: bytes, frames: Frames) -> list[Effect[Any]]:
         """Raises ``UsageError`` for a topic that users cannot have."""
-        check_topic(topic)
-        entry = self._topics.get(topic)
+        entry = self._topics.get(topic) if type(topic) is bytes else None
         if entry is None:
-            entry = self._topics[topic] = _PublishedTopic()
+            check_topic(topic)
+            entry = self._topics.setdefault(topic, _PublishedTopic())
         number = entry.next_number
-        entry.next_number += 1
+        entry.next_number = number + 1
         self._active[topic] = entry
-        self._keep(entry, Published(topic, frames))
-        header = _HEADER.pack(HeaderKind.MESSAGE.value, self._run, number)
-        return [SendMessage(SUBSCRIBERS, [topic, header, *frames])]
+        if self._keeps_last:
+            entry.last = frames
+        entry.kept.append(frames)
+        self._kept_order.append(entry)
+        self._kept_bytes += sum(map(len, frames), MESSAGE_BYTES)
+        while self._kept_bytes > self._max_kept_bytes:
+            self._kept_bytes -= sum(map(len, self._kept_order.popleft().kept.popleft()), MESSAGE_BYTES)
+        return [SendMessage(SUBSCRIBERS, [topic, _HEADER.pack(_MESSAGE, self._run, number), *frames])]
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[Any]]:
         message = frames[0] if len(frames) == 1 else b""
@@ -759,7 +825,7 @@ class NumberedPublisherMachine(PatternMachine[Any]):
                 begin = entry.next_number if entry.last is None else entry.next_number - 1
                 effects.append(self._answer(private, HeaderKind.BEGIN, begin, topic))
                 if entry.last is not None:
-                    effects.append(self._answer(private, HeaderKind.MESSAGE, begin, topic, *entry.last.frames))
+                    effects.append(self._answer(private, HeaderKind.MESSAGE, begin, topic, *entry.last))
         end = query.number + PAGE
         next_page = end if end < len(self._topics) else 0
         return [*effects, self._answer(private, HeaderKind.END, next_page, query.name, b"%d" % count)]
@@ -776,7 +842,7 @@ class NumberedPublisherMachine(PatternMachine[Any]):
             entry = self._topics[topic]
             if entry.last is not None:
                 header = PublisherHeader(HeaderKind.MESSAGE, self._run, entry.next_number - 1)
-                effects.append(SendMessage(SUBSCRIBERS, [topic, encode_header(header), *entry.last.frames]))
+                effects.append(SendMessage(SUBSCRIBERS, [topic, encode_header(header), *entry.last]))
         self._plain_at = now + PAGE_S if len(effects) == PAGE else math.inf
         return effects
 
@@ -792,18 +858,8 @@ class NumberedPublisherMachine(PatternMachine[Any]):
             begin = first if entry.kept or entry.last is None else first - 1
             effects.append(self._answer(private, HeaderKind.GONE, begin, query.name))
             if begin < first and entry.last is not None:
-                effects.append(self._answer(private, HeaderKind.MESSAGE, begin, query.name, *entry.last.frames))
+                effects.append(self._answer(private, HeaderKind.MESSAGE, begin, query.name, *entry.last))
         begin = max(query.number, first)
-        for number, message in enumerate(islice(entry.kept, begin - first, begin - first + PAGE), begin):
-            effects.append(self._answer(private, HeaderKind.MESSAGE, number, query.name, *message.frames))
+        for number, frames in enumerate(islice(entry.kept, begin - first, begin - first + PAGE), begin):
+            effects.append(self._answer(private, HeaderKind.MESSAGE, number, query.name, *frames))
         return effects
-
-    def _keep(self, entry: _PublishedTopic, message: Published) -> None:
-        if self._keeps_last:
-            entry.last = message
-        entry.kept.append(message)
-        self._kept_order.append(entry)
-        self._kept_bytes += message.size_bytes + MESSAGE_BYTES
-        while self._kept_bytes > self._max_kept_bytes:
-            oldest = self._kept_order.popleft().kept.popleft()
-            self._kept_bytes -= oldest.size_bytes + MESSAGE_BYTES

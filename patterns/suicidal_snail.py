@@ -20,6 +20,7 @@ import zmq
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.patterns.machine import (
+    BACKLOG_BYTES,
     MAX_FRAME_BYTES,
     AsyncHandle,
     BlockingHandle,
@@ -228,6 +229,7 @@ STATES: Final = StateTable(
     ],
 )
 
+BYTES_PER_WAITING: Final = BACKLOG_BYTES // MAX_WAITING  # raising ``waiting`` raises the limit in bytes too
 MAX_CLOCKS: Final = 1000  # of publishers that are remembered
 DRIFT: Final = 0.0002  # how far two clocks of 100 ppm may drift apart, in seconds per second
 
@@ -272,6 +274,7 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         self._waiting = 0
         self._clocks: dict[bytes, PublisherClock] = {}  # by run, in order of arrival
         self._reason = ""
+        self.skips_messages = newest
         self._newest: dict[tuple[PublisherClock, bytes], TimedMessage] | None = {} if newest else None  # not taken
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[TimedMessage]]:
@@ -299,6 +302,15 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
                 return []
         self._waiting += 1
         return [DeliverItem(message)]
+
+    def backlog_bytes(self, socket: str) -> float:
+        return max(BACKLOG_BYTES, self._max_waiting * BYTES_PER_WAITING)
+
+    def overflowed(self, now: float, socket: str) -> list[Effect[TimedMessage]]:
+        if self.state is SnailState.KEEPING_UP and not self.skips_messages:
+            limit_mib = self.backlog_bytes(socket) / 2**20
+            self._die(SnailEvent.FULL, f"more than {limit_mib:.0f} MiB were queued (`waiting` raises this limit)")
+        return []
 
     def take(self, now: float, message: TimedMessage) -> list[bytes]:
         """The frames of the message, or of the one that has replaced it. Raises ``TooSlow`` if that is too old."""

@@ -200,21 +200,40 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                 self._asking.pop(ticket, None)
             return _item_of(self._outcomes.pop(ticket))
 
-    def next(self, timeout_s: float | None = None) -> Item | None:
-        """The next item that arrives; None after ``timeout_s``, or once ``stop`` was called."""
+    def next(self, timeout_s: float | None = None, take: Callable[[Item], object] | None = None) -> Item | None:
+        """The next item that arrives; None after ``timeout_s``, or once ``stop`` was called.
+
+        ``take`` is called with the item while no other thread uses the machine.
+        """
+        lock = self._socket_lock
+        is_current = self._sockets and not self._is_stopped and time.monotonic() < self._caught_up_at + CATCH_UP_S
+        if self._arrived and is_current and lock.try_acquire():
+            try:
+                if self._arrived:  # the fast path: most items of a flow have been read ahead
+                    return self._take_next(take)
+            finally:
+                lock.release()
         self._check_open()
         until = self.end_of(timeout_s)
-        with self._socket_lock:
+        with lock:
             if self._arrived:
                 self.catch_up()
             while not self._is_stopped:
                 if self._arrived:
-                    return _item_of(self._arrived.popleft())
+                    return self._take_next(take)
                 if self._now() >= until:
                     return None
                 self._wait(until)
-                self._socket_lock.give_way()
+                lock.give_way()
             return None
+
+    def _take_next(self, take: Callable[[Item], object] | None) -> Item:
+        outcome = self._arrived.popleft()
+        if isinstance(outcome, ReportError):
+            raise outcome.error
+        if take is not None:
+            take(outcome.item)
+        return outcome.item
 
     def expect(self) -> Item | None:
         """As ``next``, for a part of a whole: raises ``UsageError`` if another thread closes this meanwhile."""
@@ -240,9 +259,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
     def catch_up(self) -> None:
         """Receive what has arrived and do what is due, without waiting. Most of many calls in a row do nothing."""
-        self._check_open()
-        if self._now() >= self._caught_up_at + CATCH_UP_S:
-            with self._socket_lock:
+        if not self._sockets or time.monotonic() >= self._caught_up_at + CATCH_UP_S:
+            with self.turn():
                 self._process_all()
 
     def receive_all(self) -> None:
@@ -334,8 +352,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             elif not self._sockets:
                 raise self._not_open("is closed: create a new one")
 
-    def _now(self) -> float:
-        return time.monotonic()
+    _now = staticmethod(time.monotonic)
 
     def _watch(self, name: str, socket: Socket) -> None:
         self._names[socket] = name

@@ -17,7 +17,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec
 import zmq
 
 from zmesh.base.process.open_files import raise_file_limit
-from zmesh.errors import ConfigurationError, MessageTooLarge, RequestTimeout, UsageError
+from zmesh.errors import ConfigurationError, MessageTooLarge, NetworkError, RequestTimeout, UsageError
 from zmesh.patterns.machine.connections.backlog import BacklogOverflow
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
 from zmesh.patterns.machine.frames import NOBLOCK
@@ -130,15 +130,16 @@ class Driver(ABC, Generic[Item]):
         while True:
             more: list[Effect[Item]] = []
             for effect in effects:
-                if isinstance(effect, SendMessage):
+                if type(effect) is SendMessage:
                     if not self._send(effect):
                         more += self._machine.unsent(self._now(), effect.socket, effect.frames)
+                elif type(effect) is DeliverItem:
+                    self._hand_over(effect)
                 elif isinstance(effect, ReopenSocket):
                     self._close_socket(effect.socket, None if effect.lingers else 0)
                     self._open_socket(effect.socket)
-                else:
-                    if isinstance(effect, ReportError) and isinstance(effect.error, RequestTimeout):
-                        self._add_faults(effect.error)
+                elif isinstance(effect, ReportError):
+                    self._add_faults(effect.error)
                     self._hand_over(effect)
             if not more:
                 return
@@ -319,15 +320,17 @@ class Driver(ABC, Generic[Item]):
             for progress in each.sample():
                 self._machine.progress(now, progress)
 
-    def _add_faults(self, error: RequestTimeout) -> None:
+    def _add_faults(self, error: NetworkError) -> None:
         """Machines know that no answer came. Only the sockets' monitors know why."""
+        if not isinstance(error, RequestTimeout):
+            return
         faults = dict.fromkeys(fault for each in self._sockets.values() for fault in each.faults())
         if faults:
             error.args = (f"{error}. Last connection error: {'; '.join(faults)}",)
 
     def _report_overflow(self, name: str, overflow: BacklogOverflow) -> None:
         now = self._now()
-        if now >= self._log_overflow_at:
+        if now >= self._log_overflow_at and not self._machine.skips_messages:
             self._log_overflow_at = now + LOG_AGAIN_S
             logger.warning(
                 "%s dropped the oldest %d message(s) on %s, because more than %d MiB arrived between two calls: call "

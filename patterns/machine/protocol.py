@@ -67,6 +67,7 @@ class PatternMachine(Generic[Item]):
 
     refused = 0  # messages that were of no use. A peer that sends only such messages has the wrong protocol.
     read_ahead = 1  # how many small messages a blocking driver may pass to ``receive`` before the user takes an item
+    skips_messages = False  # whether the user wants only the newest messages, so that an overflow needs no warning
 
     def start(self, now: float) -> Iterable[Effect[Item]]:
         """The sockets are open."""
