@@ -5,6 +5,8 @@
 - ``step/1``, ``step/3``: the processor time of a step in all processes, with 50 jobs at once and so many voters.
 - ``killed/worker``, ``killed/leader``: from ``kill -9`` of a job's worker until another one runs it.
 - ``crowd``: the processor time of a job among 100,000 queued and 10,000 waiting ones, to that among 1,000.
+- ``tenfold/steps``, ``tenfold/gather``, ``tenfold/jobs``: CPU time and memory for 9,990 steps of one job, in sequence
+  or all at once, and for 32,000 jobs. ``times_the_other`` compares the cost of each with that at a tenth of the size.
 
 The rivals are fetched into ``build/rivals``, and DBOS needs PostgreSQL's programs. ``--rival none`` leaves them out.
 """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import resource
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -32,6 +33,11 @@ async def nothing(number: int) -> int:
 @zmesh.function(durable=True, concurrency=AT_ONCE)
 async def steps(context: zmesh.Context, count: int) -> int:
     return sum([await context.step(same, number) for number in range(count)])
+
+
+@zmesh.function(durable=True)
+async def gathers(context: zmesh.Context, count: int) -> int:
+    return sum(await asyncio.gather(*(context.step(same, number) for number in range(count))))
 
 
 @zmesh.function(durable=True)
@@ -71,11 +77,19 @@ class Orders:
 
     async def usage(self) -> dict[str, float]:
         pages = int(Path("/proc/self/statm").read_text().split()[1])  # noqa: ASYNC240  # it is no disk
-        return {"cpu_us": time.process_time() * 1e6, "megabytes": pages * os.sysconf("SC_PAGE_SIZE") / 1e6}
+        return {
+            "cpu_us": time.process_time() * 1e6,
+            "megabytes": pages * os.sysconf("SC_PAGE_SIZE") / 1e6,
+            "peak_megabytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e6,
+        }
 
     async def take_steps(self, count: str) -> None:
         jobs = await _many(lambda _: self._network.remote(steps).spawn(int(count)), AT_ONCE)
         assert set(await asyncio.gather(*(job.result() for job in jobs))) == {sum(range(int(count)))}
+
+    async def run_one(self, name: str, count: str) -> None:
+        job = await self._network.remote(globals()[name]).spawn(int(count))
+        assert await job.result() == sum(range(int(count)))
 
     async def begin_victim(self) -> None:
         self._victim = await self._network.remote(victim).spawn()

@@ -37,6 +37,8 @@ from harness.servers import SERVERS, ServerMissing, fetched, from_pypi
 RATE, START = "rate", "start"
 JOBS, STARTS, STEPS = 3200, 100, 200
 QUEUED, WAITING, FEW = 100_000, 10_000, 1000
+USUAL_STEPS = 999  # ten times as many still fit into one job
+TENFOLD = ("steps", "gather", "jobs")
 PACKAGES = {"dbos": ("dbos",), "celery": ("celery", "redis", "hiredis")}
 POOLS = ("prefork", "solo")  # of Celery: its default, and the one with the least work for each task
 GOALS = [
@@ -49,6 +51,7 @@ GOALS = [
     Goal("killed/worker", "took_s", "", at_most=2),
     Goal("killed/leader", "took_s", "", at_most=4),
     Goal("crowd", "lost", "", at_most=0),
+    *(Goal(f"tenfold/{what}", "times_the_other", "", at_most=1.5) for what in TENFOLD),
 ]
 
 
@@ -135,6 +138,37 @@ def measure_crowd(loop: str, scale: float) -> Measured:
         }
 
 
+def measure_tenfold(what: str, loop: str, scale: float) -> Measured:
+    """Each size gets a new store and a new worker. Memory is the growth of their peaks."""
+
+    def orders(count: int) -> list[str]:
+        if what == "jobs":
+            return [f"queue {count}", "serve nothing", "drain", "rest"]
+        name = "steps" if what == "steps" else "gathers"
+        return [f"serve {name}", f"run_one {name} {count}", "rest"]
+
+    def cost(count: int) -> tuple[float, float]:
+        with ExitStack() as stack:
+            nodes = Nodes(stack, loop, 1, 1)
+            usages = []
+            for size in (2, count):  # the first warms up
+                for words in orders(size):
+                    order(nodes.all[-1], words)
+                usages.append((nodes.cpu_us(), sum(order(node, "usage")["peak_megabytes"] for node in nodes.all)))
+        (cpu_before, peak_before), (cpu_us, peak) = usages
+        return (cpu_us - cpu_before) / count, peak - peak_before
+
+    usual = max(2, int((JOBS if what == "jobs" else USUAL_STEPS) * scale))
+    usual_us, usual_megabytes = cost(usual)
+    tenfold_us, tenfold_megabytes = cost(10 * usual)
+    return {
+        "cpu_us_per_job" if what == "jobs" else "cpu_us_per_step": tenfold_us,
+        "times_the_other": tenfold_us / usual_us,
+        "megabytes": tenfold_megabytes,
+        "megabytes_at_a_tenth": usual_megabytes,
+    }
+
+
 def measure_system(system: str, variant: str, loop: str, scale: float) -> tuple[Measured, Measured]:
     """The figures of ``RATE`` and of ``START``."""
     count, starts = int(JOBS * scale), max(3, int(STARTS * scale))
@@ -204,6 +238,7 @@ def run(argv: list[str]) -> int:
         "killed/worker": partial(measure_kill, "worker"),
         "killed/leader": partial(measure_kill, "leader"),
         "crowd": measure_crowd,
+        **{f"tenfold/{what}": partial(measure_tenfold, what) for what in TENFOLD},
     }
     for case, measure in cases.items():
         if results.wants(case):
