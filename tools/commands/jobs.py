@@ -14,13 +14,14 @@ import zmesh
 from zmesh.base.config import nearest
 from zmesh.base.model import clean
 from zmesh.errors import HandlerFailed, MinorityPartition, PeerError, RequestTimeout, UsageError, WrongJobState
+from zmesh.gateway.schemas import alternatives, linked
 from zmesh.gateway.services.jobs import ClientJob, ClientJobs
 from zmesh.tools.commands.functions import members_of, result_report, type_name
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import SWITCH, Argument, Reports, check_utf_8, network_command, whole_number
 from zmesh.tools.framework.output import clock_time, payload_text, table
-from zmesh.tools.framework.value_parser import Schema, alternatives, arguments_of, parse_assignment
+from zmesh.tools.framework.value_parser import Schema, arguments_of, parse_assignment
 
 if TYPE_CHECKING:
     from zmesh import JobCounts, JobStatus, JobStep
@@ -290,6 +291,7 @@ async def answer(
 
 def answer_of(function: str, schema: Schema, words: Sequence[str], files: Mapping[str, bytes]) -> object:
     """Parse an answer, as if the words were for a parameter of this type. Only the fields of an object have names."""
+    schema = linked(schema)
     kinds = {each.get("type") for each in alternatives(schema)} - {"null"}
     if kinds == {"string"} and len(words) > 1:
         return " ".join(word.removeprefix("@") if word.startswith("@@") else word for word in words)

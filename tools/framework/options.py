@@ -485,7 +485,7 @@ TOPICS = {
     "other": ("mcp", "completion", "help", "quit"),
 }
 GROUPS = {
-    "jobs": "list, inspect, answer, cancel and retry jobs",
+    "jobs": "list, inspect, answer, cancel, retry and unblock jobs",
     "dead-letters": "list, replay or purge dead letters: durable messages that a node's handlers could not process",
     "state": "read, write and watch shared state",
     "audit": "search, export and verify the audit log",

@@ -28,6 +28,7 @@ Both sides:
 - ``records``: the keys and values in the strong store.
 - ``results``: the stored result of a job, with the JSON that a call would give.
 - ``children``: the jobs that a job has spawned, which are retried and cancelled with it.
+- ``timeline``: the latest steps of a job, without their results.
 - ``retention``: deletes the oldest ended jobs.
 - ``retry``: writes and watches that survive an outage of the store or a full disk.
 """

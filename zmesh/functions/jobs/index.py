@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -13,7 +14,7 @@ from zmesh.errors import BacklogFull, NetworkError
 from zmesh.functions.jobs.records import STATE_BY_TAG, describe_declined, read_record
 from zmesh.functions.jobs.retry import watch_forever
 from zmesh.functions.jobs.status import JobCounts, JobState, JobStatus
-from zmesh.functions.jobs.store import JobStore
+from zmesh.functions.jobs.store import NEEDS_LATER_WORKER, JobStore
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.state.protocol.kv_store import KeyValue
 
@@ -24,6 +25,9 @@ MAX_LAG_S: Final = 1.0  # how long a reader waits for the copy to get a change t
 # The buckets of jobs that workers have declined. A blocked job is in no other bucket of a state.
 _BLOCKED: Final = b"blocked"
 _UNDECODABLE: Final = b"undecodable"
+_HIDDEN: Final = b"hidden"  # the bucket of unfinished jobs that workers of earlier versions do not claim
+# A record without any of these fields is only in the bucket of its state, so it need not be decoded.
+_BUCKET_FIELDS: Final = re.compile(b"owner|declined_by|\xa6format")  # A6 begins a string of six bytes
 
 
 class JobIndex:
@@ -72,6 +76,8 @@ class JobIndex:
             return store.blocked_reason, waiting + counts["blocked"]
         if store.stall_reason and counts["queued"]:
             return store.stall_reason, counts["queued"] + counts["blocked"]
+        if store.has_only_earlier_workers and _HIDDEN in self._buckets:
+            return NEEDS_LATER_WORKER, len(self._buckets[_HIDDEN])
         declined = [*self._buckets.get(_BLOCKED, ()), *self._buckets.get(_UNDECODABLE, ())]
         record = read_record(self._jobs[declined[0]].value) if declined else None
         if record is None:
@@ -211,12 +217,13 @@ class JobIndex:
     def _account(self, entry: KeyValue, sign: int) -> tuple[bytes | str, ...]:
         """Add a job to its owner's bytes, or subtract it. Returns the names of the buckets that the job belongs in."""
         buckets: tuple[bytes | str, ...] = (entry.value[:1],)
-        is_plain = b"owner" not in entry.value and b"declined_by" not in entry.value  # most jobs: skip decoding
-        record = None if is_plain else read_record(entry.value)
+        record = read_record(entry.value) if _BUCKET_FIELDS.search(entry.value) else None
         if record is None:
             return buckets
         if record.is_declined:
             buckets = (_BLOCKED,) if record.is_blocked else (*buckets, _UNDECODABLE)
+        if record.is_hidden and not record.has_ended:
+            buckets += (_HIDDEN,)
         if not record.owner:
             return buckets
         if not record.has_ended:

@@ -63,7 +63,7 @@ class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True):
     earlier_retries: int = 0  # the ``generation`` at its last retry by hand
     parent_uid: str = ""
     parent_generation: int = 0  # that of its parent, when the parent spawned it or last retried it
-    can_clean_up: bool = False  # the worker that ran it last runs cleanup steps; earlier versions drop this field
+    worker_format: int = 0  # ``JOB_FORMAT`` of the worker that claimed it last; earlier versions drop this field
     is_cancelled_with_parent: bool = False
 
     @property
@@ -124,6 +124,15 @@ def read_record(value: bytes) -> JobRecord | None:
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return None
     return record if _TAG_BY_STATE.get(record.state) == value[:1].lower() else None
+
+
+def write_worker(stall_reason: str) -> bytes:
+    """The value of a worker's key: its format as one byte, and why it is stalled. Earlier versions leave it empty."""
+    return bytes([JOB_FORMAT]) + stall_reason.encode()
+
+
+def stall_reason_of(worker: bytes) -> str:
+    return worker[1:].decode(errors="replace")
 
 
 def is_same_claim(one: JobRecord, other: JobRecord) -> bool:
@@ -190,7 +199,7 @@ class JobKeys:
         self.directory_entry = DIRECTORY + function
         self.live = f"{root}live/"  # what workers watch: the next four
         self.open = f"{self.live}job/"  # by id: an unfinished job. Its revision fences all writes of its worker
-        self.worker = f"{self.live}worker/"  # by name, under its lease: empty, or why the worker is stalled
+        self.worker = f"{self.live}worker/"  # by name, under its lease: see ``write_worker``
         self.answered = f"{self.live}bell"  # its value is the id of the job that was answered last
         self.interval = f"{self.live}interval"  # how long healthy jobs have gone without showing progress
         self.status = f"{root}status/"  # by id

@@ -39,6 +39,7 @@ from zmesh.functions.jobs.records import (
     page_at,
     read_record,
     size_class_of,
+    stall_reason_of,
     unchanged,
     without_error,
     without_worker_fields,
@@ -46,6 +47,8 @@ from zmesh.functions.jobs.records import (
 from zmesh.functions.jobs.retention import MAX_RETAINED_JOBS, JobRetention
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.status import ID_SUFFIX_CHARS, JobState, JobStatus, JobStep, id_suffix
+from zmesh.functions.jobs.timeline import JOB_RECENT, latest_steps
+from zmesh.functions.jobs.timeline import TIMELINE_STEPS as TIMELINE_STEPS
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.state.protocol.kv_store import (
@@ -72,10 +75,12 @@ REGISTRATION_S: Final = (
     10.0  # from the announcement of a function until its worker is in the store, which it may create
 )
 VALIDATION_TIMEOUT_S: Final = 2.0  # for the worker to accept or reject an answer
-TIMELINE_STEPS: Final = 100  # the latest steps of a job that ``Job.steps`` lists
 # Early answers are not a part of the backlog's size, so they have limits of their own.
 MAX_EARLY_ANSWERS: Final = 100  # of one job
 MAX_EARLY_ANSWER_BYTES: Final = 16 * KIB
+NEEDS_LATER_WORKER: Final = (
+    "no worker can replay the job's history, because all run an earlier version of zmesh: start one with this version"
+)
 _PUBLIC_FIELDS: Final = JobStatus.__struct_fields__
 
 
@@ -160,6 +165,7 @@ class JobStore(ABC):
         self._workers: frozenset[str] = frozenset()  # as of the last read
         self._lacks_workers = False  # that read has found none, and none was about to register
         self.stall_reason = ""  # that read has found all workers stalled
+        self.has_only_earlier_workers = False  # it has found workers, and none knows ``JOB_FORMAT``
         self._waiters: dict[str, dict[_StatusWaiter, None]] = {}  # by the key of a status
         self._watch_task: asyncio.Task[None] | None = None
         self._is_watching = False  # the watch is established
@@ -285,11 +291,13 @@ class JobStore(ABC):
         """Workers revoke the leases of dead workers. The last one stays listed until its lease expires: skip it."""
         names = (entry.key.removeprefix(self.keys.worker) for entry in entries)
         self._workers = frozenset(name for name in names if not self._processes.has_ended(name.rpartition(" ")[0]))
-        before = self._lacks_workers, self.stall_reason
-        reasons = [entry.value for entry in entries if entry.key.removeprefix(self.keys.worker) in self._workers]
-        self.stall_reason = reasons[0].decode(errors="replace") if reasons and all(reasons) else ""
+        before = self._lacks_workers, self.stall_reason, self.has_only_earlier_workers
+        values = [entry.value for entry in entries if entry.key.removeprefix(self.keys.worker) in self._workers]
+        reasons = [stall_reason_of(value) for value in values]
+        self.stall_reason = min(reasons, default="")
+        self.has_only_earlier_workers = bool(values) and not any(values)
         self._lacks_workers = not (self._workers or self._catalog.has_new_worker(self.function, REGISTRATION_S))
-        if before != (self._lacks_workers, self.stall_reason) and self._is_watching:
+        if before != (self._lacks_workers, self.stall_reason, self.has_only_earlier_workers) and self._is_watching:
             self._wake_waiters()
 
     @property
@@ -309,6 +317,8 @@ class JobStore(ABC):
             return ""
         if record.is_blocked:
             return record.obstacle
+        if self.has_only_earlier_workers and record.format >= JOB_FORMAT:
+            return NEEDS_LATER_WORKER
         is_in_line = record.state is JobState.QUEUED and record.wakes_ms <= self.runtime.wall_ms()
         return self.blocked_reason or record.obstacle or (self.stall_reason if is_in_line else "")
 
@@ -335,13 +345,21 @@ class JobStore(ABC):
         record, _ = await self.read(job_id)
         steps: list[JobStep] = []
         if record.state is not JobState.DONE:
-            entries, _ = await self.strong.items(self.keys.data(record) + JOB_STEP, self.timeout_s)
-            entries.sort(key=lambda entry: entry.create_revision)
-            steps = [msgspec.msgpack.decode(entry.value, type=StepRecord).step for entry in entries[-TIMELINE_STEPS:]]
+            steps = await self._recorded_steps(record)
         timeline = await self.value(self.keys.timeline + record.uid)  # the job may have ended meanwhile
         if timeline is not None:
             steps = msgspec.msgpack.decode(timeline, type=list[JobStep])
         return sorted(steps, key=lambda step: step.began_ms)
+
+    async def _recorded_steps(self, record: JobRecord) -> list[JobStep]:
+        prefix = self.keys.data(record)
+        if record.worker_format >= JOB_FORMAT:  # else its last worker has not kept the ring up to date
+            ring, _ = await self.strong.items(prefix + JOB_RECENT, self.timeout_s)
+            if ring:
+                return latest_steps(ring)
+        entries, _ = await self.strong.items(prefix + JOB_STEP, self.timeout_s)
+        entries.sort(key=lambda entry: entry.create_revision)
+        return [msgspec.msgpack.decode(entry.value, type=StepRecord).step for entry in entries[-TIMELINE_STEPS:]]
 
     async def children(self, job_id: str) -> list[tuple[str, str]]:
         """The function and the id of each job that a job has spawned, the oldest first."""
@@ -562,7 +580,11 @@ class JobStore(ABC):
                 changed_ms=self.runtime.wall_ms(),
                 is_cancelled_with_parent=with_parent,
             )
-            cleanup = replace(ended, worker=record.worker) if record.can_clean_up and _is_interrupted(record) else None
+            cleanup = (
+                replace(ended, worker=record.worker)
+                if record.worker_format >= JOB_FORMAT and _is_interrupted(record)
+                else None
+            )
             writes = self.keys.end_writes(job_id, ended, record.data_bytes, has_data=True, cleanup=cleanup)
             done = await self.strong.transact(Txn((unchanged(open_key, entry.mod_revision),), writes), self.timeout_s)
             if done.succeeded:

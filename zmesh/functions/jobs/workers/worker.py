@@ -19,6 +19,7 @@ from zmesh.functions.jobs.children import StoreOf, retry_children
 from zmesh.functions.jobs.execution import Execution, WorkerContext
 from zmesh.functions.jobs.records import (
     JOB_CHILD,
+    JOB_FORMAT,
     JobRecord,
     absent,
     children_in,
@@ -26,7 +27,9 @@ from zmesh.functions.jobs.records import (
     item_at,
     page_at,
     read_record,
+    stall_reason_of,
     unchanged,
+    write_worker,
 )
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.status import JobState
@@ -202,7 +205,10 @@ class Worker:
                 strong.held_leases.end_soon(self._lease)
                 break
             with suppress(LeaseGone):
-                writes = Put(self._keys.worker + self._name, b"", self._lease), Put(self._keys.directory_entry, b"")
+                writes = (
+                    Put(self._keys.worker + self._name, write_worker(""), self._lease),
+                    Put(self._keys.directory_entry, b""),
+                )
                 await retry_until_available(strong.transact, Txn((), writes), STORE_TIMEOUT_S)
                 self._runtime.incidents.end(IncidentKind.JOBS_WAITING, source=incident_source(self._store.function))
                 while not lease_lost.is_set():
@@ -244,9 +250,7 @@ class Worker:
     def _apply_worker(self, name: str, entry: KeyValue) -> None:
         known = self._workers.pop(name, None)
         if entry.version:
-            self._workers[name] = _RegisteredWorker(
-                entry.lease, self._loop.time(), entry.value.decode(errors="replace")
-            )
+            self._workers[name] = _RegisteredWorker(entry.lease, self._loop.time(), stall_reason_of(entry.value))
         elif name == self._name:
             if known is not None and known.lease == self._lease:  # another worker has presumed this one dead
                 self._lease_lost.set()
@@ -502,7 +506,7 @@ class Worker:
             wakes_ms=0,
             obstacle="",
             is_blocked=False,
-            can_clean_up=True,
+            worker_format=JOB_FORMAT,
             declined_by=tuple(name for name in record.declined_by if name in self._workers),
         )
 
@@ -605,7 +609,7 @@ class Worker:
         interval = self._stalls.longest
         writes = []
         if own is not None and own.stall_reason != stall_reason:
-            writes.append(Put(self._keys.worker + self._name, stall_reason.encode(), own.lease))
+            writes.append(Put(self._keys.worker + self._name, write_worker(stall_reason), own.lease))
         if interval != self._stored_interval:
             writes.append(Put(self._keys.interval, msgspec.msgpack.encode(interval)))
         if writes:
