@@ -15,8 +15,9 @@ goes from ``Remote`` through ``Agent.request`` to ``FunctionServer``. A durable 
 - ``steps``: the identity of a job's step, and the encoding of its result.
 - ``catalog``: which functions the mesh has, who serves them, and their descriptions.
 - ``signatures``: encodes and validates the arguments and the result of one function.
-- ``encoding``: typed values as MessagePack or JSON, with pydantic's models and numpy's arrays.
+- ``encoding``: reads and writes the values of one type, as MessagePack or JSON.
 - ``schemas``: the JSON schemas of those types.
+- ``values/``: resolved types, and how values are validated and encoded along them.
 - ``exceptions``: how an exception in ``raises`` is serialized and rebuilt.
 - ``node_interface``: the parts of a node that this package uses.
 - ``jobs/``: durable jobs. It is imported only when a program first uses one.

@@ -1,138 +1,314 @@
-"""The JSON schemas of the types that functions take and return."""
+"""The JSON schemas of resolved types.
+
+Each class and each named type is described once, in ``$defs``. Many MCP clients and form generators do not follow a
+``$ref``, so a definition is then written out in place, unless it is recursive or that would make the schema large.
+"""
 
 from __future__ import annotations
 
+import datetime
+import enum
+import inspect
+import math
+import re
 import sys
-from functools import partial
+from collections import Counter
+from contextlib import suppress
 from pathlib import PurePath
 from typing import Any, Final
 
 import msgspec
 
-from zmesh.functions.encoding import TIME_EXAMPLES, adapter_of, is_array_type
-
-
-def schema_of(kind: Any, *, is_result: bool = False) -> dict[str, Any]:
-    """The JSON schema of a type that ``readable`` has returned. It has no ``$ref``, which many MCP clients reject."""
-    try:
-        (root,), named = msgspec.json.schema_components([kind], schema_hook=partial(_schema, is_result=is_result))
-    except TypeError:  # it exists only in MessagePack, as ``Ext`` does
-        return {}
-    schema: dict[str, Any] = _inlined(root, named)
-    _complete(msgspec.inspect.type_info(kind), schema)
-    return schema
-
-
-def _schema(kind: Any, *, is_result: bool) -> dict[str, Any]:
-    if kind is object:
-        return {"description": "any value"}
-    if is_array_type(kind):
-        return {
-            "type": "array",
-            "items": {},
-            "format": "ndarray",
-            "description": "an array of numbers, as nested lists",
-        }
-    if issubclass(kind, PurePath):
-        return {"type": "string", "format": "path"}
-    try:
-        schema = adapter_of(kind).json_schema(mode="serialization" if is_result else "validation")
-    except sys.modules["pydantic"].PydanticUserError:  # a model with an array
-        return {"title": kind.__name__}
-    return _inlined(schema, schema.pop("$defs", {})) or {"description": "any value"}
-
-
-_WITH_SCHEMAS: Final = (
-    "items",
-    "additionalProperties",
-    "propertyNames",
-    "anyOf",
-    "oneOf",
-    "allOf",
-    "prefixItems",
-    "not",
+from zmesh.functions.encoding import Reader, reader_of
+from zmesh.functions.values import graph
+from zmesh.functions.values.constraints import Constraint
+from zmesh.functions.values.graph import (
+    TIME_EXAMPLES,
+    Alternatives,
+    Array,
+    Constrained,
+    Delegated,
+    Dictionary,
+    FixedTuple,
+    Items,
+    Named,
+    Record,
+    RecordField,
+    Scalar,
+    Type,
 )
-_WITH_NAMED_SCHEMAS: Final = ("properties", "patternProperties")
-_LEFT_OUT: Final = ("$ref", "discriminator", "uniqueItems")  # one refers to others; a set takes an item twice
+from zmesh.functions.values.loading import Loader
+from zmesh.functions.values.mismatch import Mismatch
+from zmesh.functions.values.references import PREFIX, Schema, copied, referenced_name, subschemas
+from zmesh.functions.values.sending import has_own_serializer
+from zmesh.functions.values.wire import Decoded, write
 
-
-def _inlined(schema: Any, named: dict[str, Any], within: tuple[str, ...] = ()) -> Any:
-    """A type that contains itself is described once, and accepts anything of its kind below that."""
-    if isinstance(schema, list):
-        return [_inlined(each, named, within) for each in schema]
-    if not isinstance(schema, dict):
-        return schema
-    flat = {key: value for key, value in schema.items() if key not in _LEFT_OUT}
-    flat |= {key: _inlined(flat[key], named, within) for key in _WITH_SCHEMAS if key in flat}
-    for key in _WITH_NAMED_SCHEMAS:
-        if key in flat:
-            flat[key] = {name: _inlined(each, named, within) for name, each in flat[key].items()}
-    if "$ref" not in schema:
-        return flat
-    name = schema["$ref"].rpartition("/")[2]
-    if name in within:
-        return {key: named[name][key] for key in ("title", "type") if key in named[name]} | flat
-    return _inlined(named[name], named, (*within, name)) | flat
-
+MAX_REPEATED_SCHEMAS: Final = 500  # that writing out the definitions may add to a schema
+MAX_INLINED_LEVELS: Final = 16  # of definitions within definitions
 
 # The formats "date-time" and "time" demand a time zone, and validators would refuse a result without one.
-_TIMES: Final[dict[type, tuple[str, str]]] = {
-    msgspec.inspect.DateTimeType: ("iso-date-time", "datetime"),
-    msgspec.inspect.TimeType: ("iso-time", "time"),
-    msgspec.inspect.DateType: ("date", "date"),
-    msgspec.inspect.TimeDeltaType: ("duration", "duration"),
+_TIME_FORMATS: Final[dict[type, str]] = {
+    datetime.datetime: "iso-date-time",
+    datetime.time: "iso-time",
+    datetime.date: "date",
+    datetime.timedelta: "duration",
 }
+_NUMBER_KEYWORDS: Final = {
+    "ge": "minimum",
+    "gt": "exclusiveMinimum",
+    "le": "maximum",
+    "lt": "exclusiveMaximum",
+    "multiple_of": "multipleOf",
+}
+_LENGTH_NOUNS: Final = {"string": "Length", "array": "Items", "object": "Properties"}
+_LEFT_OUT: Final = ("discriminator", "uniqueItems")  # one refers to definitions; a set takes an item twice
 
 
-def _complete(info: Any, schema: Any) -> None:
-    """Add what msgspec checks and does not describe: the form of times, and the keys of dicts that are no free text."""
-    types = msgspec.inspect
-    if not isinstance(schema, dict):
+def schema_of(kind: Any, *, is_result: bool = False) -> Schema:
+    """The JSON schema of a resolved type, or of an annotation. Raises ``Mismatch``."""
+    builder = _Builder(is_result=is_result)
+    return builder.finished(builder.schema(kind if isinstance(kind, Type) else reader_of(kind).type))
+
+
+def arguments_schema(reader: Reader, defaults: dict[str, Any]) -> Schema:
+    """The schema of a function's arguments. ``defaults`` has the default of each parameter that has one."""
+    builder = _Builder(is_result=False)
+    fields: list[RecordField] = reader.type.fields  # type: ignore[attr-defined]  # arguments are a Struct
+    properties = {field.name: builder.schema(field.type) for field in fields}
+    for field in fields:
+        if field.name in defaults:
+            with suppress(Mismatch, RecursionError):  # only a default that a caller could send
+                decoded = Decoded(write(defaults[field.name], as_json=True), is_json=True)
+                Loader(decoded).load_whole(field.type, decoded.value)
+                properties[field.name]["default"] = decoded.value
+    required = [field.name for field in fields if field.is_required]
+    root = {"type": "object", "properties": properties, "required": required, "additionalProperties": False}
+    return builder.finished(root, written_out=list(properties.values()))
+
+
+class _Builder:
+    """Builds one schema with its definitions."""
+
+    def __init__(self, *, is_result: bool) -> None:
+        self._is_result = is_result
+        self._definitions: dict[str, Schema] = {}
+        self._names: dict[Type, str] = {}
+        self._pending: list[Type] = []
+
+    def schema(self, kind: Type) -> Schema:  # noqa: C901  # one case for each kind of type
+        match kind:
+            case Scalar():
+                return _scalar_schema(kind)
+            case Delegated() if kind.adapter is not None and not kind.is_model:
+                return self._by_pydantic(kind)
+            case Record() | Named():
+                return self._reference(kind)
+            case Delegated() if kind.is_model:
+                return self._reference(kind)
+            case Constrained() | Delegated():
+                schema = self.schema(kind.inner)
+                for constraint in kind.constraints or ():
+                    _add_constraint(schema, constraint, kind.core)
+                return schema | (_as_json(kind.notes) if isinstance(kind, Constrained) else {})
+            case Alternatives():
+                members = sorted(kind.members, key=lambda member: member.shapes == {"null"})
+                return {"anyOf": [self.schema(member) for member in members]}
+            case Items():
+                items = self.schema(kind.item)
+                return {"type": "array", "items": items} if items else {"type": "array"}
+            case FixedTuple():
+                size = len(kind.items)
+                items = {"prefixItems": [self.schema(item) for item in kind.items], "items": False} if size else {}
+                return {"type": "array", "minItems": size, "maxItems": size, **items}
+            case Dictionary():
+                parts = {"propertyNames": self._keys(kind.key), "additionalProperties": self.schema(kind.value)}
+                return {"type": "object", **{keyword: part for keyword, part in parts.items() if part}}
+            case Array():
+                has_strings = kind.scalar_type is sys.modules["numpy"].str_
+                description = f"an array of {'strings' if has_strings else 'numbers'}, as nested lists"
+                dtype = {} if kind.scalar_type is None else {"dtype": kind.scalar_type.__name__}
+                return {"type": "array", "items": {}, "format": "ndarray", "description": description, **dtype}
+        return {"description": "any value"} if kind.annotation is object else {}
+
+    def _reference(self, kind: Type) -> Schema:
+        if kind not in self._names:
+            name = self._free_name(kind.name if isinstance(kind, Named) else kind.core.cls.__name__)  # type: ignore[attr-defined]  # a record
+            self._names[kind] = name
+            self._definitions[name] = {}
+            self._pending.append(kind)
+        return {"$ref": PREFIX + self._names[kind]}
+
+    def _free_name(self, wanted: str) -> str:
+        name = base = re.sub(r"[^A-Za-z0-9_.-]", "_", wanted)
+        number = 1
+        while name in self._definitions:
+            number += 1
+            name = f"{base}{number}"
+        return name
+
+    def _definition(self, kind: Type) -> Schema:
+        if isinstance(kind, Named):
+            return self.schema(kind.inner)
+        if isinstance(kind, Delegated):
+            return self._by_pydantic(kind)
+        assert isinstance(kind, Record)  # noqa: S101  # for the type checker
+        schema = _heading(kind.cls)
+        fields = {kind.tag_field: {"enum": [kind.tag]}} if kind.tag_field else {}
+        required = list(fields) + [field.key for field in kind.fields if field.is_required]
+        fields |= {field.key: self.schema(field.type) | _default_of(field) for field in kind.fields}
+        if kind.is_array:
+            schema |= {"type": "array", "prefixItems": list(fields.values()), "minItems": len(required)}
+            is_closed = kind.forbids_unknown or kind.flavor is graph.Flavor.NAMED_TUPLE
+            return schema | ({"maxItems": len(fields)} if is_closed else {})
+        schema |= {"type": "object", "properties": fields, "required": required}
+        return schema | ({"additionalProperties": False} if kind.forbids_unknown else {})
+
+    def _keys(self, kind: Type) -> Schema:
+        """JSON has only strings as keys."""
+        core = kind.core
+        if isinstance(core, Scalar) and core.encoded_choices:
+            return {"enum": [str(each) for each in core.encoded_choices]}
+        if isinstance(core, Scalar) and core.cls is int:
+            return {"pattern": "^-?(0|[1-9][0-9]*)$"}
+        if isinstance(core, Scalar) and core.cls is str and not isinstance(kind, Named):
+            return {keyword: value for keyword, value in self.schema(kind).items() if keyword != "type"}
+        return {}
+
+    def _by_pydantic(self, kind: Delegated) -> Schema:
+        if self._is_result and not (kind.is_model or has_own_serializer(kind) or isinstance(kind.core, graph.Opaque)):
+            # pydantic does not write this JSON.
+            schema = self.schema(kind.inner)
+            for constraint in kind.constraints or ():
+                _add_constraint(schema, constraint, kind.core)
+            return schema
+        try:
+            schema = kind.adapter.json_schema(mode="serialization" if self._is_result else "validation")
+        except (sys.modules["pydantic"].PydanticUserError, RecursionError):  # a model with an array
+            return {"title": getattr(kind.core, "cls", object).__name__}
+        definitions = schema.get("$defs", {})
+        names = {}
+        for name, definition in definitions.items():
+            names[name] = self._free_name(name)
+            self._definitions[names[name]] = definition
+        for part in subschemas(schema):
+            for keyword in _LEFT_OUT:
+                part.pop(keyword, None)
+            if (name := referenced_name(part)) in names:
+                part["$ref"] = PREFIX + names[name]
+        schema.pop("$defs", None)
+        return schema or {"description": "any value"}
+
+    def finished(self, root: Schema, written_out: list[Schema] | None = None) -> Schema:
+        """The whole schema. The root, or each schema in ``written_out``, is no bare reference."""
+        while self._pending:
+            kind = self._pending.pop(0)
+            self._definitions[self._names[kind]] = self._definition(kind)
+        definitions = self._definitions
+        inlined = _inlined_names(root, definitions)
+        for schema in (*(definitions[name] for name in inlined), *definitions.values(), root):
+            for part in list(subschemas(schema)):
+                if referenced_name(part) in inlined:
+                    _write_out(part, definitions)
+        for part in written_out or [root]:
+            for _ in range(MAX_INLINED_LEVELS):  # a name may stand for another name
+                if referenced_name(part) in definitions:
+                    _write_out(part, definitions)
+        used = _references(root)
+        for name in used:
+            used += [each for each in dict.fromkeys(_references(definitions.get(name, {}))) if each not in used]
+        kept = {name: definitions[name] for name in used if name in definitions}
+        return root | {"$defs": kept} if kept else root
+
+
+def _references(schema: Schema) -> list[str]:
+    return [name for name in map(referenced_name, subschemas(schema)) if name is not None]
+
+
+def _write_out(reference: Schema, definitions: dict[str, Schema]) -> None:
+    definition = copied(definitions[reference.pop("$ref").removeprefix(PREFIX)])
+    own = dict(reference)
+    reference.clear()
+    reference.update(definition | own)
+
+
+def _inlined_names(root: Schema, definitions: dict[str, Schema]) -> dict[str, None]:
+    """The definitions to write out in place, each after those that it uses. None is recursive."""
+    uses = {name: [each for each in _references(definitions[name]) if each in definitions] for name in definitions}
+    counts = Counter(_references(root))
+    for names in uses.values():
+        counts.update(names)
+    sizes: dict[str, int] = {}
+    repeated = 0
+    for _ in range(MAX_INLINED_LEVELS):
+        ready = [name for name in uses if name not in sizes and all(each in sizes for each in uses[name])]
+        for name in ready:
+            size = sum(1 for _ in subschemas(definitions[name])) + sum(sizes[each] for each in uses[name])
+            if repeated + (counts[name] - 1) * size <= MAX_REPEATED_SCHEMAS:
+                repeated += (counts[name] - 1) * size
+                sizes[name] = size
+    return dict.fromkeys(sizes)
+
+
+def _scalar_schema(kind: Scalar) -> Schema:
+    cls = kind.cls
+    if issubclass(cls, PurePath):
+        return {"type": "string", "format": "path"}
+    if issubclass(cls, enum.Flag):  # any combination of its members
+        return _heading(cls) | {"type": "integer"}
+    if issubclass(cls, enum.Enum):
+        return _heading(cls) | {"enum": sorted(kind.encoded_choices)}
+    if cls in TIME_EXAMPLES:
+        return {"type": "string", "format": _TIME_FORMATS[cls], "examples": [TIME_EXAMPLES[cls][1]]}
+    try:
+        return msgspec.json.schema(kind.annotation)
+    except TypeError:  # it exists only in MessagePack, as ``Ext`` does
+        return {}
+
+
+def _heading(cls: type) -> Schema:
+    text = inspect.cleandoc(cls.__doc__ or "")
+    is_generated = text == "An enumeration." or (text.startswith(f"{cls.__name__}(") and text.endswith(")"))
+    return {"title": cls.__name__} | ({"description": text} if text and not is_generated else {})
+
+
+def _default_of(field: RecordField) -> Schema:
+    default = field.factory() if field.factory in (list, dict, set, bytearray) else field.default  # type: ignore[misc]  # it is not None
+    return {} if default is msgspec.NODEFAULT or default is msgspec.UNSET else _as_json({"default": default})
+
+
+def _as_json(value: Schema) -> Schema:
+    """Keywords with their values as JSON; none if a value cannot be serialized."""
+    try:
+        converted: Schema = msgspec.json.decode(write(value, as_json=True))
+    except Mismatch:
+        return {}
+    return converted
+
+
+def _add_constraint(schema: Schema, constraint: Constraint, kind: Type) -> None:
+    """Describe a constraint where JSON Schema can. A keyword affects only values of its own JSON type."""
+    name, bound = constraint
+    if isinstance(kind, Alternatives) and "anyOf" in schema:
+        members = sorted(kind.members, key=lambda member: member.shapes == {"null"})
+        for member, described in zip(members, schema["anyOf"], strict=False):
+            _add_constraint(described, constraint, member.core)
         return
-    for member in schema.get("anyOf", ()):
-        _complete(info, member)
-    if isinstance(info, types.Metadata):
-        _complete(info.type, schema)
-    elif isinstance(info, types.UnionType):
-        for each in info.types:
-            _complete(each, schema)
-    elif type(info) in _TIMES and schema.get("type") == "string":
-        _describe_time(info, schema)
-    elif isinstance(info, types.DictType) and schema.get("type") == "object" and "title" not in schema:
-        if keys := _keys(info.key_type):
-            schema["propertyNames"] = keys
-        _complete(info.value_type, schema.get("additionalProperties"))
-    else:
-        for part, described in _pairs(info, schema):
-            _complete(part, described)
+    cls = getattr(kind, "cls", dict if isinstance(kind, Dictionary) else object)
+    if not constraint.applies_to(cls):
+        return
+    if name in _NUMBER_KEYWORDS and cls in (int, float) and type(bound) in (int, float) and math.isfinite(bound):
+        _tighten(schema, _NUMBER_KEYWORDS[name], bound, is_lower=name in ("ge", "gt"))
+    elif name == "pattern":
+        schema["pattern"] = getattr(bound, "pattern", bound)
+    elif name == "tz":
+        schema.pop("examples", None)
+        if bound is not False:
+            schema["format"] = "date-time" if cls is datetime.datetime else "time"
+    elif name in ("min_length", "max_length") and not isinstance(kind, Record):
+        json_type = "array" if isinstance(kind, Items) else "object" if cls is dict else "string"
+        size = 4 * ((bound + 2) // 3) if cls in (bytes, bytearray, memoryview) else bound  # in base64
+        _tighten(schema, name[:3] + _LENGTH_NOUNS[json_type], size, is_lower=name == "min_length")
 
 
-def _describe_time(info: Any, schema: dict[str, Any]) -> None:
-    form, example = _TIMES[type(info)]
-    schema.setdefault("format", form)
-    if getattr(info, "tz", None) is None:
-        schema.setdefault("examples", [TIME_EXAMPLES[example]])
-
-
-def _pairs(info: Any, schema: dict[str, Any]) -> list[tuple[Any, Any]]:
-    """The parts of a collection or a class, each with its schema."""
-    if isinstance(info, msgspec.inspect.CollectionType):
-        return [(info.item_type, schema.get("items"))]
-    fields = getattr(info, "fields", ())
-    tag = schema.get("properties", {}).get(getattr(info, "tag_field", None))
-    if tag and tag.get("enum") != [info.tag]:
-        return []  # another member of a union
-    if "prefixItems" in schema:  # the tag of a Struct comes before its fields
-        parts = getattr(info, "item_types", [field.type for field in fields])
-        return list(zip(reversed(parts), reversed(schema["prefixItems"]), strict=False))
-    return [(field.type, schema.get("properties", {}).get(field.encode_name)) for field in fields]
-
-
-def _keys(info: Any) -> dict[str, Any]:
-    if isinstance(info, msgspec.inspect.IntType):
-        return {"pattern": "^-?(0|[1-9][0-9]*)$"}
-    if isinstance(info, msgspec.inspect.LiteralType):
-        return {"enum": [str(each) for each in info.values]}
-    if isinstance(info, msgspec.inspect.EnumType):
-        return {"enum": [str(each.value) for each in info.cls]}
-    return {}
+def _tighten(schema: Schema, keyword: str, bound: float, *, is_lower: bool) -> None:
+    schema[keyword] = (max if is_lower else min)(bound, schema.get(keyword, bound))

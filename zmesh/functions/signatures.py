@@ -8,8 +8,7 @@ import sys
 import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
-from types import GenericAlias, SimpleNamespace
+from functools import cached_property, partial
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -18,6 +17,7 @@ from msgspec.structs import asdict
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.encoding import (
+    ARGUMENTS_MODULE,
     MISSING,
     UNKNOWN,
     UNREADABLE,
@@ -25,14 +25,17 @@ from zmesh.functions.encoding import (
     Mismatch,
     Payload,
     Reader,
+    Writer,
     is_json,
     name_of,
-    readable,
     reader_of,
     write,
-    write_quickly,
 )
-from zmesh.functions.schemas import schema_of
+from zmesh.functions.schemas import arguments_schema, schema_of
+from zmesh.functions.values import graph, wire
+from zmesh.functions.values.checks import check_constraints
+from zmesh.functions.values.constraints import is_field_info
+from zmesh.functions.values.resolver import evaluated, resolve, with_field_info, without_aliases
 
 _ASYNC_STREAMS: Final = (collections.abc.AsyncIterator, collections.abc.AsyncGenerator, collections.abc.AsyncIterable)
 _STREAMS: Final = (*_ASYNC_STREAMS, collections.abc.Iterator, collections.abc.Generator, collections.abc.Iterable)
@@ -72,7 +75,7 @@ class Signature:
         self.name: str = name or next((each.__name__ for each in layers if hasattr(each, "__name__")), "")
         self.text = next(filter(None, (inspect.getdoc(each) for each in layers if not isinstance(each, partial))), "")
         try:
-            declared = inspect.signature(function)
+            declared = _signature(function)
         except (TypeError, ValueError, NameError) as error:
             raise UsageError(f"cannot read the signature of {function!r:.100}: {error}") from None
 
@@ -87,21 +90,31 @@ class Signature:
             parameters[at], hints[each.name] = _without_field(each, hints[each.name])
         self.names = tuple(each.name for each in parameters)
         self._by_position = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD)
-        self._parameters = [(each, hints[each.name], self._type_of(each, hints[each.name])) for each in parameters]
-        fields = [(each.name, kind, _default(each)) for each, _, kind in self._parameters]
-        self._arguments = Reader(msgspec.defstruct("Arguments", fields, kw_only=True, forbid_unknown_fields=True))
+        self._defaults = {each.name: each.default for each in parameters if each.default is not _EMPTY}
+        self._names = _names_of(layers[-1])
+        fields = [(each.name, self._type_of(each, hints[each.name]), _default(each)) for each in parameters]
+        self._struct = msgspec.defstruct(
+            "Arguments", fields, module=ARGUMENTS_MODULE, kw_only=True, forbid_unknown_fields=True
+        )
+        arguments = self._resolved_arguments({name: hint for name, hint, _ in fields})
+        self._arguments = Reader(arguments)
+        self._arguments_writer = Writer(arguments.as_typed_dict())
+        self._write_arguments = self._arguments_writer.quickly
 
         result = _hint(declared.return_annotation, layers[-1], self.name, "the result")
-        returns = typing.get_origin(result) or result
+        stream = _without_metadata(result)
+        returns = typing.get_origin(stream) or stream
         yields = any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in layers)
         self.is_stream = yields or returns in _STREAMS
         self.is_async = returns in _ASYNC_STREAMS or any(
             inspect.iscoroutinefunction(each) or inspect.isasyncgenfunction(each) for each in layers
         )
         if returns in _STREAMS:
-            result = (*typing.get_args(result), Any)[0]
-        self._result_type = self._readable(Any if result in (typing.NoReturn, typing.Never) else result, "the result")
-        self._result = Reader(self._result_type)
+            result = (*typing.get_args(stream), Any)[0]
+        result_type = _resolved(result, self._names, self.name, "the result")
+        self._result = Reader(result_type)
+        self._result_writer = Writer(result_type)
+        self._checks_result = bool(result_type.traits & {graph.CONSTRAINTS, graph.PYDANTIC_CONSTRAINTS})
 
     def _type_of(self, parameter: inspect.Parameter, hint: Any) -> Any:
         if parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY):
@@ -110,19 +123,19 @@ class Signature:
             raise UsageError(f"{self.name}: callers cannot pass {stars}{parameter.name} by keyword: {remedy}")
         if _is_context(hint):
             raise UsageError(f"{self.name}: parameter {parameter.name} is a Context, so it must be the first parameter")
-        if (typing.get_origin(hint) or hint) is collections.abc.Iterable:  # pydantic would check it only as it is read
-            hint = GenericAlias(list, typing.get_args(hint) or Any)
         if parameter.default is None and hint is not Any:  # as in ``limit: int = None``
+            texts = [each for each in getattr(hint, "__metadata__", ()) if isinstance(each, str)]
             hint = typing.Optional[hint]  # noqa: UP045 (not every annotation supports |)
-        return self._readable(hint, f"parameter {parameter.name}")
+            return Annotated[hint, *texts] if texts else hint
+        return hint
 
-    def _readable(self, hint: Any, what: str) -> Any:
+    def _resolved_arguments(self, hints: dict[str, Any]) -> graph.Record:
         try:
-            return readable(hint)
+            return typing.cast("graph.Record", resolve(self._struct, self._names))
         except Mismatch as error:
-            raise UsageError(
-                f"{self.name}: {what} has the type {name_of(hint)}, which cannot be serialized: {error}"
-            ) from None
+            for name, hint in hints.items():
+                _resolved(hint, self._names, self.name, f"parameter {name}")
+            raise UsageError(f"{self.name}: its parameters cannot be serialized: {error}") from None
 
     # -- the caller's side ---------------------------------------------------------------------------------------------
 
@@ -144,10 +157,10 @@ class Signature:
                 self.name, "", f"got too many positional arguments ({len(args)}): it takes {taken} by position"
             )
         try:
-            return write_quickly(named)
-        except UNWRITABLE:
+            return self._write_arguments(named)
+        except (Mismatch, *UNWRITABLE):
             pass
-        return pack_named(self.name, named)
+        return pack_named(self.name, named, self._arguments_writer.write)
 
     def read_result(self, payload: Payload) -> Any:
         """A result or an item. Raises ``HandlerFailed`` if it is not what the annotation promises."""
@@ -185,28 +198,54 @@ class Signature:
             problem += f". To set a timeout in Python, use remote({self.name}, timeout_s=...)"
         raise _refusal(self.name, path, problem)
 
+    def record_arguments(self, arguments: Mapping[str, Any]) -> bytes:
+        """Encode checked arguments for a job's history, with the values of default factories. Raises ``Mismatch``."""
+        given = {name: value for name, value in arguments.items() if value is not self._defaults.get(name, _EMPTY)}
+        return self._recorded_arguments.record(given)
+
+    def restore_arguments(self, data: Payload) -> dict[str, Any]:
+        """The arguments from ``record_arguments``, or from the payload of a call. Raises ``InvalidArguments``."""
+        if not wire.is_snapshot(data):
+            return self.read_arguments(data)
+        try:
+            given = self._recorded_arguments.restore(data)
+        except Mismatch as error:
+            raise _refusal(self.name, error.path, error.problem) from None
+        for field in self._recorded_arguments.type.fields:  # type: ignore[attr-defined]  # arguments are a record
+            if field.name not in given and field.name not in self._defaults:
+                raise _refusal(self.name, field.name, MISSING)
+        for name in given:
+            if name not in self.names:
+                raise _refusal(self.name, name, UNKNOWN)
+        return asdict(self._struct(**given))
+
+    @cached_property
+    def _recorded_arguments(self) -> Reader:
+        return Reader(typing.cast("graph.Record", self._arguments.type).as_typed_dict())
+
     def write_result(self, value: object, as_json: bool) -> bytes:
         """A result or an item. Raises ``TypeError``."""
-        if not as_json:
+        if not (as_json or self._checks_result):
             try:
-                return write_quickly(value)
-            except UNWRITABLE:
+                return self._result_writer.quickly(value)
+            except (Mismatch, *UNWRITABLE):
                 pass
         try:
-            return write(value, as_json)
+            data = self._result_writer.write(value, as_json)
+            if self._checks_result:  # a caller without the signature cannot check it
+                with suppress(RecursionError):
+                    check_constraints(self._result.type, value, all_of_them=True)
         except Mismatch as error:
             raise TypeError(f"the result of {self.name}: {error}") from None
+        return data
 
     def describe(self) -> FunctionInfo:
-        arguments = {
-            "type": "object",
-            "properties": {each.name: _described(each, hint, kind) for each, hint, kind in self._parameters},
-            "required": [each.name for each, _, _ in self._parameters if each.default is _EMPTY],
-            "additionalProperties": False,
-        }
-        result = schema_of(self._result_type, is_result=True)
         return FunctionInfo(
-            name=self.name, description=self.text, stream=self.is_stream, arguments=arguments, result=result
+            name=self.name,
+            description=self.text,
+            stream=self.is_stream,
+            arguments=arguments_schema(self._arguments, self._defaults),
+            result=schema_of(self._result.type, is_result=True),
         )
 
 
@@ -214,45 +253,70 @@ def result_reader(function: Callable[..., Any], name: str) -> Reader:
     """Reads the results of any callable, whatever its parameters. Raises ``UsageError``."""
     inner = list(_layers(function))[-1]
     try:
-        annotation = function if isinstance(function, type) else inspect.signature(function).return_annotation
-    except (TypeError, ValueError, NameError):  # a built-in one
+        annotation = function if isinstance(function, type) else _signature(function).return_annotation
+    except (TypeError, ValueError):  # a built-in one
         annotation = _EMPTY
     hint = _hint(annotation, inner, name, "the result")
-    if typing.get_origin(hint) in (collections.abc.Awaitable, collections.abc.Coroutine):
-        hint = typing.get_args(hint)[-1]
+    awaited = _without_metadata(hint)
+    if typing.get_origin(awaited) in (collections.abc.Awaitable, collections.abc.Coroutine):
+        hint = typing.get_args(awaited)[-1]
+    with suppress(Mismatch):
+        return reader_of(hint)  # cached, but without the names that a recursive alias may need
+    return Reader(_resolved(hint, _names_of(inner), name, "the result"))
+
+
+def _signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Python 3.14 evaluates all annotations at once, and fails for a name that is imported under ``TYPE_CHECKING``."""
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
+    return inspect.signature(function)
+
+
+def _resolved(hint: Any, names: Mapping[str, Any], function: str, what: str) -> graph.Type:
     try:
-        return reader_of(Any if hint in (typing.NoReturn, typing.Never) else hint)
+        return resolve(Any if hint in (typing.NoReturn, typing.Never) else hint, names)
     except Mismatch as error:
         raise UsageError(
-            f"{name}: the result has the type {name_of(hint)}, which cannot be serialized: {error}"
+            f"{function}: {what} has the type {name_of(hint)}, which cannot be serialized: {error}"
         ) from None
+
+
+def _without_metadata(hint: Any) -> Any:
+    hint = without_aliases(hint)
+    return without_aliases(hint.__origin__) if typing.get_origin(hint) is Annotated else hint
 
 
 def _hint(annotation: Any, function: Any, name: str, what: str) -> Any:
     if annotation is _EMPTY:
         return Any
-    holder = SimpleNamespace(__annotations__={"hint": annotation})
     try:
-        names = getattr(function, "__globals__", {})
-        return typing.get_type_hints(holder, names, _enclosed(function), include_extras=True)["hint"]
+        hint = evaluated(annotation, getattr(function, "__globals__", {}), _enclosed(function))
+        without_aliases(hint)  # the value of an alias is evaluated when it is first used
     except (NameError, TypeError, AttributeError, SyntaxError) as error:
         raise UsageError(
             f"{name}: cannot resolve the annotation of {what}: {error}. Define or import its types at module level, "
             "and not under TYPE_CHECKING"
         ) from None
+    return hint
 
 
-def pack_named(function: str, arguments: Mapping[str, Any]) -> bytes:
+def _names_of(function: Any) -> Mapping[str, Any]:
+    return collections.ChainMap(_enclosed(function), getattr(function, "__globals__", {}))
+
+
+def pack_named(function: str, arguments: Mapping[str, Any], encode: Callable[[Any], bytes] = write) -> bytes:
     """The payload of a call with these arguments. Raises ``InvalidArguments``."""
     try:
-        return write(arguments)
+        return encode(arguments)
     except Mismatch as whole:
-        for name, value in arguments.items():
+        for name, value in arguments.items() if not whole.path else ():
             try:
-                write(value)
+                encode({name: value})
             except Mismatch as error:
                 raise _refusal(function, name, error.problem) from None
-        raise _refusal(function, "", whole.problem) from None
+        raise _refusal(function, whole.path, whole.problem) from None
 
 
 def _refusal(function: str, path: str, problem: str) -> InvalidArguments:
@@ -292,17 +356,12 @@ def _is_context(hint: Any) -> bool:
     return isinstance(hint, type) and issubclass(hint, ContextParameter)
 
 
-def _is_field(default: object) -> bool:
-    return "pydantic.fields" in sys.modules and isinstance(default, sys.modules["pydantic.fields"].FieldInfo)
-
-
 def _without_field(parameter: inspect.Parameter, hint: Any) -> tuple[inspect.Parameter, Any]:
     """``n: int = pydantic.Field(3, ge=1)`` as ``n: Annotated[int, Ge(1)] = 3``. A field with a factory stays."""
     field = parameter.default
-    if not _is_field(field):
+    if not is_field_info(field):
         return parameter, hint
-    if constraints := [*field.metadata, *filter(None, [field.description])]:
-        hint = Annotated[hint, *constraints]
+    hint = with_field_info(hint, field)
     if field.default_factory is not None:
         return parameter, hint
     return parameter.replace(default=_EMPTY if field.is_required() else field.default), hint
@@ -311,20 +370,8 @@ def _without_field(parameter: inspect.Parameter, hint: Any) -> tuple[inspect.Par
 def _default(parameter: inspect.Parameter) -> Any:
     if parameter.default is _EMPTY:
         return msgspec.NODEFAULT
-    if _is_field(parameter.default):
+    if is_field_info(parameter.default):
         return msgspec.field(default_factory=parameter.default.default_factory)
     if isinstance(parameter.default, str | int | float | None):
         return parameter.default
     return msgspec.field(default_factory=lambda: parameter.default)  # the same object, as in a local call
-
-
-def _described(parameter: inspect.Parameter, hint: Any, kind: Any) -> dict[str, Any]:
-    schema = schema_of(kind)
-    if texts := [each for each in getattr(hint, "__metadata__", ()) if isinstance(each, str)]:  # of Annotated
-        schema["description"] = " ".join(texts)
-    if parameter.default is not _EMPTY:
-        with suppress(Mismatch):  # only a default that a caller could send
-            default = write(parameter.default, as_json=True)
-            Reader(kind).read(default, as_json=True)
-            schema["default"] = msgspec.json.decode(default)
-    return schema

@@ -15,7 +15,7 @@ from zmesh.base.lazy import forward_reference
 from zmesh.base.model import is_number
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
-from zmesh.functions.encoding import Mismatch, name_of, readable, reader_of
+from zmesh.functions.encoding import Mismatch, name_of, reader_of
 from zmesh.functions.schemas import schema_of
 from zmesh.functions.signatures import ContextParameter
 
@@ -142,7 +142,7 @@ class Context(ContextParameter):
         if not question or not isinstance(question, str):
             raise UsageError(f"the question that a job asks must be a non-empty string, not {question!r:.100}")
         try:
-            return self._call.input(question, reader_of(kind), schema_of(readable(kind)))
+            return self._call.input(question, reader_of(kind), schema_of(kind))
         except Mismatch as error:
             raise UsageError(f"an answer of the type {name_of(kind)} cannot be serialized: {error}") from None
 

@@ -1,0 +1,126 @@
+"""The canonical form of a value, which identifies the arguments of a step.
+
+The keys of recorded steps are hashes of these bytes, so the form must never change.
+"""
+
+from __future__ import annotations
+
+import enum
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, ValuesView
+from collections.abc import Set as AbstractSet
+from typing import Any, Final
+
+import msgspec
+
+from zmesh.functions.values import wire
+from zmesh.functions.values.constraints import is_field_info
+from zmesh.functions.values.mismatch import Mismatch
+from zmesh.functions.values.sending import fields_of
+
+# MessagePack extension types, which keep these apart from lists.
+_SET: Final = 16
+_MAP: Final = 17
+_INSTANCE: Final = 18
+_INTEGER: Final = 19
+_CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, deque)
+_encode: Final = wire.write_in_utc
+
+
+def canonical(value: object) -> bytes:
+    """Bytes that are the same for equal values in any process. Raises ``Mismatch``.
+
+    The order of sets and dicts does not count, nor does the difference between a list and a tuple, or between 1 and
+    1.0. An instance is the name of its class and the fields that differ from their defaults, so a new field with a
+    default changes nothing.
+    """
+    try:
+        return _encode(_form(value))
+    except RecursionError:
+        raise Mismatch("", "the value is nested too deeply, or contains itself") from None
+    except wire.UNWRITABLE as error:
+        raise Mismatch("", str(error)) from None
+
+
+def _form(value: Any) -> Any:
+    cls = type(value)
+    if cls is float and value.is_integer():
+        return _form(int(value))
+    if cls is int and value.bit_length() > 63:
+        return msgspec.msgpack.Ext(_INTEGER, hex(value).encode())
+    if cls in wire.ATOMS:
+        return value
+    if isinstance(value, enum.Enum):
+        return _form(value.value)
+    if isinstance(value, Mapping):
+        return _unordered(_MAP, map(_form, value.items()))
+    if isinstance(value, AbstractSet):
+        return _unordered(_SET, map(_form, value))
+    if isinstance(value, list | tuple | deque | range | ValuesView):
+        return list(map(_form, value))
+    fields = fields_of(value)
+    if fields is None:
+        return value if not is_field_info(value) else _form(wire.plain(value))
+    defaults = dict(_defaults(cls))
+    forms = {name: _form(part) for name, part in fields.items()}
+    changed = [[name, form] for name, form in forms.items() if not _is_default(form, defaults.get(name))]
+    return msgspec.msgpack.Ext(_INSTANCE, _encode([cls.__name__.partition("[")[0], _unordered(_MAP, iter(changed))]))
+
+
+def _unordered(code: int, forms: Iterator[Any]) -> msgspec.msgpack.Ext:
+    return msgspec.msgpack.Ext(code, b"".join(sorted(map(_encode, forms))))
+
+
+def _is_default(form: Any, default: Callable[[], Any] | None) -> bool:
+    try:
+        return default is not None and _encode(form) == _encode(_form(default()))
+    except (TypeError, ValueError):  # a default that cannot be serialized
+        return False
+
+
+def _defaults(cls: Any) -> Iterator[tuple[str, Callable[[], Any]]]:
+    """The fields whose default is the same each time, each with a function that returns it."""
+    for name, default, factory in _declared_defaults(cls):
+        if is_field_info(default):
+            factory = default.default_factory
+            default = msgspec.NODEFAULT if default.is_required() else default.default
+        elif type(default).__name__ == "Factory":  # of msgspec or attrs
+            factory = default.factory
+        if factory is not None:
+            if _is_constant(factory):
+                yield name, factory
+        elif default is not msgspec.NODEFAULT:
+            yield name, lambda default=default: default  # type: ignore[misc]  # it binds the loop's variable
+
+
+def _declared_defaults(cls: Any) -> Iterator[tuple[str, Any, Any]]:
+    none = msgspec.NODEFAULT
+    if wire.is_model(cls):
+        yield from ((name, field, None) for name, field in cls.model_fields.items())
+    elif issubclass(cls, msgspec.Struct):
+        pairs = zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False)
+        yield from ((name, default, None) for name, default in pairs)
+    elif hasattr(cls, "__attrs_attrs__"):
+        nothing = sys.modules["attr"].NOTHING
+        yield from (
+            (each.name, none if each.default is nothing else each.default, None) for each in cls.__attrs_attrs__
+        )
+    else:
+        dataclasses = sys.modules["dataclasses"]
+        for field in dataclasses.fields(cls):
+            factory = None if field.default_factory is dataclasses.MISSING else field.default_factory
+            yield field.name, none if field.default is dataclasses.MISSING else field.default, factory
+
+
+def _is_constant(factory: Any) -> bool:
+    """Whether a factory can be called without an effect, and always makes the same value. ``date.today`` does not."""
+    if factory in _CONSTANT_FACTORIES:
+        return True
+    if isinstance(factory, type):  # a class with fields, such as nested options
+        has_fields = hasattr(factory, "__dataclass_fields__") or hasattr(factory, "__attrs_attrs__")
+        if not (has_fields or issubclass(factory, msgspec.Struct) or wire.is_model(factory)):
+            return False
+        return len(list(_defaults(factory))) == len(list(_declared_defaults(factory)))
+    code = getattr(factory, "__code__", None)  # such as ``lambda: ["new"]``
+    return code is not None and not (code.co_names or code.co_freevars or code.co_argcount)

@@ -1,0 +1,108 @@
+"""Checks of typed values, for what the libraries that decode or encode them let through."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from zmesh.functions.values import graph
+from zmesh.functions.values.arrays import EXACT_FLOAT_LIMIT
+from zmesh.functions.values.graph import (
+    Alternatives,
+    Array,
+    Constrained,
+    Delegated,
+    Flavor,
+    Record,
+    Scalar,
+    Type,
+    Wrapper,
+    columns,
+    member_for,
+    members_for,
+)
+from zmesh.functions.values.mismatch import Mismatch
+
+
+def may_have_rounded(kind: Type, value: object) -> bool:
+    """Whether a decoded value has a float so large that it may be an integer that the decoder has rounded."""
+    for core, column in columns(kind, (value,), graph.FLOATS):
+        if isinstance(core, Scalar):
+            with suppress(TypeError, OverflowError):  # a default may be of any class
+                if math.hypot(*column) < EXACT_FLOAT_LIMIT:  # the fastest way to look at many floats
+                    continue
+            if any(type(each) is float and EXACT_FLOAT_LIMIT <= abs(each) < math.inf for each in column):
+                return True
+    return False
+
+
+def set_class_defaults(kind: Type, value: object) -> None:
+    """msgspec leaves the default of a dataclass in the class. The object would lack it in ``vars`` and in a result."""
+    for core, column in columns(kind, (value,), graph.CLASS_DEFAULTS):
+        if isinstance(core, Record) and core.flavor is Flavor.DATACLASS:
+            names = [field.name for field in core.fields if field.default is not msgspec.NODEFAULT]
+            for instance in filter(core.is_class_of, column):
+                for name in names:
+                    object.__setattr__(instance, name, getattr(instance, name))
+
+
+def check_constraints(kind: Type, value: Any, *, all_of_them: bool = False) -> None:
+    """Check an instance against the constraints that pydantic ignores, or against all. Raises ``Mismatch``."""
+    if graph.CONSTRAINTS not in kind.traits and not (all_of_them and graph.PYDANTIC_CONSTRAINTS in kind.traits):
+        return
+    if isinstance(kind, Wrapper):
+        if isinstance(kind, Constrained) or (isinstance(kind, Delegated) and all_of_them):
+            for constraint in kind.constraints or ():
+                constraint.check(value)
+        is_model = isinstance(kind, Delegated) and kind.is_model  # which has validated itself
+        check_constraints(kind.inner, value, all_of_them=all_of_them and not is_model)
+    elif isinstance(kind, Alternatives):
+        _check_any(members_for(kind.members, value), value, all_of_them)
+    else:
+        _check_parts(kind, value, partial(check_constraints, all_of_them=all_of_them))
+
+
+def _check_any(members: list[Type], value: Any, all_of_them: bool) -> None:
+    errors = []
+    for member in members:
+        try:
+            check_constraints(member, value, all_of_them=all_of_them)
+        except Mismatch as error:
+            errors.append(error)
+        else:
+            return
+    if errors:
+        raise errors[0]
+
+
+def check_finite(kind: Type, value: Any) -> None:
+    """JSON has null in place of NaN and the infinities. That is accepted only for NaN, where the type allows null."""
+    core = kind.core
+    if graph.FLOATS not in core.traits and graph.ARRAYS not in core.traits:
+        return
+    if isinstance(core, Array):
+        if core.is_class_of(value) and value.dtype.kind == "f" and sys.modules["numpy"].isinf(value).any():
+            raise Mismatch("", "JSON cannot hold the infinite numbers in this array")
+    elif isinstance(value, float):
+        if math.isinf(value) or (math.isnan(value) and "null" not in core.shapes):
+            raise Mismatch("", f"JSON cannot hold {value}: return None instead, and annotate it as `float | None`")
+    elif isinstance(core, Alternatives):
+        member = member_for(core, value)
+        if member is not None:
+            check_finite(member, value)
+    elif getattr(value, "model_config", {}).get("ser_json_inf_nan") != "strings":
+        _check_parts(core, value, check_finite)
+
+
+def _check_parts(kind: Type, value: Any, check: Callable[[Type, Any], None]) -> None:
+    for step, part_type, part in kind.children(value) if kind.is_class_of(value) else ():
+        try:
+            check(part_type, part)
+        except Mismatch as error:
+            raise error.inside(step) from None

@@ -1,0 +1,119 @@
+"""Constraints on values, as ``msgspec.Meta``, annotated-types and pydantic's ``Field`` declare them."""
+
+from __future__ import annotations
+
+import datetime
+import operator
+import re
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sized
+from numbers import Number
+from typing import Any, Final, NamedTuple
+
+from zmesh.functions.values.mismatch import Mismatch, shown
+
+
+class _Rule(NamedTuple):
+    classes: tuple[type, ...]  # the values to which it applies
+    test: Callable[[Any, Any], object]
+    wording: str
+
+
+def _has_zone(value: Any, wanted: Any) -> bool:
+    """``wanted`` is True for any time zone and False for none. Of a certain zone, only the offset is transmitted."""
+    if isinstance(wanted, bool):
+        return (value.tzinfo is not None) is wanted
+    if isinstance(wanted, str):
+        import zoneinfo
+
+        wanted = zoneinfo.ZoneInfo(wanted)
+    return value.tzinfo is not None and bool(value.utcoffset() == value.replace(tzinfo=wanted).utcoffset())
+
+
+_ORDERED: Final = (Number, datetime.date, datetime.time, datetime.timedelta)
+_RULES: Final = {
+    "gt": _Rule(_ORDERED, operator.gt, "> {}"),
+    "ge": _Rule(_ORDERED, operator.ge, ">= {}"),
+    "lt": _Rule(_ORDERED, operator.lt, "< {}"),
+    "le": _Rule(_ORDERED, operator.le, "<= {}"),
+    "multiple_of": _Rule((Number,), lambda value, factor: value % factor == 0, "that is a multiple of {}"),
+    "min_length": _Rule((Sized,), lambda value, length: len(value) >= length, "of length >= {}"),
+    "max_length": _Rule((Sized,), lambda value, length: len(value) <= length, "of length <= {}"),
+    "pattern": _Rule((str,), lambda value, pattern: re.search(pattern, value), "matching regex {!r}"),
+    "tz": _Rule((datetime.datetime, datetime.time), _has_zone, "in the time zone {}"),
+    "func": _Rule((object,), lambda value, predicate: predicate(value), "for which {} is true"),
+}
+_NOTES: Final = frozenset({"Unit", "DocInfo", "Doc"})  # classes of annotated-types that constrain nothing
+
+
+class Constraint(NamedTuple):
+    """One constraint. ``name`` is that of its keyword in ``msgspec.Meta``, or "func" for a predicate."""
+
+    name: str
+    bound: Any
+
+    def applies_to(self, cls: type) -> bool:
+        """In ``Annotated[int | None, Meta(ge=1)]``, the constraint is for the ``int`` alone."""
+        return cls is not type(None) and issubclass(cls, _RULES[self.name].classes)
+
+    def check(self, value: object) -> None:
+        """Raises ``Mismatch``."""
+        rule = _RULES[self.name]
+        try:
+            if not self.applies_to(type(value)) or rule.test(value, self.bound):
+                return
+        except (TypeError, ValueError, ArithmeticError, LookupError):  # such as a naive time against an aware bound
+            pass
+        if self.name == "tz" and isinstance(self.bound, bool):
+            wording = "with a time zone" if self.bound else "without a time zone"
+        else:
+            wording = rule.wording.format(getattr(self.bound, "__name__", self.bound))
+        raise Mismatch("", f"expected `{type(value).__name__}` {wording}, got {shown(value)}")
+
+
+def constraints_of(note: object) -> list[Constraint]:
+    """The constraints of a ``Meta``, or of one piece of metadata of annotated-types or pydantic."""
+    if type(note).__name__ == "Timezone":
+        zone = note.tz  # type: ignore[attr-defined]  # annotated-types is optional
+        return [Constraint("tz", {None: False, ...: True}.get(zone, zone))]
+    return [Constraint(name, getattr(note, name)) for name in _RULES if getattr(note, name, None) is not None]
+
+
+def is_foreign(note: object) -> bool:
+    """Whether metadata is for pydantic or from annotated-types. msgspec would ignore it."""
+    cls = note if isinstance(note, type) else type(note)
+    libraries = {each.__module__.partition(".")[0] for each in cls.__mro__}
+    return bool(libraries & {"pydantic", "annotated_types"}) or _is_group(note) or _has_core_schema(note)
+
+
+def flattened(notes: Iterable[Any]) -> Iterator[Any]:
+    """The single pieces of ``Field(...)``, ``Interval(...)`` and other groups."""
+    for note in notes:
+        if is_field_info(note):
+            yield from flattened(note.metadata)
+        elif _is_group(note):
+            yield from flattened(note)
+        else:
+            yield note
+
+
+def is_plain_constraint(note: object) -> bool:
+    """Whether ``constraints_of`` covers all that a piece of metadata means, so that it works without pydantic."""
+    if type(note).__name__ == "_PydanticGeneralMetadata":
+        return all(name in _RULES or value is None for name, value in vars(note).items())
+    if type(note).__name__ in _NOTES:
+        return True
+    return not _has_core_schema(note) and bool(constraints_of(note))
+
+
+def is_field_info(value: object) -> bool:
+    """Whether it is the result of ``pydantic.Field(...)``."""
+    return "pydantic.fields" in sys.modules and isinstance(value, sys.modules["pydantic.fields"].FieldInfo)
+
+
+def _is_group(note: object) -> bool:
+    return not isinstance(note, type) and hasattr(note, "__is_annotated_types_grouped_metadata__")
+
+
+def _has_core_schema(note: object) -> bool:
+    return hasattr(note, "__get_pydantic_core_schema__")

@@ -1,0 +1,478 @@
+"""Builds and validates a typed value from plain data.
+
+This is the general path: for types that msgspec cannot check in full, for payloads that name classes or have UTC
+offsets, and for explaining errors. Each part that msgspec or pydantic can do is still left to them.
+"""
+
+from __future__ import annotations
+
+import decimal
+import enum
+import math
+import re
+import sys
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import PurePath
+from typing import Any, Final
+
+import msgspec
+
+from zmesh.functions.values import graph, wire
+from zmesh.functions.values.arrays import is_exact_as_float, is_packed_array, read_array
+from zmesh.functions.values.checks import check_constraints, may_have_rounded, set_class_defaults
+from zmesh.functions.values.graph import (
+    TIME_EXAMPLES,
+    Alternatives,
+    Array,
+    Constrained,
+    Delegated,
+    Dictionary,
+    FixedTuple,
+    Flavor,
+    Items,
+    Record,
+    RecordField,
+    Scalar,
+    Type,
+    Wrapper,
+)
+from zmesh.functions.values.mismatch import MISSING, UNKNOWN, Mismatch, Step, name_of, not_among, shown
+from zmesh.functions.values.resolver import resolve
+from zmesh.functions.values.unions import candidates_for, check_class_name, is_whole, wrong_shape
+from zmesh.functions.values.wire import CLASS_KEY
+
+CACHED_TYPES: Final = 512
+_BYTES: Final = (bytes, bytearray, memoryview)
+_NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]{0,400})(\.[0-9]+)?([eE][-+]?[0-9]{1,3})?")
+_MSGSPEC_ERRORS: Final = (msgspec.ValidationError, TypeError, ValueError, OverflowError)
+_resolve_cached: Final = lru_cache(CACHED_TYPES)(resolve)
+
+
+def load_from_msgpack(annotation: Any, value: Any) -> Any:
+    """msgspec's hook for the types that it does not know: models, arrays and paths."""
+    return _load_for_msgspec(annotation, value, is_json=False)
+
+
+def load_from_json(annotation: Any, value: Any) -> Any:
+    return _load_for_msgspec(annotation, value, is_json=True)
+
+
+def _load_for_msgspec(annotation: Any, value: Any, *, is_json: bool) -> Any:
+    try:
+        return Loader(is_json=is_json).build(_resolve_cached(annotation), value)
+    except Mismatch as error:
+        raise ValueError(str(error)) from None
+
+
+def new_instance(record: Record, values: dict[str, Any]) -> Any:
+    """An instance from the values of its fields, with its defaults. As in msgspec, ``__init__`` does not run."""
+    for field in record.fields:
+        if field.name not in values:
+            if field.is_required:
+                raise Mismatch(field.key, MISSING)
+            if field.factory is not None:
+                values[field.name] = field.factory()
+            elif field.default is not msgspec.NODEFAULT:
+                values[field.name] = field.default
+    try:
+        return _constructed(record, values)
+    except (ValueError, TypeError) as error:
+        raise Mismatch("", _lowered(str(error))) from None
+
+
+def _constructed(record: Record, values: dict[str, Any]) -> Any:
+    cls = record.cls
+    if record.flavor is Flavor.TYPED_DICT:
+        return values
+    if record.flavor is Flavor.NAMED_TUPLE:
+        return tuple.__new__(cls, [values[field.name] for field in record.fields])
+    if record.flavor is Flavor.STRUCT:
+        return cls(**values)
+    instance = object.__new__(cls)
+    getattr(instance, "__attrs_pre_init__", _nothing)()
+    for name, value in values.items():
+        object.__setattr__(instance, name, value)
+    for attribute in getattr(cls, "__attrs_attrs__", ()):
+        if attribute.validator is not None:
+            attribute.validator(instance, attribute, values[attribute.name])
+    getattr(instance, "__attrs_post_init__" if record.flavor is Flavor.ATTRS else "__post_init__", _nothing)()
+    return instance
+
+
+def _nothing() -> None:
+    pass
+
+
+class Loader:
+    """Loads one payload. Its methods raise ``Mismatch`` or ``RecursionError``.
+
+    The choice of a union's member is remembered for each part of the data. Without that, trying the members of a
+    recursive union would take exponential time, as it does in pydantic.
+    """
+
+    __slots__ = ("_checks_floats", "_chosen", "_has_decimals", "_instances", "_is_json", "_is_plain", "_names_classes")
+
+    def __init__(self, decoded: wire.Decoded | None = None, *, is_json: bool = False) -> None:
+        self._is_json = decoded.is_json if decoded else is_json
+        self._names_classes = bool(decoded and decoded.names_classes)
+        self._has_decimals = bool(decoded and decoded.has_decimals)
+        self._is_plain = not (self._names_classes or self._has_decimals or (decoded and decoded.has_arrays))
+        self._checks_floats = False
+        self._chosen: dict[tuple[Type, int], tuple[Type, Any] | Mismatch] = {}
+        self._instances = 0  # how many were built for pydantic
+
+    def load_whole(self, kind: Type, value: Any) -> Any:
+        loaded = self._load(kind, value)
+        if graph.FLOATS in kind.traits and may_have_rounded(kind, loaded):
+            self._checks_floats = True
+            self._chosen.clear()
+            return self._load(kind, value)
+        return loaded
+
+    def _load(self, kind: Type, value: Any) -> Any:
+        # A recursive type gets no shortcut: after an error, each level would convert all that is below it again.
+        is_quick = self._is_plain and not self._checks_floats and graph.RECURSIVE not in kind.traits
+        if is_quick and isinstance(kind, Items | Dictionary | Record) and kind.is_for_msgspec:
+            with suppress(*_MSGSPEC_ERRORS):
+                return self._convert(kind, value)
+        return self.build(kind, value)
+
+    def _convert(self, kind: Type, value: Any) -> Any:
+        if not self._is_json:
+            return msgspec.convert(value, kind.annotation, dec_hook=load_from_msgpack, builtin_types=_BYTES)
+        converted = msgspec.convert(value, kind.annotation, dec_hook=load_from_json, str_keys=True)
+        if graph.CLASS_DEFAULTS in kind.traits:
+            set_class_defaults(kind, converted)
+        return converted
+
+    def build(self, kind: Type, value: Any) -> Any:  # noqa: C901  # one case for each kind of type
+        match kind:
+            case Scalar():
+                return self._scalar(kind, value)
+            case Delegated() if kind.adapter is not None:
+                return self._by_pydantic(kind, value)
+            case Constrained() | Delegated():
+                return self._constrained(kind, value)
+            case Wrapper():
+                return self._load(kind.inner, value)
+            case Alternatives():
+                return self.choose(kind, value)[1]
+            case Record():
+                return self._record(kind, value)
+            case Items():
+                return self._items(kind, value)
+            case FixedTuple():
+                _check_length(value, len(kind.items), len(kind.items))
+                return tuple(_each(self._load, zip(range(len(value)), kind.items, value, strict=True)))
+            case Dictionary():
+                return self._dictionary(kind, value)
+            case Array():
+                return read_array(value if is_packed_array(value) else self._untyped(value), kind.scalar_type)
+        return self._untyped(value)
+
+    def _constrained(self, kind: Constrained | Delegated, value: Any) -> Any:
+        if kind.constraints is None:
+            raise wrong_shape(name_of(kind.annotation), value)
+        loaded = self._load(kind.inner, value)
+        for constraint in kind.constraints:
+            constraint.check(loaded)
+        return loaded
+
+    def _untyped(self, value: Any) -> Any:
+        return value if self._is_plain else wire.untyped(value)
+
+    def _scalar(self, kind: Scalar, value: Any) -> Any:
+        cls = kind.cls
+        if type(value) is cls:
+            return value
+        if cls is msgspec.Raw:
+            return msgspec.Raw(wire.write(self._untyped(value), self._is_json))
+        if self._is_json and "int" in kind.shapes and cls is not float and is_whole(value):
+            value = int(value)  # for JSON Schema, 5.0 is an integer
+        elif type(value) is decimal.Decimal:
+            value = wire.as_float(value)
+        if cls is float and type(value) is int and not is_exact_as_float(value, is_json=self._is_json):
+            raise Mismatch("", f"expected `float`, got an integer that would lose digits: {shown(value)}")
+        is_path = issubclass(cls, PurePath)
+        try:
+            builtin_types = None if self._is_json else _BYTES
+            converted = msgspec.convert(value, str if is_path else kind.annotation, builtin_types=builtin_types)
+        except _MSGSPEC_ERRORS as error:
+            raise _scalar_error(kind, value, str(error)) from None
+        return kind.annotation(converted) if is_path else converted
+
+    def _items(self, kind: Items, value: Any) -> Any:
+        if not isinstance(value, list | tuple):
+            raise wrong_shape("array", value)
+        item = kind.item
+        if isinstance(item, Scalar) and set(map(type, value)) <= {item.cls}:
+            return kind.cls(value)
+        items = _each(self._load, ((at, item, part) for at, part in enumerate(value)))
+        try:
+            return kind.cls(map(_hashable, items) if kind.cls in (set, frozenset) else items)
+        except TypeError as error:
+            raise Mismatch("", str(error)) from None
+
+    def _dictionary(self, kind: Dictionary, value: Any) -> dict[Any, Any]:
+        if type(value) is not dict or is_packed_array(value):
+            raise wrong_shape("object", value)
+        loaded = {}
+        for key, part in value.items():
+            if key == CLASS_KEY:
+                continue
+            loaded_key = _hashable(self._key(kind.key, key))
+            if loaded_key in loaded:
+                raise Mismatch("", f"invalid key: {shown(key)} means the same as another key")
+            try:
+                loaded[loaded_key] = self._load(kind.value, part)
+            except Mismatch as error:
+                raise error.inside((key,)) from None
+        return loaded
+
+    def _key(self, kind: Type, key: Any) -> Any:
+        try:
+            return self._load(kind, key)
+        except Mismatch as error:
+            problem = error.problem
+        if self._is_json and "int" in kind.shapes and _NUMBER.fullmatch(key):  # JSON has only strings as keys
+            try:
+                return self._load(kind, int(key) if key.lstrip("-").isdigit() else decimal.Decimal(key))
+            except Mismatch as error:
+                problem = error.problem
+        raise Mismatch("", f"invalid key: {problem}")
+
+    def _record(self, kind: Record, value: Any) -> Any:
+        if kind.is_array:
+            tags = 0 if kind.tag is None else 1
+            required = sum(field.is_required for field in kind.fields)
+            is_open = kind.flavor is Flavor.STRUCT and not kind.forbids_unknown
+            _check_length(value, tags + required, math.inf if is_open else tags + len(kind.fields))
+            if tags and value[0] != kind.tag:
+                raise Mismatch("[0]", f"expected {kind.tag!r}, got {shown(value[0])}")
+            given = list(zip(kind.fields, value[tags:], strict=False))
+            steps: list[Step] = list(range(tags, len(value)))
+        else:
+            self._check_map(kind, value)
+            given = [(field, value[field.key]) for field in kind.fields if field.key in value]
+            steps = [field.key for field, _ in given]
+        values = {}
+        for step, (field, part) in zip(steps, given, strict=False):
+            try:
+                values[field.name] = self._load(field.type, part)
+            except Mismatch as error:
+                raise error.inside(step) from None
+        return new_instance(kind, values)
+
+    def _check_map(self, kind: Record, value: Any) -> None:
+        if type(value) is not dict:
+            raise wrong_shape("object", value)
+        check_class_name(kind, value)
+        if kind.tag_field and value.get(kind.tag_field, kind.tag) != kind.tag:
+            raise Mismatch(kind.tag_field, f"expected {kind.tag!r}, got {shown(value[kind.tag_field])}")
+        for key in value if kind.forbids_unknown else ():
+            if key not in kind.keys and key != CLASS_KEY:
+                raise Mismatch("", UNKNOWN).inside(key if isinstance(key, str) else (key,))
+
+    # -- unions --------------------------------------------------------------------------------------------------------
+
+    def choose(self, union: Alternatives, value: Any) -> tuple[Type, Any]:
+        """The member of a union that data stands for, and the value."""
+        candidates = candidates_for(union, value, is_json=self._is_json)
+        if len(candidates) == 1:
+            return candidates[0], self._load(candidates[0], value)
+        key = (union, id(value))
+        outcome = self._chosen.get(key)
+        if outcome is None:
+            errors = []
+            for member in candidates:
+                try:
+                    outcome = member, self._load(member, value)
+                    break
+                except Mismatch as error:
+                    errors.append(error)
+            else:
+                outcome = errors[0]
+            if isinstance(value, dict | list):
+                self._chosen[key] = outcome
+        if isinstance(outcome, Mismatch):
+            raise Mismatch(outcome.path, outcome.problem)
+        return outcome
+
+    # -- pydantic ------------------------------------------------------------------------------------------------------
+
+    def _by_pydantic(self, kind: Delegated, value: Any) -> Any:
+        by_alias = not self._is_json and (graph.ALIAS_CLASH in kind.traits or not wire.validates_by_name())
+        before = self._instances
+        prepared = self._prepare(kind.inner, value, by_alias)
+        try:
+            if self._is_json and self._instances == before:
+                loaded = kind.adapter.validate_json(msgspec.json.encode(prepared))
+            else:
+                # Not strict, because tuples, sets and dates have been serialized as lists and strings.
+                by_name = {} if by_alias or self._is_json else {"by_name": True}
+                loaded = kind.adapter.validate_python(prepared, strict=False, **by_name)
+        except sys.modules["pydantic"].ValidationError as error:
+            raise _pydantic_error(error.errors()[0]) from None
+        except TypeError as error:  # a constraint on a value to which it does not apply
+            raise Mismatch("", _lowered(str(error))) from None
+        check_constraints(kind.inner, loaded)
+        return loaded
+
+    def _prepare(self, kind: Type, value: Any, by_alias: bool) -> Any:  # noqa: C901  # one case for each kind of type
+        """Data as pydantic needs it to build exactly what was sent. Errors in it are left for pydantic to find."""
+        if self._is_plain and not (by_alias or self._checks_floats or graph.OVERLAPS in kind.traits):
+            return value
+        core = kind.core
+
+        def prepare(part_type: Type, part: Any) -> Any:
+            return self._prepare(part_type, part, by_alias)
+
+        match core:
+            case Scalar() if core.cls is decimal.Decimal and type(value) is decimal.Decimal:
+                return str(value)  # pydantic reads a number in JSON as a float
+            case Scalar() if core.cls is float and type(value) is int:
+                self._scalar(core, value)
+            case Array() if is_packed_array(value):
+                return read_array(value, core.scalar_type)
+            case Alternatives():
+                return self._prepare_union(core, value, by_alias)
+            case Record() if core.is_root:
+                return prepare(core.fields[0].type, value)
+            case Record() if type(value) is dict:
+                return self._prepare_map(core, value, by_alias)
+            case Record() | FixedTuple() if type(value) is list and len(value) == len(types := list(core.parts())):
+                return _each(prepare, zip(range(len(value)), types, value, strict=True))
+            case Items() if type(value) is list:
+                return _each(prepare, ((at, core.item, part) for at, part in enumerate(value)))
+            case Dictionary() if type(value) is dict and not is_packed_array(value):
+                keys = [key for key in value if key != CLASS_KEY]
+                parts = _each(prepare, (((key,), core.value, value[key]) for key in keys))
+                return dict(zip([_hashable(prepare(core.key, key)) for key in keys], parts, strict=True))
+        return self._untyped(value)
+
+    def _prepare_map(self, kind: Record, value: dict[Any, Any], by_alias: bool) -> dict[Any, Any]:
+        check_class_name(kind, value)
+        by_key = _fields_by_key(kind, value, is_json=self._is_json)
+        prepared: dict[Any, Any] = {}
+        for key, part in value.items():
+            field = by_key.get(key)
+            if field is None:
+                if key != CLASS_KEY:
+                    prepared.setdefault(key, self._untyped(part))
+                continue
+            try:
+                part = self._prepare(field.type, part, by_alias)
+            except Mismatch as error:
+                raise error.inside(key) from None
+            _put(prepared, field.aliases[0] if by_alias and field.aliases else (key,), part)
+        return prepared
+
+    def _prepare_union(self, union: Alternatives, value: Any, by_alias: bool) -> Any:
+        """Choose the member here if pydantic might choose another one, or would take exponential time."""
+        try:
+            candidates = candidates_for(union, value, is_json=self._is_json)
+        except Mismatch:
+            if type(value) is dict and CLASS_KEY in value:
+                raise
+            return self._untyped(value)
+        is_map = type(value) is dict
+        if is_map and len(candidates) > 1 and not union.is_discriminated:
+            needs_choice = graph.RECURSIVE in union.traits or by_alias or self._checks_floats or not self._is_plain
+        else:
+            needs_choice = is_map and CLASS_KEY in value and not union.is_discriminated
+        if needs_choice and all(map(_is_built_once, candidates)):
+            self._instances += 1
+            return self.choose(union, value)[1]
+        if not (is_map or self._is_json) and graph.PYDANTIC not in union.traits:
+            with suppress(Mismatch):
+                return self.choose(union, value)[1]
+        if len(candidates) == 1 or (self._is_json and not is_map):
+            return self._prepare(candidates[0], value, by_alias)
+        return self._untyped(value)
+
+
+def _each(convert: Callable[[Type, Any], Any], parts: Iterable[tuple[Step, Type, Any]]) -> list[Any]:
+    converted = []
+    for step, kind, part in parts:
+        try:
+            converted.append(convert(kind, part))
+        except Mismatch as error:
+            raise error.inside(step) from None
+    return converted
+
+
+def _hashable(value: Any) -> Any:
+    return tuple(map(_hashable, value)) if type(value) is list else value
+
+
+def _is_built_once(kind: Type) -> bool:
+    """Whether pydantic takes the loaded value as it is. It would run the validators of anything else a second time."""
+    return (
+        isinstance(kind.core, Record | Alternatives)
+        or graph.PYDANTIC not in kind.traits
+        or isinstance(kind.core, Dictionary)
+    )
+
+
+def _fields_by_key(kind: Record, value: dict[Any, Any], *, is_json: bool) -> dict[Any, RecordField]:
+    """What each key of a map means. A model from Python has the names of all fields, or all its output aliases."""
+    by_name = {field.key: field for field in kind.fields}
+    if not is_json:
+        declared = getattr(kind.cls, "model_fields", {})
+        by_output = {getattr(declared.get(key), "serialization_alias", None) or key: by_name[key] for key in by_name}
+        for spelling in (by_name, by_output) if wire.validates_by_name() else (by_output, by_name):
+            if spelling.keys() <= value.keys():
+                return spelling
+    return by_name | {path[0]: field for field in kind.fields for path in field.aliases if len(path) == 1}
+
+
+def _put(root: dict[Any, Any], path: tuple[str | int, ...], value: Any) -> None:
+    """pydantic looks up the index in an ``AliasPath`` in a dict, too."""
+    for step in path[:-1]:
+        if not isinstance(root.get(step), dict):
+            root[step] = {}
+        root = root[step]
+    root[path[-1]] = value
+
+
+# -- errors ------------------------------------------------------------------------------------------------------------
+
+
+def _check_length(value: Any, least: int, most: float) -> None:
+    if not isinstance(value, list | tuple):
+        raise wrong_shape("array", value)
+    if not least <= len(value) <= most:
+        length = f"{least}" if least == most else f">= {least}" if most == math.inf else f"{least} to {most}"
+        raise Mismatch("", f"expected `array` of length {length}, got {shown(value)}")
+
+
+def _scalar_error(kind: Scalar, value: object, text: str) -> Mismatch:
+    if kind.encoded_choices:
+        members: Iterable[Any] = kind.choices or kind.cls  # type: ignore[assignment]  # an enum's class is iterable
+        return not_among([_choice_name(member) for member in members], value)
+    if kind.cls in TIME_EXAMPLES and isinstance(value, str):
+        name, example = TIME_EXAMPLES[kind.cls]
+        return Mismatch("", f"expected a {name} such as {example!r}, got {shown(value)}")
+    if text.startswith("Expected `") and ", got " in text:
+        return wrong_shape(text.split("`")[1], value)
+    return Mismatch("", f"{_lowered(text)}, got {shown(value)}")
+
+
+def _choice_name(choice: object) -> str:
+    if not isinstance(choice, enum.Enum):
+        return repr(choice)
+    return repr(choice.value) + ("" if isinstance(choice.value, str) else f" ({choice.name})")
+
+
+def _pydantic_error(details: dict[str, Any]) -> Mismatch:
+    is_missing = details["type"] == "missing"
+    error = Mismatch("", MISSING if is_missing else f"{_lowered(details['msg'])}, got {shown(details['input'])}")
+    for step in reversed(details["loc"]):
+        error = error.inside(step)
+    return error
+
+
+def _lowered(text: str) -> str:
+    return f"{text[:1].lower()}{text[1:]:.500}"

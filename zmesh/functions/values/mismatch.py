@@ -1,0 +1,57 @@
+"""``Mismatch``: a value does not fit its type, or cannot be sent."""
+
+from __future__ import annotations
+
+from typing import Final
+
+SHOWN_CHARS: Final = 60  # of a wrong value or key, in an error
+SHOWN_CHOICES: Final = 20  # of an enum, in an error
+MISSING: Final = "missing"
+UNKNOWN: Final = "unknown"
+SERIALIZABLE_TYPES: Final = (
+    "use plain values, lists, dicts, dataclasses, msgspec Structs, pydantic models or numpy arrays"
+)
+
+Step = str | int | tuple[object]  # the name of a field, an index, or the key of a dict in a tuple
+
+
+class Mismatch(Exception):
+    """A value does not fit its type, or cannot be sent. ``path`` is like ``order.items[2]``, or "" for the whole."""
+
+    def __init__(self, path: str, problem: str) -> None:
+        super().__init__(f"{path}: {problem}" if path else problem)
+        self.path = path
+        self.problem = problem
+
+    def inside(self, step: Step) -> Mismatch:
+        """The same error, as seen from the value that contains the wrong one."""
+        if isinstance(step, str):
+            start = step[:SHOWN_CHARS]
+        else:
+            start = f"[{step if isinstance(step, int) else shown(step[0])}]"
+        dot = "." if self.path and not self.path.startswith("[") else ""
+        return Mismatch(start + dot + self.path, self.problem)
+
+
+def shown(value: object) -> str:
+    """A value for an error message. The time that this takes does not depend on the value's size."""
+    import reprlib  # only errors need it
+
+    if isinstance(value, dict | list) and len(value) > SHOWN_CHARS:
+        return f"{len(value):,} items"
+    if isinstance(value, dict | list | tuple):
+        short = reprlib.Repr()
+        short.maxlevel = 3
+        text = short.repr(value)
+    else:
+        text = repr(value[: SHOWN_CHARS + 1] if isinstance(value, str | bytes) else value)
+    return text if len(text) <= SHOWN_CHARS else f"{text[:SHOWN_CHARS]}..."
+
+
+def not_among(choices: list[str], value: object) -> Mismatch:
+    more = ", ..." if len(choices) > SHOWN_CHOICES else ""
+    return Mismatch("", f"expected one of {', '.join(choices[:SHOWN_CHOICES])}{more}, got {shown(value)}")
+
+
+def name_of(kind: object) -> str:
+    return kind.__name__ if isinstance(kind, type) else str(kind).replace("typing.", "")

@@ -1,0 +1,503 @@
+"""Resolves an annotation into a graph of types. This is the only module that interprets annotations."""
+
+from __future__ import annotations
+
+import collections
+import dataclasses
+import datetime
+import decimal
+import enum
+import sys
+import types
+import typing
+import uuid
+from collections import abc
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from itertools import combinations
+from pathlib import PurePath
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from zmesh.functions.values import graph
+from zmesh.functions.values.arrays import is_array_type, scalar_type_of
+from zmesh.functions.values.constraints import (
+    Constraint,
+    constraints_of,
+    flattened,
+    is_field_info,
+    is_foreign,
+    is_plain_constraint,
+)
+from zmesh.functions.values.graph import (
+    Alternatives,
+    Array,
+    Constrained,
+    Delegated,
+    Dictionary,
+    FixedTuple,
+    Flavor,
+    Items,
+    Named,
+    Opaque,
+    Record,
+    RecordField,
+    Scalar,
+    Type,
+    Untyped,
+    all_types,
+)
+from zmesh.functions.values.mismatch import SERIALIZABLE_TYPES, Mismatch, name_of
+from zmesh.functions.values.wire import is_model
+
+Names = Mapping[str, Any]
+
+MAX_NAMED_TYPES: Final = 10_000  # in one annotation; a generic class can expand without end
+_SCALARS: Final = (
+    *(type(None), bool, int, float, str, bytes, bytearray, memoryview, decimal.Decimal, uuid.UUID),
+    *(datetime.datetime, datetime.date, datetime.time, datetime.timedelta, msgspec.Raw, msgspec.msgpack.Ext),
+)
+_COLLECTIONS: Final[Mapping[Any, type]] = {
+    list: list,
+    set: set,
+    frozenset: frozenset,
+    abc.Sequence: list,
+    abc.MutableSequence: list,
+    abc.Collection: list,
+    abc.Iterable: list,
+    abc.Set: set,
+    abc.MutableSet: set,
+}
+_MAPPINGS: Final = (dict, abc.Mapping, abc.MutableMapping)
+_PYDANTIC_MAPPINGS: Final = (collections.OrderedDict, collections.defaultdict, collections.Counter)
+_QUALIFIERS: Final = ("Final", "Required", "NotRequired", "ReadOnly")
+
+
+def resolve(annotation: Any, names: Names | None = None) -> Type:
+    """Raises ``Mismatch`` if no value of the type can be received. ``names`` resolve its forward references."""
+    try:
+        root = _Resolver(names or {}).run(annotation)
+        _spread_traits(root)
+        for each in all_types(root, enters=lambda kind: not (isinstance(kind, Delegated) and kind.adapter)):
+            _check_supported(each)
+    except RecursionError:
+        raise Mismatch("", "the type is nested too deeply, or is defined as itself") from None
+    except (NameError, TypeError, AttributeError, SyntaxError) as error:
+        raise Mismatch("", str(error)) from None
+    return root
+
+
+def evaluated(annotation: Any, module_names: Names, local_names: Names) -> Any:
+    """An annotation with its strings evaluated. Raises what evaluating them raises."""
+    holder = types.SimpleNamespace(__annotations__={"hint": annotation})
+    return typing.get_type_hints(holder, dict(module_names), local_names, include_extras=True)["hint"]
+
+
+def without_aliases(annotation: Any) -> Any:
+    """What a name from a ``type`` statement stands for."""
+    for _ in range(100):  # an alias may name itself
+        alias = typing.get_origin(annotation) or annotation
+        if not _is_alias(alias):
+            break
+        arguments = dict(zip(alias.__type_params__, typing.get_args(annotation), strict=False))
+        annotation = _substituted(alias.__value__, arguments)
+    return annotation
+
+
+def with_field_info(annotation: Any, field: Any) -> Any:
+    """The annotation of ``n: int = pydantic.Field(3, ge=1)`` as ``Annotated[int, Ge(1)]``."""
+    notes = [*field.metadata, *filter(None, [field.description])]
+    if field.discriminator is not None:
+        notes.append(sys.modules["pydantic"].Field(discriminator=field.discriminator))
+    return Annotated[annotation, *notes] if notes else annotation
+
+
+class _Resolver:
+    """Builds the nodes of one annotation. The fields of classes wait in a queue, so a long chain needs no recursion."""
+
+    def __init__(self, names: Names) -> None:
+        self._root_names = names
+        self._known: dict[object, Type] = {}
+        self._unfilled: list[Record] = []
+        self._discriminated: list[Type] = []
+
+    def run(self, annotation: Any) -> Type:
+        root = self._type(annotation, self._root_names)
+        while self._unfilled:
+            if len(self._known) > MAX_NAMED_TYPES:
+                raise TypeError(f"the type consists of more than {MAX_NAMED_TYPES:,} classes")
+            record = self._unfilled.pop(0)
+            record.fields = list(self._fields(record))
+        for each in self._discriminated:
+            if isinstance(each.core, Alternatives):
+                each.core.is_discriminated = True
+        return root
+
+    def _type(self, annotation: Any, names: Names) -> Type:
+        annotation = type(None) if annotation is None else annotation
+        origin = typing.get_origin(annotation) or annotation
+        args = typing.get_args(annotation)
+        if annotation is Any or annotation is object:
+            return Untyped(annotation, graph.UNTYPED)
+        if origin is Annotated:
+            return self._annotated(annotation, names)
+        if getattr(origin, "_name", None) in _QUALIFIERS:
+            return self._type(args[0] if args else Any, names)
+        if isinstance(annotation, typing.TypeVar):
+            return self._type_variable(annotation, names)
+        if hasattr(annotation, "__supertype__"):  # a NewType
+            return self._type(annotation.__supertype__, names)
+        if _is_alias(origin) or isinstance(annotation, str | typing.ForwardRef):
+            return self._named(annotation, names)
+        if origin in (typing.Union, types.UnionType):
+            members = [self._type(each, names) for each in args if each is not msgspec.UnsetType]
+            return members[0] if len(members) == 1 else Alternatives(annotation, members)
+        if origin is typing.Literal:
+            return _scalar(Scalar(annotation, object, args))
+        if not isinstance(origin, type):
+            return Delegated(annotation, Opaque(annotation, origin))
+        return self._class(annotation, origin, names)
+
+    def _class(self, annotation: Any, cls: type, names: Names) -> Type:
+        if cls in _SCALARS or issubclass(cls, PurePath):
+            return Scalar(annotation, cls)
+        if issubclass(cls, enum.Enum):
+            return _scalar(Scalar(annotation, cls))
+        if is_array_type(cls):
+            return Array(annotation, scalar_type_of(annotation))
+        if flavor := _flavor_of(cls):
+            return self._record(annotation, cls, flavor)
+        args = typing.get_args(annotation)
+        if cls is tuple and hasattr(annotation, "__args__") and args[-1:] != (...,):
+            return FixedTuple(annotation, [self._type(each, names) for each in args])
+        first, second = (*args, Any, Any)[:2]
+        if cls is tuple or cls in _COLLECTIONS:
+            items = Items(annotation, cls, _COLLECTIONS.get(cls, cls), self._type(first, names))
+            if cls is abc.Iterable:
+                items.traits.add(graph.NOT_FOR_MSGSPEC)
+            return items
+        if cls is collections.deque:
+            return Delegated(annotation, Items(annotation, cls, cls, self._type(first, names)))
+        if cls in _MAPPINGS or cls in _PYDANTIC_MAPPINGS:
+            mapping = Dictionary(annotation, self._type(first, names), self._type(second, names))
+            return mapping if cls in _MAPPINGS else Delegated(annotation, mapping)
+        return Delegated(annotation, Opaque(annotation, cls))
+
+    def _type_variable(self, variable: Any, names: Names) -> Type:
+        if not variable.__constraints__:
+            return self._type(variable.__bound__ or Any, names)
+        union = Alternatives(variable, [self._type(each, names) for each in variable.__constraints__])
+        union.traits.add(graph.NOT_FOR_MSGSPEC)
+        return union
+
+    def _named(self, annotation: Any, names: Names) -> Type:
+        alias = typing.get_origin(annotation) or annotation
+        is_alias = _is_alias(alias)
+        name = alias.__name__ if is_alias else getattr(annotation, "__forward_arg__", annotation)
+        key = _key(annotation) if is_alias else (name, id(names))
+        if key not in self._known:
+            named = self._known[key] = Named(annotation, name)
+            if is_alias:
+                names = _module_names(alias)
+                arguments = dict(zip(alias.__type_params__, typing.get_args(annotation), strict=False))
+                target = _substituted(evaluated(alias.__value__, names, {name: alias}), arguments)
+            else:
+                target = evaluated(name, names, {})
+            named.inner = self._type(target, names)
+            if not is_alias or type(alias).__module__ != "typing":  # msgspec does not know the backport
+                named.traits.add(graph.NOT_FOR_MSGSPEC)
+        return self._known[key]
+
+    def _annotated(self, annotation: Any, names: Names) -> Type:
+        kind = self._type(annotation.__origin__, names)
+        metadata = annotation.__metadata__
+        foreign = [each for each in metadata if is_foreign(each)]
+        pieces = list(flattened(foreign))
+        # pydantic ignores the time zones of annotated-types.
+        own = [each for each in (*metadata, *pieces) if type(each).__name__ in ("Meta", "Timezone")]
+        if foreign:
+            constraints = [constraint for each in pieces for constraint in constraints_of(each)]
+            kind = Delegated(annotation, kind, constraints if all(map(is_plain_constraint, pieces)) else None)
+            if any(getattr(each, "discriminator", None) is not None for each in (*foreign, *pieces)):
+                self._discriminated.append(kind)
+        constraints = [constraint for each in own for constraint in constraints_of(each)]
+        notes = _notes(metadata)
+        return Constrained(annotation, kind, constraints, notes) if constraints or notes else kind
+
+    def _record(self, annotation: Any, cls: type, flavor: Flavor) -> Type:
+        key = _key(annotation)
+        if key not in self._known:
+            record = Record(annotation, cls, flavor)
+            self._unfilled.append(record)
+            is_delegated = flavor is Flavor.MODEL or (flavor is Flavor.DATACLASS and self._needs_pydantic(record))
+            self._known[key] = Delegated(annotation, record) if is_delegated else record
+        return self._known[key]
+
+    def _needs_pydantic(self, record: Record) -> bool:
+        """Whether a dataclass is pydantic's own, or has aliases or an ``InitVar``, which only pydantic supports."""
+        if hasattr(record.cls, "__pydantic_validator__"):
+            return True
+        hints = self._hints(record)
+        notes = [note for hint in hints.values() for note in getattr(hint, "__metadata__", ())]
+        notes += [field.default for field in dataclasses.fields(record.cls)]
+        has_alias = any(is_field_info(note) and note.validation_alias for note in notes)
+        return has_alias or any(isinstance(hint, dataclasses.InitVar) for hint in hints.values())
+
+    def _fields(self, record: Record) -> Iterator[RecordField]:
+        cls = record.cls
+        names = _module_names(cls) or self._root_names
+        if record.flavor is Flavor.MODEL or hasattr(cls, "__pydantic_fields__"):
+            yield from self._model_fields(record, names)
+            return
+        hints = self._hints(record)
+        for name, key, default, factory in _declared_fields(record, hints):
+            hint = hints.get(name, Any)
+            if is_field_info(default):
+                record.traits.add(graph.NOT_FOR_MSGSPEC)
+                hint = with_field_info(hint, default)
+                factory = default.default_factory
+                default = msgspec.NODEFAULT if factory or default.is_required() else default.default
+            elif default is not msgspec.NODEFAULT and record.flavor is Flavor.DATACLASS:
+                record.traits.add(graph.CLASS_DEFAULTS)
+            is_required = default is msgspec.NODEFAULT and factory is None
+            if record.flavor is Flavor.TYPED_DICT:
+                is_required = _is_required_key(cls, name, hint)
+            yield RecordField(name, key, self._type(hint, names), is_required, default, factory)
+
+    def _model_fields(self, record: Record, names: Names) -> Iterator[RecordField]:
+        cls = record.cls
+        if record.flavor is Flavor.MODEL and not cls.__pydantic_complete__:
+            cls.model_rebuild(raise_errors=False)
+        fields = cls.model_fields if record.flavor is Flavor.MODEL else cls.__pydantic_fields__
+        for name, field in fields.items():
+            try:
+                kind = self._type(with_field_info(field.annotation, field), names)
+            except NameError:  # pydantic also knows the names of the function in which a model is defined
+                kind = Untyped(Any, graph.UNTYPED)
+            aliases = _alias_paths(field.validation_alias or field.alias)
+            if any(path[0] != name and path[0] in fields for path in aliases):
+                record.traits.add(graph.ALIAS_CLASH)
+            default = msgspec.NODEFAULT if field.is_required() or field.default_factory else field.default
+            yield RecordField(name, name, kind, field.is_required(), default, field.default_factory, aliases)
+
+    def _hints(self, record: Record) -> dict[str, Any]:
+        """The annotations of a class's fields, with the arguments of generic classes in place."""
+        cls = record.cls
+        try:
+            hints = typing.get_type_hints(cls, include_extras=True)
+        except NameError:
+            local_names = {**self._root_names, **_module_names(cls), cls.__name__: cls}
+            hints = typing.get_type_hints(cls, localns=local_names, include_extras=True)
+        for attribute in getattr(cls, "__attrs_attrs__", ()):
+            hints.setdefault(attribute.name, attribute.type or Any)
+        arguments = dict(_type_arguments(record.annotation, {}))
+        if not any(arguments.values()):
+            return hints
+        bases = list(reversed(arguments)) if record.flavor is not Flavor.TYPED_DICT else list(arguments)
+        owners = {name: base for base in bases for name in getattr(base, "__annotations__", ())}
+        return {name: _substituted(hint, arguments[owners.get(name, cls)]) for name, hint in hints.items()}
+
+
+def _scalar(scalar: Scalar) -> Type:
+    """msgspec supports only some values in an enum or a ``Literal``."""
+    return scalar if scalar.is_for_msgspec else Delegated(scalar.annotation, scalar)
+
+
+def _key(annotation: Any) -> object:
+    try:
+        hash(annotation)
+    except TypeError:
+        return repr(annotation)
+    return annotation
+
+
+def _is_alias(annotation: Any) -> bool:
+    return type(annotation).__name__ == "TypeAliasType"
+
+
+def _module_names(defined: Any) -> Names:
+    return getattr(sys.modules.get(defined.__module__), "__dict__", {})
+
+
+def _flavor_of(cls: type) -> Flavor | None:
+    if is_model(cls):
+        return Flavor.MODEL
+    if issubclass(cls, msgspec.Struct):
+        return Flavor.STRUCT
+    if dataclasses.is_dataclass(cls):
+        return Flavor.DATACLASS
+    if hasattr(cls, "__attrs_attrs__"):
+        return Flavor.ATTRS
+    if issubclass(cls, dict) and hasattr(cls, "__total__"):
+        return Flavor.TYPED_DICT
+    return Flavor.NAMED_TUPLE if issubclass(cls, tuple) and hasattr(cls, "_field_defaults") else None
+
+
+def _declared_fields(record: Record, hints: Names) -> Iterator[tuple[str, str, Any, Callable[[], Any] | None]]:
+    """The name, encoded name, default and default factory of each field."""
+    cls = record.cls
+    none = msgspec.NODEFAULT
+    if record.flavor is Flavor.STRUCT:
+        defaults = dict(zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False))
+        for name, key in zip(cls.__struct_fields__, cls.__struct_encode_fields__, strict=True):
+            yield name, key, *_default_or_factory(defaults.get(name, none))
+    elif record.flavor is Flavor.DATACLASS:
+        for field in dataclasses.fields(cls):
+            factory = None if field.default_factory is dataclasses.MISSING else field.default_factory
+            yield field.name, field.name, none if field.default is dataclasses.MISSING else field.default, factory
+    elif record.flavor is Flavor.ATTRS:
+        for each in cls.__attrs_attrs__:
+            if getattr(each.default, "takes_self", False):
+                raise TypeError(f"the default of {cls.__name__}.{each.name} has takes_self, which is not supported")
+            default = none if each.default is sys.modules["attr"].NOTHING else each.default
+            yield each.name, each.name, *_default_or_factory(default)
+    elif record.flavor is Flavor.NAMED_TUPLE:
+        yield from ((name, name, cls._field_defaults.get(name, none), None) for name in cls._fields)
+    else:
+        yield from ((name, name, none, None) for name in hints)
+
+
+def _default_or_factory(default: Any) -> tuple[Any, Callable[[], Any] | None]:
+    """msgspec and attrs both wrap a default factory in a class with this name."""
+    return (msgspec.NODEFAULT, default.factory) if type(default).__name__ == "Factory" else (default, None)
+
+
+def _is_required_key(cls: Any, name: str, hint: Any) -> bool:
+    """``__required_keys__`` is wrong if the annotations are strings."""
+    while typing.get_args(hint):
+        origin = typing.get_origin(hint)
+        qualifier = getattr(origin, "_name", None)
+        if qualifier in ("Required", "NotRequired"):
+            return bool(qualifier == "Required")
+        if origin is not Annotated and qualifier not in _QUALIFIERS:
+            break
+        hint = typing.get_args(hint)[0]
+    return name in cls.__required_keys__
+
+
+def _alias_paths(alias: Any) -> tuple[tuple[str | int, ...], ...]:
+    if alias is None:
+        return ()
+    if isinstance(alias, str):
+        return ((alias,),)
+    if hasattr(alias, "choices"):
+        return tuple(path for choice in alias.choices for path in _alias_paths(choice))
+    return (tuple(alias.path),)
+
+
+def _type_arguments(annotation: Any, outer: Mapping[Any, Any]) -> Iterator[tuple[Any, dict[Any, Any]]]:
+    """A class and its bases, each with the values of its type variables."""
+    cls = typing.get_origin(annotation) or annotation
+    given = [_substituted(each, outer) for each in typing.get_args(annotation)]
+    arguments = dict(zip(getattr(cls, "__parameters__", ()), given, strict=False))
+    yield cls, arguments
+    for base in getattr(cls, "__dict__", {}).get("__orig_bases__", getattr(cls, "__bases__", ())):
+        yield from _type_arguments(base, arguments)
+
+
+def _substituted(hint: Any, arguments: Mapping[Any, Any]) -> Any:
+    if isinstance(hint, typing.TypeVar):
+        return arguments.get(hint, hint)
+    variables = getattr(hint, "__parameters__", ()) if typing.get_origin(hint) else ()
+    return hint[tuple(arguments.get(each, each) for each in variables)] if variables and arguments else hint
+
+
+def _notes(metadata: tuple[Any, ...]) -> dict[str, Any]:
+    """What metadata adds to a schema, apart from constraints."""
+    notes: dict[str, Any] = {}
+    for each in metadata:
+        if isinstance(each, msgspec.Meta) or is_field_info(each):
+            notes |= {key: getattr(each, key) for key in ("title", "description", "examples") if getattr(each, key)}
+            notes |= getattr(each, "extra_json_schema", None) or {}
+    if texts := [each for each in metadata if isinstance(each, str)]:
+        notes["description"] = " ".join(texts)
+    return notes
+
+
+def _spread_traits(root: Type) -> None:
+    """Give each type the traits of its parts."""
+    nodes = all_types(root)
+    parents: dict[Type, list[Type]] = {each: [] for each in nodes}
+    for each in nodes:
+        for part in each.parts():
+            parents[part].append(each)
+        if isinstance(each, Alternatives) and any(_overlap(*pair) for pair in combinations(each.leaves, 2)):
+            each.traits.add(graph.OVERLAPS)
+
+    for each in _leading_to_cycles(parents):
+        each.traits.add(graph.RECURSIVE)
+    while nodes:
+        each = nodes.pop()
+        for parent in parents[each]:
+            new = each.traits - parent.traits
+            if isinstance(parent, Delegated) and parent.is_model:
+                new.discard(graph.NOT_FOR_MSGSPEC)
+            if new:
+                parent.traits |= new
+                nodes.append(parent)
+
+
+def _leading_to_cycles(parents: dict[Type, list[Type]]) -> list[Type]:
+    """The types that remain when leaves are removed until none is left."""
+    parts_left = {each: len(list(each.parts())) for each in parents}
+    finite = [each for each in parents if not parts_left[each]]
+    for each in finite:
+        for parent in parents[each]:
+            parts_left[parent] -= 1
+            if not parts_left[parent]:
+                finite.append(parent)
+    return [each for each in parents if parts_left[each]]
+
+
+def _overlap(one: Type, other: Type) -> bool:
+    """Whether the encoding of one member of a union might be read as another."""
+    cores = (one.core, other.core)
+    if {getattr(each, "cls", None) for each in cores} == {int, float} or "null" in one.shapes & other.shapes:
+        return False
+    if isinstance(cores[0], Record) and isinstance(cores[1], Record) and cores[0].tag_field:
+        return cores[0].tag_field != cores[1].tag_field or cores[0].tag == cores[1].tag
+    # pydantic also reads a string as a number or a boolean.
+    has_text = any("str" in each.shapes and getattr(each, "cls", None) not in (str, object) for each in cores)
+    has_number = any(each.shapes & {"int", "bool"} for each in cores)
+    return bool(one.shapes & other.shapes) or (has_text and has_number)
+
+
+def _check_supported(kind: Type) -> None:
+    """Raises ``TypeError``."""
+    if isinstance(kind, Constrained):
+        _check_applicable(kind.constraints, kind.inner)
+    if not isinstance(kind, Delegated):
+        return
+    core = kind.core
+    if isinstance(core, Opaque):
+        with suppress(AttributeError, TypeError, RuntimeError):
+            if kind.adapter.json_schema() is not None:  # pydantic also validates what cannot be sent, such as functions
+                return
+    elif kind.adapter is not None:
+        return
+    elif kind.constraints is not None:
+        _check_applicable(kind.constraints, kind.inner)
+        return
+    if typing.get_origin(kind.annotation) is Annotated and not isinstance(core, Opaque):
+        raise TypeError("the type's validators need pydantic, which does not support this type")
+    cls = typing.get_origin(core.annotation) or core.annotation
+    if kind.is_model:
+        raise TypeError(f"the model `{name_of(cls)}` uses a type that is not defined")
+    raise TypeError(f"a `{name_of(cls)}` cannot be serialized: {SERIALIZABLE_TYPES}")
+
+
+def _check_applicable(constraints: list[Constraint], kind: Type) -> None:
+    """A constraint that can apply to no value would be ignored."""
+    members = kind.core.leaves if isinstance(kind.core, Alternatives) else [kind]
+    classes: list[type] = []
+    for member in members:
+        core = member.core
+        if isinstance(core, Untyped | Opaque):
+            return
+        classes += (
+            map(type, core.choices) if isinstance(core, Scalar) and core.choices else [getattr(core, "cls", list)]
+        )
+    for constraint in constraints:
+        if not any(map(constraint.applies_to, classes)):
+            raise TypeError(f"the constraint {constraint.name} does not apply to {name_of(kind.annotation)}")

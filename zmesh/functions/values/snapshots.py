@@ -1,0 +1,260 @@
+"""Snapshots: the self-describing form in which a job records a value that its annotation does not restore exactly.
+
+A snapshot is MessagePack extension 3. Within it, each value other than a plain scalar is an array that starts with the
+name of its form. Restoring one imports no class: it builds the annotation's classes and their subclasses, enums and
+named tuples that are already loaded, and the types in this module (docs/spec/15-jobs.md).
+"""
+
+from __future__ import annotations
+
+import collections
+import datetime
+import decimal
+import enum
+import fractions
+import ipaddress
+import pathlib
+import sys
+import uuid
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from zmesh.functions.values import arrays, wire
+from zmesh.functions.values.graph import Flavor, Opaque, Record, Scalar, Type, all_types
+from zmesh.functions.values.loading import Loader, new_instance
+from zmesh.functions.values.mismatch import MISSING, Mismatch
+from zmesh.functions.values.resolver import resolve
+from zmesh.functions.values.sending import fields_of
+
+_COLLECTIONS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, tuple, set, frozenset)}
+_MAPPINGS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (dict, collections.OrderedDict, collections.Counter)}
+# Classes that are rebuilt from their ``str``.
+_TEXTS: Final[dict[str, Any]] = {
+    cls.__name__: cls
+    for cls in (
+        *(decimal.Decimal, uuid.UUID, fractions.Fraction, complex),
+        *(pathlib.PurePosixPath, pathlib.PureWindowsPath, pathlib.PosixPath, pathlib.WindowsPath),
+        *(ipaddress.IPv4Address, ipaddress.IPv4Network, ipaddress.IPv4Interface),
+        *(ipaddress.IPv6Address, ipaddress.IPv6Network, ipaddress.IPv6Interface),
+    )
+}
+_FACTORIES: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, set, dict, int, float, str)}
+
+
+class Snapshots:
+    """Writes and reads the snapshots of one type. Its methods raise ``Mismatch``."""
+
+    def __init__(self, kind: Type) -> None:
+        types = all_types(kind)
+        self._records = [each for each in types if isinstance(each, Record) and each.flavor is not Flavor.TYPED_DICT]
+        self._classes = tuple(each.cls for each in self._records)
+        self._enums = [each.cls for each in types if isinstance(each, Scalar) and issubclass(each.cls, enum.Enum)]
+        self._enums += [type(choice) for each in types if isinstance(each, Scalar) for choice in each.choices]
+        self._opaque = {each.cls: each.annotation for each in types if isinstance(each, Opaque)}
+
+    def write(self, value: object) -> bytes:
+        """Equal values of the same classes have the same snapshot."""
+        try:
+            return wire.write_in_utc(msgspec.msgpack.Ext(wire.SNAPSHOT, wire.write_in_utc(self._form(value))))
+        except RecursionError:
+            raise Mismatch("", "the value is nested too deeply, or contains itself") from None
+        except wire.UNWRITABLE as error:
+            raise Mismatch("", str(error)) from None
+
+    def read(self, data: wire.Payload) -> Any:
+        try:
+            return self._value(wire.Decoded(msgspec.msgpack.decode(data).data, is_json=False).value)
+        except RecursionError:
+            raise Mismatch("", "nested too deeply") from None
+        except (msgspec.DecodeError, ValueError, TypeError, LookupError, ArithmeticError, AttributeError) as error:
+            raise Mismatch("", f"the recorded value cannot be restored: {error}") from None
+
+    # -- writing -------------------------------------------------------------------------------------------------------
+
+    def _form(self, value: Any) -> Any:
+        cls = type(value)
+        name = cls.__name__
+        if cls is int and not -(2**63) <= value < 2**64:
+            return ["int", hex(value)]
+        if cls is bytearray:
+            return [name, value]
+        if cls in wire.ATOMS:
+            return value
+        if _COLLECTIONS.get(name) is cls:
+            items = list(map(self._form, value))
+            return [name, *(sorted(items, key=wire.write_in_utc) if cls in (set, frozenset) else items)]
+        if _MAPPINGS.get(name) is cls:
+            return [name, *self._pairs(value)]
+        if _TEXTS.get(name) is cls:
+            return [name, str(value)]
+        if cls in (datetime.datetime, datetime.time):
+            zone = getattr(value.tzinfo, "key", None) if type(value.tzinfo).__name__ == "ZoneInfo" else None
+            return [name, value.isoformat(), zone, value.fold]
+        if cls is datetime.date:
+            return [name, value.isoformat()]
+        if cls is datetime.timedelta:
+            return [name, value.days, value.seconds, value.microseconds]
+        return self._other_form(value)
+
+    def _other_form(self, value: Any) -> Any:
+        cls = type(value)
+        numpy = sys.modules.get("numpy")
+        if numpy and isinstance(value, numpy.ndarray | numpy.generic):
+            return ["ndarray", arrays.packed(numpy.asanyarray(value)), isinstance(value, numpy.generic)]
+        if cls is range:
+            return ["range", value.start, value.stop, value.step]
+        if cls is collections.deque:
+            return ["deque", value.maxlen, *map(self._form, value)]
+        if cls is collections.defaultdict and value.default_factory in _FACTORIES.values():
+            return ["defaultdict", value.default_factory.__name__, *self._pairs(value)]
+        is_named_tuple = isinstance(value, tuple) and hasattr(cls, "_fields")
+        if isinstance(value, self._classes):
+            fields = value._asdict() if is_named_tuple else fields_of(value) or {}
+            given = sorted(getattr(value, "model_fields_set", ()) if wire.is_model(cls) else ())
+            return ["instance", *self._reference(cls), {name: self._form(fields[name]) for name in fields}, given]
+        if isinstance(value, enum.Enum):
+            return ["enum", *self._reference(cls), self._form(value.value)]
+        if is_named_tuple and self._find(cls.__module__, cls.__qualname__) is cls:
+            return ["namedtuple", cls.__module__, cls.__qualname__, *map(self._form, value)]
+        for known in self._opaque:
+            if known is cls or (isinstance(known, type) and known in cls.__mro__):
+                return ["pydantic", known.__name__, wire.write(value)]
+        return self._form(self._lookalike(value))
+
+    def _lookalike(self, value: Any) -> Any:
+        """What stands for a value whose class is not restored, as it does in a call: an instance becomes a dict."""
+        if isinstance(value, tuple | list | set | frozenset | dict):
+            return next(cls for cls in (tuple, list, set, frozenset, dict) if isinstance(value, cls))(value)
+        if isinstance(value, msgspec.Struct | msgspec.Raw):
+            decoded = wire.Decoded(wire.write(value), is_json=False)
+            return wire.untyped(decoded.value)
+        fields = None if wire.is_model(type(value)) else fields_of(value)
+        return wire.plain(value) if fields is None else fields
+
+    def _pairs(self, mapping: Mapping[Any, Any]) -> list[Any]:
+        return [self._form(each) for pair in mapping.items() for each in pair]
+
+    def _reference(self, cls: type) -> tuple[str, str]:
+        if self._find(cls.__module__, cls.__qualname__) is not cls:
+            raise TypeError(
+                f"the class `{cls.__name__}` could not be found on replay: define it at module level, or name it in "
+                "the return annotation"
+            )
+        return cls.__module__, cls.__qualname__
+
+    # -- reading -------------------------------------------------------------------------------------------------------
+
+    def _find(self, module: str, qualified_name: str) -> Any:
+        """A class of the annotation, a subclass of one, or a loaded class. One of the former may have moved."""
+        known: list[Any] = [*self._classes, *self._enums]
+        for cls in known:
+            if issubclass(cls, self._classes):
+                known += [each for each in cls.__subclasses__() if each not in known]
+        found: Any = sys.modules.get(module)
+        for name in qualified_name.split("."):
+            found = getattr(found, "__dict__", {}).get(name)
+        namesakes = [cls for cls in known if cls.__qualname__ == qualified_name]
+        if found in namesakes or (isinstance(found, type) and not namesakes):
+            return found
+        return min(namesakes, key=lambda cls: cls.__module__ != module, default=None)
+
+    def _class(self, module: str, qualified_name: str, base: Any) -> Any:
+        cls = self._find(module, qualified_name)
+        if cls is None or not issubclass(cls, base):
+            raise Mismatch("", f"the class {module}.{qualified_name} of the recorded value is not loaded")
+        return cls
+
+    def _value(self, form: Any) -> Any:
+        if type(form) is not list:
+            return form
+        name, *rest = form
+        if name in _COLLECTIONS:
+            return _COLLECTIONS[name](map(self._value, rest))
+        if name in _MAPPINGS:
+            return _MAPPINGS[name](self._dict(rest))
+        if name in _TEXTS:
+            return _TEXTS[name](*rest)
+        if name in _SIMPLE:
+            return _SIMPLE[name](*rest)
+        return self._other_value(form)
+
+    def _other_value(self, form: list[Any]) -> Any:
+        match form:
+            case ["deque", maxlen, *items]:
+                return collections.deque(map(self._value, items), maxlen)
+            case ["defaultdict", factory, *pairs]:
+                return collections.defaultdict(_FACTORIES[factory], self._dict(pairs))
+            case ["enum", module, qualified_name, value]:
+                return self._class(module, qualified_name, enum.Enum)(self._value(value))
+            case ["namedtuple", module, qualified_name, *items]:
+                return self._class(module, qualified_name, tuple)._make(map(self._value, items))
+            case ["instance", module, qualified_name, fields, given]:
+                values = {name: self._value(part) for name, part in fields.items()}
+                return self._instance(self._class(module, qualified_name, self._classes), values, given)
+            case ["pydantic", class_name, data]:
+                (annotation,) = (self._opaque[cls] for cls in self._opaque if cls.__name__ == class_name)
+                decoded = wire.Decoded(data, is_json=False)
+                return Loader(decoded).load_whole(resolve(annotation), decoded.value)
+        raise ValueError(f"unknown form {form[0]!r:.60}")
+
+    def _dict(self, pairs: Iterable[Any]) -> dict[Any, Any]:
+        values = map(self._value, pairs)
+        return dict(zip(values, values, strict=True))
+
+    def _instance(self, cls: Any, values: dict[str, Any], given: list[str]) -> Any:
+        """Validators and ``__post_init__`` have changed the value before it was recorded, and must not do so again."""
+        record = next((each for each in self._records if each.cls is cls), None) or resolve(cls).core
+        assert isinstance(record, Record)  # noqa: S101  # for the type checker
+        names = {field.name for field in record.fields}
+        if record.flavor is Flavor.MODEL:
+            for field in record.fields:
+                if field.is_required and field.name not in values:
+                    raise Mismatch(field.name, MISSING)
+            known = {name: values[name] for name in values if name in names or record.keeps_unknown}
+            instance = cls.model_construct(_fields_set=set(given), **known)
+            vars(instance).update({name: known[name] for name in known if name in names})  # it prefers aliases
+            return instance
+        values = {name: value for name, value in values.items() if name in names}
+        instance = new_instance(record, dict(values))
+        for name, value in values.items() if record.flavor is not Flavor.NAMED_TUPLE else ():
+            (msgspec.structs.force_setattr if record.flavor is Flavor.STRUCT else object.__setattr__)(
+                instance, name, value
+            )
+        return instance
+
+
+def _moment(cls: Any) -> Callable[[str, str | None, int], Any]:
+    def restore(text: str, zone: str | None, fold: int) -> Any:
+        moment = cls.fromisoformat(text).replace(fold=fold)
+        if zone is not None:
+            import zoneinfo
+
+            with suppress(LookupError):  # this machine may lack the zone, or have other rules for it
+                zoned = moment.replace(tzinfo=zoneinfo.ZoneInfo(zone))
+                if zoned.utcoffset() == moment.utcoffset():
+                    return zoned
+        return moment
+
+    return restore
+
+
+def _array(packed: dict[str, Any], is_scalar: bool) -> Any:
+    if "numpy" not in sys.modules:
+        raise Mismatch("", "the recorded value has a numpy array, but the program has not imported numpy")
+    array = arrays.read_array(packed)
+    return array[()] if is_scalar else array
+
+
+_SIMPLE: Final[dict[str, Callable[..., Any]]] = {
+    "int": lambda digits: int(digits, 16),
+    "bytearray": lambda data: bytearray(memoryview(data)),
+    "datetime": _moment(datetime.datetime),
+    "time": _moment(datetime.time),
+    "date": datetime.date.fromisoformat,
+    "timedelta": datetime.timedelta,
+    "range": range,
+    "ndarray": _array,
+}

@@ -1,0 +1,136 @@
+"""Which members of a union a piece of plain data may stand for, and the names of classes in maps."""
+
+from __future__ import annotations
+
+import decimal
+from pathlib import PurePath
+from typing import Any
+
+from zmesh.functions.values.arrays import EXACT_FLOAT_LIMIT, is_packed_array
+from zmesh.functions.values.graph import (
+    SHAPES,
+    TIME_EXAMPLES,
+    Alternatives,
+    Array,
+    Delegated,
+    Dictionary,
+    Flavor,
+    Record,
+    Scalar,
+    Type,
+    Wrapper,
+)
+from zmesh.functions.values.mismatch import MISSING, Mismatch, not_among, shown
+from zmesh.functions.values.wire import CLASS_KEY
+
+
+def candidates_for(union: Alternatives, value: Any, *, is_json: bool) -> list[Type]:
+    """The members that may fit, the most likely first. Raises ``Mismatch`` if there is none."""
+    shapes = {SHAPES.get(type(value))}
+    if is_json and is_whole(value):
+        shapes.add("int")
+    elif is_json and type(value) is str:
+        shapes.add("bytes")
+    members = [member for member in union.leaves if shapes & member.shapes]
+    if len(members) > 1 and type(value) is dict:
+        members = _members_for_map(members, value, prefers_dicts=not is_json)
+    elif len(members) > 1:
+        members.sort(key=lambda member: _distance(member.core, value))
+    # Only pydantic knows what a validator or a coercion makes of other shapes.
+    members += [each for each in union.leaves if _is_lenient(each) and not shapes & each.shapes]
+    if not members:
+        raise wrong_shape(" | ".join(dict.fromkeys(_shape_name(member.core) for member in union.leaves)), value)
+    return members
+
+
+def is_whole(value: object) -> bool:
+    """Whether it is a number such as 5.0, which JSON Schema counts as an integer."""
+    is_small = isinstance(value, float | decimal.Decimal) and -EXACT_FLOAT_LIMIT < value < EXACT_FLOAT_LIMIT
+    return is_small and value == int(value)  # type: ignore[call-overload]  # it is a number
+
+
+def wrong_shape(expected: str, value: object) -> Mismatch:
+    if is_packed_array(value):
+        return Mismatch("", f"expected `{expected}`, got a numpy array: pass its tolist()")
+    came = SHAPES.get(type(value), "ext")
+    value = float(value) if isinstance(value, decimal.Decimal) else value
+    return Mismatch("", f"expected `{expected}`, got `{came}`" + ("" if value is None else f": {shown(value)}"))
+
+
+def check_class_name(kind: Record, value: dict[Any, Any]) -> None:
+    """A name that is unrelated to the class is ignored: the sender may have a stub, or a version with another name."""
+    names = _class_names(value)
+    expected = kind.cls.__name__
+    if expected in names[1:] and names[0] != expected:
+        raise Mismatch(
+            "",
+            f"expected `{expected}`, got its subclass {shown(names[0])}, which would lose its class: convert it, or "
+            "name the subclass in the annotation",
+        )
+
+
+def _class_names(value: dict[Any, Any]) -> list[Any]:
+    """The class that a map names, and its base classes."""
+    names = value.get(CLASS_KEY, [])
+    return names if isinstance(names, list) else [names]
+
+
+def _is_lenient(kind: Type) -> bool:
+    while isinstance(kind, Wrapper):
+        if isinstance(kind, Delegated):
+            return not kind.is_model or bool(kind.inner.cls.__pydantic_decorators__.model_validators)  # type: ignore[attr-defined]  # a record
+        kind = kind.inner
+    return False
+
+
+def _distance(kind: Type, value: object) -> int:
+    """A member that takes plain data as it is comes before one that converts it. Any string is a path."""
+    cls = {decimal.Decimal: float, tuple: list}.get(type(value), type(value))
+    if getattr(kind, "cls", None) is cls or (isinstance(kind, Scalar) and kind.choices and kind.is_class_of(value)):
+        return 0
+    return 2 if isinstance(kind, Scalar) and issubclass(kind.cls, PurePath | bytes | bytearray) else 1
+
+
+def _members_for_map(members: list[Type], value: dict[Any, Any], *, prefers_dicts: bool) -> list[Type]:
+    """The member that a map names. Or else those whose constants it has, by how many of its keys they use."""
+    records = {member: member.core for member in members if isinstance(member.core, Record)}
+    for name in _class_names(value):  # the first is the class itself; a base class will refuse it
+        if named := [member for member, record in records.items() if record.cls.__name__ == name]:
+            return named
+    if isinstance(value.get(CLASS_KEY), str):
+        raise not_among([repr(each.cls.__name__) for each in records.values()], value[CLASS_KEY]).inside(CLASS_KEY)
+    if is_packed_array(value):
+        return [member for member in members if isinstance(member.core, Array)] or members
+    ranks = {member: _rank(member.core, value, prefers_dicts) for member in members}
+    possible = [member for member in members if ranks[member][0] >= 0]
+    if not possible and len(records) == len(members):
+        _refuse_constant(list(records.values()), value)
+    return sorted(possible or members, key=ranks.__getitem__, reverse=True)
+
+
+def _rank(kind: Type, value: dict[Any, Any], prefers_dicts: bool) -> tuple[int, bool]:
+    """How many keys of a map a type uses, or -1 if it cannot fit. In MessagePack, a class would have its name."""
+    if not isinstance(kind, Record) or kind.is_root:
+        return len(value), prefers_dicts and isinstance(kind, Dictionary)
+    if kind.tag_field and kind.tag_field not in value:
+        return -1, False
+    if any(key in value and value[key] not in choices for key, choices in kind.constants.items()):
+        return -1, False
+    return sum(key in value for key in kind.keys), prefers_dicts and kind.flavor is Flavor.TYPED_DICT
+
+
+def _refuse_constant(records: list[Record], value: dict[Any, Any]) -> None:
+    """Raise ``Mismatch`` for the key that tells the classes apart, if there is one."""
+    for key in records[0].constants:
+        if all(key in record.constants for record in records):
+            if key not in value:
+                raise Mismatch(key, MISSING)
+            choices = [choice for record in records for choice in record.constants[key]]
+            if value[key] not in choices:
+                raise not_among(list(dict.fromkeys(map(repr, choices))), value[key]).inside(key)
+
+
+def _shape_name(kind: Type) -> str:
+    if isinstance(kind, Scalar) and kind.cls in TIME_EXAMPLES:
+        return TIME_EXAMPLES[kind.cls][0]
+    return next(shape for shape in ("str", "float", *SHAPES.values()) if shape in kind.shapes)

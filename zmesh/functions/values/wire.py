@@ -1,0 +1,394 @@
+"""Any value as MessagePack or JSON, and payloads as plain data (docs/spec/14-functions.md, section 3).
+
+Two things travel in a form that any MessagePack reader accepts, and that only zmesh reads in full: the UTC offset of a
+datetime, in the nanoseconds of its timestamp, and the class of an instance, as an extra key of its map.
+"""
+
+from __future__ import annotations
+
+import codecs
+import datetime
+import decimal
+import os
+import re
+import struct
+import sys
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, MappingView
+from contextlib import suppress
+from functools import lru_cache
+from itertools import chain, islice
+from pathlib import PurePath
+from typing import Any, Final
+
+import msgspec
+
+from zmesh.functions.values import arrays
+from zmesh.functions.values.constraints import is_field_info
+from zmesh.functions.values.mismatch import SERIALIZABLE_TYPES, Mismatch, Step
+
+Payload = bytes | bytearray | memoryview
+
+UNWRITABLE: Final = (msgspec.EncodeError, RecursionError, ValueError, TypeError, OverflowError)
+CLASS_KEY: Final = "$zmesh_class"
+CLASS_MARK: Final = CLASS_KEY.encode()
+# A timestamp with an offset has the header of "ext 32", which no encoder chooses for 12 bytes.
+OFFSET_MARK: Final = b"\xc9\x00\x00\x00\x0c\xff"
+OFFSET_STEP: Final = datetime.timedelta(minutes=5)
+MAX_OFFSET_STEPS: Final = 216  # 18 hours. The code is at most 433 ns, which readers round down
+SNAPSHOT: Final = 3  # the MessagePack extension type of a value that a job has recorded
+SMALL_BYTES: Final = 16 * 1024  # a search in this many bytes takes a few microseconds
+FEW_ITEMS: Final = 64  # in a large payload with so few items, skipping from item to item is faster than a search
+
+_LOCAL_TIME: Final = -126  # an extension type that exists only while a payload is decoded
+_EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+_TIMESTAMP: Final = re.compile(rb"[\xd6\xd7\x0c]\xff")
+_JSON_OFFSET: Final = re.compile(rb':\d\d"')
+ATOMS: Final = frozenset({type(None), bool, int, float, str, bytes, bytearray, memoryview, msgspec.msgpack.Ext})
+_KEPT: Final = (datetime.datetime, datetime.time, bytes, bytearray, memoryview, msgspec.msgpack.Ext, msgspec.Raw)
+
+
+def is_json(payload: Payload) -> bool:
+    """Whether the arguments of a call are JSON. A MessagePack map begins with 0x80 to 0x8F, 0xDE or 0xDF."""
+    return not payload or not 0x80 <= payload[0] < 0xE0
+
+
+def is_model(cls: object) -> bool:
+    return "pydantic" in sys.modules and isinstance(cls, type) and issubclass(cls, sys.modules["pydantic"].BaseModel)
+
+
+@lru_cache(1)
+def validates_by_name() -> bool:
+    """Whether pydantic can be told to accept the names of fields that have aliases."""
+    return tuple(map(int, re.findall(r"\d+", sys.modules["pydantic"].VERSION)[:2])) >= (2, 11)
+
+
+# -- writing -----------------------------------------------------------------------------------------------------------
+
+
+def write(value: object, as_json: bool = False) -> bytes:
+    """Raises ``Mismatch``."""
+    try:
+        return _write_json(value) if as_json else write_msgpack(value)
+    except RecursionError:
+        raise Mismatch("", "the value is nested too deeply, or contains itself") from None
+    except UNWRITABLE as error:
+        raise Mismatch("", str(error)) from None
+
+
+def write_msgpack(value: object) -> bytes:
+    """Raises ``Mismatch`` or ``UNWRITABLE``."""
+    data = write_in_utc(value)
+    if 0xFF not in data or (len(data) < SMALL_BYTES and not _TIMESTAMP.search(data)):
+        return data
+    if not any(offset for cls, offset in _offsets(value) if cls is datetime.datetime):
+        return data
+    return write_in_utc(_with_times(_builtins(value), _local_time))
+
+
+def _write_json(value: object) -> bytes:
+    data = msgspec.json.encode(value, enc_hook=_JsonHook())
+    if _JSON_OFFSET.search(data) and any(offset.total_seconds() % 60 for _, offset in _offsets(value)):
+        _with_times(_builtins(value), _refuse_seconds)
+    return data
+
+
+def plain(value: Any) -> Any:
+    """The serializable form of a value that msgspec does not know. Raises ``TypeError``."""
+    if type(value) is _LocalTime:
+        return msgspec.Raw(value.data)
+    if numpy := sys.modules.get("numpy"):
+        if isinstance(value, numpy.ndarray):
+            return arrays.packed(value)
+        if isinstance(value, numpy.generic) and not isinstance(value.item(), numpy.generic):
+            return value.item()
+    if is_model(type(value)):
+        return dump_model(value)
+    for known, convert in _CONVERSIONS:
+        if isinstance(value, known):
+            return convert(value)
+    if is_field_info(value) and not value.is_required():  # a plain dataclass takes it for the default itself
+        return value.get_default(call_default_factory=True)
+    if "pydantic_core" in sys.modules and hasattr(value, "get_secret_value"):
+        return value.get_secret_value()
+    return _plain_by_pydantic(value)
+
+
+def dump_model(model: Any, exclude: set[str] | None = None) -> Any:
+    """Between Python programs, fields have their own names: a field may have two different aliases."""
+    return model.model_dump(by_alias=not validates_by_name(), round_trip=True, exclude=exclude)
+
+
+def _plain_by_pydantic(value: Any) -> Any:
+    """For the fields of a model, such as URLs and addresses."""
+    core = sys.modules.get("pydantic_core")
+    if core and not isinstance(value, Iterator):  # pydantic would read an iterator, and it may never end
+        with suppress(ValueError):
+            return core.to_jsonable_python(value)
+    raise TypeError(f"a `{type(value).__name__}` cannot be serialized: {SERIALIZABLE_TYPES}")
+
+
+class _JsonHook:
+    """``plain`` for the JSON of one value."""
+
+    __slots__ = ("_empty_rows",)
+
+    def __init__(self) -> None:
+        self._empty_rows = 0
+
+    def __call__(self, value: Any) -> Any:
+        if "numpy" in sys.modules and isinstance(value, sys.modules["numpy"].ndarray):
+            arrays.check_sendable(value)
+            self._count_rows(value.shape)
+            return value.tolist()
+        if type(value) is _ForeignArray:
+            self._count_rows(value.shape)
+            lists = arrays.as_lists(value.dtype, value.shape, value.data)
+            return {"dtype": value.dtype, "shape": value.shape, "data": value.data} if lists is None else lists
+        if is_model(type(value)):
+            with suppress(ValueError):  # it has an array, for example
+                return value.model_dump(mode="json", by_alias=True)
+            return value.model_dump(by_alias=True, round_trip=True)
+        if "pydantic_core" in sys.modules and hasattr(value, "get_secret_value"):
+            return _plain_by_pydantic(value)
+        return plain(value)
+
+    def _count_rows(self, shape: list[int]) -> None:
+        self._empty_rows += arrays.empty_rows(shape)
+        if self._empty_rows > arrays.MAX_EMPTY_ROWS:
+            raise ValueError(
+                f"an empty array of the shape {tuple(shape)} exceeds the {arrays.MAX_EMPTY_ROWS:,} empty rows that a "
+                "value may have in JSON: return an array of the shape (0,) instead"
+            )
+
+
+_CONVERSIONS: Final[tuple[tuple[Any, Any], ...]] = (
+    (str, str.__str__),  # subclasses, such as the safe strings of web frameworks
+    (int, int),
+    (float, float),
+    (bytes, memoryview),
+    (PurePath, os.fspath),
+    (Mapping, dict),
+    (range | deque | MappingView, list),
+)
+# For values without datetimes. Raises ``UNWRITABLE``.
+write_in_utc: Final = msgspec.msgpack.Encoder(enc_hook=plain).encode
+
+
+# -- UTC offsets -------------------------------------------------------------------------------------------------------
+
+
+class _LocalTime:
+    """The encoding of a datetime with an offset. Unlike ``msgspec.Raw``, it can be the key of a dict."""
+
+    __slots__ = ("data",)
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
+
+
+def _builtins(value: object) -> Any:
+    return msgspec.to_builtins(value, builtin_types=_KEPT, enc_hook=plain)
+
+
+def _offsets(value: object) -> Iterator[tuple[type, datetime.timedelta]]:
+    """The UTC offsets of the datetimes and times in a value. It goes level by level, to keep the loops in C."""
+    level = [value]
+    while level:
+        below: list[Any] = []
+        classes = dict.fromkeys(map(type, level)) if len(level) < FEW_ITEMS else set(map(type, level))
+        for cls in classes:
+            if cls in ATOMS or cls is msgspec.Raw:
+                continue
+            alike: list[Any] = level if len(classes) == 1 else [each for each in level if type(each) is cls]
+            if cls is datetime.datetime or cls is datetime.time:
+                yield from ((cls, offset) for offset in map(cls.utcoffset, alike) if offset)
+            elif cls is dict:
+                below += chain(chain.from_iterable(alike), chain.from_iterable(map(dict.values, alike)))
+            elif cls is list or cls is tuple:
+                below += chain.from_iterable(alike)
+            else:
+                below += [each for each in _builtins(alike) if type(each) is not cls]
+        level = below
+
+
+def _with_times(value: Any, convert: Callable[[Any], Any]) -> Any:
+    """Builtin values, with each datetime and time converted."""
+    if type(value) in (datetime.datetime, datetime.time):
+        return convert(value)
+    step: Step = 0
+    try:
+        if type(value) is dict:
+            converted = {}
+            for key, part in value.items():
+                step = key if isinstance(key, str) else (key,)
+                converted[_with_times(key, convert)] = part if type(part) in ATOMS else _with_times(part, convert)
+            return converted
+        if type(value) in (list, tuple):
+            items = []
+            for step, part in enumerate(value):  # noqa: B007  # for the error
+                items.append(part if type(part) in ATOMS else _with_times(part, convert))
+            return type(value)(items)
+    except Mismatch as error:
+        raise error.inside(step) from None
+    return value
+
+
+def _local_time(moment: Any) -> Any:
+    offset = moment.utcoffset()
+    if not offset or isinstance(moment, datetime.time):
+        return moment
+    steps, rest = divmod(offset, OFFSET_STEP)
+    if rest or abs(steps) > MAX_OFFSET_STEPS:
+        raise Mismatch(
+            "",
+            f"the UTC offset of {moment.isoformat()} cannot be sent, because it is not a multiple of 5 minutes up to "
+            "18 hours: convert the value with astimezone(datetime.UTC)",
+        )
+    seconds = (moment - _EPOCH) // datetime.timedelta(seconds=1)
+    nanoseconds = moment.microsecond * 1000 + steps + MAX_OFFSET_STEPS + 1
+    return _LocalTime(OFFSET_MARK + struct.pack(">Iq", nanoseconds, seconds))
+
+
+def _refuse_seconds(moment: Any) -> Any:
+    offset = moment.utcoffset()
+    if offset and offset.total_seconds() % 60:
+        raise Mismatch("", f"the UTC offset of {moment.isoformat()} has seconds, which JSON cannot hold: use UTC")
+    return moment
+
+
+def _read_local_time(data: memoryview) -> datetime.datetime:
+    nanoseconds, seconds = struct.unpack(">Iq", data)
+    microseconds, code = divmod(nanoseconds, 1000)
+    offset: datetime.timedelta = (code - MAX_OFFSET_STEPS - 1) * OFFSET_STEP
+    since_epoch = datetime.timedelta(seconds=seconds, microseconds=microseconds)
+    return _EPOCH.replace(tzinfo=datetime.timezone(offset)) + (since_epoch + offset)
+
+
+# -- reading -----------------------------------------------------------------------------------------------------------
+
+# By the first byte of a MessagePack item: the size of its length field, and its size without the counted bytes.
+_LAYOUTS: Final = {0xA0 + length: (0, 1 + length) for length in range(32)}  # short strings
+_LAYOUTS.update({0xC4: (1, 2), 0xC5: (2, 3), 0xC6: (4, 5), 0xD9: (1, 2), 0xDA: (2, 3), 0xDB: (4, 5)})  # bytes, strings
+_LAYOUTS.update({0xC7: (1, 3), 0xC8: (2, 4), 0xC9: (4, 6)})  # extensions
+_LAYOUTS.update({0xD4: (0, 3), 0xD5: (0, 4), 0xD6: (0, 6), 0xD7: (0, 10), 0xD8: (0, 18)})  # extensions of fixed size
+_LAYOUTS.update({0xCC: (0, 2), 0xCD: (0, 3), 0xCE: (0, 5), 0xCF: (0, 9), 0xCA: (0, 5), 0xCB: (0, 9)})  # numbers
+_LAYOUTS.update({0xD0: (0, 2), 0xD1: (0, 3), 0xD2: (0, 5), 0xD3: (0, 9)})  # signed integers
+_LAYOUTS.update({0xDC: (0, 3), 0xDD: (0, 5), 0xDE: (0, 3), 0xDF: (0, 5)})  # the headers of arrays and maps
+
+
+def _item_starts(payload: Payload) -> Iterator[int]:
+    """Where each item of MessagePack starts, at any depth."""
+    at = 0
+    while at < len(payload):
+        yield at
+        length_size, size = _LAYOUTS.get(payload[at], (0, 1))
+        at += size + (int.from_bytes(payload[at + 1 : at + 1 + length_size]) if length_size else 0)
+
+
+def may_contain(payload: Payload, mark: bytes) -> bool:
+    """Whether an item of MessagePack may start with a mark, or be that string. A large array is not searched."""
+    if len(payload) > SMALL_BYTES:
+        starts = list(islice(_item_starts(payload), FEW_ITEMS))
+        if len(starts) < FEW_ITEMS:
+            return any(mark in bytes(payload[at : at + len(mark) + 1]) for at in starts)
+    return mark in (payload.tobytes() if isinstance(payload, memoryview) else payload)
+
+
+def is_snapshot(data: Payload) -> bool:
+    """Whether recorded data is in the form of the module ``snapshots``."""
+    if not data or not (0xC7 <= data[0] <= 0xC9 or 0xD4 <= data[0] <= 0xD8):
+        return False
+    type_at = 1 + _LAYOUTS[data[0]][0]
+    return data[type_at : type_at + 1] == bytes([SNAPSHOT])
+
+
+def as_utf_8(payload: Payload) -> Payload:
+    """JSON without the byte order mark that programs on Windows write."""
+    if payload and payload[0] >= 0xE0:
+        return codecs.decode(payload, "utf-8-sig" if payload[0] == 0xEF else "utf-16").encode()
+    return payload
+
+
+class Decoded:
+    """A payload as plain data, and what that data holds beside plain values. Raises what msgspec's decoders raise."""
+
+    def __init__(self, payload: Payload, *, is_json: bool, keeps_digits: bool = False) -> None:
+        """With ``keeps_digits``, a number with a fraction in JSON becomes a ``Decimal``."""
+        self.is_json = is_json
+        self.has_arrays = False
+        self.has_decimals = is_json and keeps_digits
+        if is_json:
+            self.names_classes = CLASS_MARK in bytes(payload)
+            self.value = (_json_with_digits if keeps_digits else msgspec.json.decode)(payload)
+            return
+        self.names_classes = may_contain(payload, CLASS_MARK)
+        if may_contain(payload, OFFSET_MARK):
+            payload = _with_local_times(payload)
+        self.value = msgspec.msgpack.decode(payload, ext_hook=self._extension)
+
+    def _extension(self, code: int, view: memoryview) -> Any:
+        if code == arrays.ARRAY_BYTES:
+            self.has_arrays = True
+            return arrays.ArrayBytes(view)
+        if code == _LOCAL_TIME and len(view) == 12:
+            return _read_local_time(view)
+        return msgspec.msgpack.Ext(code, bytes(view))
+
+
+def _with_local_times(payload: Payload) -> bytearray:
+    """msgspec decodes timestamps itself, so those with an offset get another extension type."""
+    changed = bytearray(payload)
+    for at in _item_starts(payload):
+        if changed.startswith(OFFSET_MARK, at):
+            code = int.from_bytes(changed[at + 6 : at + 10]) % 1000
+            if 1 <= code <= 2 * MAX_OFFSET_STEPS + 1:
+                changed[at + 5] = _LOCAL_TIME % 256
+    return changed
+
+
+def _decimal(text: str) -> decimal.Decimal:
+    try:
+        return decimal.Decimal(text)
+    except ArithmeticError:
+        raise ValueError("number out of range") from None
+
+
+_json_with_digits: Final = msgspec.json.Decoder(float_hook=_decimal).decode
+
+
+class _ForeignArray:
+    """A packed array that is only written as JSON, which needs no numpy."""
+
+    def __init__(self, value: dict[str, Any]) -> None:
+        self.dtype, self.shape = arrays.layout_of(value)
+        self.data: memoryview = value["data"].view
+
+
+def untyped(value: Any, *, for_json: bool = False) -> Any:
+    """A copy of decoded data as a program gets it: with arrays and floats, and without the names of classes."""
+    root = [value]
+    pending: list[Any] = [root]
+    while pending:  # not recursive, so that any depth that was decoded works
+        current = pending.pop()
+        for key, part in current.items() if type(current) is dict else enumerate(current):
+            cls = type(part)
+            if cls is decimal.Decimal:
+                current[key] = as_float(part)
+            elif cls is arrays.ArrayBytes:
+                current[key] = bytes(part.view)
+            elif cls is dict and arrays.is_packed_array(part) and ("numpy" in sys.modules or for_json):
+                current[key] = arrays.read_array(part) if "numpy" in sys.modules else _ForeignArray(part)
+            elif cls is dict or cls is list:
+                current[key] = copy = part.copy()
+                if cls is dict:
+                    copy.pop(CLASS_KEY, None)
+                pending.append(copy)
+    return root[0]
+
+
+def as_float(number: decimal.Decimal) -> float:
+    rounded = float(number)
+    if abs(rounded) == float("inf"):
+        raise Mismatch("", "number out of range")
+    return rounded
