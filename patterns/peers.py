@@ -23,6 +23,7 @@ from zmq.utils.monitor import recv_monitor_message
 from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns.machine import Socket, check_counts, check_times, topics_of
+from zmesh.patterns.machine.connections.monitor import handshake_fault
 
 TIMEOUT_S: Final = 10.0
 POLL_INTERVAL_S: Final = 0.005  # in the classes for asyncio
@@ -40,6 +41,7 @@ class _Watch(ABC):
     """Watches ``_source``, from which ``_read_one`` takes a message; it raises ``zmq.Again`` if there is none."""
 
     _source: Socket
+    _fault = ""  # of the last handshake, if it has failed
 
     @abstractmethod
     def _read_one(self) -> None: ...
@@ -47,6 +49,10 @@ class _Watch(ABC):
     @abstractmethod
     def close(self) -> None:
         """Stop watching. The socket stays open."""
+
+    def _too_few(self, there: int, count: int, timeout_s: float, what: str) -> RequestTimeout:
+        fault = f". Last connection error: {self._fault}" if self._fault else ""
+        return RequestTimeout(f"timed out after {timeout_s} s: only {there} of {count} {what}{fault}")
 
     def _read(self) -> None:
         with contextlib.suppress(zmq.Again):
@@ -71,14 +77,14 @@ class _Watch(ABC):
         while (there := self._reached(counted)) < count:
             left_s = until - time.monotonic()
             if left_s <= 0:
-                raise _too_few(there, count, timeout_s, what)
+                raise self._too_few(there, count, timeout_s, what)
             self._source.poll(math.ceil(min(left_s, 3600.0) * 1000))
 
     async def _wait_async(self, counted: Callable[[], int], count: int, timeout_s: float, what: str) -> None:
         until = _end_of(count, timeout_s)
         while (there := self._reached(counted)) < count:
             if time.monotonic() >= until:
-                raise _too_few(there, count, timeout_s, what)
+                raise self._too_few(there, count, timeout_s, what)
             await asyncio.sleep(POLL_INTERVAL_S)
 
 
@@ -86,10 +92,6 @@ def _end_of(count: int, timeout_s: float) -> float:
     check_counts(count=count)
     check_times(timeout_s=timeout_s)
     return time.monotonic() + timeout_s
-
-
-def _too_few(there: int, count: int, timeout_s: float, what: str) -> RequestTimeout:
-    return RequestTimeout(f"timed out after {timeout_s} s: only {there} of {count} {what}")
 
 
 # -- connections -------------------------------------------------------------------------------------------------------
@@ -119,16 +121,27 @@ class _ConnectedPeers(_Watch):
             self._watched.monitor(None, 0)
         self._source.close(0)
 
+    def _has_server_key(self) -> bool:
+        try:
+            return self._watched.get(zmq.MECHANISM) == zmq.CURVE and not self._watched.get(zmq.CURVE_SERVER)
+        except zmq.ZMQError:  # it was closed
+            return False
+
     def _read_one(self) -> None:
-        event = recv_monitor_message(self._source, zmq.NOBLOCK)["event"]
+        message = recv_monitor_message(self._source, zmq.NOBLOCK)
+        event = message["event"]
         if event == zmq.Event.HANDSHAKE_SUCCEEDED:
             self._connected += 1
-        elif event & FAILURES:
-            self._failed += 1
+            self._fault = ""
         elif event == zmq.Event.DISCONNECTED and self._failed:
             self._failed -= 1
-        elif event == zmq.Event.DISCONNECTED:
+        elif event == zmq.Event.DISCONNECTED and self._connected:
             self._connected -= 1
+        else:
+            if event & FAILURES:
+                self._failed += 1
+            fault = handshake_fault(event, message["value"], has_server_key=self._has_server_key())
+            self._fault = f"{message['endpoint'].decode(errors='replace')}: {fault.value}"
 
 
 @exported_from("zmesh.patterns")

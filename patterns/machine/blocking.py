@@ -218,6 +218,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         with lock:
             if self._arrived:
                 self.catch_up()
+            elif timeout_s is not None and self._now() >= until:  # the user polls
+                self._process_all()
             while not self._is_stopped:
                 if self._arrived:
                     return self._take_next(take)

@@ -74,7 +74,7 @@ PEERS: dict[str, tuple[Callable[[ExitStack], Peer], str]] = {
     "no key": (lambda stack: (router(stack, SERVER.stonehouse_options()), None), "key"),
     "unauthorized key": (
         lambda stack: (router(stack, SERVER.ironhouse_options(), has_door=True), CLIENT.client_options(SERVER.public)),
-        "rejected this client's key",
+        "rejected the client's key",
     ),
 }
 
@@ -143,6 +143,17 @@ def test_an_asyncio_client_names_the_fault_too() -> None:
             await client.request(b"x")
 
     timeout_names("refused", lambda timeout_s: asyncio.run(call(timeout_s)))
+
+
+@pytest.mark.parametrize("peer", ["another socket type", "outdated server key", "unauthorized key"])
+def test_waiting_for_peers_names_a_failed_handshake(peer: str, stack: ExitStack) -> None:
+    make, cause = PEERS[peer]
+    endpoint, options = make(stack)
+    with raw_socket(zmq.DEALER) as plain, patterns.ConnectedPeers(plain) as connected:
+        for option, value in (options or {}).items():
+            plain.set(option, value)
+        plain.connect(endpoint)
+        assert "only 0 of 1" in timeout_names(cause, lambda timeout_s: connected.wait(1, timeout_s))
 
 
 def test_a_subscriber_of_a_plain_publisher_logs_one_warning(caplog: pytest.LogCaptureFixture) -> None:

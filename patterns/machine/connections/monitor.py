@@ -34,7 +34,7 @@ class ConnectionFault(enum.Enum):
         "the CURVE handshake failed: the peer closed the connection (check the server's public key, and its pattern)"
     )
     MECHANISM = "the handshake failed: the security mechanisms differ (use CURVE keys on both sides, or on neither)"
-    REJECTED = "the handshake failed: the server rejected this client's key or credentials (authorize them there)"
+    REJECTED = "the handshake failed: the server rejected the client's key or credentials (authorize them there)"
     PROTOCOL = "the handshake failed: wrong protocol (the peer's socket type does not match this pattern)"
     MESSAGES = "wrong protocol: the peer's messages are not valid in this pattern (use the same pattern on both sides)"
 
@@ -61,6 +61,20 @@ EVENTS: Final = int(
     | zmq.Event.HANDSHAKE_FAILED_AUTH
 )
 _EVENT: Final = struct.Struct("=HI")  # the first frame of an event: its kind and its value
+
+
+def handshake_fault(event: int, value: int, *, has_server_key: bool) -> ConnectionFault:
+    """The meaning of the event that has ended a handshake."""
+    if event == zmq.Event.HANDSHAKE_FAILED_AUTH:
+        return ConnectionFault.REJECTED
+    if event == zmq.Event.HANDSHAKE_FAILED_PROTOCOL and value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
+        return ConnectionFault.MECHANISM
+    if event == zmq.Event.HANDSHAKE_FAILED_NO_DETAIL:
+        if value == errno.EAGAIN:
+            return ConnectionFault.HANDSHAKE_TIMEOUT
+        return ConnectionFault.SERVER_KEY if has_server_key else ConnectionFault.HANDSHAKE_CLOSED
+    # libzmq disconnects from a socket of the wrong type without an event for the handshake.
+    return ConnectionFault.PROTOCOL
 
 
 class _Phase(enum.Enum):
@@ -128,16 +142,9 @@ class EndpointStatus:
             self.fault = ConnectionFault.HANDSHAKE_TIMEOUT
 
     def _fault_of(self, event: int, value: int) -> ConnectionFault:
-        if event == zmq.Event.HANDSHAKE_FAILED_AUTH:
-            return ConnectionFault.REJECTED
-        if event == zmq.Event.HANDSHAKE_FAILED_PROTOCOL and value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
-            return ConnectionFault.MECHANISM
-        if event == zmq.Event.HANDSHAKE_FAILED_NO_DETAIL:
-            if value == errno.EAGAIN:
-                return ConnectionFault.HANDSHAKE_TIMEOUT
-            return ConnectionFault.SERVER_KEY if self._has_server_key else ConnectionFault.HANDSHAKE_CLOSED
-        # libzmq disconnects from a socket of the wrong type without an event for the handshake.
-        return ConnectionFault.LOST if self._phase is _Phase.ESTABLISHED else ConnectionFault.PROTOCOL
+        if event == zmq.Event.DISCONNECTED and self._phase is _Phase.ESTABLISHED:
+            return ConnectionFault.LOST
+        return handshake_fault(event, value, has_server_key=self._has_server_key)
 
     def _record(self, fault: ConnectionFault) -> None:
         self.fault = fault
