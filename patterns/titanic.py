@@ -173,7 +173,8 @@ def _read_id(frames: list[bytes] | None) -> str:
 
 def _read_answer(kind: JobKind, parts: list[list[bytes]]) -> list[bytes] | None:
     """The frames after the status; None if the request has no answer yet. Raises ``PeerError``."""
-    status, *frames = (frame for part in parts for frame in part)
+    first, *frames = (frame for part in parts for frame in part)
+    status = bytes(first)
     if status.startswith(OK):
         return frames
     if status.startswith(PENDING):

@@ -144,9 +144,11 @@ class ValueCodec(FrameCodec):
             return self._reader.read(frame, as_json=self._as_json)
         except self._encoding.Mismatch as error:
             expected = "JSON" if self._as_json else "MessagePack"
-            if self._kind is not Any:
-                expected = f"{self._encoding.name_of(self._kind)} as {expected}"
-            raise PeerError(f"the message is not a valid {expected}: {error}") from None
+            is_typed = self._kind is not Any
+            wanted = f"a valid {self._encoding.name_of(self._kind)} as {expected}" if is_typed else f"valid {expected}"
+            is_json = not self._as_json and frame[:1] in (b"{", b"[")
+            advice = f"; it looks like JSON, so {_SAME_CODEC}" if is_json else ""
+            raise PeerError(f"the message is not {wanted}: {error}{advice}") from None
 
     def _validate_array(self, array: Any) -> Any:
         """The array as the expected type. An empty one of the same dtype shows whether that needs a conversion."""
