@@ -8,8 +8,9 @@ import math
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, get_origin
 
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, PeerError, UsageError
@@ -154,11 +155,11 @@ class ValueCodec(FrameCodec):
         """The array as the expected type. An empty one of the same dtype shows whether that needs a conversion."""
         if self._kind is Any:
             return array
-        try:
-            if self._encoding.is_array_type(self._kind):
-                empty = self._reader.read(self._encoding.write(array.reshape(-1)[:0]))
-                if empty.dtype == array.dtype:
+        if array.ndim and (get_origin(self._kind) or self._kind) is type(array):
+            with suppress(self._encoding.Mismatch):
+                if self._reader.read(self._encoding.write(array[:0])).dtype == array.dtype:
                     return array
+        try:
             return self._reader.read(self._encoding.write(array))
         except self._encoding.Mismatch as error:
             raise PeerError(f"the array is not a valid {self._encoding.name_of(self._kind)}: {error}") from None

@@ -101,7 +101,7 @@ def _too_long(size: int, max_frame_bytes: float) -> str:
 
 def sender_of(socket: zmq.Socket[bytes]) -> Callable[[Frames], None]:
     """Sends a whole message without waiting, or raises ``ZMQError`` for its first frame."""
-    send = super(zmq.Socket, socket).send
+    send: Callable[..., object] = super(zmq.Socket, socket).send
 
     def send_message(frames: Frames) -> None:
         for frame in frames[:-1]:

@@ -19,6 +19,7 @@ from zmesh import RequestTimeout, errors, patterns
 from zmesh.patterns import *
 
 assert RequestTimeout is errors.RequestTimeout
+FreelanceServer("tcp://127.0.0.1:*", codec=Json(list[int])).close()
 for line in (
     "zmesh.AgentNetwork", "zmesh.connect", "from zmesh import function", "from zmesh import *", "import zmesh.node",
     "import zmesh.gateway", "from zmesh import security", "import zmesh.testing.plugin", "zmesh.run",

@@ -16,6 +16,7 @@ PORTABLE: Final = (
     "base",
     "base.backoff",
     "base.incidents",
+    "base.lazy",
     "base.model",
     "base.process",
     "base.process.open_files",
@@ -24,6 +25,9 @@ PORTABLE: Final = (
     "base.process.threads",
     "base.public",
     "errors",
+    "functions",
+    "functions.encoding",
+    "functions.values.",
     "messaging",
     "messaging.protocol",
     "messaging.protocol.streams",
@@ -34,6 +38,7 @@ PORTABLE: Final = (
     "tools.framework.interrupts",
     "tools.start",
 )
+_PORTABLE_PACKAGES: Final = tuple(name for name in PORTABLE if name.endswith("."))
 USAGE_EXIT: Final = 2
 
 
@@ -46,7 +51,7 @@ class _Refusal:
 
     def find_spec(self, name: str, _path: object = None, _target: object = None) -> None:
         package, _, rest = name.partition(".")
-        if package != "zmesh" or not rest or {rest, f"{rest.partition('.')[0]}."} & set(PORTABLE):
+        if package != "zmesh" or not rest or rest in PORTABLE or f"{rest}.".startswith(_PORTABLE_PACKAGES):
             return
         program = sys.orig_argv[-len(sys.argv)] if sys.argv[:1] == ["-m"] else ""  # Python is looking for it
         if program.removeprefix("-m").startswith("zmesh."):
