@@ -74,12 +74,12 @@ class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def is_declined(self) -> bool:
         """Whether the last worker that claimed the job could not run it: it is blocked, or cannot be decoded."""
-        return bool(self.declined_by and self.obstacle) and not (self.worker or self.has_ended)
+        return bool(self.declined_by and self.obstacle) and not (self.worker or self.wakes_ms or self.has_ended)
 
     @property
     def is_hidden(self) -> bool:
         """Whether workers of earlier versions must not claim the job."""
-        return self.format >= JOB_FORMAT or self.is_blocked or self.state is JobState.CANCELLED
+        return self.format >= JOB_FORMAT or self.state is JobState.CANCELLED
 
 
 class StepRecord(Struct, array_like=True, frozen=True):
@@ -151,6 +151,7 @@ def declined(record: JobRecord, reason: str, *, is_blocked: bool) -> JobRecord:
         wakes_ms=0,
         obstacle=reason[:MAX_OBSTACLE_CHARS],
         is_blocked=is_blocked,
+        format=JOB_FORMAT if is_blocked else record.format,  # earlier versions would not detect the divergence
         declined_by=(*record.declined_by, record.worker),
     )
 

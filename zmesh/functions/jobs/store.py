@@ -634,10 +634,7 @@ class JobStore(ABC):
 
     async def _offer_again(self, job_id: str, record: JobRecord, status: KeyValue) -> bool:
         """Let all workers try a job that they have declined. Returns False if its status has changed."""
-        job_format = JOB_FORMAT if record.is_hidden else record.format  # earlier versions would not detect a divergence
-        offered = replace(
-            record, changed_ms=self.runtime.wall_ms(), format=job_format, is_blocked=False, declined_by=(), obstacle=""
-        )
+        offered = replace(record, changed_ms=self.runtime.wall_ms(), is_blocked=False, declined_by=(), obstacle="")
         txn = Txn((unchanged(status.key, status.mod_revision),), self.keys.open_writes(job_id, offered))
         done = await self.strong.transact(txn, self.timeout_s)
         if done.succeeded:

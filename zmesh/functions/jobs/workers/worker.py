@@ -350,7 +350,7 @@ class Worker:
             is_held = not is_dropped if record.worker == self._name else record.worker in self._workers
             if is_held:
                 return
-        elif self._name in record.declined_by:
+        elif record.is_declined and self._name in record.declined_by:
             return
         elif record.wakes_ms:
             backoff_ms = record.wakes_ms - self._runtime.wall_ms()
@@ -494,6 +494,7 @@ class Worker:
             record = replace(last if last.uid == record.uid else record, crashes=crashes)
             if record.crashes >= POISON_CRASHES and not last.is_suspended:
                 await self._isolate_poison_candidate(claim)
+        declined_by = record.declined_by if record.is_declined else ()  # else the job has moved on since
         will_start = record.crashes < self._context.max_crashes  # else the execution only fails the job
         return replace(
             record,
@@ -507,7 +508,7 @@ class Worker:
             obstacle="",
             is_blocked=False,
             worker_format=JOB_FORMAT,
-            declined_by=tuple(name for name in record.declined_by if name in self._workers),
+            declined_by=tuple(name for name in declined_by if name in self._workers),
         )
 
     async def _isolate_poison_candidate(self, claim: _Claim) -> None:
