@@ -25,6 +25,7 @@ from zmesh.errors import (
     UnknownFunction,
     UsageError,
 )
+from zmesh.gateway.schemas import alternatives, linked
 from zmesh.gateway.services.functions import describe_timeout
 from zmesh.gateway.services.jobs import ClientJobs
 from zmesh.tools.framework.console import Report
@@ -33,7 +34,6 @@ from zmesh.tools.framework.options import SWITCH, Argument, Reports, network_com
 from zmesh.tools.framework.value_parser import (
     Assignment,
     Schema,
-    alternatives,
     arguments_of,
     is_bytes,
     parse_assignment,
@@ -44,6 +44,7 @@ if TYPE_CHECKING:
 
 SHOWN_NODES: Final = 5
 SHOWN_CHOICES: Final = 8
+NAMED_LEVELS: Final = 6  # of lists and dicts in the name of a type
 SHOWN_LEVELS: Final = 4  # of classes within classes, in the description of one function
 _TYPE_NAMES: Final = {"string": "str", "integer": "int", "number": "float", "boolean": "bool", "null": "None"}
 
@@ -211,7 +212,7 @@ def result_report(event: str, schema: Schema, payload: bytes) -> Report:
     data = payload.rstrip(b"\n") + b"\n"
     if isinstance(value, str):
         data = value.encode() + (b"" if value.endswith("\n") else b"\n")
-        if any(map(is_bytes, alternatives(schema))):
+        if any(map(is_bytes, alternatives(linked(schema)))):
             with contextlib.suppress(ValueError):
                 data = base64.b64decode(value, validate=True)
     lines = (
@@ -239,7 +240,8 @@ def _nodes(info: FunctionInfo) -> str:
 
 def signature_of(info: FunctionInfo) -> str:
     """The signature as Python would write it."""
-    parameters = ", ".join(_parameter(name, info.arguments) for name in info.arguments.get("properties", ()))
+    arguments = linked(info.arguments)
+    parameters = ", ".join(_parameter(name, arguments) for name in arguments.get("properties", ()))
     result = type_name(info.result)
     return f"{info.name}({parameters}) -> {f'Iterator[{result}]' if info.stream else result}"
 
@@ -250,11 +252,16 @@ def _parameter(name: str, parent: Schema) -> str:
     return f"{name}: {type_name(schema)}{'' if name in parent.get('required', ()) else default}"
 
 
-def type_name(schema: Any) -> str:
-    return " | ".join(map(_member_name, alternatives(schema))) if isinstance(schema, Mapping) else "Any"
+def type_name(schema: object, outer: tuple[int, ...] = ()) -> str:
+    """``outer`` has the ids of the schemas around this one. A type that contains itself is not spelled out again."""
+    if not isinstance(schema, dict):
+        return "Any"
+    if id(schema) in outer or len(outer) > NAMED_LEVELS:
+        return "..."
+    return " | ".join(_member_name(each, (*outer, id(schema))) for each in alternatives(linked(schema)))
 
 
-def _member_name(schema: Schema) -> str:
+def _member_name(schema: Schema, outer: tuple[int, ...]) -> str:
     choices = [schema["const"]] if "const" in schema else schema.get("enum")
     if choices:
         shown = [repr(choice) for choice in choices[:SHOWN_CHOICES]]
@@ -265,12 +272,13 @@ def _member_name(schema: Schema) -> str:
     if "properties" in schema:
         return str(schema.get("title", "dict"))
     if kind == "array" and "prefixItems" in schema:
-        return f"tuple[{', '.join(map(type_name, schema['prefixItems']))}]"
+        return f"tuple[{', '.join(type_name(each, outer) for each in schema['prefixItems'])}]"
     if kind == "array":
-        return f"list[{type_name(schema['items'])}]" if schema.get("items") else str(schema.get("format", "list"))
+        items = schema.get("items")
+        return f"list[{type_name(items, outer)}]" if items else str(schema.get("format", "list"))
     if kind == "object":
         values = schema.get("additionalProperties")
-        return f"dict[str, {type_name(values)}]" if values else str(schema.get("title", "dict"))
+        return f"dict[str, {type_name(values, outer)}]" if values else str(schema.get("title", "dict"))
     return "bytes" if is_bytes(schema) else str(schema.get("format", _TYPE_NAMES.get(str(kind), "Any")))
 
 
@@ -291,18 +299,26 @@ def _description(info: FunctionInfo) -> Iterator[str]:
         yield f"it is durable; start a job with: {' '.join(['zmesh call --spawn', info.name, *words])}"
 
 
-def members_of(schema: Any, level: int) -> Iterator[str]:
-    """A line for each field of the classes in a schema."""
-    if not isinstance(schema, Mapping) or level > SHOWN_LEVELS:
+def members_of(schema: Schema, level: int) -> Iterator[str]:
+    """A line for each field of the classes in a schema. A class from its ``$defs`` is described once."""
+    return _members(linked(schema), level, set())
+
+
+def _members(schema: object, level: int, seen: set[int]) -> Iterator[str]:
+    if not isinstance(schema, dict) or level > SHOWN_LEVELS:
         return
     for each in alternatives(schema):
-        yield from members_of(each.get("items"), level)
+        parts = each.get("properties") or each.get("items")
+        if not parts or id(parts) in seen:
+            continue
+        seen.add(id(parts))
+        yield from _members(each.get("items"), level, seen)
         for name, field in each.get("properties", {}).items():
             limits = [f"{key} {json.dumps(field[key])}" for key in _LIMITS if key in field]
             samples = [f"such as {one!s:.60}" for part in alternatives(field) for one in part.get("examples", ())]
             remarks = "; ".join([*str(field.get("description", "")).splitlines()[:1], *limits, *samples[:1]])
             yield "  " * level + _parameter(name, each) + (f"  # {remarks}" if remarks else "")
-            yield from members_of(field, level + 1)
+            yield from _members(field, level + 1, seen)
 
 
 _LIMITS: Final = ("minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "minLength", "maxLength", "pattern")

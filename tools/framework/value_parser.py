@@ -11,7 +11,7 @@ import base64
 import codecs
 import difflib
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import date, datetime, time
 from typing import Any, Final
@@ -20,10 +20,11 @@ import msgspec
 
 from zmesh.base.config import nearest
 from zmesh.errors import InvalidArguments
+from zmesh.gateway.schemas import alternatives, linked
 from zmesh.tools.framework.number_tables import parse_number, parse_table
 from zmesh.tools.framework.options import check_utf_8, duration
 
-Schema = Mapping[str, Any]
+Schema = dict[str, Any]
 
 _NAMED: Final = re.compile(r"([^\W\d][\w.-]*)(:?)=(.*)", re.DOTALL)
 _BOOLEANS: Final = dict.fromkeys(("true", "yes", "y", "on", "1"), True) | dict.fromkeys(
@@ -55,6 +56,7 @@ def arguments_of(
     function: str, schema: Schema, assignments: Sequence[Assignment], files: Mapping[str, bytes]
 ) -> dict[str, Any]:
     """The arguments, ready for JSON. Positional values fill the unnamed parameters. Raises ``UsageError``."""
+    schema = linked(schema)
     known = list(schema.get("properties", ()))
     by_name: dict[str, list[Assignment]] = {}
     for each in assignments:
@@ -145,20 +147,9 @@ def _schema_at(schema: Schema, path: str) -> Schema:
     return schema
 
 
-def alternatives(schema: Schema) -> Iterator[Schema]:
-    """The members of a union, or the schema itself."""
-    if members := schema.get("anyOf") or schema.get("oneOf"):
-        for each in members:
-            yield from alternatives(each)
-    elif isinstance(schema.get("type"), list):
-        yield from ({**schema, "type": each} for each in schema["type"])
-    else:
-        yield schema
-
-
 def _part(schema: Schema, key: str) -> Schema:
     part = schema.get(key)
-    return part if isinstance(part, Mapping) else {}
+    return part if isinstance(part, dict) else {}
 
 
 def _item(array: Schema, at: int) -> Schema:
@@ -202,7 +193,7 @@ def _text_of(data: bytes, file: str) -> str:
 
 
 def _from_text(schema: Schema, text: str) -> Any:
-    members = list(alternatives(schema))
+    members = alternatives(schema)
     is_text = any(each.get("type", "string") == "string" and not _choices(each) for each in members)
     for each in members:
         if is_text and not _choices(each):

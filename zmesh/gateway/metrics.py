@@ -249,7 +249,8 @@ def _jobs(counts: Sequence[JobCounts], node: Mapping[str, str]) -> Iterator[Metr
     labels = [*node, "function"]
     jobs = GaugeMetricFamily("zmesh_jobs", "Jobs of the mesh, by state.", labels=[*labels, "state"])
     workers = GaugeMetricFamily("zmesh_job_workers", "Nodes that can run the jobs of a function.", labels=labels)
-    stuck = GaugeMetricFamily(
+    stuck = GaugeMetricFamily("zmesh_jobs_stuck", "Unfinished jobs that cannot continue.", labels=labels)
+    without_worker = GaugeMetricFamily(
         "zmesh_jobs_without_worker", "Unfinished jobs for which no worker is available.", labels=labels
     )
     for each in sorted(counts, key=lambda each: not each.obstacle)[:MAX_FUNCTIONS]:
@@ -257,8 +258,10 @@ def _jobs(counts: Sequence[JobCounts], node: Mapping[str, str]) -> Iterator[Metr
         for state in JobState:
             jobs.add_metric([*values, state.value], getattr(each, state.value))
         workers.add_metric(values, each.workers)
-        stuck.add_metric(values, each.queued + each.running + each.asking if each.obstacle else 0)
-    yield from (jobs, workers, stuck)
+        stuck.add_metric(values, each.stuck)
+        lacks_worker = each.obstacle and not each.workers
+        without_worker.add_metric(values, each.queued + each.running + each.asking if lacks_worker else 0)
+    yield from (jobs, workers, stuck, without_worker)
 
 
 def _audit(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:

@@ -19,6 +19,7 @@ from zmesh import (
     Durations,
     Incident,
     IncidentKind,
+    JobCounts,
     NetworkError,
     NodeActivity,
     NodeInfo,
@@ -189,7 +190,7 @@ class MeshSampler:
         )
 
     async def _jobs_without_worker(self) -> list[Incident] | None:
-        """The functions whose jobs are blocked; None without a recent count.
+        """The functions whose jobs cannot continue; None without a recent count.
 
         The count runs in a task of its own. With many jobs it takes longer than a sample, and a store that is down must
         not delay the page.
@@ -207,7 +208,7 @@ class MeshSampler:
             return
         self._counted_at = monotonic()
         self._jobs = [
-            Incident(kind=IncidentKind.JOBS_WAITING, source=each.function, reason=each.obstacle, count=1)
+            Incident(kind=_kind_of_obstacle(each), source=each.function, reason=each.obstacle, count=1)
             for each in counts
             if each.obstacle
         ]
@@ -305,3 +306,12 @@ def _traffic(earlier: _Sample, later: _Sample) -> Iterator[tuple[str, str, float
     for peer, count in later.activity.sent_to.items():
         if rate := _rate(before.get(peer, 0), count, earlier, later):
             yield later.activity.node_id, peer, rate
+
+
+def _kind_of_obstacle(counts: JobCounts) -> IncidentKind:
+    """The incident by which workers report the same reason, so that the page lists it once."""
+    if not counts.workers:
+        return IncidentKind.JOBS_WAITING
+    if counts.obstacle.startswith("no progress"):
+        return IncidentKind.QUEUE_STALLED
+    return IncidentKind.JOBS_BLOCKED if counts.blocked else IncidentKind.JOBS_UNDECODABLE

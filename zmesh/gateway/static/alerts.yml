@@ -49,6 +49,11 @@ groups:
         for: 5m
         annotations:
           summary: "No worker is available for {{ $value }} jobs of {{ $labels.function }}: 'zmesh doctor' says why"
+      - alert: ZmeshJobsStuck
+        expr: max by (function) (zmesh_jobs_stuck - zmesh_jobs_without_worker) > 0
+        for: 5m
+        annotations:
+          summary: "{{ $value }} jobs of {{ $labels.function }} cannot continue: 'zmesh doctor' says why"
       - alert: ZmeshJobsFailed
         expr: increase(zmesh_jobs_failed_total[10m]) > 0
         annotations:

@@ -16,16 +16,43 @@ const FORMATS = {
 };
 const LIMITS = { minimum: "from", exclusiveMinimum: "above", maximum: "up to", exclusiveMaximum: "below" };
 
-/** Parse JSON. Large integers stay exact for `JSON.stringify`, in browsers that have `JSON.rawJSON`. */
+/** Large integers stay exact for `JSON.stringify`, in browsers that have `JSON.rawJSON`. */
+function exact(value, context) {
+  const isRounded = Number.isInteger(value) && !Number.isSafeInteger(value);
+  return isRounded && context ? JSON.rawJSON(context.source) : value;
+}
+
 export function parsed(json) {
-  const isRounded = (value) => Number.isInteger(value) && !Number.isSafeInteger(value);
-  return JSON.parse(json, (_, value, context) => (isRounded(value) && context ? JSON.rawJSON(context.source) : value));
+  return JSON.parse(json, (_, value, context) => exact(value, context));
+}
+
+/** A copy of a schema in which each `$ref` has the keywords of its definition. It may be cyclic. */
+export function linked(schema) {
+  if (!schema?.$defs) return schema;
+  const references = [];
+  const copy = JSON.parse(JSON.stringify(schema), (_, part, context) => {
+    if (typeof part?.$ref === "string") references.push(part);
+    return exact(part, context);
+  });
+  const { $defs: definitions } = copy;
+  delete copy.$defs;
+  for (const reference of references) {
+    const seen = new Set();
+    while (typeof reference.$ref === "string" && !seen.has(reference.$ref)) {
+      const { $ref: name, ...own } = reference;
+      seen.add(name);
+      delete reference.$ref;
+      Object.assign(reference, definitions[name.replace("#/$defs/", "")], own);
+    }
+  }
+  return copy;
 }
 
 /** The alternatives of a schema, each with one type. */
-function alternatives(schema) {
+function alternatives(schema, seen = new Set()) {
   const listed = schema?.anyOf ?? schema?.oneOf;
-  if (Array.isArray(listed)) return listed.flatMap(alternatives);
+  if (seen.has(listed)) return [{}];
+  if (Array.isArray(listed) && listed.length) return listed.flatMap((each) => alternatives(each, seen.add(listed)));
   return Array.isArray(schema?.type) ? schema.type.map((type) => ({ ...schema, type })) : [schema ?? {}];
 }
 
@@ -48,14 +75,16 @@ export function typeInWords(schema, level = 0) {
 }
 
 /** A value with the shape that a schema wants, to begin with. */
-function example(schema, level = 0) {
+function example(schema, outer = []) {
   if (schema?.default !== undefined) return schema.default;
   const [one] = alternatives(schema);
-  const inner = (each) => example(each, level + 1);
+  const parts = one.properties ?? one.items;
+  const inner = (each) => example(each, [...outer, parts]);
+  const isExpanded = outer.length < MOST_LEVELS && !(parts && outer.includes(parts)); // a type may contain itself
   if (valuesOf(one)) return valuesOf(one)[0];
-  if (one.type === "array") return level < MOST_LEVELS ? (one.prefixItems ?? (one.items ? [one.items] : [])).map(inner) : [];
+  if (one.type === "array") return isExpanded ? (one.prefixItems ?? (one.items ? [one.items] : [])).map(inner) : [];
   if (one.type !== "object") return { string: FORMATS[one.format] ?? "", integer: 0, number: 0, boolean: false }[one.type] ?? null;
-  const fields = level < MOST_LEVELS ? Object.entries(one.properties ?? {}) : [];
+  const fields = isExpanded ? Object.entries(one.properties ?? {}) : [];
   return Object.fromEntries(fields.map(([name, each]) => [name, inner(each)]));
 }
 

@@ -1,7 +1,7 @@
 // The tab "Functions" of the live page: a list, a form for the chosen function, and what its call brings.
 
 import { $, element, isText, set, shortened, valueInWords, write } from "./elements.js";
-import { fieldsOf, markField, objectOf, parsed, typeInWords } from "./fields.js";
+import { fieldsOf, linked, markField, objectOf, parsed, typeInWords } from "./fields.js";
 
 const MOST_LISTED = 200; // functions: more would keep the browser busy
 const MOST_ITEMS = 2000; // of a stream that are shown: the last ones
@@ -96,11 +96,11 @@ export class FunctionsTab {
     $("spawn").hidden = !info.durable;
     write($("function-name"), info.name);
     write($("function-text"), info.description.replace(/(?<=\S)\n(?=[^\s*-])/g, " ")); // paragraphs and lists stay
-    write($("function-facts"), `${info.stream ? "Streams" : "Returns"} ${typeInWords(info.result)}. ${where}`);
+    write($("function-facts"), `${info.stream ? "Streams" : "Returns"} ${typeInWords(linked(info.result))}. ${where}`);
   }
 
   #makeFields(info) {
-    this.#fields = fieldsOf(info.arguments);
+    this.#fields = fieldsOf(linked(info.arguments));
     $("fields").replaceChildren(...this.#fields.map((field) => field.element));
   }
 

@@ -1,10 +1,10 @@
 // The tab "Jobs" of the live page: a list, and for one job its question, its error, and its steps on a time line.
 
 import { $, element, set, valueInWords, write } from "./elements.js";
-import { Field, fieldsOf, objectOf, parsed, valuesIn } from "./fields.js";
+import { Field, fieldsOf, linked, objectOf, parsed, valuesIn } from "./fields.js";
 import { badge, button, fill, moment, plural, tenths, text, whole } from "./tables.js";
 
-const STATES = ["queued", "running", "asking", "done", "failed", "cancelled"];
+const STATES = ["queued", "running", "asking", "blocked", "done", "failed", "cancelled"];
 const ENDED = ["done", "failed", "cancelled"];
 const PAGE = 50; // jobs in the list
 const MOST_COUNTED = 200; // functions
@@ -13,12 +13,21 @@ const WAIT_SHARE = 0.5; // of the time of all work: a wait is drawn no longer,
 const UNSHORTENED_MS = 1000; // or than this
 const NOTE_LENGTH = 300; // characters in the list
 
+// By how an obstacle begins: its name in a badge.
+const OBSTACLES = [
+  ["no worker", "no worker"],
+  ["no progress", "queue stalled"],
+  ["cannot decode", "undecodable"],
+  ["the job is waiting for space", "storage full"],
+];
+
 const pathOf = (job) => `jobs/${encodeURIComponent(job.function)}/${encodeURIComponent(job.id)}`;
 const errorOf = (job) => [job.error_type, job.error_text].filter(Boolean).join(": ");
 const progressOf = ({ fraction, text: words }) => [fraction !== null && `${Math.round(fraction * 100)} %`, words].filter(Boolean).join(": ");
 
 function stateOf(job) {
-  if (job.obstacle) return ["troubled", job.obstacle.startsWith("no worker") ? "no worker" : "storage full"];
+  if (job.state === "blocked") return ["troubled", "blocked"];
+  if (job.obstacle) return ["troubled", OBSTACLES.find(([start]) => job.obstacle.startsWith(start))?.[1] ?? "waiting"];
   return job.state === "running" && job.wakes_ms ? ["queued", "sleeping"] : [job.state, job.state];
 }
 
@@ -192,7 +201,7 @@ export class JobsTab {
     const columns = [name, ...STATES.map(number), text((each) => whole.format(each.workers))];
     $("job-counts").hidden = !counts.length;
     fill($("job-counts"), counts.slice(0, MOST_COUNTED), (each) => each.function, columns, "");
-    const stuck = counts.filter((each) => each.obstacle && each.queued + each.running + each.asking).slice(0, MOST_COUNTED);
+    const stuck = counts.filter((each) => each.obstacle).slice(0, MOST_COUNTED);
     const notes = $("job-obstacles");
     while (notes.children.length > stuck.length) notes.lastChild.remove();
     stuck.forEach((each, at) => write(notes.children[at] ?? notes.appendChild(element("p", { class: "warning" })), each.obstacle));
@@ -226,6 +235,7 @@ class JobDetail {
   constructor(gateway) {
     this.#gateway = gateway;
     $("retry-job").addEventListener("click", () => this.#act("retry"));
+    $("unblock-job").addEventListener("click", () => this.#act("unblock"));
     $("cancel-job").addEventListener("click", () => this.#act("cancel"));
     $("job-question").addEventListener("submit", (event) => {
       event.preventDefault();
@@ -315,7 +325,8 @@ class JobDetail {
     const isOpen = !ENDED.includes(job.state);
     const facts = [
       `A job of ${job.function}, started ${moment(job.created_ms)} by ${job.owner ? `the token ${job.owner} at ` : ""}${job.caller}.`,
-      job.node && job.state !== "queued" && `${isOpen ? "Running" : "Ran"} on ${job.node}${job.starts > 1 ? `, attempt ${job.starts}` : ""}.`,
+      job.parent && `Spawned by the job ${job.parent}.`,
+      job.node && job.state !== "queued" && `${isOpen && job.state !== "blocked" ? "Running" : "Ran"} on ${job.node}${job.starts > 1 ? `, attempt ${job.starts}` : ""}.`,
       !isOpen && `Finished after ${duration(job.changed_ms - job.created_ms)}.`,
       ...Object.entries(job.tags).map(([name, value]) => `${name}: ${value}.`),
       job.trace_id && `Trace ${job.trace_id}.`,
@@ -332,7 +343,8 @@ class JobDetail {
     write($("job-value-title"), this.#shown.part === "result" ? "Result" : "Arguments");
     write($("job-value"), this.#shown.value);
     $("cancel-job").hidden = !isOpen;
-    $("retry-job").hidden = isOpen || job.state === "done";
+    $("retry-job").hidden = !["failed", "cancelled", "blocked"].includes(job.state);
+    $("unblock-job").hidden = job.state !== "blocked";
     this.#showQuestion(job);
     // One that this page has caused stands at its field.
     tell($("job-complaint"), job.complaint && job.complaint !== this.#shown.complaint ? `The last answer was invalid: ${job.complaint}` : "");
@@ -343,12 +355,13 @@ class JobDetail {
     }
   }
 
-  #showQuestion({ state, question, question_id: id, schema }) {
+  #showQuestion({ state, question, question_id: id, schema: given }) {
     const asked = state === "asking" ? id : undefined;
     $("job-question").hidden = asked === undefined;
     if (asked === this.#shown.question) return;
     [this.#shown.question, this.#shown.complaint] = [asked, ""];
     if (asked === undefined) return;
+    const schema = linked(given);
     const isYesOrNo = schema?.type === "boolean";
     this.#isObject = schema?.type === "object" && Boolean(schema.properties);
     this.#fields = isYesOrNo ? [] : this.#isObject ? fieldsOf(schema) : [new Field("Answer", schema ?? {}, true)];
