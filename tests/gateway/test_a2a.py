@@ -409,3 +409,26 @@ def test_the_official_client_continues_a_task_after_its_gateway_was_killed(tmp_p
             assert end.status_update.status.state == types.TaskState.TASK_STATE_COMPLETED
 
     asyncio.run(main())
+
+
+@at_desk
+async def test_the_requests_of_the_official_javascript_client_are_understood(desk):
+    partner = await serve(desk, report)
+    task = await partner.send("report", "tides")
+    for status, count in (("UNRECOGNIZED", 1), (0, 1), (6, 1), (3, 0)):
+        tasks = (await partner.ask("report", "ListTasks", status=status, includeArtifacts=True))["tasks"]
+        assert [(each["id"], each["artifacts"]) for each in tasks] == [(task["id"], [])] * count
+    assert (await partner.ask("report", "ListTasks", status=9))[0] == A2AErrorCode.INVALID_PARAMS
+    exchange = Exchange(desk.application, "http", f"/a2a{CARD}", {"Host": "desk"}, method="GET")
+    assert await exchange.status() == 404
+    assert b"end the agent's URL with a slash" in await exchange.part()
+
+
+@at_desk
+async def test_a_whole_double_arrives_as_an_integer_and_a_string_as_it_is(desk):
+    def echo(values: list) -> str:
+        return repr(values)
+
+    partner = await serve(desk, echo)
+    (part,) = await partner.send("echo", {"data": [3.0, -20.0, 1.05, 1.5e300, '3.0 "4.0" \\', 5.0]})
+    assert part["text"] == repr([3, -20, 1.05, 1.5e300, '3.0 "4.0" \\', 5])

@@ -5,6 +5,7 @@ import json
 
 from prometheus_client import CollectorRegistry, generate_latest
 
+import zmesh
 from tests.gateway.http.test_rest import check
 from tests.gateway.support.office import FUNCTIONS, double, report
 from tests.gateway.support.simulated import at_desk
@@ -252,3 +253,35 @@ async def test_only_an_operator_may_unblock_a_job(desk):
     callers = anna, client(desk, "looker", "administer"), client(desk, "operator", "administer", "ask report")
     errors = [(await caller("POST", "jobs/report/anna:one/unblock"))[1]["error"] for caller in callers]
     assert errors == ["Refused", "Refused", "WrongJobState"]
+
+
+@at_desk
+async def test_an_id_means_the_tokens_own_job_before_that_of_a_program(desk):
+    await open_office(desk)
+    anna = client(desk, "anna")
+    for job_id in ("order-7", "0" * 32):
+        await desk.network.remote(report).spawn_as(job_id, "tea")
+        assert await ids(anna, f"id={job_id}") == [job_id]
+        await anna("POST", f"jobs/report?id={job_id}", TIDES)
+        assert await ids(anna, f"id={job_id}") == [f"anna:{job_id}"]
+        assert (await anna("POST", f"jobs/report/{job_id}/cancel"))[1]["id"] == f"anna:{job_id}"
+    long_id = "x" * 200  # too long for a prefix
+    await desk.network.remote(report).spawn_as(long_id, "tea")
+    assert await ids(anna, f"id={long_id}") == [long_id]
+
+
+@at_desk
+async def test_a_token_sees_and_cancels_only_the_children_whose_functions_it_may_ask(desk):
+    @zmesh.function(durable=True)
+    async def parent(context: zmesh.Context) -> None:
+        await desk.network.remote(report).spawn("tides")
+        await context.input("Done?")
+
+    await open_office(desk)
+    await desk.network.serve(parent)
+    for name, may, seen, status in (("anna", (), [], 403), ("bert", ("ask report",), ["report"], 200)):
+        caller = client(desk, name, "ask parent", *may)
+        await caller("POST", "jobs/parent?id=one", {})
+        assert [child["function"] for child in (await caller("GET", "jobs/parent/one/children"))[1]] == seen
+        assert (await caller("POST", "jobs/parent/one/cancel?children=true"))[0] == status
+    assert [status.state for status in await desk.network.jobs.list("report")] == ["cancelled", "asking"]

@@ -19,6 +19,7 @@ from tests.gateway.support.gateways import new_token, shown
 from tests.gateway.support.press import deliver, report
 from tests.gateway.support.simulated import at_desk
 from tests.tools.programs import PATIENCE_S, command, config_of, environment
+from zmesh.functions.jobs.retention import RETENTION_MS
 from zmesh.gateway.limits import Limits
 from zmesh.gateway.mcp.jsonrpc import CAPABILITIES, CURRENT, INVALID_PARAMS, MISSING_CAPABILITY, TASKS, VERSION
 from zmesh.gateway.server import ServerSettings, serving
@@ -192,3 +193,14 @@ def test_the_official_client_follows_a_job_as_a_task_and_by_its_id(tmp_path, tra
             assert json.loads(result.content[0].text)["result"] == "withheld"
 
     asyncio.run(main())
+
+
+@at_desk
+async def test_a_task_has_a_time_to_live_once_it_has_ended(desk):
+    await desk.network.serve(report)
+    token = desk.token("ada")
+    task_id = await started(desk, token, "report", topic="tides")
+    assert (await polled(desk, token, task_id))["ttlMs"] is None
+    await asked(desk, token, "tasks/cancel", taskId=task_id)
+    status = await desk.network.jobs.get("report", task_id).status()
+    assert (await polled(desk, token, task_id))["ttlMs"] == status.changed_ms - status.created_ms + RETENTION_MS
