@@ -145,8 +145,8 @@ def test_every_operation_on_jobs_is_checked_on_every_path_in_both_stores(tmp_pat
             for name in ("weather", "payroll", "crowded"):
                 await desk.serve(wait, name=name)
             await (await desk.jobs.spawn("weather", b"{}")).cancel()  # creates the store
-            await desk.apply_policy(POLICY)
             phone = await enter(zmesh.AgentNetwork(config(tmp_path / "phone", "phone", join=desk.invite(), **settings)))
+            await desk.apply_policy(POLICY)
             await until(lambda: not phone.allows_roles(None, Act.ASK, "payroll"), "the phone has the policy")
             await phone.registry.wait_for_capability("crowded", PATIENCE_S)
             await enter(accepting_clients(phone))

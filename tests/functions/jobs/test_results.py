@@ -37,7 +37,9 @@ def stored(value):
     return encode_result(Signature(result), value)
 
 
-@pytest.mark.parametrize("value", [7, "tea", {"a": [1.5, None]}, bytes(400_000)], ids=lambda value: type(value).__name__)
+@pytest.mark.parametrize(
+    "value", [7, "tea", {"a": [1.5, None]}, bytes(400_000)], ids=lambda value: type(value).__name__
+)
 def test_the_json_of_a_plain_value_is_not_stored(value):
     result = stored(value)
     assert result.json is None
@@ -45,7 +47,8 @@ def test_the_json_of_a_plain_value_is_not_stored(value):
 
 
 @pytest.mark.parametrize(
-    ("size", "kind"), [(10, PLAIN), (MAX_VALUE_BYTES, PLAIN), (MAX_VALUE_BYTES + 1, COMPRESSED), (16_744_448, COMPRESSED)]
+    ("size", "kind"),
+    [(10, PLAIN), (MAX_VALUE_BYTES, PLAIN), (MAX_VALUE_BYTES + 1, COMPRESSED), (16_744_448, COMPRESSED)],
 )
 def test_json_that_does_not_fit_into_a_value_is_compressed(size, kind):
     result = stored(Shown(size=size))
