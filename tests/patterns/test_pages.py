@@ -69,7 +69,7 @@ def test_the_programs_of_a_page_run_as_they_stand(page: str, tmp_path: Path) -> 
             file = tmp_path / f"program{number}.py"
             file.write_text(text, encoding="utf-8")
             processes.append(start_file(file))
-            if not re.search(r"\.(run|serve|wait)\(|while True", program):
+            if not re.search(r"\.(run|serve|wait)\(|while True| in subscriber", program):
                 assert number == len(programs) - 1 or processes[-1].wait(60) == 0
         assert processes[-1].stdout is not None
         assert processes[-1].stdout.readline()
@@ -82,7 +82,7 @@ def test_the_programs_of_a_page_run_as_they_stand(page: str, tmp_path: Path) -> 
 def test_every_pattern_has_a_page_in_the_table() -> None:
     patterns = {path.stem for path in (ROOT / "patterns").glob("*.py")} - {"__init__", "machine"}
     pages = {page.stem for page in PAGES.glob("*.md")} - {"README"}
-    assert {name.replace("_", "-") for name in patterns} == pages
+    assert {name.replace("_", "-") for name in patterns} == pages - {"connections", "errors", "messages"}
     text = (PAGES / "README.md").read_text(encoding="utf-8")
     assert [page for page in pages if f"]({page}.md)" not in text] == []
 

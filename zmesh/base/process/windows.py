@@ -20,6 +20,7 @@ PORTABLE: Final = (
     "base.model",
     "base.process",
     "base.process.open_files",
+    "base.process.port_conflicts",
     "base.process.portability",
     "base.process.tasks",
     "base.process.threads",
