@@ -5,16 +5,31 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Coroutine
-from typing import Any
+from collections.abc import Awaitable, Callable, Coroutine
+from contextvars import ContextVar
+from typing import Any, Final, NamedTuple, TypeVar
 
-from zmesh.errors import UsageError
+from zmesh.errors import NetworkError, UsageError
 from zmesh.functions.encoding import Reader
-from zmesh.functions.steps import Step
-from zmesh.functions.thread_pool import ThreadPool
+from zmesh.functions.exceptions import Classes
+from zmesh.functions.steps import RETRY_BACKOFF, Step
+from zmesh.functions.thread_pool import ThreadPool, contained
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.protocol.frames import encode_progress
 from zmesh.messaging.routes.router import has_room
+
+T = TypeVar("T")
+StoreJob = Callable[[str | None, bytes], Awaitable[tuple[str, bool]]]
+
+
+class Question(NamedTuple):
+    """One call of ``Context.input``."""
+
+    text: str
+    reader: Reader
+    schema: dict[str, Any]
+    id: str | None = None
+    timeout_s: float | None = None
 
 
 class Invocation:
@@ -25,7 +40,6 @@ class Invocation:
     """
 
     job_id: str | None = None
-    is_stopped = False  # its task was cancelled, for example because the node leaves
 
     def __init__(self, threads: ThreadPool, step_threads: ThreadPool) -> None:
         self.threads = threads
@@ -40,8 +54,13 @@ class Invocation:
         return None
 
     @property
+    def is_stopped(self) -> bool:
+        """Whether its task was cancelled, for example because the node leaves."""
+        raise NotImplementedError
+
+    @property
     def is_cancelled(self) -> bool:
-        return self.is_stopped
+        raise NotImplementedError
 
     def report(self, fraction: float | None, text: str) -> None:
         raise NotImplementedError
@@ -50,31 +69,60 @@ class Invocation:
         raise NotImplementedError
 
     def step(self, step: Step) -> Coroutine[Any, Any, Any]:
-        return self.perform(step)
+        raise NotImplementedError
 
     def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:
         return asyncio.sleep(seconds)
 
-    def input(self, question: str, reader: Reader, schema: dict[str, Any]) -> Coroutine[Any, Any, Any]:
+    def input(self, question: Question) -> Coroutine[Any, Any, Any]:
         raise UsageError(
-            f"only a job can ask for input ({question!r:.100}): start this function with spawn instead of calling it"
+            f"only a job can ask for input ({question.text!r:.100}): start this function with spawn instead of "
+            "calling it"
         )
 
     def thread_began(self) -> Callable[[], None] | None:
         """Returns what to call when that thread has ended its work."""
         return None
 
-    async def perform(self, step: Step) -> Any:
-        return await (self._step_threads.call(step.call, self.thread_began()) if step.is_plain else step.call())
+    async def perform(self, step: Step, call: Callable[[], Any]) -> Any:
+        """Make one try of a step."""
+        with contained():
+            return await (self._step_threads.call(call, self.thread_began()) if step.is_plain else call())
+
+
+class JobInvocation(Invocation):
+    """What remotes need of the job in which they are called."""
+
+    @property
+    def is_running_here(self) -> bool:
+        """Whether the job still runs, and on the current event loop."""
+        raise NotImplementedError
+
+    async def retry_call(self, function: str, error: NetworkError, call: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a call that has raised ``error``, for as long as its errors are those of the mesh."""
+        raise NotImplementedError
+
+    async def spawn(
+        self, function: str, job_id: str | None, payload: bytes, identity: bytes, store_job: StoreJob
+    ) -> tuple[str, bool]:
+        """Record a spawn. Returns the child's id and whether it is new, as ``store_job(job_id, payload)`` does."""
+        raise NotImplementedError
+
+
+RUNNING_JOB: Final[ContextVar[JobInvocation | None]] = ContextVar("zmesh_running_job", default=None)
 
 
 class PlainCall(Invocation):
     """A call whose caller waits for it. Nothing is recorded."""
 
-    def __init__(self, message: ReceivedMessage, threads: ThreadPool, step_threads: ThreadPool) -> None:
+    def __init__(
+        self, message: ReceivedMessage, threads: ThreadPool, step_threads: ThreadPool, raises: Classes
+    ) -> None:
         super().__init__(threads, step_threads)
         self._message = message
+        self._raises = raises  # a step is not retried for these
         self._keys: Counter[str] | None = None
+        self._is_stopped = False
 
     @property
     def caller(self) -> str:
@@ -85,8 +133,26 @@ class PlainCall(Invocation):
         return self._message.remaining_s
 
     @property
+    def is_stopped(self) -> bool:
+        return self._is_stopped
+
+    @property
     def is_cancelled(self) -> bool:
-        return self.is_stopped or self._message.is_cancelled
+        return self._is_stopped or self._message.is_cancelled
+
+    def stop(self) -> None:
+        self._is_stopped = True
+
+    async def step(self, step: Step) -> Any:
+        failures = 0
+        while True:
+            try:
+                return await self.perform(step, step.call)
+            except Exception as error:
+                failures += 1
+                if failures > step.retries or isinstance(error, self._raises):
+                    raise
+            await asyncio.sleep(RETRY_BACKOFF.pause_s(failures))
 
     def report(self, fraction: float | None, text: str) -> None:
         message = self._message

@@ -7,8 +7,9 @@ Nothing is imported. No constructor runs, because constructors often take other 
 from __future__ import annotations
 
 import typing
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from types import MemberDescriptorType
 from typing import Any, Final
 
@@ -36,7 +37,7 @@ def expected_error(error: Exception, listed: Classes) -> ExpectedError:
     ancestry = [kind for kind in type(error).__mro__ if issubclass(kind, listed)]
     named = next((kind for kind in ancestry if kind in listed), listed[0])
     classes = [(kind.__module__, kind.__name__) for kind in ancestry[:MAX_CLASSES]]
-    attributes = {name: packed for name, value in _attributes(error) if (packed := _packed(value)) is not None}
+    attributes = {name: packed for name, value in attributes_of(error) if (packed := _packed(value)) is not None}
     details = msgspec.msgpack.encode(Details(classes, _packed(error.args), attributes))
     if len(details) > MAX_FAILURE_DETAILS_BYTES:
         details = msgspec.msgpack.encode(Details(classes))
@@ -53,7 +54,7 @@ def own_error(failure: HandlerFailed, listed: Classes) -> Exception:
         details = Details([])
     for kind in _matching(listed, [*details.classes[:MAX_CLASSES], ("", failure.error_type)]):
         with suppress(TypeError):  # a class of an extension module that only its own constructor can make
-            return _rebuilt(kind, details, failure.error_text)
+            return with_text(kind, partial(_filled, details=details, text=failure.error_text), failure.error_text)
     return failure
 
 
@@ -66,15 +67,16 @@ def _matching(listed: Classes, names: list[tuple[str, str]]) -> Iterator[type[Ex
         yield from sorted(named, key=lambda kind: kind.__module__ != module)[:1]
 
 
-def _rebuilt(kind: type[Exception], details: Details, text: str) -> Exception:
-    error = _filled(kind, details, text)
+def with_text(kind: type[Exception], build: Callable[[type[Exception]], Exception], text: str) -> Exception:
+    """``build(kind)``, or the same of a subclass if that is needed for the error to have this text."""
+    error = build(kind)
     if text_of(error).startswith(text):  # a long text arrives cut
         return error
     # Its text needs a value that could not be serialized.
     substitute = next(filter(_is_substitute, kind.__subclasses__()), None) or type(
         kind.__name__, (kind,), {"__str__": _remote_text, "__module__": kind.__module__}
     )
-    error = _filled(substitute, details, text)
+    error = build(substitute)
     object.__setattr__(error, "_told_text", text)
     return error
 
@@ -87,14 +89,20 @@ def _is_substitute(kind: type) -> bool:
     return vars(kind).get("__str__") is _remote_text
 
 
-def _filled(kind: type[Exception], details: Details, text: str) -> Exception:
+def blank(kind: type[Exception], args: tuple[Any, ...]) -> Exception:
+    """An instance without attributes. Raises ``TypeError`` for a class that only its constructor can make."""
     built_in: Any = next(each for each in kind.__mro__ if each.__module__ == "builtins")
     error: Exception = built_in.__new__(kind)
+    object.__setattr__(error, "args", args)
+    return error
+
+
+def _filled(kind: type[Exception], details: Details, text: str) -> Exception:
     args: Any = (text,)
     with suppress(UsageError):
         args = args if details.args is None else unpack(details.args, tuple)
-    object.__setattr__(error, "args", args)
-    hints = _hints(kind)
+    error = blank(kind, args)
+    hints = attribute_hints(kind)
     for name, packed in details.attributes.items():
         if name.startswith("__") or callable(getattr(kind, name, None)):
             continue
@@ -105,7 +113,7 @@ def _filled(kind: type[Exception], details: Details, text: str) -> Exception:
     return error
 
 
-def _hints(kind: type[Exception]) -> dict[str, Any]:
+def attribute_hints(kind: type[Exception]) -> dict[str, Any]:
     """The types of attributes, by the annotations of the class or of its constructor."""
     hints: dict[str, Any] = {}
     for annotated in (kind.__init__, kind):
@@ -114,7 +122,7 @@ def _hints(kind: type[Exception]) -> dict[str, Any]:
     return hints
 
 
-def _attributes(error: Exception) -> Iterator[tuple[str, object]]:
+def attributes_of(error: BaseException) -> Iterator[tuple[str, object]]:
     """Those of the instance, and slots such as the ``errno`` of an ``OSError``."""
     yield from ((name, value) for name, value in vars(error).items() if not name.startswith("__"))
     for kind in type(error).__mro__:

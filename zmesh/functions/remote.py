@@ -13,12 +13,15 @@ from collections.abc import (
     AsyncGenerator,
     AsyncIterable,
     AsyncIterator,
+    Awaitable,
     Callable,
     Coroutine,
     Generator,
     Iterable,
+    Sequence,
 )
 from contextlib import aclosing
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
 
 from zmesh.base.lazy import load
@@ -35,11 +38,13 @@ from zmesh.errors import (
 )
 from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions, checked_call_options
 from zmesh.functions.catalog import timed_out
+from zmesh.functions.context import RUNNING_JOB
 from zmesh.functions.decorator import check_durable_name
+from zmesh.functions.encoding import is_json, read_untyped
 from zmesh.functions.exceptions import own_error
 from zmesh.functions.server import SERVING
 from zmesh.functions.service import FunctionService
-from zmesh.functions.steps import RemoteFunction
+from zmesh.functions.steps import RemoteFunction, Step
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.rpc.requester import MIN_TIMEOUT_S
 from zmesh.messaging.rpc.slot_requests import NO_SLOT, RESTARTS_TIMEOUT
@@ -90,7 +95,12 @@ class BaseRemote(RemoteFunction):
     async def _pack(self, args: Positional, kwargs: dict[str, Any]) -> bytes:
         if isinstance(args, bytes):
             return args
-        names = await self._names() if args and self._signature is None else ()
+        names: Sequence[str] = ()
+        if args and self._signature is None:
+            try:
+                names = await self._names()
+            except UnknownAgent as error:
+                names = await self._retry_in_job(error, self._to, self._names)
         return self._callee.pack(args, kwargs, names)
 
     async def _names(self) -> list[str]:
@@ -140,11 +150,23 @@ class BaseRemote(RemoteFunction):
             except NetworkError as error:
                 is_first = options is self._request_options
                 retry_options = await self._wait_for_worker(error, to, options, began) if is_first else None
-                if retry_options is None:
-                    raise self._explained(error, to) from None
-                options = retry_options
+                failure = self._explained(error, to) if retry_options is None else error
             else:
                 return self._read(answer.payload)
+            if retry_options is None:
+                return await self._retry_in_job(failure, to, partial(self._answer, to, payload, {}))
+            options = retry_options
+
+    async def _retry_in_job(self, error: Exception, to: int | Capability, call: Callable[[], Awaitable[R]]) -> R:
+        """Raise the error of a call, unless a job has made it. A job waits while the function has no worker."""
+        job = RUNNING_JOB.get()
+        if job is None or not (isinstance(to, Capability) and isinstance(error, NetworkError) and job.is_running_here):
+            raise error from None
+        token = RUNNING_JOB.set(None)  # ``call`` only raises, and the job repeats it
+        try:
+            return await job.retry_call(self.name, error, call)
+        finally:
+            RUNNING_JOB.reset(token)
 
     async def _items(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> AsyncGenerator[Any]:
         payload = await self._pack(args, kwargs)
@@ -289,6 +311,21 @@ class BaseRemote(RemoteFunction):
                 "under another name"
             )
         payload = await self._pack(args, kwargs)
+        job = RUNNING_JOB.get()
+        if job is not None and job.is_running_here:
+            job_id, is_new = await job.spawn(self.name, job_id, payload, self._identity(args, kwargs), self._store_job)
+        else:
+            job_id, is_new = await self._store_job(job_id, payload)
+        return self._job(job_id, is_new=is_new)
+
+    def _identity(self, args: Positional, kwargs: dict[str, Any]) -> bytes:
+        """That of a spawn within a job, as if it were a step."""
+        if isinstance(args, bytes):
+            return Step(self, (args if is_json(args) else read_untyped(args),), {}).identity
+        return Step(self, args, kwargs).identity
+
+    async def _store_job(self, job_id: str | None, payload: bytes) -> tuple[str, bool]:
+        """Returns the job's id, and whether it is new."""
         jobs = self._functions.jobs
         try:
             if self._signature is not None and self._callee.marks.durable:
@@ -299,8 +336,7 @@ class BaseRemote(RemoteFunction):
             error.is_of_call = True
             raise
         jobs = self._functions.jobs  # again: the network may have left or rejoined during the check
-        job_id, is_new = await jobs._enqueue(self.name, payload, job_id)
-        return self._job(job_id, is_new=is_new)
+        return await jobs._enqueue(self.name, payload, job_id)
 
     def _job(self, job_id: str, *, is_new: bool = False) -> Job[Any]:
         load("zmesh.functions.jobs.handle")  # imports it faster, and safely against a fork

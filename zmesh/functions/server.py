@@ -21,7 +21,7 @@ from zmesh.functions.decorator import FunctionOptions, check_durable_name
 from zmesh.functions.encoding import is_json
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.signatures import Signature
-from zmesh.functions.thread_pool import PinnedThread, ThreadPool, as_failure, outcome_of
+from zmesh.functions.thread_pool import PinnedThread, ThreadPool, contained, outcome_of, raise_as_failure
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function, is_resumable, resumable
 from zmesh.messaging.outbox import ReceivedMessage
@@ -124,8 +124,9 @@ class FunctionServer:
         except Exception as error:
             self._raise_if_expected(error, message)
             raise
-        except SystemExit as error:
-            raise as_failure(error) from error
+        except BaseException as error:
+            raise_as_failure(error)
+            raise
         return signature.write_result(result, is_json(payload))
 
     def _forgo(self, message: ReceivedMessage) -> None:
@@ -139,10 +140,10 @@ class FunctionServer:
         if isinstance(error, self.raises) and not is_refusal and message.message_type is MessageType.QUERY:
             raise expected_error(error, self.raises) from error
 
-    def _bound(self, message: ReceivedMessage, arguments: dict[str, Any]) -> tuple[partial[Any], Invocation | None]:
+    def _bound(self, message: ReceivedMessage, arguments: dict[str, Any]) -> tuple[partial[Any], PlainCall | None]:
         if not self.signature.takes_context:
             return partial(self._function, **arguments), None
-        call = PlainCall(message, self.threads, self.step_threads)
+        call = PlainCall(message, self.threads, self.step_threads, self.raises)
         return partial(self._function, self._context(call), **arguments), call
 
     async def run_job(self, execution: Invocation, arguments: dict[str, Any]) -> Any:
@@ -152,10 +153,8 @@ class FunctionServer:
             call = partial(self._function, self._context(execution), **arguments)
         else:
             call = partial(self._function, **arguments)
-        try:
+        with contained():
             return await (self.threads.call(call, execution.thread_began()) if self._is_plain else call())
-        except SystemExit as error:
-            raise as_failure(error) from error
 
     def close(self) -> None:
         """Threads end when their calls do."""
@@ -171,7 +170,7 @@ class FunctionServer:
             return await self.threads.call(call, None if slot is None else slot.shared())
         except asyncio.CancelledError:
             if context is not None:
-                context.is_stopped = True
+                context.stop()
             raise
         finally:
             if slot is not None:
@@ -193,13 +192,14 @@ class FunctionServer:
                             yield write(item, as_json) + b"\n" if as_json else write(item, as_json)
                 except (asyncio.CancelledError, GeneratorExit):
                     if context is not None:
-                        context.is_stopped = True
+                        context.stop()
                     raise
         except Exception as error:
             self._raise_if_expected(error, message)
             raise
-        except SystemExit as error:
-            raise as_failure(error) from error
+        except BaseException as error:
+            raise_as_failure(error)
+            raise
         finally:
             if slot is not None:
                 slot.leave()

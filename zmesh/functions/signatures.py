@@ -75,7 +75,7 @@ class Signature:
         self.name: str = name or next((each.__name__ for each in layers if hasattr(each, "__name__")), "")
         self.text = next(filter(None, (inspect.getdoc(each) for each in layers if not isinstance(each, partial))), "")
         try:
-            declared = _signature(function)
+            declared = declared_signature(function)
         except (TypeError, ValueError, NameError) as error:
             raise UsageError(f"cannot read the signature of {function!r:.100}: {error}") from None
 
@@ -88,6 +88,7 @@ class Signature:
             parameters = parameters[1:]
         for at, each in enumerate(parameters):
             parameters[at], hints[each.name] = _without_field(each, hints[each.name])
+        self.parameters = tuple(parameters)  # without the context
         self.names = tuple(each.name for each in parameters)
         self._by_position = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD)
         self._defaults = {each.name: each.default for each in parameters if each.default is not _EMPTY}
@@ -112,7 +113,7 @@ class Signature:
         if returns in _STREAMS:
             result = (*typing.get_args(stream), Any)[0]
         result_type = _resolved(result, self._names, self.name, "the result")
-        self._result = Reader(result_type)
+        self.result = Reader(result_type)
         self._result_writer = Writer(result_type)
         self._checks_result = bool(result_type.traits & {graph.CONSTRAINTS, graph.PYDANTIC_CONSTRAINTS})
 
@@ -165,11 +166,11 @@ class Signature:
     def read_result(self, payload: Payload) -> Any:
         """A result or an item. Raises ``HandlerFailed`` if it is not what the annotation promises."""
         try:
-            return self._result.quickly(payload)
+            return self.result.quickly(payload)
         except UNREADABLE:
             pass
         try:
-            return self._result.read(payload)
+            return self.result.read(payload)
         except Mismatch as error:
             failure = HandlerFailed(
                 "TypeError", f"the result of {self.name} does not match its return annotation: {error}"
@@ -234,7 +235,7 @@ class Signature:
             data = self._result_writer.write(value, as_json)
             if self._checks_result:  # a caller without the signature cannot check it
                 with suppress(RecursionError):
-                    check_constraints(self._result.type, value, all_of_them=True)
+                    check_constraints(self.result.type, value, all_of_them=True)
         except Mismatch as error:
             raise TypeError(f"the result of {self.name}: {error}") from None
         return data
@@ -245,7 +246,7 @@ class Signature:
             description=self.text,
             stream=self.is_stream,
             arguments=arguments_schema(self._arguments, self._defaults),
-            result=schema_of(self._result.type, is_result=True),
+            result=schema_of(self.result.type, is_result=True),
         )
 
 
@@ -253,7 +254,7 @@ def result_reader(function: Callable[..., Any], name: str) -> Reader:
     """Reads the results of any callable, whatever its parameters. Raises ``UsageError``."""
     inner = list(_layers(function))[-1]
     try:
-        annotation = function if isinstance(function, type) else _signature(function).return_annotation
+        annotation = function if isinstance(function, type) else declared_signature(function).return_annotation
     except (TypeError, ValueError):  # a built-in one
         annotation = _EMPTY
     hint = _hint(annotation, inner, name, "the result")
@@ -265,7 +266,7 @@ def result_reader(function: Callable[..., Any], name: str) -> Reader:
     return Reader(_resolved(hint, _names_of(inner), name, "the result"))
 
 
-def _signature(function: Callable[..., Any]) -> inspect.Signature:
+def declared_signature(function: Callable[..., Any]) -> inspect.Signature:
     """Python 3.14 evaluates all annotations at once, and fails for a name that is imported under ``TYPE_CHECKING``."""
     if sys.version_info >= (3, 14):
         import annotationlib

@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import signal
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from queue import SimpleQueue
 from typing import Any, Final
 from weakref import WeakSet
@@ -53,6 +55,30 @@ def outcome_of(result: Any, error: BaseException | None) -> Any:
 def as_failure(error: BaseException) -> RuntimeError:
     """``sys.exit``, as libraries call it for bad input, fails one call. Else a caller could end every worker."""
     return RuntimeError(f"the function raised {error!r}")
+
+
+def raise_as_failure(error: BaseException) -> None:
+    """Raise ``as_failure`` for what async code of a user has raised, unless asyncio or Python needs it as it is."""
+    if isinstance(error, Exception | asyncio.CancelledError | GeneratorExit):
+        return
+    if isinstance(error, KeyboardInterrupt) and _may_be_ctrl_c():
+        return
+    raise as_failure(error) from error
+
+
+def _may_be_ctrl_c() -> bool:
+    is_default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    return is_default and threading.current_thread() is threading.main_thread()
+
+
+@contextmanager
+def contained() -> Iterator[None]:
+    """Apply ``raise_as_failure`` to what the code in this context raises."""
+    try:
+        yield
+    except BaseException as error:
+        raise_as_failure(error)
+        raise
 
 
 class ThreadCall:
@@ -178,6 +204,16 @@ class ThreadPool:
             self._is_starting = True
             self.loop.call_soon(self._start)
         return call
+
+    @contextmanager
+    def spare_thread(self) -> Iterator[None]:
+        """Allow one more thread within this context, because one only waits, perhaps for a call that is queued here."""
+        self._limit += 1
+        self._wake()
+        try:
+            yield
+        finally:
+            self._limit -= 1
 
     def post(self, callback: Callable[[], None]) -> None:
         """Have the loop call this, from any thread. Callbacks keep their order."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator
+from functools import partial
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar, overload
 
@@ -27,6 +28,7 @@ else:
 
 MAX_WAITING_REPORTS: Final = 64  # from a thread to the loop; beyond them, the oldest are dropped
 MAX_SLEEP_S: Final = 100 * 365 * 24 * 3600
+MAX_ID_CHARS: Final = 200  # of a step or a question
 P = ParamSpec("P")
 R = TypeVar("R")
 R_co = TypeVar("R_co", covariant=True)
@@ -40,6 +42,17 @@ class _Done:
 
 
 _DONE: Final = _Done()
+
+
+class StepCaller(Protocol):
+    """For type checkers: what ``Context.step_with`` returns."""
+
+    @overload
+    def __call__(
+        self, work: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, R]: ...
+    @overload
+    def __call__(self, work: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]: ...
 
 
 @exported_from("zmesh")
@@ -81,11 +94,16 @@ class Context(ContextParameter):
 
     @property
     def is_cancelled(self) -> bool:
-        """Whether the call or job has been cancelled.
+        """Whether the call or job has been cancelled. A job that only moves to another worker has not."""
+        return self._call.is_cancelled
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the function's result is no longer wanted here: it is cancelled, or its job has moved.
 
         Python cannot interrupt a thread, so a long-running sync function should check this property.
         """
-        return self._call.is_cancelled
+        return self._call.is_stopped or self._call.is_cancelled
 
     def progress(self, fraction: float | None = None, text: str = "") -> Awaitable[None]:
         """Report progress, as a fraction from 0 to 1, to the caller's ``on_progress`` or in the job's status.
@@ -114,35 +132,70 @@ class Context(ContextParameter):
     @overload
     def step(self, work: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]: ...
     def step(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
-        """Call a local or remote function, and checkpoint its result. A replay returns the recorded result.
+        """Call a local or remote function, and record its result or exception. A replay gets the recorded outcome.
 
-        On replay, a step is matched by its function's name, its arguments, and the number of identical steps before it.
-        The result is decoded according to the function's return annotation, even in the first attempt. Exceptions are
-        not recorded. A sync function runs in a thread. Outside a job, this method just calls ``work``. Raises
-        ``UsageError``, ``MessageTooLarge``.
+        On replay, a step is matched by its function's qualified name, its arguments, and the number of identical steps
+        before it. The function gets copies of the arguments, and the job gets a copy of the result. A sync function
+        runs in a thread. Outside a job, this method just calls ``work``. Raises ``UsageError``, ``MessageTooLarge``.
         """
+        return self._step(None, 0, work, *args, **kwargs)
+
+    def step_with(self, *, id: str | None = None, retries: int = 0) -> StepCaller:  # noqa: A002
+        """Return ``step`` with options, as in ``await context.step_with(id="charge", retries=3)(charge, order)``.
+
+        With an ``id``, the step is matched by that alone, so its function and its arguments may change while jobs run.
+        A step that raises is tried again up to ``retries`` times, with exponential backoff. Raises ``UsageError``.
+        """
+        if type(retries) is not int or retries < 0:
+            raise UsageError(f"retries={retries!r:.60} must be an integer of at least 0")
+        return partial(self._step, _checked_id(id, "a step"), retries)
+
+    def _step(
+        self, step_id: str | None, retries: int, work: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Coroutine[Any, Any, Any]:
         from zmesh.functions.steps import Step
 
         self._check_loop("step")
-        return self._call.step(Step(work, args, kwargs))
+        return self._call.step(Step(work, args, kwargs, step_id, retries))
 
     @overload
-    def input(self, question: str) -> Coroutine[Any, Any, str]: ...
+    def input(
+        self, question: str, *, id: str | None = None, timeout_s: float | None = None
+    ) -> Coroutine[Any, Any, str]: ...
     @overload
-    def input(self, question: str, kind: type[R]) -> Coroutine[Any, Any, R]: ...
+    def input(
+        self, question: str, kind: type[R], *, id: str | None = None, timeout_s: float | None = None
+    ) -> Coroutine[Any, Any, R]: ...
     @overload
-    def input(self, question: str, kind: object) -> Coroutine[Any, Any, Any]: ...
-    def input(self, question: str, kind: object = str) -> Coroutine[Any, Any, Any]:
+    def input(
+        self, question: str, kind: object, *, id: str | None = None, timeout_s: float | None = None
+    ) -> Coroutine[Any, Any, Any]: ...
+    def input(
+        self,
+        question: str,
+        kind: object = str,
+        *,
+        id: str | None = None,  # noqa: A002
+        timeout_s: float | None = None,
+    ) -> Coroutine[Any, Any, Any]:
         """Suspend the job until somebody answers with a value of the type ``kind``, and return that answer.
 
         The answer is checkpointed like a step. The job does not use a concurrency slot while it waits, and can wait for
-        only one answer at a time. Raises ``UsageError``, for example outside a job.
+        only one answer at a time. An ``id`` becomes the ``question_id``, under which the question can be answered
+        before it is asked. Raises ``TimeoutError`` once ``timeout_s`` has passed since the first attempt asked,
+        ``MessageTooLarge``, and ``UsageError``, for example outside a job.
         """
+        from zmesh.functions.context import Question
+
         self._check_loop("input")
         if not question or not isinstance(question, str):
             raise UsageError(f"the question that a job asks must be a non-empty string, not {question!r:.100}")
+        if timeout_s is not None and not (is_number(timeout_s) and timeout_s <= MAX_SLEEP_S):
+            raise UsageError(f"timeout_s={timeout_s!r:.100} must be a number of seconds, or None")
+        question_id = _checked_id(id, "a question")
         try:
-            return self._call.input(question, reader_of(kind), schema_of(kind))
+            reader = reader_of(kind)
+            return self._call.input(Question(question, reader, schema_of(reader.type), question_id, timeout_s))
         except Mismatch as error:
             raise UsageError(f"an answer of the type {name_of(kind)} cannot be serialized: {error}") from None
 
@@ -167,6 +220,14 @@ class Context(ContextParameter):
     def _check_loop(self, what: str) -> None:
         if get_ident() != self._loop_thread:
             raise UsageError(f"context.{what} must be awaited: define the function with 'async def'")
+
+
+def _checked_id(given: object, what: str) -> str | None:
+    if given is None or (isinstance(given, str) and 0 < len(given) <= MAX_ID_CHARS and given.isprintable()):
+        return given
+    raise UsageError(
+        f"the id of {what} must be a string of 1 to {MAX_ID_CHARS} printable characters, not {given!r:.100}"
+    )
 
 
 class _NoContext:

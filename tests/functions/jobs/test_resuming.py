@@ -223,7 +223,7 @@ async def test_a_question_and_a_sleep_outlast_any_number_of_crashes(mesh):
 @directed
 async def test_steps_are_known_by_their_arguments_in_any_order_and_children_are_spawned_once(mesh):
     store, a = await nodes_of(mesh, "a")
-    calls, delays = Counter(), [{"x": 0.1, "y": 0.2}, {"x": 0.2, "y": 0.1}]
+    calls, delays = Counter(), [{"x": 0.1, "y": 0.2}] * 2 + [{"x": 0.2, "y": 0.1}]
 
     def upper(word: str) -> str:
         calls[word] += 1
@@ -241,7 +241,7 @@ async def test_steps_are_known_by_their_arguments_in_any_order_and_children_are_
 
         words = await asyncio.gather(*(branch(*each) for each in delays.pop().items()))
         await (await context.network.remote(child).spawn()).result()
-        await context.step(upper, "late" if delays else "changed")
+        await context.step(upper, "late" if len(delays) == 2 else "changed")
         await asyncio.sleep(1.0)
         return words
 
@@ -252,10 +252,11 @@ async def test_steps_are_known_by_their_arguments_in_any_order_and_children_are_
     await a.start()
     for function in (child, both):
         await serve(a, function)
+    assert ".upper with other arguments" in (await until(store, job, JobState.BLOCKED)).obstacle
+    assert "changed" not in calls
+    await store.call(job.unblock)
     assert await store.call(job.result) == ["X", "Y"]
     assert calls == {"x": 1, "y": 1, "child": 1, "late": 1, "changed": 1}
-    (reason,) = a.incidents("job_steps_unused")
-    assert "1 recorded step(s) (upper)" in reason
 
 
 @pytest.mark.slow

@@ -20,7 +20,8 @@ The caller's side:
 The worker's side:
 
 - ``workers``: claims jobs, and hands them over when the node is drained.
-- ``execution``: one attempt to run a job, with its steps, questions and sleeps.
+- ``execution``: one attempt to run a job, from its claim to its outcome.
+- ``replay``: the parts of an attempt: its history, its steps and waits, and their replay.
 
 Both sides:
 

@@ -32,10 +32,10 @@ class RunningJob(Protocol):
     """What this module needs of a parent's ``Execution``."""
 
     job_id: str
-    revision: int
+    function: str
 
     @property
-    def function(self) -> str: ...
+    def revision(self) -> int: ...
 
     @property
     def record(self) -> JobRecord: ...

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing, nullcontext, suppress
+from contextlib import aclosing, suppress
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
@@ -94,6 +94,9 @@ class Job(Generic[R]):
 
     async def result_json(self, timeout_s: float | None = None) -> bytes:
         """``result`` as the JSON that a call of the function gives. This needs neither its code nor a worker."""
+        return await self._wait("json", self._json, timeout_s)
+
+    async def _json(self, timeout_s: float | None) -> bytes:
         record, packed = await self._finished(timeout_s)
         store = await self._store_of(self.function)
         reads = Get(store.keys.status + self.id), Get(store.keys.data(record) + RESULT_JSON)
@@ -107,13 +110,24 @@ class Job(Generic[R]):
 
     async def _outcome(self, timeout_s: float | None) -> bytes:
         """Wait for the end of the job. Returns its encoded result, or raises its error."""
+        return await self._wait("packed", self._packed, timeout_s)
+
+    async def _wait(
+        self, form: str, fetch: Callable[[float | None], Awaitable[bytes]], timeout_s: float | None
+    ) -> bytes:
+        """Within another job, the wait becomes part of that job's history."""
+        check_timeout(timeout_s)
+        scope = current_scope()
+        if scope is None:
+            return await fetch(timeout_s)
+        return await scope.execution.wait_for_job(f"{self.function}/{self.id}", form, fetch, timeout_s)
+
+    async def _packed(self, timeout_s: float | None) -> bytes:
         _, packed = await self._finished(timeout_s)
         return packed
 
     async def _finished(self, timeout_s: float | None) -> tuple[JobRecord, bytes]:
-        check_timeout(timeout_s)
         store = await self._store_of(self.function)
-        scope = current_scope()
         began = store.strong.clock()
         seen = None
         with suppress(MinorityPartition):  # a job that has ended gives its result at once, however short the timeout
@@ -123,8 +137,7 @@ class Job(Generic[R]):
             record = seen.record
             result = seen.result
         else:
-            async with nullcontext() if scope is None else scope.execution.suspended(scope):
-                record = await self._wait_for_end(store, seen, timeout_s, began)
+            record = await self._wait_for_end(store, seen, timeout_s, began)
             result = None
             if record.state is JobState.DONE:
                 result = (await retry_until_available(store.snapshot, self.id, STORE_TIMEOUT_S)).result

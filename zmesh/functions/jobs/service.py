@@ -19,12 +19,13 @@ from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import InvalidArguments, Refused, UnknownJob, UsageError
 from zmesh.functions.catalog import Catalog
 from zmesh.functions.decorator import check_durable_name
-from zmesh.functions.encoding import Mismatch, is_json, read_untyped, reader_of, write_in_order
+from zmesh.functions.encoding import Mismatch, is_json, read_untyped, reader_of
 from zmesh.functions.jobs.children import spawn_child
 from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.handle import Job
 from zmesh.functions.jobs.index import IndexedJobStore
 from zmesh.functions.jobs.records import DIRECTORY, JobKeys, checked_size, page_at, read_record
+from zmesh.functions.jobs.replay.names import child_identity
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S
 from zmesh.functions.jobs.status import ID_SUFFIX_CHARS, JobCounts, JobState, JobStatus, checked_id, id_suffix
 from zmesh.functions.jobs.store import JobStore
@@ -262,8 +263,7 @@ def choose_job_id(function: str, arguments: bytes, job_id: str | None) -> str | 
     scope = current_scope()
     if scope is None:
         return None
-    values = arguments if is_json(arguments) else read_untyped(arguments)
-    return scope.next_key(write_in_order(("spawn", function, values)))
+    return scope.next_key(child_identity(function, arguments))
 
 
 def _check_is_map(function: str, arguments: bytes) -> None:

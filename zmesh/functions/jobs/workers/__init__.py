@@ -4,5 +4,4 @@
 - ``worker``: registers itself, tracks which jobs are free, and claims them.
 - ``ready_queue``: the order in which a worker claims free jobs.
 - ``watchdog``: detects a queue that makes no progress, and reports it and the jobs that no worker can run.
-- ``interim``: the interface of an execution that the worker uses.
 """

@@ -14,7 +14,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.coordinator.coordination import add_drainable, processes_of
 from zmesh.errors import NetworkError, NotJoined, PeerLost
 from zmesh.functions.jobs.children import StoreOf
-from zmesh.functions.jobs.execution import STEP_GRACE_S, WorkerContext
+from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, WorkerContext
 from zmesh.functions.jobs.retry import StalledWrites
 from zmesh.functions.jobs.store import JobStore
 from zmesh.functions.jobs.workers.worker import SharedByWorkers, Worker, incident_source
@@ -61,7 +61,10 @@ class WorkerSupervisor:
         """Run jobs of a function until its agent is closed."""
         slots = server.slots or Slots(DEFAULT_THREADS, self._runtime.clock)
         max_crashes = self._node.config.durable_attempts
-        self._contexts[agent_id] = WorkerContext(store, server, slots, self._tasks, self._stalled_writes, max_crashes)
+        grace_s = self._node.config.grace_period_s
+        self._contexts[agent_id] = WorkerContext(
+            store, server, slots, self._tasks, self._stalled_writes, max_crashes, grace_s
+        )
         with without_deadline():
             if not self._is_watching_agents:
                 self._is_watching_agents = True

@@ -16,7 +16,7 @@ from zmesh.coordinator.processes import ProcessDirectory
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import LeaseGone, MinorityPartition, NetworkError
 from zmesh.functions.jobs.children import StoreOf, retry_children
-from zmesh.functions.jobs.execution import Execution, WorkerContext
+from zmesh.functions.jobs.execution import Execution
 from zmesh.functions.jobs.records import (
     JOB_CHILD,
     JOB_FORMAT,
@@ -31,9 +31,9 @@ from zmesh.functions.jobs.records import (
     unchanged,
     write_worker,
 )
+from zmesh.functions.jobs.replay.attempt import WorkerContext
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.status import JobState
-from zmesh.functions.jobs.workers.interim import IS_INTERIM
 from zmesh.functions.jobs.workers.ready_queue import STEAL_AFTER_S, ReadyQueue
 from zmesh.functions.jobs.workers.watchdog import QueueWatchdog, StallDetector
 from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Put, Range, Txn
@@ -462,7 +462,7 @@ class Worker:
 
     async def _needs_cleanup(self, record: JobRecord) -> bool:
         """Whether to replay a job that was cancelled between two workers. Without a step, it has nothing to undo."""
-        if record.crashes >= self._context.max_crashes or IS_INTERIM:
+        if record.crashes >= self._context.max_crashes:
             return False
         first_step = Range(self._keys.data(record) + JOB_STEP, limit=1)
         done = await retry_until_available(self._strong.read, (first_step,), STORE_TIMEOUT_S)

@@ -1,0 +1,22 @@
+"""One attempt to run a job: how it records what happens, and how a later attempt takes the same path again.
+
+A job's function is ordinary asyncio code. Its path depends only on its arguments, on the outcomes of its *operations*
+(steps, sleeps, questions, spawns and waits for other jobs), and on the order in which it sees them. So each outcome is
+stored before the function sees it, and a replay hands out the stored outcomes in the stored order. No new operation
+starts before the replay has ended. docs/design/19-jobs.md gives the reasons.
+
+``jobs/execution.py`` puts these parts together. Each imports only those below it:
+
+- ``operations``: what a step, a sleep, a question, a spawn and a wait for another job do.
+- ``scope``: the operations of a job's body or of one step's body: their order, their replay, and divergence.
+- ``attempt``: what the scopes of one attempt share.
+- ``journal``: writes entries and the status in batches, and enforces the limits of a history.
+- ``claim``: the job's record, and the fenced writes of the worker that has claimed it.
+- ``slot``: holds a concurrency slot unless the job only waits.
+- ``lifecycle``: the states of an attempt, and its tasks.
+- ``clock``: the time of a scope, and asyncio's timers during a replay.
+- ``history``: the stored entries, and what a replay expects from them.
+- ``names``: the names of operations, idempotency keys and child jobs.
+- ``arguments``: keeps the defaults of a job's arguments as they were at its first start.
+- ``errors``: stores an exception, and rebuilds it.
+"""

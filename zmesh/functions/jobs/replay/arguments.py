@@ -1,0 +1,104 @@
+"""Keeps a job's arguments as they were at its first start.
+
+The store has what the caller sent. Defaults are filled in when that is decoded, and may differ each time: a factory
+draws a new id, or a deploy changes a default. So the worker stores what decoding has added.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from zmesh.errors import InvalidArguments
+from zmesh.functions.encoding import UNREADABLE, Mismatch, is_json, reader_of, write
+from zmesh.functions.jobs.records import MAX_VALUE_BYTES
+from zmesh.functions.signatures import Signature
+
+JOB_DEFAULTS: Final = "defaults"  # below a job's data: a ``Completion``
+SCALARS: Final = (str, bytes, int, float, bool, type(None))  # they have no parts that could be defaults
+
+
+class Completion(msgspec.Struct, array_like=True):
+    """What decoding has added to the arguments that the caller sent."""
+
+    omitted: dict[str, bytes] = {}  # the values of the parameters that the caller has left out
+    whole: bytes = b""  # all arguments, if any other has got more than was sent
+    completed: list[str] = []  # the names of those
+
+
+class Arguments(NamedTuple):
+    values: dict[str, Any]
+    completion: bytes | None = None  # to store under ``JOB_DEFAULTS``, if that has to change
+    is_volatile: bool = False  # decoding them again gives other values, so the function must wait for that write
+
+
+def fix_arguments(signature: Signature, payload: bytes, stored: bytes | None) -> Arguments:
+    """``stored`` is the value of ``JOB_DEFAULTS``. Raises ``InvalidArguments``."""
+    known = Completion() if stored is None else msgspec.msgpack.decode(stored, type=Completion)
+    values = _decode(signature, payload, known)
+    if _packed(values) == payload:
+        return Arguments(values)
+    completion = _completion(signature, payload, values)
+    data = msgspec.msgpack.encode(completion)
+    if completion == known or len(data) > MAX_VALUE_BYTES:
+        return Arguments(values)
+    again = _decode(signature, payload, known)
+    return Arguments(values, data, any(_packed(again[name]) != _packed(value) for name, value in values.items()))
+
+
+def _decode(signature: Signature, payload: bytes, completion: Completion) -> dict[str, Any]:
+    """An argument is decoded from what was sent wherever that is the same, which keeps what pydantic calls unset."""
+    values = signature.read_arguments(payload)
+    earlier = {}
+    if completion.whole:
+        whole = signature.restore_arguments(completion.whole)
+        earlier = {name: whole[name] for name in completion.completed if name in whole}
+    for name, data in completion.omitted.items():
+        with suppress(Mismatch):  # it is of an enum that no longer exists
+            earlier[name] = reader_of(Any).restore(data)
+    for name, value in earlier.items():
+        if name in values and _packed(value) != _packed(values[name]):
+            values[name] = value
+    return values
+
+
+def _completion(signature: Signature, payload: bytes, values: dict[str, Any]) -> Completion:
+    sent: dict[str, msgspec.Raw] = {}
+    with suppress(*UNREADABLE):
+        sent = (msgspec.json if is_json(payload) else msgspec.msgpack).decode(payload, type=dict[str, msgspec.Raw])
+    completion = Completion()
+    completed = []
+    for name, value in values.items():
+        if name in sent:
+            if type(value) not in SCALARS and bytes(sent[name]) != _packed(value):
+                completed.append(name)
+        elif (data := _untyped(value)) is not None:
+            completion.omitted[name] = data
+        elif _packed(value) is not None:  # else it is no data, but something like a client
+            completed.append(name)
+    if completed:
+        with suppress(Mismatch, InvalidArguments):
+            whole = signature.record_arguments(values)
+            signature.restore_arguments(whole)
+            completion.whole = whole
+            completion.completed = completed
+    return completion
+
+
+def _untyped(value: object) -> bytes | None:
+    """A form from which a value is restored without its annotation; None if it has none, as a dataclass."""
+    reader = reader_of(Any)
+    with suppress(Mismatch, ValueError):  # arrays cannot be compared
+        data = reader.record(value)
+        restored = reader.restore(data)
+        if type(restored) is type(value) and restored == value:
+            return data
+    return None
+
+
+def _packed(value: object) -> bytes | None:
+    with suppress(Mismatch):
+        return write(value)
+    return None

@@ -1,0 +1,109 @@
+"""``Attempt``: what the scopes and operations of one attempt to run a job share."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from heapq import heapify, heappop, heappush
+from typing import Final, NamedTuple
+
+from zmesh.base.process.tasks import Tasks
+from zmesh.functions.jobs.records import MAX_OBSTACLE_CHARS, JobRecord
+from zmesh.functions.jobs.replay.claim import Claim
+from zmesh.functions.jobs.replay.journal import Journal
+from zmesh.functions.jobs.replay.lifecycle import Lifecycle
+from zmesh.functions.jobs.replay.slot import JobSlot
+from zmesh.functions.jobs.retry import StalledWrites
+from zmesh.functions.jobs.store import JobStore
+from zmesh.functions.server import FunctionServer
+from zmesh.messaging.protocol.frames import encodable
+from zmesh.messaging.rpc.slots import Slots
+
+STEP_GRACE_S: Final = 3.0  # for running steps to be recorded, when their job has raised or is blocked
+
+
+class WorkerContext(NamedTuple):
+    """What the workers and executions of one function on this node share."""
+
+    store: JobStore
+    server: FunctionServer
+    slots: Slots  # the function's concurrency limit
+    tasks: Tasks
+    stalled_writes: StalledWrites
+    max_crashes: int  # of a job's node, after which the job fails
+    grace_s: float  # for the cleanup of a cancelled job
+
+
+class Attempt:
+    """The parts of one attempt, and what its status says about its waits."""
+
+    def __init__(
+        self,
+        context: WorkerContext,
+        job_id: str,
+        record: JobRecord,
+        revision: int,
+        release_isolation: Callable[[], None],
+        on_cancel: Callable[[], None],
+    ) -> None:
+        store = context.store
+        self.context = context
+        self.runtime = store.runtime
+        self.release_isolation = release_isolation
+        self.lifecycle = Lifecycle(context.tasks)
+        self.claim = Claim(store, context.stalled_writes, self.lifecycle, job_id, record, revision, on_cancel)
+        self.journal = Journal(self.claim, self.lifecycle, store.keys.data(record), self._refresh_status)
+        self.slot = JobSlot(context.slots, self.lifecycle, self._on_idle)
+        self.may_diverge = record.is_unblocked
+        self.busy_replays = 0  # scopes whose replay is advancing
+        self.question_lock = asyncio.Lock()  # a job asks one question at a time
+        self.answer_wakeup = asyncio.Event()  # an answer may have arrived
+        self._wakeups_ms: Counter[int] = Counter()  # of all open sleeps
+        self._wakeup_heap: list[int] = []  # the same, and some that have ended
+        self._obstacles: dict[object, str] = {}
+
+    def clear_question(self) -> None:
+        self.claim.update(question="", question_id="", schema=None, complaint="")
+
+    @contextmanager
+    def waking_at(self, wall_ms: int) -> Iterator[None]:
+        """Within this context, the status says when the job wakes up."""
+        self._wakeups_ms[wall_ms] += 1
+        heappush(self._wakeup_heap, wall_ms)
+        self.journal.flush_soon()
+        try:
+            yield
+        finally:
+            self._wakeups_ms[wall_ms] -= 1
+            if not self._wakeups_ms[wall_ms]:
+                del self._wakeups_ms[wall_ms]
+            if len(self._wakeup_heap) > 2 * len(self._wakeups_ms):
+                self._wakeup_heap = list(self._wakeups_ms)
+                heapify(self._wakeup_heap)
+            self.journal.flush_soon()
+
+    def set_obstacle(self, owner: object, reason: str) -> None:
+        """Have the status say for what an operation waits, until ``clear_obstacle``."""
+        self._obstacles[owner] = encodable(reason[:MAX_OBSTACLE_CHARS])
+        self.journal.flush_soon(0.0)
+
+    def clear_obstacle(self, owner: object) -> None:
+        if self._obstacles.pop(owner, None) is not None:
+            self.journal.flush_soon(0.0)
+
+    def _on_idle(self) -> None:
+        self.release_isolation()
+        self.journal.flush_soon()
+
+    def _refresh_status(self) -> None:
+        heap = self._wakeup_heap
+        while heap and heap[0] not in self._wakeups_ms:
+            heappop(heap)
+        wakes_ms = heap[0] if heap else 0
+        is_suspended = not self.slot.is_needed
+        obstacle = next(iter(self._obstacles.values()), "")
+        record = self.claim.record
+        if (record.is_suspended, record.wakes_ms, record.obstacle) != (is_suspended, wakes_ms, obstacle):
+            self.claim.update(is_suspended=is_suspended, wakes_ms=wakes_ms, obstacle=obstacle)

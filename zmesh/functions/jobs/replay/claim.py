@@ -1,0 +1,236 @@
+"""``Claim``: the record of a job, and the fenced writes of the worker that has claimed it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from zmesh.errors import MinorityPartition, NetworkError
+from zmesh.functions.jobs.records import (
+    JOB_FORMAT,
+    MAX_OBSTACLE_CHARS,
+    JobRecord,
+    is_same_claim,
+    item_at,
+    read_record,
+    unchanged,
+    write_open_record,
+    write_record,
+)
+from zmesh.functions.jobs.replay.lifecycle import Lifecycle
+from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, StalledWrites
+from zmesh.functions.jobs.status import JobState
+from zmesh.functions.jobs.store import JobStore
+from zmesh.state.protocol.kv_store import Delete, Get, Operation, Put, Txn, TxnDone
+
+T = TypeVar("T")
+
+
+class Claim:
+    """One worker's right to write to one job.
+
+    Every write is conditional on the revision of the job's open key (the fence), so nothing changes once another worker
+    has claimed the job. That key is also rewritten under the same claim, when the job is cancelled or first needs
+    format 5. A write that finds this moves the fence, and is repeated.
+
+    Writes wait for as long as the store is unavailable. Once a job is cancelled, its status is no longer written.
+    """
+
+    def __init__(
+        self,
+        store: JobStore,
+        stalled_writes: StalledWrites,
+        lifecycle: Lifecycle,
+        job_id: str,
+        record: JobRecord,
+        revision: int,
+        on_cancel: Callable[[], None],
+    ) -> None:
+        self.job_id = job_id
+        self.record = record  # as it is now
+        self.revision = revision  # of the fence
+        self.is_settled = False  # the claim has ended in the store
+        self.is_cancelled = False
+        self.store_error: NetworkError | None = None  # such as a refusal: it stops the worker, and not only the job
+        self._store = store
+        self._stalled_writes = stalled_writes
+        self._lifecycle = lifecycle
+        self._on_cancel = on_cancel
+        self._open_key = store.keys.open + job_id
+        self._status_key = store.keys.status + job_id
+        self._stored_record = record  # as the store has it
+        self._stored_revision = revision
+        self._disk_obstacle = ""  # why the current write does not fit
+
+    def update(self, **fields: Any) -> None:
+        """Change the record. The next write stores it."""
+        self.record = replace(self.record, **fields)
+
+    @property
+    def is_stored_as_suspended(self) -> bool:
+        return self._stored_record.is_suspended and not self.is_cancelled
+
+    @property
+    def is_status_stored(self) -> bool:
+        return self.is_cancelled or self._status() == self._stored_record
+
+    def _status(self) -> JobRecord:
+        """The record that the store should have now."""
+        record = self.record
+        state = JobState.ASKING if record.question_id else JobState.RUNNING
+        if state is record.state and not self._disk_obstacle:
+            return record
+        return replace(record, state=state, obstacle=self._disk_obstacle or record.obstacle)
+
+    def note_cancelled(self, revision: int) -> None:
+        self.revision = max(self.revision, revision)
+        if not self.is_cancelled:
+            self.is_cancelled = True
+            self._on_cancel()
+
+    def note_lost(self) -> None:
+        self.is_settled = True
+        self._lifecycle.stop()
+
+    # -- while the function runs ---------------------------------------------------------------------------------------
+
+    async def write(self, *writes: Operation) -> bool:
+        """Make writes, with the status if that has changed. Raises ``CancelledError`` if the attempt is over.
+
+        Returns False, and has written nothing, if the job has been cancelled meanwhile.
+
+        The caller makes one write at a time. A write that has timed out may still arrive, and must not replace a later
+        status. So each write of the status is conditional on the revision of the one before it.
+        """
+        was_cancelled = self.is_cancelled
+        while writes or not self.is_status_stored:
+            if self._lifecycle.is_over:
+                raise asyncio.CancelledError
+            status = self._status()
+            is_status_stored = self.is_status_stored
+            is_hiding = status.format != self._stored_record.format and not is_status_stored
+            conditions = [unchanged(self._open_key, self.revision)]
+            operations = list(writes)
+            if not is_status_stored:
+                changed = replace(status, changed_ms=self._store.runtime.wall_ms())
+                conditions.append(unchanged(self._status_key, self._stored_revision))
+                operations.append(Put(self._status_key, write_record(changed)))
+                if is_hiding:
+                    operations.append(Put(self._open_key, write_open_record(changed)))
+            txn = Txn(tuple(conditions), tuple(operations), (Get(self._open_key), Get(self._status_key)))
+            done = await self.stop_on_error(self._transact(txn))
+            if done.succeeded:
+                if not is_status_stored:
+                    self._stored_record = status
+                    self._stored_revision = done.revision
+                if is_hiding:
+                    self.revision = max(self.revision, done.revision)
+                return True
+            stored = item_at(done, 1)
+            self._stored_revision = 0 if stored is None else stored.mod_revision
+            if not self._move_fence(done):
+                self.note_lost()
+            elif self.is_cancelled != was_cancelled:
+                return False
+        return True
+
+    def require_format_5(self) -> None:
+        """Hide the job from workers of earlier versions, with the next write."""
+        if self.record.format < JOB_FORMAT:
+            self.update(format=JOB_FORMAT)
+
+    async def stop_on_error(self, request: Awaitable[T]) -> T:
+        """Await a request to the store. Its error must not reach the job's code."""
+        try:
+            return await request
+        except NetworkError as error:
+            self.store_error = error
+            self._lifecycle.stop()
+            raise asyncio.CancelledError from None
+
+    # -- ending the claim ----------------------------------------------------------------------------------------------
+
+    async def settle(self, *writes: Operation) -> TxnDone | None:
+        """Make writes that end the claim. Returns None if it has ended otherwise, or the job was cancelled."""
+        return await self._settle(writes, Delete(self._open_key))
+
+    async def requeue(self, record: JobRecord, *writes: Operation) -> None:
+        """Leave the job to the next attempt. Of a cancelled job, nothing is left to do."""
+        await self.settle(*self._open_writes(record), *writes)
+
+    async def hand_over(self, record: JobRecord, *writes: Operation) -> None:
+        """Leave the job to another worker, also if only its cleanup remains."""
+        cleanup = replace(record, state=JobState.CANCELLED)
+        await self._settle((*self._open_writes(record), *writes), Put(self._open_key, write_open_record(cleanup)))
+
+    def _open_writes(self, record: JobRecord) -> tuple[Put, ...]:
+        return self._store.keys.open_writes(self.job_id, replace(record, changed_ms=self._store.runtime.wall_ms()))
+
+    async def _settle(self, writes: tuple[Operation, ...], if_cancelled: Operation) -> TxnDone | None:
+        while not self.is_settled:
+            is_cancelled = self.is_cancelled
+            fence = unchanged(self._open_key, self.revision)
+            done = await self._transact(
+                Txn((fence,), (if_cancelled,) if is_cancelled else writes, (Get(self._open_key),))
+            )
+            if done.succeeded:
+                self.is_settled = True
+                self._store.record_revision(done.revision)
+                return None if is_cancelled else done
+            if not self._move_fence(done):
+                self.is_settled = True
+        return None
+
+    # -- using the store -----------------------------------------------------------------------------------------------
+
+    def _move_fence(self, failed: TxnDone) -> bool:
+        """Follow the open key that a failed transaction has read. Returns False if the claim has ended."""
+        entry = item_at(failed, 0)
+        record = None if entry is None else read_record(entry.value)
+        if entry is None or record is None or not is_same_claim(record, self.record):
+            return False
+        self.revision = max(self.revision, entry.mod_revision)
+        if record.state is JobState.CANCELLED:
+            self.note_cancelled(entry.mod_revision)
+        return True
+
+    async def _transact(self, txn: Txn) -> TxnDone:
+        """Write, and retry until the store is available."""
+        strong = self._store.strong
+        revision = self.revision
+        try:
+            return await strong.transact(txn, STORE_TIMEOUT_S)
+        except MinorityPartition as error:
+            first_error = error
+
+        async def write() -> TxnDone:
+            # A fence that has moved fails anyway. Without its writes, the transaction also fits on a full disk.
+            is_outdated = self.is_settled or self.revision != revision
+            return await strong.transact(replace(txn, then=()) if is_outdated else txn, STORE_TIMEOUT_S)
+
+        try:
+            return await self._stalled_writes.retry_write(
+                self._store.function, self.job_id, first_error, write, self._on_full_disk
+            )
+        finally:
+            self._disk_obstacle = ""
+
+    async def _on_full_disk(self, error: MinorityPartition) -> None:
+        """Put the reason into the status, which is small enough to fit."""
+        if self.is_cancelled:
+            return
+        reason = f"the job is waiting for space to store a step or its result: {error}"
+        self._disk_obstacle = reason[:MAX_OBSTACLE_CHARS]
+        # Set before the write, since the write may succeed without a reply.
+        self._stored_record = replace(self._stored_record, obstacle=self._disk_obstacle)
+        changed = replace(self._stored_record, changed_ms=self._store.runtime.wall_ms())
+        conditions = unchanged(self._open_key, self.revision), unchanged(self._status_key, self._stored_revision)
+        txn = Txn(conditions, (Put(self._status_key, write_record(changed)),))
+        with suppress(MinorityPartition):
+            done = await self._store.strong.transact(txn, STORE_TIMEOUT_S)
+            if done.succeeded:
+                self._stored_revision = max(self._stored_revision, done.revision)

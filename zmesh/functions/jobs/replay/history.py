@@ -1,0 +1,304 @@
+"""The stored entries of a job's history, and what a replay expects from them (docs/spec/15-jobs.md). No I/O."""
+
+from __future__ import annotations
+
+import enum
+from bisect import bisect_right
+from collections import Counter, deque
+from collections.abc import Iterable, Sequence
+from itertools import accumulate
+from typing import Final, NamedTuple
+
+import msgspec
+
+from zmesh.functions.jobs.status import JobStep
+from zmesh.state.strong.access_check import JOB_STEP
+
+JOB_EVENT: Final = "event "  # below a job's data: the entries that earlier versions do not know
+MAX_LABEL_CHARS: Final = 100  # of a name in an entry
+
+# When something happened in a scope: the number of the last turn, and the scope's clock in microseconds.
+Position = tuple[int, int]
+START: Final[Position] = 0, 0
+NEVER: Final[Position] = 2**62, 0
+Try = tuple[str, int]  # the name of an operation, and its number of earlier tries
+
+
+class Kind(enum.StrEnum):
+    """What an entry is about."""
+
+    STEP = "step"
+    INPUT = "input"
+    SLEEP = "sleep"
+    SPAWN = "spawn"
+    CHILD = "child"  # a wait for the result of another job
+    SCOPE = "scope"  # the whole scope
+
+
+LISTED: Final = (Kind.STEP, Kind.INPUT, Kind.SLEEP)  # by ``Job.steps``
+REPEATABLE: Final = (Kind.SLEEP, Kind.CHILD)  # to repeat or omit one has no effect outside the job
+
+
+class Outcome(enum.IntEnum):
+    RESULT = 0
+    OPEN = 1  # it has begun, and ``data`` has what it needs to continue, such as its deadline
+    ERROR = 2
+    UNSTORABLE = 3  # an error that replaces the result of a step that has succeeded
+    ABANDONED = 4  # the code has stopped waiting for it, as after a timeout or a lost race
+    # Of a whole scope:
+    CANCELLED = 5  # the job's function got ``CancelledError``
+    REWOUND = 6  # the scope has raised, so its next run forgets the failures from ``began`` on
+    UNBLOCKED = 7  # the code has left the history at ``began``, and an operator has accepted that
+
+
+FAILURES: Final = (Outcome.ERROR, Outcome.UNSTORABLE, Outcome.ABANDONED)
+
+
+class Entry(msgspec.Struct, array_like=True, frozen=True):
+    """One fact of a history. Formats 3 and 4 have only the first two fields, and only results."""
+
+    step: JobStep
+    data: bytes
+    outcome: Outcome = Outcome.RESULT
+    name: str = ""  # from the stable identity of the operation
+    tries: int = 0
+    alias: str = ""  # its name in format 4, on which its key and its own scope are based
+    scope: str = ""  # "" for the job's body; otherwise the alias and the tries of the step around it
+    label: str = ""  # for people: the qualified name of its function
+    began: Position = START
+    ended: Position = START
+
+    @property
+    def is_listed(self) -> bool:
+        """Whether it is stored where earlier versions look for it. They store a sleep when it begins."""
+        if self.step.kind == Kind.SLEEP:
+            return self.outcome <= Outcome.OPEN
+        return self.outcome is Outcome.RESULT and self.step.kind in LISTED
+
+    @property
+    def needs_format_5(self) -> bool:
+        """Whether a worker of an earlier version, which sees only results, could take another path."""
+        return self.outcome not in (Outcome.RESULT, Outcome.OPEN, Outcome.REWOUND)
+
+    @property
+    def key(self) -> str:
+        """What follows the prefix of the job's data."""
+        if self.is_listed:
+            return step_key(self.scope, self.alias)
+        return f"{JOB_EVENT}{self.name} {self.tries}{' open' if self.outcome is Outcome.OPEN else ''}"
+
+    @property
+    def of_try(self) -> Try:
+        return self.name, self.tries
+
+
+encode_entry: Final = msgspec.msgpack.Encoder().encode
+decode_entry: Final = msgspec.msgpack.Decoder(Entry).decode
+
+
+def step_key(scope: str, alias: str) -> str:
+    """A dot marks a step within another step."""
+    return f"{JOB_STEP}.{alias}" if scope else JOB_STEP + alias
+
+
+def describe(kind: str, label: str) -> str:
+    """An operation, as a message names it."""
+    if kind == Kind.INPUT:
+        return f"the question {label!r}"
+    nouns = {Kind.SLEEP: "the sleep of", Kind.SPAWN: "the spawn of", Kind.CHILD: "the wait for job"}
+    return f"{nouns.get(Kind(kind), 'the step')} {label}"
+
+
+class Action(enum.IntEnum):
+    """What a replay does at a point of the history."""
+
+    AWAIT_BEGIN = 0
+    AWAIT_ABANDON = 1
+    DELIVER = 2
+    CANCEL = 3
+    RESTART = 4  # the scope ran again from here on
+
+
+class Event(NamedTuple):
+    position: Position
+    action: Action
+    entry: Entry
+
+
+class History:
+    """What the earlier runs of one scope have recorded, and this run has not replayed yet.
+
+    ``events`` is the order that the replay follows. An entry that is not in it is *unordered*: it is delivered whenever
+    the code asks for it. That applies to what came after a failure that a retry forgets, since the retry may take
+    another path, and to what came after a divergence that an operator has accepted.
+
+    ``required`` has the entries for which the code must ask before it may start anything new. If it does not, a new
+    step could be one of them under another name.
+    """
+
+    def __init__(self, entries: Iterable[Entry]) -> None:
+        self.events: deque[Event] = deque()
+        self.required: dict[Try, Entry] = {}
+        self.end = START  # the latest position
+        self.progress = START  # when the latest step, question or spawn began that has succeeded
+        self.cancelled_at: Position | None = None  # unless a retry has followed
+        self._results: dict[str, Entry] = {}  # by name
+        self._failures: dict[Try, Entry] = {}
+        self._open: dict[Try, Entry] = {}
+        self._aliases: dict[str, str] = {}  # by name
+        self._ordered: set[Try] = set()
+        entries = sorted(entries, key=lambda entry: entry.ended)
+        if entries:
+            self._load(entries)
+
+    def _load(self, entries: Sequence[Entry]) -> None:
+        """``entries`` are in the order of their ends."""
+        self.end = max(entry.ended[0] for entry in entries), max(entry.ended[1] for entry in entries)
+        rewinds = _Cuts(entries, Outcome.REWOUND)
+        unblocks = _Cuts(entries, Outcome.UNBLOCKED)
+        kept = []
+        for entry in entries:
+            self._aliases[entry.name] = entry.alias
+            is_forgotten = entry.ended >= rewinds.after(entry.ended)
+            if is_forgotten and entry.outcome in (*FAILURES, Outcome.CANCELLED):
+                if entry.step.kind != Kind.SLEEP:  # its deadline stays; a question's deadline and a step's tries do not
+                    self._open.pop(entry.of_try, None)
+            elif entry.outcome is Outcome.OPEN:
+                self._open[entry.of_try] = entry
+            else:
+                kept.append(entry)
+        for entry in kept:
+            if entry.outcome in FAILURES:
+                self._failures[entry.of_try] = entry
+            elif entry.outcome is Outcome.RESULT:
+                self._results[entry.name] = entry
+        unfinished = [entry for entry in self._open.values() if self.find(entry.of_try) is None]
+        events = []
+        for entry in kept + unfinished:
+            events += self._expect(entry, rewinds.after(entry.ended), unblocks.after(entry.ended))
+        self.events.extend(sorted(events, key=lambda event: (event.position, event.action)))
+
+    def _expect(self, entry: Entry, rewound_to: Position, unblocked_at: Position) -> list[Event]:
+        """Note what the replay expects for an entry, and return its events."""
+        cut = min(rewound_to, unblocked_at)
+        if entry.outcome in (Outcome.REWOUND, Outcome.UNBLOCKED):
+            return [Event(entry.ended, Action.RESTART, entry)] if entry.ended < cut else []
+        if entry.outcome is Outcome.CANCELLED:
+            self.cancelled_at = entry.ended
+            return [Event(entry.ended, Action.CANCEL, entry)]
+        if entry.outcome is Outcome.RESULT and entry.of_try in self._failures:  # it came just too late
+            return []
+        has_effects = entry.step.kind not in REPEATABLE
+        if has_effects and entry.outcome is Outcome.RESULT and entry.began < rewound_to:
+            self.progress = max(self.progress, entry.began)
+        if entry.began >= cut or (unblocked_at != NEVER and entry.ended >= cut):
+            return []
+        if has_effects and entry.outcome is not Outcome.ABANDONED and unblocked_at == NEVER:
+            self.required[entry.of_try] = entry
+        events = [Event(entry.began, Action.AWAIT_BEGIN, entry)]
+        if entry.ended < cut and entry.outcome is not Outcome.OPEN:
+            self._ordered.add(entry.of_try)
+            is_abandoned = entry.outcome is Outcome.ABANDONED
+            events.append(Event(entry.ended, Action.AWAIT_ABANDON if is_abandoned else Action.DELIVER, entry))
+        return events
+
+    def find(self, of_try: Try) -> Entry | None:
+        """The outcome of a try. Without a failure of its own, that is the result of any try."""
+        return self._failures.get(of_try) or self._results.get(of_try[0])
+
+    def find_open(self, of_try: Try) -> Entry | None:
+        return self._open.get(of_try)
+
+    def alias_of(self, name: str) -> str | None:
+        return self._aliases.get(name)
+
+    @property
+    def failures(self) -> Iterable[Entry]:
+        """Those that the replay delivers again."""
+        return self._failures.values()
+
+    def is_ordered(self, entry: Entry) -> bool:
+        return entry.of_try in self._ordered
+
+    def unorder(self, entry: Entry) -> None:
+        self._ordered.discard(entry.of_try)
+
+    def add_unordered(self, result: Entry) -> None:
+        """Keep the result of an abandoned step for the next equal step."""
+        self._results[result.name] = result
+
+    def consume(self, entry: Entry) -> None:
+        """The code has got to this entry."""
+        self.required.pop(entry.of_try, None)
+        self._ordered.discard(entry.of_try)
+        if entry.outcome is Outcome.RESULT:
+            self._results.pop(entry.name, None)
+        elif entry.outcome in FAILURES:
+            self._failures.pop(entry.of_try, None)
+
+
+def settled_children(entries: Sequence[Entry]) -> set[str]:
+    """The children, as "FUNCTION/ID", whose failure a job has handled, or that belong to a step that has a result."""
+    by_scope: dict[str, list[Entry]] = {}
+    for entry in entries:
+        by_scope.setdefault(entry.scope, []).append(entry)
+    results = [entry for entry in entries if entry.outcome is Outcome.RESULT]
+    finished = {entry.alias for entry in results}
+    settled = {
+        f"{entry.label}/{entry.data.decode()}"[:MAX_LABEL_CHARS]
+        for entry in results
+        if entry.step.kind == Kind.SPAWN and entry.scope.partition(" ")[0] in finished
+    }
+    for of_scope in by_scope.values():
+        errors = (entry for entry in History(of_scope).failures if entry.outcome is Outcome.ERROR)
+        settled.update(entry.label for entry in errors if entry.step.kind == Kind.CHILD)
+    return settled
+
+
+class _Cuts:
+    """The entries of one outcome that cut a history: each applies from its ``began`` up to its ``ended``."""
+
+    def __init__(self, entries: Sequence[Entry], outcome: Outcome) -> None:
+        cuts = [entry for entry in entries if entry.outcome is outcome]
+        self._ends = [cut.ended for cut in cuts]
+        self._earliest = [*accumulate((cut.began for cut in reversed(cuts)), min, initial=NEVER)][::-1]
+
+    def after(self, position: Position) -> Position:
+        """The earliest beginning of the cuts that were made after a position; ``NEVER`` if there is none."""
+        return self._earliest[bisect_right(self._ends, position)]
+
+
+class LegacyResults:
+    """The entries of formats 3 and 4 that this attempt has not replayed, of all scopes.
+
+    They have no order but that of their times, and the steps that raised are missing between them. So a new step
+    proves no divergence, unless a result of a function with the same name is left over.
+    """
+
+    def __init__(self) -> None:
+        self._by_key: dict[str, Entry] = {}
+        self._titles: Counter[str] = Counter()  # of the steps in the job's body
+
+    def add(self, key: str, entry: Entry, revision: int) -> None:
+        alias = key.removeprefix(JOB_STEP)
+        scope = "." if alias.startswith(".") else ""
+        position = entry.step.ended_ms - NEVER[0], revision  # before all that format 5 has recorded
+        self._by_key[key] = msgspec.structs.replace(
+            entry, alias=alias.removeprefix("."), scope=scope, label=entry.step.name, ended=position
+        )
+        if not scope and entry.step.kind == Kind.STEP:
+            self._titles[entry.step.name] += 1
+
+    def find(self, key: str) -> Entry | None:
+        return self._by_key.get(key)
+
+    def consume(self, entry: Entry) -> None:
+        if self._by_key.pop(entry.key, None) is not None and not entry.scope and entry.step.kind == Kind.STEP:
+            self._titles[entry.step.name] -= 1
+
+    def has_step(self, title: str) -> bool:
+        return self._titles[title] > 0
+
+    def unreplayed(self) -> list[Entry]:
+        """The steps and answers of the job's body."""
+        return [entry for entry in self._by_key.values() if not entry.scope and entry.step.kind != Kind.SLEEP]

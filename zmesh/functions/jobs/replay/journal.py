@@ -1,0 +1,220 @@
+"""``Journal``: writes the entries and the status of one job in batches, and enforces the limits of its history."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
+from typing import Final
+
+from zmesh.errors import MessageTooLarge
+from zmesh.functions.jobs.replay.claim import Claim
+from zmesh.functions.jobs.replay.history import JOB_EVENT, Entry, LegacyResults, Outcome, decode_entry, encode_entry
+from zmesh.functions.jobs.replay.lifecycle import Lifecycle
+from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS
+from zmesh.functions.jobs.status import JobStep
+from zmesh.state.protocol.kv_store import KIB, Delete, KeyValue, Put
+from zmesh.state.strong.access_check import JOB_STEP
+
+MAX_STEPS: Final = 10_000  # the results, answers and sleeps of one job; all are read when it resumes
+MAX_DATA_BYTES: Final = 64 * KIB * KIB  # of its whole history
+DATA_BYTES_TOLERANCE: Final = 256 * KIB  # the stored ``data_bytes`` may lag by this much, which saves status writes
+BATCH_OPERATIONS: Final = MAX_TXN_OPERATIONS - 8  # leaves room for the status
+BATCH_BYTES: Final = 256 * KIB  # of a transaction, unless one value is larger
+STATUS_INTERVAL_S: Final = 0.2  # between two writes that nobody waits for
+
+Write = Put | Delete
+
+
+class Group:
+    """Writes that belong in one transaction."""
+
+    __slots__ = ("is_dropped", "is_outcome", "writes")
+
+    def __init__(self, writes: Sequence[Write], *, is_outcome: bool) -> None:
+        self.writes = writes
+        self.is_outcome = is_outcome  # the code has not seen it yet, so a cancellation that comes first drops it
+        self.is_dropped = False
+
+
+class Journal:
+    """The data of one job: what earlier attempts have stored, and what this one adds.
+
+    Writes reach the store in the order in which they were added, so a crash loses only the end of a history. Those that
+    are added while a transaction is in progress share the next one (group commit).
+    """
+
+    def __init__(self, claim: Claim, lifecycle: Lifecycle, prefix: str, refresh_status: Callable[[], None]) -> None:
+        """``refresh_status`` brings the claim's record up to date, before each write."""
+        self.prefix = prefix
+        self.legacy = LegacyResults()
+        self.data_bytes = 0
+        self.keys: dict[str, JobStep | None] = {}  # of all the job's data; steps in their order
+        self._claim = claim
+        self._lifecycle = lifecycle
+        self._refresh_status = refresh_status
+        self._steps = 0
+        self._entries: dict[str, dict[str, Entry]] = {}  # by scope and key, for the scopes that may run (again)
+        self._groups: deque[Group] = deque()
+        self._added = 0  # groups
+        self._written = 0
+        self._barrier = 0  # so many groups must be written before an operation starts
+        self._lock = asyncio.Lock()
+        self._is_flush_scheduled = False
+
+    # -- reading -------------------------------------------------------------------------------------------------------
+
+    def load(self, data: Sequence[KeyValue]) -> dict[str, bytes]:
+        """Take in what earlier attempts have stored. Returns the values that are not entries, by their names."""
+        others = {}
+        for stored in sorted(data, key=lambda stored: stored.create_revision):
+            name = stored.key.removeprefix(self.prefix)
+            self.keys[stored.key] = None
+            self.data_bytes += len(stored.value)
+            if not name.startswith((JOB_STEP, JOB_EVENT)):
+                others[name] = stored.value
+                continue
+            entry = decode_entry(stored.value)
+            if entry.name:
+                self._entries.setdefault(entry.scope, {})[name] = entry
+                if entry.needs_format_5:  # a caller of an earlier version drops that from the record
+                    self._claim.require_format_5()
+            else:
+                self.legacy.add(name, entry, stored.create_revision)
+            if entry.is_listed:
+                self.keys[stored.key] = entry.step
+                self._steps += 1
+        return others
+
+    def decode_entries(self, data: Sequence[KeyValue]) -> list[Entry]:
+        """Those of format 5."""
+        prefixes = self.prefix + JOB_STEP, self.prefix + JOB_EVENT
+        entries = (decode_entry(stored.value) for stored in data if stored.key.startswith(prefixes))
+        return [entry for entry in entries if entry.name]
+
+    @property
+    def has_entries(self) -> bool:
+        return bool(self._steps or self._entries)
+
+    def entries_of(self, scope: str) -> Collection[Entry]:
+        return self._entries.get(scope, {}).values()
+
+    def forget(self, scope: str) -> None:
+        """Free the entries of a scope that does not run again in this attempt."""
+        self._entries.pop(scope, None)
+
+    # -- adding --------------------------------------------------------------------------------------------------------
+
+    def check_room(self, size: int, *, is_new_step: bool) -> None:
+        """Raises ``MessageTooLarge``."""
+        if (is_new_step and self._steps >= MAX_STEPS) or self.data_bytes + size > MAX_DATA_BYTES:
+            raise MessageTooLarge(
+                f"a job can record at most {MAX_STEPS:,} steps and {MAX_DATA_BYTES:,} bytes in total: spawn another "
+                "job for the remaining work"
+            )
+
+    def count_step(self, change: int = 1) -> None:
+        self._steps += change
+
+    def put(self, entry: Entry) -> Put:
+        """The write of an entry, which counts as part of the history from now on."""
+        name = entry.key
+        value = encode_entry(entry)
+        self.keys[self.prefix + name] = entry.step if entry.is_listed else None
+        self.data_bytes += len(value)
+        if entry.scope:
+            self._entries.setdefault(entry.scope, {})[name] = entry
+        if entry.needs_format_5:
+            self._claim.require_format_5()
+        record = self._claim.record
+        if record.crashes and entry.outcome is Outcome.RESULT:
+            self._claim.update(crashes=0)
+        if self.data_bytes - record.data_bytes > DATA_BYTES_TOLERANCE:
+            self._claim.update(data_bytes=self.data_bytes)
+        return Put(self.prefix + name, value)
+
+    def put_value(self, name: str, value: bytes) -> Put:
+        self.keys[self.prefix + name] = None
+        self.data_bytes += len(value)
+        return Put(self.prefix + name, value)
+
+    def add(self, *writes: Write, is_outcome: bool = False) -> Group:
+        """Queue writes that belong in one transaction."""
+        group = Group(writes, is_outcome=is_outcome and not self._claim.is_cancelled)
+        self._groups.append(group)
+        self._added += 1
+        return group
+
+    def add_barrier(self, *writes: Write) -> None:
+        """Queue the record of something that the code already knows. No operation starts before it is stored."""
+        self.add(*writes)
+        self._barrier = self._added
+        self.flush_soon(0.0)
+
+    # -- writing -------------------------------------------------------------------------------------------------------
+
+    @property
+    def is_flushed(self) -> bool:
+        return self._written == self._added and not self._lock.locked()
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the code must not continue before a flush. A job that runs must not be stored as suspended."""
+        return self._written < self._barrier or self._claim.is_stored_as_suspended
+
+    async def flush(self) -> None:
+        """Store all that was added, and the status. Only the end of the attempt may cancel this."""
+        added = self._added
+        async with self._lock:
+            self._refresh_status()
+            if self._written >= added:
+                await self._claim.write()
+            while self._written < added:
+                count, writes = self._next_batch()
+                if await self._claim.write(*writes):
+                    for _ in range(count):
+                        self._groups.popleft()
+                    self._written += count
+        if not self._claim.is_status_stored:
+            self.flush_soon()
+
+    async def flush_shielded(self) -> None:
+        """``flush``, in a task that the job's code may cancel."""
+        await asyncio.shield(self._lifecycle.spawn(self.flush, "job history"))
+        if self._lifecycle.is_over:
+            raise asyncio.CancelledError
+
+    def flush_soon(self, delay_s: float = STATUS_INTERVAL_S) -> None:
+        if not (self._is_flush_scheduled or self._lifecycle.is_over):
+            self._is_flush_scheduled = True
+            self._lifecycle.spawn(lambda: self._flush_until_current(delay_s), "job status update")
+
+    async def _flush_until_current(self, delay_s: float) -> None:
+        try:
+            await asyncio.sleep(delay_s)
+            self._refresh_status()
+            while self._groups or not self._claim.is_status_stored:
+                await self.flush()
+                await asyncio.sleep(STATUS_INTERVAL_S)
+                self._refresh_status()
+        finally:
+            self._is_flush_scheduled = False
+
+    def take_batch(self) -> list[Write]:
+        """The next writes that are not stored, for the transaction that ends the attempt."""
+        return self._next_batch()[1]
+
+    def _next_batch(self) -> tuple[int, list[Write]]:
+        """How many of the next groups fit into one transaction, and their writes."""
+        writes: dict[str, Write] = {}  # etcd refuses a transaction that writes a key twice
+        count = 0
+        size = 0
+        for group in self._groups:
+            size += sum(len(write.value) for write in group.writes if isinstance(write, Put))
+            if count and (size > BATCH_BYTES or len(writes) + len(group.writes) > BATCH_OPERATIONS):
+                break
+            group.is_dropped = group.is_outcome and self._claim.is_cancelled
+            if not group.is_dropped:
+                writes.update((write.key, write) for write in group.writes)
+            count += 1
+        return count, list(writes.values())

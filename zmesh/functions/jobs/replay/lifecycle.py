@@ -1,0 +1,138 @@
+"""The states of an attempt, and its tasks."""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from zmesh.base.process.tasks import Tasks
+from zmesh.errors import check
+from zmesh.functions.jobs.replay.clock import CLOCK
+
+
+class State(enum.Enum):
+    RUNNING = enum.auto()
+    CANCEL_PENDING = enum.auto()  # the job is cancelled, and the function learns that when the replay has ended
+    CLEANING_UP = enum.auto()  # the function has got ``CancelledError``, and may run more steps
+    ENDED = enum.auto()  # the function has returned or raised
+    BLOCKED = enum.auto()  # this code cannot continue the history
+    STOPPED = enum.auto()  # the job moves to another worker, or has run out of time for its cleanup
+
+
+# In these states, nothing starts and nothing is recorded. They have no successor.
+FINAL: Final = (State.ENDED, State.BLOCKED, State.STOPPED)
+SUCCESSORS: Final = {
+    State.RUNNING: (State.CANCEL_PENDING, *FINAL),
+    State.CANCEL_PENDING: (State.CLEANING_UP, *FINAL),
+    State.CLEANING_UP: FINAL,
+}
+
+
+class Lifecycle:
+    """The state of one attempt, and the tasks that end with it."""
+
+    def __init__(self, tasks: Tasks) -> None:
+        self.state = State.RUNNING
+        self.is_over = False  # the state is final
+        self.blocked_reason = ""
+        self.loop = asyncio.get_running_loop()
+        self.progressed_at = self.loop.time()
+        self.cancel_delivered = asyncio.Event()
+        self._tasks = tasks
+        self._main: asyncio.Task[Any] | None = None  # runs the function
+        self._others: dict[object, asyncio.Task[Any]] = {}  # the task of each open operation and background work
+
+    def _move_to(self, state: State) -> None:
+        check(state in SUCCESSORS.get(self.state, ()), "a job has changed to a state that cannot follow its last one")
+        self.state = state
+        self.is_over = state in FINAL
+
+    def note_progress(self) -> None:
+        self.progressed_at = self.loop.time()
+
+    def start(self) -> None:
+        """The current task runs the function."""
+        self._main = asyncio.current_task()
+
+    def request_cancel(self) -> None:
+        self._move_to(State.CANCEL_PENDING)
+
+    def deliver_cancel(self) -> None:
+        if self.state is State.CANCEL_PENDING:
+            self._move_to(State.CLEANING_UP)
+            self.cancel_delivered.set()
+            self._cancel_main()
+
+    def stop(self) -> None:
+        """Unwind the function. Its handlers run, as Python has no other way to end it, but their steps do not."""
+        if not self.is_over:
+            self._move_to(State.STOPPED)
+            self._cancel_main()
+
+    def stop_after_cleanup(self, grace_s: float) -> None:
+        """``stop``, but a function that is already unwinding is interrupted only in its operations, or if it hangs."""
+        if self.state is State.CLEANING_UP:
+            self._move_to(State.STOPPED)
+            self.cancel_tasks()
+            if self._main is not None and self._main in self._others.values():
+                self._cancel_main()
+            self.loop.call_later(grace_s, self._cancel_main)
+        self.stop()
+
+    def block(self, reason: str) -> None:
+        if not self.is_over:
+            self.blocked_reason = reason
+            self._move_to(State.BLOCKED)
+            self._cancel_main()
+
+    def end(self) -> None:
+        """The function is over. Its task goes on to store the outcome, which no earlier cancellation may interrupt."""
+        if not self.is_over:
+            self._move_to(State.ENDED)
+        if self._main is not None and self.state is not State.STOPPED:
+            while self._main.cancelling():  # before Python 3.13, a TaskGroup that fails leaves a cancellation too
+                self._main.uncancel()
+        self._main = None
+
+    def _cancel_main(self) -> None:
+        if self._main is not None:
+            self._main.cancel()
+
+    # -- the other tasks -----------------------------------------------------------------------------------------------
+
+    def track(self, owner: object) -> None:
+        """Cancel the current task at the end, unless ``untrack`` comes first."""
+        task = asyncio.current_task()
+        if task is not None:
+            self._others[owner] = task
+
+    def untrack(self, owner: object) -> None:
+        self._others.pop(owner, None)
+
+    def spawn(self, work: Callable[[], Awaitable[None]], name: str) -> asyncio.Task[None]:
+        """Run work of zmesh itself in the background."""
+        owner = object()
+        task = self._tasks.spawn(self._run(owner, work), name)
+        self._others[owner] = task
+        return task
+
+    async def _run(self, owner: object, work: Callable[[], Awaitable[None]]) -> None:
+        CLOCK.set(None)
+        try:
+            await work()
+        except asyncio.CancelledError:
+            if not self.is_over:  # else a write has raised it, and it only says that the attempt is over
+                raise
+        finally:
+            self.untrack(owner)
+
+    def cancel_tasks(self) -> None:
+        for task in self._others.values():
+            if not task.cancelling():
+                task.cancel()
+
+    async def wait_for_tasks(self) -> None:
+        while running := [task for task in self._others.values() if not task.done()]:
+            await asyncio.wait(running)

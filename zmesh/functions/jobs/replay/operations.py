@@ -1,0 +1,373 @@
+"""What a step, a sleep, a question, a spawn and a wait for another job do, when they are not replayed."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+import msgspec
+
+from zmesh.base.backoff import Backoff
+from zmesh.coordinator.retry import retry_until_available
+from zmesh.errors import MessageTooLarge, MinorityPartition, NetworkError, PeerLost, UnknownAgent
+from zmesh.functions.context import Invocation, Question
+from zmesh.functions.encoding import Mismatch, is_json
+from zmesh.functions.jobs.records import checked_size
+from zmesh.functions.jobs.replay.attempt import Attempt
+from zmesh.functions.jobs.replay.history import Kind
+from zmesh.functions.jobs.replay.journal import MAX_DATA_BYTES
+from zmesh.functions.jobs.replay.scope import Operation, Scope, Unstorable
+from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
+from zmesh.functions.steps import RETRY_BACKOFF, Step
+from zmesh.functions.thread_pool import SERVED
+from zmesh.functions.values.wire import is_snapshot
+from zmesh.messaging.protocol.frames import encodable
+from zmesh.state.protocol.kv_store import KIB, Delete
+from zmesh.state.strong.access_check import JOB_ANSWER
+
+logger = logging.getLogger("zmesh.jobs")
+OUTAGE_BACKOFF: Final = Backoff(0.25, 5.0)  # of a call that the mesh cannot make right now
+CLOCK_CHECK_S: Final = 60.0  # a sleeping job reads the wall clock this often, since timers stop in a suspended laptop
+MAX_TEXT_CHARS: Final = 4096  # of a progress report or an error
+MAX_QUESTION_BYTES: Final = 64 * KIB
+MAX_RECORD_BYTES: Final = 160 * KIB  # of a status without its question and schema
+MAX_CHILD_RESULT_BYTES: Final = 16 * KIB  # a replay reads a larger result from the child again
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+Fetch = Callable[[float | None], Awaitable[bytes]]  # waits for a job's result, with a timeout
+
+
+async def sleep_until(attempt: Attempt, wall_ms: int) -> None:
+    now_ms = attempt.runtime.wall_ms
+    with attempt.waking_at(wall_ms):
+        while (left_ms := wall_ms - now_ms()) > 0:  # noqa: ASYNC110  # the wall clock has no event
+            await asyncio.sleep(min(left_ms / 1000, CLOCK_CHECK_S))
+
+
+@contextmanager
+def thread_waiting(scope: Scope) -> Iterator[None]:
+    """If a thread has asked for what is awaited within this context, it needs no slot and no place in its pool."""
+    if SERVED.get() is None:
+        yield
+        return
+    server = scope.attempt.context.server
+    scope.attempt.slot.count_waiting_thread(+1)
+    try:
+        with (server.step_threads if scope.id else server.threads).spare_thread():
+            yield
+    finally:
+        scope.attempt.slot.count_waiting_thread(-1)
+
+
+class Outage:
+    """The waits of one call for a mesh that cannot make it right now. The job's status has the reason meanwhile."""
+
+    def __init__(self, attempt: Attempt, what: str) -> None:
+        self._attempt = attempt
+        self._what = what
+        self._waits = 0
+        self._lost_workers = 0
+
+    def covers(self, error: NetworkError) -> bool:
+        """Whether to wait and try again. A call that keeps losing its worker may be what kills it."""
+        if isinstance(error, PeerLost):
+            self._lost_workers += 1
+            return self._lost_workers < self._attempt.context.max_crashes
+        return isinstance(error, MinorityPartition | UnknownAgent)
+
+    async def wait(self, error: NetworkError) -> None:
+        self._waits += 1
+        self._attempt.set_obstacle(self, f"the job is waiting to retry {self._what}: {error}")
+        await asyncio.sleep(OUTAGE_BACKOFF.pause_s(self._waits))
+
+    def end(self) -> None:
+        self._attempt.clear_obstacle(self)
+
+
+class StepOperation(Operation):
+    """Runs a step in a scope of its own, and again after a failure if it has retries."""
+
+    kind = Kind.STEP
+
+    def __init__(self, invocation: Invocation, step: Step) -> None:
+        self.title = step.name
+        self.label = step.label
+        self.identity = step.identity
+        self.legacy_identity = step.legacy_identity
+        self._invocation = invocation
+        self._step = step
+        step.copy_arguments()
+
+    async def perform(self, scope: Scope) -> tuple[bytes, Any]:
+        attempt = scope.attempt
+        step = self._step
+        returned = await self._call_until_it_returns(scope)
+        try:
+            data = checked_size(step.write(returned), f"the result of the step {step.name}")
+            value = step.read(data)  # also the first time, so that all attempts get the same value
+        except (TypeError, MessageTooLarge) as error:
+            raise Unstorable from error
+        if is_snapshot(data):
+            attempt.claim.require_format_5()
+        if attempt.claim.record.question_id and not attempt.question_lock.locked():
+            attempt.clear_question()  # an earlier attempt has asked, and this one does not
+        return data, value
+
+    async def restore(self, data: bytes) -> Any:
+        return self._step.read(data)
+
+    async def _call_until_it_returns(self, scope: Scope) -> Any:
+        attempt = scope.attempt
+        failures = 0
+        retry_at_ms = 0
+        if self.opened is not None and self.opened.data:
+            failures, retry_at_ms = msgspec.msgpack.decode(self.opened.data, type=tuple[int, int])
+        outage = Outage(attempt, f"the step {self.label}")
+        try:
+            while True:
+                if retry_at_ms > attempt.runtime.wall_ms():
+                    async with attempt.slot.waiting():
+                        await sleep_until(attempt, retry_at_ms)
+                if attempt.journal.is_behind:
+                    await attempt.journal.flush_shielded()
+                try:
+                    return await self._call(scope)
+                except MinorityPartition as error:
+                    async with attempt.slot.waiting():
+                        await outage.wait(error)
+                except Exception as error:
+                    if failures >= self._step.retries or isinstance(
+                        error, (Unstorable, *attempt.context.server.raises)
+                    ):
+                        raise
+                    failures += 1
+                    retry_at_ms = attempt.runtime.wall_ms() + int(RETRY_BACKOFF.pause_s(failures) * 1000)
+                    logger.warning("the step %s of job %r will be retried: %r", self.label, attempt.claim.job_id, error)
+                    scope.note_open(self, _encode((failures, retry_at_ms)))
+                    await attempt.journal.flush_shielded()
+        finally:
+            outage.end()
+
+    async def _call(self, scope: Scope) -> Any:
+        attempt = scope.attempt
+        call = self._step.call_with_copies()
+        inner = Scope(attempt, scope, self)
+        attempt.slot.release()  # the inner scope holds it now
+        try:
+            with inner.entered(), attempt.runtime.tracing.work(f"step {self.title}"):
+                returned = await self._invocation.perform(self._step, call)
+        except (Exception, asyncio.CancelledError) as error:
+            if not attempt.lifecycle.is_over and not inner.rewind(error) and isinstance(error, Exception):
+                raise Unstorable from error
+            raise
+        finally:
+            attempt.slot.hold()
+            inner.close()
+        attempt.journal.forget(inner.id)
+        self._step.warn_if_changed(call)
+        return returned
+
+
+class SleepOperation(Operation):
+    kind = Kind.SLEEP
+    title = "sleep"
+
+    def __init__(self, seconds: float) -> None:
+        """A round duration identifies a sleep. Any other was probably computed, and differs in each attempt."""
+        is_round = seconds > 0 and round(seconds, 2) == seconds
+        self.label = f"{seconds:g} s"
+        self.identity = b"sleep %.2f" % seconds if is_round else b"sleep"
+        self.legacy_identity = self.identity
+        self._seconds = seconds
+
+    async def perform(self, scope: Scope) -> tuple[bytes, Any]:
+        attempt = scope.attempt
+        if self.opened is None:
+            self.ended_ms = attempt.runtime.wall_ms() + int(self._seconds * 1000)
+            attempt.claim.update(crashes=0)
+            scope.note_open(self, _encode(self.ended_ms))
+            await attempt.journal.flush_shielded()
+        else:
+            self.ended_ms = msgspec.msgpack.decode(self.opened.data, type=int)
+        if self.ended_ms > attempt.runtime.wall_ms():
+            async with attempt.slot.waiting():
+                await sleep_until(attempt, self.ended_ms)
+        return _encode(self.ended_ms), None
+
+    async def restore(self, data: bytes) -> None:
+        return None
+
+
+class InputOperation(Operation):
+    """Shows a question in the job's status, and waits for a valid answer."""
+
+    kind = Kind.INPUT
+
+    def __init__(self, question: Question) -> None:
+        text = question.text.encode(errors="replace")
+        if len(text) > MAX_QUESTION_BYTES:
+            raise MessageTooLarge(
+                f"the question has {len(text):,} bytes, but can have at most {MAX_QUESTION_BYTES:,}: keep the details "
+                "in a file or a database, and refer to them"
+            )
+        checked_size(_encode(question.schema) + text + bytes(MAX_RECORD_BYTES), "the schema of this question")
+        self.title = question.text
+        self.label = question.id or question.text
+        if question.id is None:
+            self.identity = b"input " + text
+            self.legacy_identity = self.identity
+        else:
+            self.identity = b"input id " + question.id.encode()
+        self._question = question
+
+    async def perform(self, scope: Scope) -> tuple[bytes, Any]:
+        attempt = scope.attempt
+        question = self._question
+        question_id = question.id or self.alias
+        key = f"{attempt.journal.prefix}{JOB_ANSWER}{question_id}"
+        deadline_ms = self._deadline_ms(scope)
+        if question.id is not None or deadline_ms is not None:
+            attempt.claim.require_format_5()
+        if question.id is None:  # an answer under an id stays, so that no second one is accepted
+            self.writes = (Delete(key),)
+        async with attempt.slot.waiting():
+            if question.id is not None or self.opened is not None:  # it may have come early, or in time for a deadline
+                answer = await self._read_answer(attempt, key, question_id)
+                if answer is not None:
+                    if attempt.claim.record.question_id == question_id:
+                        attempt.clear_question()
+                    return answer
+            if deadline_ms is None:
+                return await self._ask(attempt, key, question_id)
+            return await self._ask_until(attempt, key, question_id, deadline_ms)
+
+    async def restore(self, data: bytes) -> Any:
+        try:
+            return self._decode(data)
+        except Mismatch as error:
+            raise TypeError(f"the answer does not match its type: {error}") from None
+
+    def _deadline_ms(self, scope: Scope) -> int | None:
+        if self._question.timeout_s is None:
+            return None
+        if self.opened is not None:
+            return msgspec.msgpack.decode(self.opened.data, type=int)
+        deadline_ms = scope.attempt.runtime.wall_ms() + int(self._question.timeout_s * 1000)
+        scope.note_open(self, _encode(deadline_ms))
+        return deadline_ms
+
+    async def _ask_until(self, attempt: Attempt, key: str, question_id: str, deadline_ms: int) -> tuple[bytes, Any]:
+        async def expire() -> None:
+            await sleep_until(attempt, deadline_ms)
+            if not timeout.expired():
+                timeout.reschedule(attempt.lifecycle.loop.time())
+
+        try:
+            async with asyncio.timeout(None) as timeout:
+                timer = attempt.lifecycle.spawn(expire, "job question deadline")
+                try:
+                    return await self._ask(attempt, key, question_id)
+                finally:
+                    timer.cancel()
+        except TimeoutError:
+            text = f"nobody answered {self._question.text!r:.100} within {self._question.timeout_s:g} s"
+            raise TimeoutError(text) from None
+
+    async def _ask(self, attempt: Attempt, key: str, question_id: str) -> tuple[bytes, Any]:
+        claim = attempt.claim
+        async with attempt.question_lock:
+            if claim.record.question_id != question_id:  # else an earlier attempt has asked it
+                claim.update(question_id=question_id, complaint="", question_number=claim.record.question_number + 1)
+            claim.update(question=encodable(self._question.text), schema=self._question.schema)
+            try:
+                await attempt.journal.flush_shielded()
+                while True:
+                    attempt.answer_wakeup.clear()
+                    answer = await self._read_answer(attempt, key, question_id)
+                    if answer is not None:
+                        return answer
+                    await attempt.answer_wakeup.wait()
+            finally:
+                if not attempt.lifecycle.is_over:
+                    attempt.clear_question()
+                    attempt.journal.flush_soon()
+
+    async def _read_answer(self, attempt: Attempt, key: str, question_id: str) -> tuple[bytes, Any] | None:
+        """A valid answer, encoded and decoded. An invalid one to the open question is deleted, with the reason."""
+        claim = attempt.claim
+        strong = attempt.context.store.strong
+        stored = await claim.stop_on_error(retry_until_available(strong.value, key, STORE_TIMEOUT_S))
+        if stored is None:
+            return None
+        try:
+            return stored.value, self._decode(stored.value)
+        except Mismatch as error:
+            complaint = encodable(str(error)[:MAX_TEXT_CHARS])
+        if claim.record.question_id == question_id:
+            claim.update(complaint=complaint, question_number=claim.record.question_number + 1)
+            attempt.journal.add(Delete(key))
+            await attempt.journal.flush_shielded()
+        return None
+
+    def _decode(self, data: bytes) -> Any:
+        """As ``zmesh.unpack`` does. JSON has a line break in front, since strings and numbers look like MessagePack."""
+        return self._question.reader.read(data, as_json=len(data) > 1 and is_json(data))
+
+
+class SpawnOperation(Operation):
+    """Stores a child job. Its id is the same in every attempt, so trying again is safe."""
+
+    kind = Kind.SPAWN
+
+    def __init__(self, function: str, identity: bytes, spawn: Callable[[], Awaitable[tuple[str, bool]]]) -> None:
+        self.title = function
+        self.label = function
+        self.identity = b"spawn " + identity
+        self._spawn = spawn
+
+    async def perform(self, scope: Scope) -> tuple[bytes, Any]:
+        outage = Outage(scope.attempt, f"the spawn of {self.label}")
+        try:
+            while True:
+                try:
+                    job_id, is_new = await self._spawn()
+                    return job_id.encode(), (job_id, is_new)
+                except NetworkError as error:
+                    if not outage.covers(error):
+                        raise
+                    with thread_waiting(scope):
+                        async with scope.attempt.slot.waiting():
+                            await outage.wait(error)
+        finally:
+            outage.end()
+
+    async def restore(self, data: bytes) -> tuple[str, bool]:
+        return data.decode(), False
+
+
+class ChildOperation(Operation):
+    """Waits for the encoded result of another job."""
+
+    kind = Kind.CHILD
+
+    def __init__(self, path: str, form: str, fetch: Fetch, timeout_s: float | None) -> None:
+        """``path`` is "FUNCTION/ID". ``form`` distinguishes the encodings of its result."""
+        self.title = path
+        self.label = path
+        self.identity = f"child {form} {path}".encode()
+        self._fetch = fetch
+        self._timeout_s = timeout_s
+
+    async def perform(self, scope: Scope) -> tuple[bytes, Any]:
+        attempt = scope.attempt
+        async with attempt.slot.waiting():
+            with thread_waiting(scope):
+                result = await self._fetch(self._timeout_s)
+        is_kept = len(result) <= MAX_CHILD_RESULT_BYTES and attempt.journal.data_bytes < MAX_DATA_BYTES // 4
+        return result if is_kept else b"", result
+
+    async def restore(self, data: bytes) -> bytes:
+        return data or await self._fetch(None)

@@ -1,0 +1,116 @@
+"""``JobSlot``: holds one of a function's concurrency slots for a job, unless the job only waits."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+
+from zmesh.functions.jobs.replay.lifecycle import Lifecycle
+from zmesh.messaging.rpc.slots import Slots
+
+
+class JobSlot:
+    """Counts the parts of a job that can run, and gives the slot back when there is none.
+
+    A scope counts while it has no open operation, and an operation counts unless it waits. A thread counts unless it
+    waits for the mesh. Whoever passes work on calls ``hold`` for the next part before ``release`` for the last, so that
+    the slot is not lost in between. An attempt starts with a slot.
+    """
+
+    def __init__(self, slots: Slots, lifecycle: Lifecycle, on_idle: Callable[[], None]) -> None:
+        """``on_idle`` is called whenever the slot is given back."""
+        self.has_slot = True
+        self.is_draining = False  # the job's body starts nothing new, and a job without a slot gets none
+        self._slots = slots
+        self._lifecycle = lifecycle
+        self._on_idle = on_idle
+        self._holders = 0
+        self._threads = 0
+        self._waiting_threads = 0
+        self._is_closed = False
+        self._lock = asyncio.Lock()
+        self._changed = asyncio.Event()  # the slot was given back, or a thread has ended
+
+    @property
+    def is_needed(self) -> bool:
+        return self.has_busy_threads or (self._holders > 0 and not self._is_closed)
+
+    @property
+    def has_busy_threads(self) -> bool:
+        return self._threads > (0 if self._is_closed else self._waiting_threads)
+
+    def hold(self) -> None:
+        self._holders += 1
+
+    def release(self) -> None:
+        self._holders -= 1
+        self._leave_if_idle()
+
+    def thread_began(self) -> Callable[[], None]:
+        self._threads += 1
+        return self._thread_ended
+
+    def _thread_ended(self) -> None:
+        self._threads -= 1
+        self._changed.set()
+        self._leave_if_idle()
+
+    def count_waiting_thread(self, change: int) -> None:
+        self._waiting_threads += change
+        self._leave_if_idle()
+
+    def close(self) -> None:
+        """Give the slot back as soon as no thread works for the job."""
+        self._is_closed = True
+        self._leave_if_idle()
+
+    def _leave_if_idle(self) -> None:
+        if self.has_slot and not self.is_needed:
+            self.has_slot = False
+            self._slots.leave()
+            self._changed.set()
+            self._on_idle()
+
+    async def acquire(self) -> None:
+        """Wait until the job has a slot. Call ``hold`` first."""
+        if self.has_slot or self._lifecycle.is_over:
+            return
+        async with self._lock:
+            if not self.has_slot:
+                if self.is_draining:
+                    await asyncio.Event().wait()  # until the attempt is stopped
+                await self._slots.take()
+                self.has_slot = True
+                self._lifecycle.note_progress()
+                self._leave_if_idle()
+
+    @asynccontextmanager
+    async def waiting(self) -> AsyncIterator[None]:
+        """Within this context, a holder only waits."""
+        self.release()
+        try:
+            yield
+        except GeneratorExit:  # the task is being destroyed, and cannot wait
+            self.hold()
+            raise
+        except BaseException:
+            self.hold()
+            await self.acquire()
+            raise
+        self.hold()
+        await self.acquire()
+
+    async def drain(self, grace_s: float | None) -> None:
+        """Start nothing new, and wait up to ``grace_s`` until all that runs has ended or waits."""
+        self.is_draining = True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(grace_s):
+                while self.has_slot:
+                    self._changed.clear()
+                    await self._changed.wait()
+
+    async def wait_for_threads(self) -> None:
+        while self._threads:
+            self._changed.clear()
+            await self._changed.wait()
