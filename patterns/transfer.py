@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 import zmq
 
+from zmesh.base.process.memory import keep_freed_memory
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, ProtocolViolation, Refused, RequestTimeout, UsageError
 from zmesh.messaging.protocol.streams import StreamCredit, StreamSink, StreamSource
@@ -89,6 +90,7 @@ class _TransferClient(Handle[Chunk]):
         self._machine = TransferClientMachine(window, timeout_s=timeout_s, tries=tries)
         config = SocketConfig(zmq.DEALER, [endpoint], options=options, max_frame_bytes=max_frame_bytes)
         self._drive(self._machine, {SERVER: config}, context)
+        keep_freed_memory()  # credit comes in bursts: otherwise page faults take a third of the CPU time
 
 
 @exported_from("zmesh.patterns")
@@ -167,6 +169,7 @@ class _TransferServer(Listener[ChunkRequest]):
             zmq.ROUTER, bind=[endpoint], options=options, defaults=defaults, max_frame_bytes=max_frame_bytes
         )
         self._drive(self._machine, {CLIENTS: config}, context)
+        keep_freed_memory()
 
     def _reply(self, request: ChunkRequest, chunk: Any) -> None:
         if chunk is not None:
@@ -347,8 +350,14 @@ class TransferClientMachine(PatternMachine[Chunk]):
         return []
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[Chunk]]:
-        message = decode_message(frames)
         expected = (self._attempt, self.next_number)
+        is_chunk = len(frames) > 1 and frames[0] == _HEADER.pack(CHUNK, *expected)
+        if is_chunk and self.state is TransferClientState.FETCHING and self._has_room(len(frames[1])):
+            self._change_state(TransferClientEvent.CHUNK)
+            self._tries_left = self._tries
+            self._deadline = None
+            return [DeliverItem(Chunk(frames[1]))]
+        message = decode_message(frames)
         if self.state is TransferClientState.FETCHING and message is not None and message[0][1:] == expected:
             header, rest = message
             if header.kind == END:
@@ -357,11 +366,6 @@ class TransferClientMachine(PatternMachine[Chunk]):
             if header.kind == REFUSED and rest:
                 self._change_state(TransferClientEvent.END)
                 return [ReportError(Refused(rest[0].decode("utf-8", "replace")))]
-            if header.kind == CHUNK and rest and self._has_room(len(rest[0])):
-                self._change_state(TransferClientEvent.CHUNK)
-                self._tries_left = self._tries
-                self._deadline = None
-                return [DeliverItem(Chunk(rest[0]))]
         self.refused += 1
         return []
 
@@ -489,7 +493,7 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
             return self._end(request, END)
         transfer = self._transfers[request.client]
         transfer.source.sent(len(chunk))
-        transfer.next_chunk = request._replace(number=request.number + 1)
+        transfer.next_chunk = ChunkRequest(request.client, request.attempt, request.name, request.number + 1)
         transfer.is_requested = False
         return [self._send(request, CHUNK, chunk), *self._request_next(now, transfer)]
 
@@ -529,8 +533,7 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
         return [self._send(request, kind, *rest)]
 
     def _send(self, request: ChunkRequest, kind: bytes, *rest: bytes) -> SendMessage:
-        header = TransferHeader(kind, request.attempt, request.number)
-        return SendMessage(CLIENTS, [request.client, header.encode(), *rest])
+        return SendMessage(CLIENTS, [request.client, _HEADER.pack(kind, request.attempt, request.number), *rest])
 
     def _refuse_message(self) -> list[Effect[ChunkRequest]]:
         self.refused += 1

@@ -19,6 +19,7 @@ PORTABLE: Final = (
     "base.lazy",
     "base.model",
     "base.process",
+    "base.process.memory",
     "base.process.open_files",
     "base.process.port_conflicts",
     "base.process.portability",
