@@ -146,6 +146,7 @@ bench: $(VENV)/.installed-dev
 	$(BIN)/python perf/latency.py --json perf/results/latency.json
 	$(BIN)/python perf/streams.py --json perf/results/streams.json
 	$(BIN)/python perf/gateway.py --json perf/results/gateway.json
+	$(BIN)/python perf/many_functions.py
 	$(BIN)/python perf/patterns.py --json perf/results/patterns.json
 	$(BIN)/python perf/simulator.py --json perf/results/simulator.json
 	$(BIN)/python perf/broadcast.py --runs 1 --json perf/results/broadcast.json

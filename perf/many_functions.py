@@ -1,9 +1,9 @@
 """What a request to the gateway costs beside many functions. Run: ``python perf/many_functions.py``.
 
 One node serves a plain and a durable function, and then more and more durable ones: 100 is a large mesh, and 1,000 is
-ten times that. Each line is the CPU time of the node's event loop for one request, in milliseconds, and its ratio to the
-first column. ``find/chosen`` looks up an id that the caller chose, without naming its function: that reads one key per
-function, so it alone grows.
+ten times that. Each line is the CPU time of the node's event loop for one request, and its ratio to the first column.
+``find/chosen`` looks up an id that the caller chose, without naming its function: that reads one key per function, so
+it alone grows.
 """
 
 from __future__ import annotations
