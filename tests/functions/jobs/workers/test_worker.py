@@ -3,6 +3,7 @@
 import asyncio
 import threading
 import types
+from contextlib import suppress
 
 import pytest
 
@@ -84,14 +85,13 @@ async def test_a_retried_job_waits_until_its_cancelled_attempt_has_ended(mesh):
     @zmesh.function(durable=True)
     async def upload() -> None:
         events.append("begins")
-        try:
-            await asyncio.sleep(3.0)
-        finally:
-            await asyncio.sleep(1.0)
-            events.append("ends")
+        for _ in range(4):
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(1.0)
+        events.append("ends")
 
     job = await (await serving(mesh, upload)).remote(upload).spawn()
-    await asyncio.sleep(1.0)
+    await asyncio.sleep(0.5)
     await job.cancel()
     await job.retry()
     await job.result()
