@@ -145,6 +145,9 @@ class RelayingProcess(MembershipProcess):
     def is_responding(self, node_id: str, since: float) -> bool:
         return self._heard_at.get(node_id, -1.0) >= since and self.reaches(node_id)
 
+    def is_connecting(self, node_id: str) -> bool:
+        return False
+
     def intermediaries(self, node_id: str) -> Sequence[Contact]:
         silent = set(self.machine.suspects())
         others = [
@@ -153,9 +156,9 @@ class RelayingProcess(MembershipProcess):
 
         def rank(contact: Contact) -> tuple[bool, ...]:
             name = contact.node_id
-            return name in silent, name in self.routes, name in self.mesh.declining, bool(relays_of(contact))
+            return name in silent, name in self.mesh.declining, bool(relays_of(contact))
 
-        return sorted(others, key=rank)
+        return sorted([each for each in others if each.node_id not in self.routes] or others, key=rank)
 
     # -- routes --------------------------------------------------------------------------------------------------------
 
@@ -218,7 +221,7 @@ class RelayingProcess(MembershipProcess):
             if self.reaches(contact.node_id):
                 self._do(self.selector.suspect_unreachable(now, contact))
         self._search_do(self.search.handle_timeout(now))
-        for contact, _ in self.search.unreachable(now):
+        for contact, _ in self.search.unreachable():
             self.complained_at[contact.node_id] = self.host.world.now
         if self._retry_at <= now:
             self._retry_at = now + DIRECT_RETRY_S

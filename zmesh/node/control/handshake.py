@@ -639,7 +639,7 @@ class HandshakeClient:
         return self._dials.answering(self._dialler.is_overdue)
 
     def is_answering(self, node_id: str) -> bool:
-        """Whether a dial to this node is connected, and its answer is not overdue."""
+        """Whether a dial to this node is connected, so that an answer may still come."""
         return not set(self._dialler.dials_to(node_id)).isdisjoint(self._dials.connected())
 
     def next_deadline(self) -> float | None:

@@ -79,24 +79,24 @@ class PathRepair:
         return None if alive is None else alive.contact
 
     def is_responding(self, node_id: str, since: float) -> bool:
-        if self._handshakes.is_answering(node_id) or self._links.is_shaking_hands(node_id):
-            return True
         since_ms = now_ms() - round(1000 * (self._clock() - since))
         is_heard = self._membership.heard_ms.get(node_id, 0) >= since_ms
         return is_heard and self._links.connected_route(node_id) is not None
 
+    def is_connecting(self, node_id: str) -> bool:
+        return self._handshakes.is_answering(node_id) or self._links.is_shaking_hands(node_id)
+
     def intermediaries(self, node_id: str) -> Sequence[Contact]:
-        """The other servers: first those that this node reaches directly, and that relay for one of the two."""
+        """The other servers, without those behind relays if possible: they could not be the relay that is needed."""
         own = self._membership.record
         target = self.member(node_id)
         silent = set(self._membership.machine.suspects())
         relays = {via.relay for via in (*own.via, *(relays_of(target) if target else ()))}
 
         def rank(record: NodeRecord) -> tuple[bool, ...]:
-            route = self._links.route_of(record.node_id)
             return (
                 record.node_id in silent,
-                route is None or bool(route.path.relay),
+                self._links.route_of(record.node_id) is None,
                 record.machine == own.machine,
                 record.relay_part != RelayPart.OFFERS,
                 record.node_id not in relays,
@@ -110,7 +110,8 @@ class PathRepair:
             and not record.client
             and record.relay_part != RelayPart.UNKNOWN
         ]
-        return [contact_of(record) for record in sorted(records, key=rank)]
+        direct = [record for record in records if record.node_id not in self._links.relayed]
+        return [contact_of(record) for record in sorted(direct or records, key=rank)]
 
     # -- as the caller -------------------------------------------------------------------------------------------------
 
@@ -170,8 +171,7 @@ class PathRepair:
         offering = {each.node_id for each in self._membership.records() if each.relay_part == RelayPart.OFFERS}
         usable: dict[str, Contact] = {}
         for contact in itertools.chain([first] if first else [], ranked):
-            route = self._links.route_of(contact.node_id)
-            is_relayed = route is not None and bool(route.path.relay)
+            is_relayed = contact.node_id in self._links.relayed
             if contact.node_id in offering and not (is_relayed or self._search.is_failing(contact.node_id)):
                 usable[contact.node_id] = contact
         return tuple(usable.values())[:MAX_HINTS]
@@ -212,13 +212,13 @@ class PathRepair:
 
     # -- the incident --------------------------------------------------------------------------------------------------
 
-    def reconcile(self, now: float) -> None:
+    def reconcile(self) -> None:
         """Suspect the paths to silent neighbours, and begin and end the incident ``NO_PATH``."""
         machine = self._membership.machine
         for contact in machine.silent_for(SILENT_S * self._timeout_scale + machine.interval_s):
             self.suspect(contact.node_id, Symptom.SILENT)
         reasons = {node_id: self._explain_complaint(node_id, failure) for node_id, failure in self._complaining()}
-        for contact, failure in self._search.unreachable(now):
+        for contact, failure in self._search.unreachable():
             reasons[contact.node_id] = self._explain(contact, failure)
         for kind in (IncidentKind.ONE_SIDED, IncidentKind.NOT_DIALLED) if reasons else ():  # these say more
             for node_id in self._incidents.sources(kind):

@@ -793,7 +793,7 @@ class ControlLoop:
             self.membership.reconcile(now)
             self.dial_back.reconcile(now)
             is_hidden = self.nat_traversal.reconcile(now)
-            self.path_repair.reconcile(now)
+            self.path_repair.reconcile()
         self.zap.reconcile()
         are_all_up = self.links.reconcile()
         for listener in self.listeners:

@@ -267,9 +267,9 @@ class Dialler:
         return dial in self._of_dial
 
     def dials_to(self, node_id: str) -> list[int]:
-        """The open dials to this node that are not overdue."""
+        """The open dials to this node."""
         target = self._targets.get(node_id)
-        return [] if target is None or target.timeouts else list(target.dials)
+        return [] if target is None else list(target.dials)
 
     def dial_node(self, now: float, contact: Contact, hosts: Sequence[str | tuple[str, int]]) -> list[DialEffect]:
         """Dial the node at all these hosts, some with another port. This replaces a running dial at other ones."""

@@ -18,6 +18,9 @@ from zmesh.base.records import Contact, relays_of
 MAX_SEARCHES: Final = 256
 MAX_CHECKING: Final = 4  # at the same time, so that the loss of many members causes no burst of handshakes
 REDIAL_S: Final = 1.5  # for a member to answer through the relays that it has, before it is asked for another
+# A handshake that is running postpones the next step in steps of POLL_S: more of them would overload a busy relay.
+POLL_S: Final = 0.5
+MAX_POSTPONED: Final = 30
 RETRY: Final = Backoff(1.0, 8.0)  # between two rounds of a search
 REPORT_AFTER_S: Final = 5.0  # from the first failed check: by then a dead member is removed, and a live one has a relay
 REST_S: Final = 5.0  # after a check has found no fault: a member may be silent for other reasons
@@ -76,7 +79,10 @@ class PeerState(Protocol):
         """The present contact of a member; None if it is not in the view."""
 
     def is_responding(self, node_id: str, since: float) -> bool:
-        """Whether it has been heard since that time, or a handshake with it is making progress."""
+        """Whether this node is connected to it, and has heard it since that time."""
+
+    def is_connecting(self, node_id: str) -> bool:
+        """Whether it or its relay has accepted a connection, and the handshake is still running."""
 
     def intermediaries(self, node_id: str) -> Sequence[Contact]:
         """The members that could forward a report to it, best first."""
@@ -98,8 +104,9 @@ class _Search(Struct):
     step: _Step = _Step.WAITING
     failure: str = ""  # of the latest check
     failed_at: float = 0.0  # of the first check
-    is_lasting: bool = False
+    is_lasting: bool = False  # it stays so if the member is removed, because the member will return
     rounds: int = 0
+    postponed: int = 0  # times, in the whole search
 
 
 class PathSearch:
@@ -120,9 +127,9 @@ class PathSearch:
         search = self._searches.get(node_id)
         return search is not None and bool(search.failure)
 
-    def unreachable(self, now: float) -> list[tuple[Contact, str]]:
+    def unreachable(self) -> list[tuple[Contact, str]]:
         """The members to which there has been no path for ``REPORT_AFTER_S``, with the failure at their addresses."""
-        return [(each.contact, each.failure) for each in self._searches.values() if self._is_lasting(now, each)]
+        return [(each.contact, each.failure) for each in self._searches.values() if each.is_lasting]
 
     def next_deadline(self) -> float | None:
         """When ``handle_timeout`` is due."""
@@ -183,6 +190,9 @@ class PathSearch:
             search.contact = member or search.contact
             if self._is_over(now, search, is_member=member is not None):
                 del self._searches[node_id]
+            elif search.postponed < MAX_POSTPONED and self._peers.is_connecting(node_id):
+                search.postponed += 1
+                search.due = now + POLL_S * self._scale
             elif search.step is _Step.REDIALLING:
                 effects += self._report(now, search)
             elif self._may_check():
@@ -201,12 +211,6 @@ class PathSearch:
     def _may_check(self) -> bool:
         return sum(1 for each in self._searches.values() if each.step is _Step.CHECKING) < MAX_CHECKING
 
-    def _is_lasting(self, now: float, search: _Search) -> bool:
-        """Once true, it stays so until the search ends: a member without a path may be removed, and return."""
-        if search.failure and now - search.failed_at >= REPORT_AFTER_S * self._scale:
-            search.is_lasting |= self._peers.member(search.contact.node_id) is not None
-        return search.is_lasting
-
     def _rest(self, now: float, search: _Search) -> None:
         search.step = _Step.RESTING
         search.failure = ""
@@ -220,7 +224,9 @@ class PathSearch:
         chosen = list(candidates[:1])
         if len(candidates) > 1:
             chosen.append(candidates[1 + search.rounds % (len(candidates) - 1)])
-        is_lasting = self._is_lasting(now, search)
+        if search.rounds and now - search.failed_at >= REPORT_AFTER_S * self._scale:
+            search.is_lasting |= self._peers.member(node_id) is not None
+        is_lasting = search.is_lasting
         effects: list[PathEffect] = [SendReport(each, node_id, search.failure, is_lasting) for each in chosen]
         if chosen and is_lasting:
             effects.append(OfferPath(search.contact))

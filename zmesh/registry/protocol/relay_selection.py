@@ -18,13 +18,14 @@ from zmesh.base.records import MAX_RELAYS, Contact, RelayAddress
 from zmesh.registry.protocol.handshake import DialBack, RelayQuestion
 
 TARGET_TUNNELS: Final = 2  # one in use, and one for the moment at which that relay dies
-MAX_QUESTIONS: Final = 4  # at the same time
+MAX_QUESTIONS: Final = 4  # of each kind at the same time
 MAX_REMEMBERED: Final = 256  # peers that were asked, and failed dial-backs
 ASK_AGAIN: Final = Backoff(1.0, 30.0)  # a peer that is still silent
 # a peer whose dial-back has failed, while this node has no tunnel: it may know a relay by now
 ASK_UNSERVED: Final = Backoff(1.0, 2.0)
 DOWN_S: Final = 1.0  # between two requests to a relay whose tunnel is down: it may have restarted
 FAILED_S: Final = 3.0  # after so long without a tunnel, a relay that answers otherwise is of no use
+RENEWED_S: Final = 9.0  # within which a failed dial-back is renewed, if it still matters
 # without calls, after which the peers that could not dial back are asked whether they still need a relay
 IDLE_S: Final = 5.0
 STALE_S: Final = 60.0  # without any tunnel, after which a node that is not alone withdraws its relays
@@ -133,7 +134,9 @@ class RelaySelector:
 
     def suspect_unreachable(self, now: float, contact: Contact) -> list[RelayEffect]:
         """Process a sign that this peer may not be able to dial this node."""
-        if contact.node_id not in self._up():
+        failed = self._failures.get(contact.node_id)
+        has_reported = failed is not None and failed.is_forwarded and now - failed.at < RENEWED_S * self._timeout_scale
+        if contact.node_id not in self._up() and not (failed and has_reported and self._is_served(failed)):
             self._ask(now, contact, RelayQuestion.DIAL_BACK)
         return self._take()
 
@@ -262,7 +265,8 @@ class RelaySelector:
     def _ask(self, now: float, contact: Contact, question: RelayQuestion) -> bool:
         key = f"{question.value} {contact.node_id}"
         ask_at, times = self._asked.get(key, (now, 0))
-        questions = len(self._open.keys() - self._relays.keys())  # a frozen relay keeps its question open
+        # A frozen relay keeps its question open, and so does each peer that cannot be dialled any more.
+        questions = sum(1 for name, ask in self._open.items() if ask.question is question and name not in self._relays)
         if ask_at > now or contact.node_id in self._open or questions >= MAX_QUESTIONS:
             return False
         if len(self._asked) >= MAX_REMEMBERED:
@@ -324,7 +328,7 @@ class RelaySelector:
         """Find a relay for each recently failed dial-back that has none, or report why there is none."""
         wait_s = FAILED_S * self._timeout_scale
         for node_id, failed in self._failures.items():
-            if self._is_served(failed) or now - failed.at > 3 * wait_s:  # if it still matters, it is renewed
+            if self._is_served(failed) or now - failed.at > RENEWED_S * self._timeout_scale:
                 continue
             names = [contact.node_id for contact in failed.relays]
             tried = [self._relays[name] for name in names if name in self._relays]
