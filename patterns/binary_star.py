@@ -92,7 +92,7 @@ class _BinaryStarServer(Handle[BinaryStarRequest]):
             bind=[clients],
             options=options,
             max_frame_bytes=max_frame_bytes,
-            gives_views=self._codec.takes_views,
+            gives_views=self._codec.has_values,
         )
         self._drive(self._machine, configs, context)
 

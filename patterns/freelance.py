@@ -79,7 +79,7 @@ class _FreelanceClient(Handle[list[bytes]]):
                 [endpoint],
                 options=options,
                 max_frame_bytes=max_frame_bytes,
-                gives_views=self._codec.takes_views,
+                gives_views=self._codec.has_values,
             )
             for endpoint in servers
         }
@@ -145,7 +145,7 @@ class _FreelanceServer(Listener[FreelanceRequest]):
             options=options,
             defaults={zmq.ROUTING_ID: (public_endpoint or endpoint).encode()},  # other clients know the server by it
             max_frame_bytes=max_frame_bytes,
-            gives_views=self._codec.takes_views,
+            gives_views=self._codec.has_values,
         )
         self._drive(self._machine, {CLIENTS: config}, context)
 

@@ -172,7 +172,7 @@ class _NumberedSubscriber(Handle[Published | Missed]):
             identity = secrets.token_bytes(IDENTITY_BYTES)
             machines[name] = kind(topics, identity, from_first=from_first, pulse=pulse, window_bytes=window_bytes)
             configs[name] = SocketConfig(
-                zmq.XSUB, [each], options=options, max_frame_bytes=max_frame_bytes, gives_views=self._codec.takes_views
+                zmq.XSUB, [each], options=options, max_frame_bytes=max_frame_bytes, gives_views=self._codec.has_values
             )
         self._machine = machines[PUBLISHER] if len(endpoints) == 1 else SeveralPublishersMachine(machines)
         self._drive(self._machine, configs, context)
@@ -200,7 +200,7 @@ class NumberedSubscriber(_NumberedSubscriber, StoppableHandle[Published | Missed
         if self._is_newest:
             return self._receive_newest(timeout_s)
         item = self._driver.next(timeout_s, self._machine.take)
-        return self._decode(item) if self._codec.takes_views and item is not None else item
+        return self._decode(item) if self._codec.has_values and item is not None else item
 
     def _receive_newest(self, timeout_s: float | None) -> Published | None:
         until = self._driver.end_of(timeout_s)
@@ -208,7 +208,7 @@ class NumberedSubscriber(_NumberedSubscriber, StoppableHandle[Published | Missed
             self._driver.receive_all()
         while (first := self._driver.next(max(until - time.monotonic(), 0.0))) is not None:
             item = self._machine.take_newest(first)
-            decoded = self._decode(item) if self._codec.takes_views else item
+            decoded = self._decode(item) if self._codec.has_values else item
             if isinstance(decoded, Published):
                 return decoded
         return None
@@ -230,14 +230,14 @@ class AsyncNumberedSubscriber(_NumberedSubscriber, AsyncHandle[Published | Misse
         item = await self._driver.next()
         if self._machine.take(item):
             self._driver.act(lambda now: ())  # the machine's deadline has changed
-        return self._decode(item) if self._codec.takes_views else item
+        return self._decode(item) if self._codec.has_values else item
 
     async def _receive_newest(self) -> Published:
         while True:
             first = await self._driver.next()
             self._driver.receive_all()
             item = self._machine.take_newest(first)
-            decoded = self._decode(item) if self._codec.takes_views else item
+            decoded = self._decode(item) if self._codec.has_values else item
             if isinstance(decoded, Published):
                 return decoded
 

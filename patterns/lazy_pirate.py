@@ -56,7 +56,7 @@ def client_socket(
         options=options,
         max_frame_bytes=max_frame_bytes,
         accepts_errors=True,
-        gives_views=codec.takes_views,
+        gives_views=codec.has_values,
     )
 
 

@@ -151,7 +151,7 @@ class _MajordomoClient(Handle[list[bytes]]):
     def _join(self, codec: FrameCodec, parts: list[list[bytes]]) -> Body:
         if len(parts) == 1:
             return codec.decode(parts[0])
-        if codec.takes_views:
+        if codec.has_values:
             raise UsageError(f"the reply has {len(parts)} parts, each of them a value: read them with `stream`")
         return [frame for part in parts for frame in part]
 

@@ -160,7 +160,7 @@ class WorkerHandle(Handle[list[bytes]]):
             [endpoint],
             options=options,
             max_frame_bytes=max_frame_bytes,
-            gives_views=self._codec.takes_views,
+            gives_views=self._codec.has_values,
         )
         self._drive(machine, {QUEUE: config}, context)
 

@@ -87,7 +87,7 @@ class _Pipeline(Listener[TaskDone]):
             bind=endpoint,
             options=options,
             max_frame_bytes=max_frame_bytes,
-            gives_views=self._codec.takes_views,
+            gives_views=self._codec.has_values,
         )
         self._drive(self._machine, {WORKERS: config}, context)
 

@@ -81,7 +81,8 @@ class _SnailPublisher(Listener[None]):
         """
         if type(topic) is not bytes or len(topic) > self._codec.limit_bytes:
             check_frames([topic], self._codec.limit_bytes)
-        self._driver.act(self._machine.publish, topic, self._codec.encode(frames, copy) if frames else ())
+        body = self._codec.encode(frames, copy) if frames or self._codec.has_values else ()  # a topic alone will do
+        self._driver.act(self._machine.publish, topic, body)
 
 
 @exported_from("zmesh.patterns")
@@ -125,7 +126,7 @@ class _SnailSubscriber(Handle[TimedMessage]):
             options=options,
             subscriptions=topics,
             max_frame_bytes=max_frame_bytes,
-            gives_views=self._codec.takes_views,
+            gives_views=self._codec.has_values,
         )
         self._drive(self._machine, {FEED: config}, context)
 
@@ -147,7 +148,7 @@ class SnailSubscriber(_SnailSubscriber, StoppableHandle[TimedMessage]):
 
         Once it has raised ``TooSlow``, it always does.
         """
-        if not self._codec.takes_views:
+        if not self._codec.has_values:
             return self._next_frames(timeout_s)
         until = self._driver.end_of(timeout_s)
         while (frames := self._next_frames(max(until - time.monotonic(), 0.0))) is not None:
@@ -181,7 +182,7 @@ class AsyncSnailSubscriber(_SnailSubscriber, AsyncHandle[TimedMessage]):
             if self._is_newest:
                 self._driver.receive_all()
             frames = self._machine.take(asyncio.get_running_loop().time(), message)
-            decoded = self._decode(frames) if self._codec.takes_views else frames
+            decoded = self._decode(frames) if self._codec.has_values else frames
             if decoded is not None:
                 return decoded
 

@@ -36,7 +36,7 @@ class Json:
 class FrameCodec:
     """The default: the user gives buffers, and gets lists of ``bytes``."""
 
-    takes_views = False  # whether ``decode`` accepts a memoryview as the last frame
+    has_values = False  # whether a message is one value; if so, ``decode`` accepts a memoryview as the last frame
 
     def __init__(self, max_frame_bytes: int) -> None:
         if not isinstance(max_frame_bytes, int):
@@ -100,7 +100,7 @@ class ValueCodec(FrameCodec):
     memory.
     """
 
-    takes_views = True
+    has_values = True
 
     def __init__(self, max_frame_bytes: int, kind: object, *, as_json: bool) -> None:
         from zmesh.functions import encoding  # programs that send only bytes start faster without it

@@ -18,15 +18,22 @@ from zmesh.base.process.portability import open_descriptors
 from zmesh.errors import AddressInUse, ConfigurationError
 
 IPC: Final = "ipc://"
-RELEASE_WAIT_S: Final = 0.25  # ZeroMQ closes sockets in the background, so one that was just closed may still listen
-POLL_S: Final = 0.01
+LOCK_WAIT_S: Final = 1.0  # another program may lock the directory for good
+LOCK_POLL_S: Final = 0.005
+MAX_OWN_FILES: Final = 1000  # socket files that are remembered
 
 
 # -- ipc addresses -----------------------------------------------------------------------------------------------------
 
 
+# The socket files that this process has created. ZeroMQ closes sockets in the background, so one that was just closed
+# may still accept connections.
+_own_files: Final[dict[tuple[int, int, int], weakref.ref[zmq.Socket[Any]]]] = {}
+_lock = threading.Lock()
+
+
 @contextlib.contextmanager
-def claiming(endpoint: str) -> Iterator[None]:
+def claiming(listener: zmq.Socket[Any], endpoint: str) -> Iterator[None]:
     """For a ``with`` block that binds. Raises ``AddressInUse`` and ``ConfigurationError``.
 
     libzmq deletes whatever is at the path of an ipc endpoint. That is right only for the socket file of a server that
@@ -37,12 +44,17 @@ def claiming(endpoint: str) -> Iterator[None]:
         yield
         return
     with _directory_lock(os.path.dirname(path) or "."):
-        until = time.monotonic() + RELEASE_WAIT_S
-        while _has_listener(endpoint, path):
-            if time.monotonic() >= until:
-                raise AddressInUse(f"{endpoint} is already in use by another program: stop it, or choose another path")
-            time.sleep(POLL_S)
+        if _has_listener(endpoint, path):
+            raise AddressInUse(f"{endpoint} is already in use by another program: stop it, or choose another path")
         yield
+        with _lock, contextlib.suppress(OSError):
+            _own_files[_identity(os.stat(path))] = weakref.ref(listener)
+            if len(_own_files) > MAX_OWN_FILES:
+                del _own_files[next(iter(_own_files))]
+
+
+def _identity(status: os.stat_result) -> tuple[int, int, int]:
+    return status.st_dev, status.st_ino, status.st_mtime_ns  # file systems reuse the numbers of inodes
 
 
 @contextlib.contextmanager
@@ -55,13 +67,13 @@ def _directory_lock(directory: str) -> Iterator[None]:
             descriptor = os.open(directory, os.O_RDONLY)
             held.callback(os.close, descriptor)
             held.callback(_unlock, descriptor)
-            until = time.monotonic() + 4 * RELEASE_WAIT_S  # another program may lock the directory for good
+            until = time.monotonic() + LOCK_WAIT_S
             while time.monotonic() < until:
                 try:
                     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     break
                 except BlockingIOError:
-                    time.sleep(POLL_S)
+                    time.sleep(LOCK_POLL_S)
         yield
 
 
@@ -84,6 +96,11 @@ def _has_listener(endpoint: str, path: str) -> bool:
                 f"cannot listen at {endpoint}: {path} exists and is no socket, choose another path"
             )
         return False
+    own = _own_files.get(_identity(status))
+    if own is not None:
+        listener = own()
+        if listener is None or listener.closed:
+            return False
     with socket.socket(socket.AF_UNIX) as probe:
         probe.setblocking(False)
         try:
@@ -98,7 +115,6 @@ def _has_listener(endpoint: str, path: str) -> bool:
 # -- connections of authenticated clients ------------------------------------------------------------------------------
 
 _authenticating: Final[weakref.WeakKeyDictionary[zmq.Socket[Any], list[str]]] = weakref.WeakKeyDictionary()
-_lock: Final = threading.Lock()
 
 
 def register_listener(listener: zmq.Socket[Any]) -> None:
@@ -116,12 +132,15 @@ def disconnect_clients(context: zmq.Context[Any], addresses: Collection[str]) ->
     """
     with _lock:
         listeners = list(_authenticating.items())
-    endpoints = [each for listener, bound in listeners if listener.context is context for each in bound]
+    open_here = [bound for listener, bound in listeners if listener.context is context and not listener.closed]
+    endpoints = [endpoint for bound in open_here for endpoint in bound]
     if not endpoints or not hasattr(socket, "AF_UNIX"):  # Windows cannot list a process's sockets
         return
     hosts = {_host(address) for address in addresses}
     for descriptor in open_descriptors():
         with contextlib.suppress(OSError), _duplicate(descriptor) as connection:
+            if connection.family not in (socket.AF_INET, socket.AF_INET6, socket.AF_UNIX):
+                continue
             peer = connection.getpeername()  # raises for the listener itself
             if not any(_is_accepted_at(endpoint, connection.getsockname()) for endpoint in endpoints):
                 continue
@@ -151,3 +170,15 @@ def _duplicate(descriptor: int) -> socket.socket:
     except OSError:
         os.close(duplicate)
         raise
+
+
+def _forget_after_fork() -> None:
+    """The parent's sockets look closed here, and still listen there."""
+    global _lock  # another thread may have held it
+    _lock = threading.Lock()
+    _own_files.clear()
+    _authenticating.clear()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_forget_after_fork)

@@ -158,7 +158,7 @@ def _bind(socket: Socket, endpoint: str) -> None:
     tcp = re.fullmatch(r"tcp://\[?(.*?)\]?:(\d{1,5})", endpoint)
     if tcp is not None and int(tcp[2]) <= 65535 and has_hidden_conflict(tcp[1], int(tcp[2])):
         raise _in_use(endpoint)
-    with claiming(endpoint):
+    with claiming(socket, endpoint):
         _attach(socket.bind, endpoint)
     register_listener(socket)
 

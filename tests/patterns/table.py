@@ -26,6 +26,7 @@ from zmesh.patterns import Certificate, Published
 ANYWHERE = "tcp://127.0.0.1:*"
 PATIENCE_S = 30.0
 PATIENT = {"timeout_s": PATIENCE_S, "tries": 1, "options": {zmq.LINGER: 0}}  # each handler runs once
+CALM = zmesh.patterns.Pulse(1.0, PATIENCE_S)  # nobody is taken for dead on a busy machine
 REPUBLISH_S = 0.05
 
 Exchange = Callable[[Any], Awaitable[Any]]  # sends a frame or a value through the pattern, and returns what arrives
@@ -52,7 +53,10 @@ class Stage:
 
     async def open(self, name: str, *arguments: Any, **settings: Any) -> Any:
         """An open object of the class with this name, or of its asyncio form. A service is running."""
-        made = self.find(name)(*arguments, **settings)
+        cls = self.find(name)
+        if "pulse" in inspect.signature(cls).parameters:
+            settings.setdefault("pulse", CALM)
+        made = cls(*arguments, **settings)
         if self.is_async:
             return await self.stack.enter_async_context(made)
         self.stack.enter_context(made)
@@ -157,11 +161,8 @@ async def titanic(stage: Stage) -> Exchange:
 async def freelance(stage: Stage) -> Exchange:
     server = await stage.open("FreelanceServer", stage.endpoint, codec=stage.codec)
     stage.serve(server)
-    client = await stage.open("FreelanceClient", server.endpoint(), codec=stage.codec, pulse=CALM, **PATIENT)
+    client = await stage.open("FreelanceClient", server.endpoint(), codec=stage.codec, **PATIENT)
     return partial(stage.call, client.request)
-
-
-CALM = zmesh.patterns.Pulse(1.0, PATIENCE_S)  # nobody is taken for dead on a busy machine
 
 
 async def ironhouse(stage: Stage) -> Exchange:
@@ -172,7 +173,7 @@ async def ironhouse(stage: Stage) -> Exchange:
     options = own.ironhouse_options()
     server = await stage.open("FreelanceServer", stage.endpoint, codec=stage.codec, options=options, context=context)
     stage.serve(server)
-    settings = {**PATIENT, "codec": stage.codec, "options": ann.client_options(own.public), "pulse": CALM}
+    settings = {**PATIENT, "codec": stage.codec, "options": ann.client_options(own.public)}
     return partial(stage.call, (await stage.open("FreelanceClient", server.endpoint(), **settings)).request)
 
 

@@ -14,12 +14,20 @@ import pytest
 import zmq
 from zmq.utils.monitor import recv_monitor_message
 
-from tests.patterns.peers import PATIENCE_MS, raw_socket
+from tests.patterns.peers import PATIENCE_MS, end, raw_socket, start
 from zmesh.errors import AddressInUse, ConfigurationError, UsageError
 from zmesh.patterns import Certificate, FreelanceServer, IronhouseDoor, SnailPublisher
 from zmesh.patterns.ironhouse import AllowedKeys
 
 SERVER, ANN, BOB = (Certificate.generate() for _ in range(3))
+
+LISTENER = """
+import sys, threading, zmq
+socket = zmq.Context().socket(zmq.REP)
+socket.bind(sys.argv[1])
+print("listening", flush=True)
+threading.Event().wait()
+"""
 
 
 @pytest.fixture
@@ -152,8 +160,22 @@ def test_a_server_can_restart_at_once_within_one_context(short_path: Path) -> No
 
 def test_one_of_several_servers_that_start_together_gets_the_path(short_path: Path) -> None:
     with ThreadPoolExecutor(3) as threads:
-        starts = [threads.submit(FreelanceServer, f"ipc://{short_path}/server") for _ in range(3)]
-    for start in starts:
-        if start.exception() is None:
-            start.result().close()
-    assert [type(start.exception()) for start in starts].count(AddressInUse) == 2
+        attempts = [threads.submit(FreelanceServer, f"ipc://{short_path}/server") for _ in range(3)]
+    for attempt in attempts:
+        if attempt.exception() is None:
+            attempt.result().close()
+    assert [type(attempt.exception()) for attempt in attempts].count(AddressInUse) == 2
+
+
+def test_a_server_in_another_process_keeps_its_path_until_it_is_killed(short_path: Path) -> None:
+    endpoint = f"ipc://{short_path}/server"
+    FreelanceServer(endpoint).close()
+    other = start(LISTENER, endpoint)
+    try:
+        assert other.stdout is not None
+        assert other.stdout.readline() == "listening\n"
+        with pytest.raises(AddressInUse):
+            FreelanceServer(endpoint)
+    finally:
+        end(other)
+    FreelanceServer(endpoint).close()

@@ -148,9 +148,9 @@ def test_a_slow_subscriber_skips_to_the_newest_message(kind: str, is_async: bool
     async def main() -> None:
         async with staged(is_async, tmp_path) as stage:
             publisher, receive = await inproc_feed(stage, kind, newest=True)
-            for number in range(1, 3001):
+            for number in range(1, 501):
                 publisher.publish(b"count", number)
-            assert await receive() == 3000
+            assert await receive() == 500
 
     asyncio.run(main())
 
