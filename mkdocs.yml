@@ -177,6 +177,8 @@ nav:
           - reference/api/security.md
   - Socket patterns:
       - Overview: patterns/README.md
+      - patterns/messages.md
+      - patterns/errors.md
       - patterns/lazy-pirate.md
       - patterns/shared-client.md
       - patterns/freelance.md
@@ -219,6 +221,7 @@ nav:
           - design/19-jobs.md
           - design/20-a-node-at-rest.md
           - design/21-relays.md
+          - design/22-socket-patterns.md
           - design/24-workers.md
       - Wire protocol:
           - spec/01-overview.md
