@@ -30,11 +30,13 @@ from zmesh.gateway.services.functions import describe_timeout
 from zmesh.gateway.services.jobs import ClientJobs
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
+from zmesh.tools.framework.json_arguments import arguments_json
 from zmesh.tools.framework.options import SWITCH, Argument, Reports, network_command, seconds
 from zmesh.tools.framework.value_parser import (
     Assignment,
     Schema,
     arguments_of,
+    ignored_fields,
     is_bytes,
     parse_assignment,
 )
@@ -120,11 +122,13 @@ async def call(
     info = await _described(context, name)
     if info.stream and not context.is_shell:
         raise UsageError(f"{name} returns a stream, which could block this prompt: run 'zmesh call {name}' in a shell")
-    payload = msgspec.json.encode(arguments_of(name, info.arguments, assignments, files))
+    arguments = arguments_of(name, info.arguments, assignments, files)
+    if warnings := ignored_fields(info.arguments, arguments):
+        yield Report("", warnings, beside_output=True, is_for_logs=True)
+    payload = arguments_json(arguments)
     to = Capability(name, Choice.LEAST_OUTSTANDING)
-    limit: dict[str, Any] = {"timeout_s": context.timeout_s}
-    if info.stream or idle_timeout is not None:
-        limit = {"idle_timeout_s": idle_timeout or context.timeout_s}
+    is_idle_limit = info.stream or idle_timeout is not None
+    limit: dict[str, Any] = {"idle_timeout_s" if is_idle_limit else "timeout_s": idle_timeout or context.timeout_s}
     try:
         async with context.agent() as agent:
             if not info.stream:
@@ -164,8 +168,10 @@ async def _spawn(
             "starts"
         )
         yield Report("", [line], beside_output=True, is_for_logs=True)
-    arguments = msgspec.json.encode(arguments_of(name, schema, assignments, files))
-    job = await jobs.spawn(name, arguments, job_id=job_id)
+    arguments = arguments_of(name, schema, assignments, files)
+    if warnings := ignored_fields(schema, arguments):
+        yield Report("", warnings, beside_output=True, is_for_logs=True)
+    job = await jobs.spawn(name, arguments_json(arguments), job_id=job_id)
     state = job.found.state.value
     yield Report("job_spawned", [job.id], {"function": name, "id": job.id, "is_new": job.is_new, "state": state})
     if not job.is_new:

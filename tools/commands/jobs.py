@@ -19,9 +19,10 @@ from zmesh.gateway.services.jobs import ClientJob, ClientJobs
 from zmesh.tools.commands.functions import members_of, result_report, type_name
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
+from zmesh.tools.framework.json_arguments import arguments_json
 from zmesh.tools.framework.options import SWITCH, Argument, Reports, check_utf_8, network_command, whole_number
 from zmesh.tools.framework.output import clock_time, payload_text, table
-from zmesh.tools.framework.value_parser import Schema, arguments_of, parse_assignment
+from zmesh.tools.framework.value_parser import Schema, arguments_of, ignored_fields, parse_assignment
 
 if TYPE_CHECKING:
     from zmesh import JobCounts, JobStatus, JobStep
@@ -276,14 +277,17 @@ async def answer(
     status = job.found
     if early and question != status.question_id:
         schema: Schema = {"type": "object"} if parse_assignment(words[0]).name else {}
-        data = msgspec.json.encode(answer_of(job.function, schema, words, files))
+        data = arguments_json(answer_of(job.function, schema, words, files))
         await job.answer_json(data, question, early=True)
         line = f"stored the answer {payload_text(data)} to the question {question!r}"
         yield Report("job_answered", [line], {"function": job.function, "id": job.id, "question_id": question})
         return
     if status.state != "asking":
         raise WrongJobState(f"job {job.id!r} is not waiting for input: it is {status.state.value}")
-    data = msgspec.json.encode(answer_of(job.function, status.schema or {}, words, files))
+    answer = answer_of(job.function, status.schema or {}, words, files)
+    if warnings := ignored_fields(status.schema or {}, answer):
+        yield Report("", warnings, beside_output=True, is_for_logs=True)
+    data = arguments_json(answer)
     await job.answer_json(data, question or status.question_id)
     line = f"answered {status.question!r:.200} with {payload_text(data)}"
     yield Report("job_answered", [line], {"function": job.function, "id": job.id, "question_id": status.question_id})

@@ -9,6 +9,7 @@ or JSON. A ``NetworkError`` ends it with one sentence and an exit code.
 - ``console.py``: ``Report``, the writer of standard output, and exit codes.
 - ``output.py``: formats nodes, agents, messages, incidents and tables.
 - ``value_parser.py``: turns words such as ``max_words=10`` into the arguments of a function.
+- ``json_arguments.py``: arguments in JSON, with the digits of their numbers and a check for unknown fields.
 - ``number_tables.py``: parses numbers, and CSV files of them.
 - ``command_socket.py``: the path of a node's command socket, and checks of the process at its other end.
 - ``terminal.py``: line editing, reading standard input, and stopping on signals.

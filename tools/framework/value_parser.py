@@ -21,6 +21,7 @@ import msgspec
 from zmesh.base.config import nearest
 from zmesh.errors import InvalidArguments
 from zmesh.gateway.schemas import alternatives, linked
+from zmesh.tools.framework.json_arguments import parse_json, unknown_fields
 from zmesh.tools.framework.number_tables import parse_number, parse_table
 from zmesh.tools.framework.options import check_utf_8, duration
 
@@ -88,7 +89,21 @@ def arguments_of(
             _put(from_words, path.split("."), _combined(_schema_at(schema, path), given, files))
         except ValueError as error:
             raise _refusal(function, path, str(error)) from None
-    return _merged(arguments, from_words)
+    merged: dict[str, Any] = _merged(arguments, from_words)
+    _refuse_misspelt_fields(function, schema, merged)
+    return merged
+
+
+def _refuse_misspelt_fields(function: str, schema: Schema, arguments: dict[str, Any]) -> None:
+    for path, meant in unknown_fields(schema, arguments):
+        if meant is not None:
+            raise _refusal(function, path, f"unknown; did you mean {meant!r}?")
+
+
+def ignored_fields(schema: Schema, arguments: object) -> list[str]:
+    """A warning for each field of a file or a JSON value that the function does not know. It is no error."""
+    paths = [path for path, _ in unknown_fields(linked(schema), arguments)]
+    return [f"warning: the field {path!r:.200} is not in the schema, and may be ignored" for path in paths]
 
 
 def _argument_file(
@@ -97,8 +112,10 @@ def _argument_file(
     """The arguments in an unnamed file, if it is a JSON object of them. Otherwise it is the value of ``parameter``."""
     known = list(schema["properties"])
     try:
-        fields = msgspec.json.decode(_text_of(files[file], file), type=dict[str, Any])
+        fields = parse_json(_text_of(files[file], file))
     except (ValueError, RecursionError, msgspec.DecodeError):
+        return {}
+    if not isinstance(fields, dict):
         return {}
     for member in alternatives(schema["properties"][parameter]):
         if member.get("type") == "object" and fields.keys() <= member.get("properties", fields).keys():
@@ -175,7 +192,7 @@ def _value(schema: Schema, given: Assignment, files: Mapping[str, bytes]) -> Any
     if not given.is_json:
         return _from_text(schema, text)
     try:
-        return msgspec.json.decode(text)
+        return parse_json(text)
     except (msgspec.DecodeError, RecursionError) as error:
         raise ValueError(f"the value after := must be JSON: {error}") from None
 
@@ -244,7 +261,9 @@ def _exact_json(schema: Schema, text: str) -> Any:
         with suppress(msgspec.DecodeError, RecursionError):
             value = msgspec.json.decode(text, type=_TYPES.get(kind, Any))
             is_exact = text.strip() in (msgspec.json.encode(value).decode(), f"{value}".removesuffix(".0"))
-            if isinstance(value, list | dict) or (is_exact and not isinstance(value, str)):
+            if isinstance(value, list | dict):
+                return parse_json(text)
+            if is_exact and not isinstance(value, str):
                 return value
     return _NO_MATCH
 
@@ -278,7 +297,7 @@ def _is_structure(schema: Schema, word: str) -> bool:
 def _structure(word: str) -> Any:
     """Parse a list or an object, written as JSON or as a Python literal."""
     try:
-        return msgspec.json.decode(word)
+        return parse_json(word)
     except RecursionError:
         raise ValueError("nested too deeply") from None
     except msgspec.DecodeError as error:

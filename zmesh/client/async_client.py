@@ -99,6 +99,7 @@ class BaseClientRemote(BaseRemote):
         self._ahead = stub.options.ahead or MAP_AHEAD
         self._dispatcher = dispatcher
         self._stub = stub
+        self._info: FunctionInfo | None = None
 
     async def _ask(self, op: Op, args: Positional, kwargs: dict[str, Any]) -> bytes:
         stub = self._stub
@@ -110,6 +111,12 @@ class BaseClientRemote(BaseRemote):
 
     async def _names(self) -> list[str]:
         return decode(await self._dispatcher.perform(self._stub.request(Op.PARAMETERS)), type=list[str])
+
+    async def _description(self) -> FunctionInfo | None:
+        if self._info is None:
+            found = await self._dispatcher.perform(self._stub.request(Op.FUNCTIONS))
+            self._info = next(iter(decode(found, type=list[FunctionInfo])), None)
+        return self._info
 
     async def _answer(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
         return self._read(await self._ask(Op.CALL, args, kwargs))

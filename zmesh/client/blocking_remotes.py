@@ -38,17 +38,20 @@ class BaseBlockingRemote:
 
     def _pack(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         callee = self._stub.callee
-        if not args or callee.signature is not None:
+        if callee.signature is not None:
             return callee.pack(args, kwargs, ())
+        needs_info = callee.may_need_class_names(args, kwargs)
+        if not args:  # a job can be spawned without a worker, so this does not wait for one
+            return callee.pack(args, kwargs, (), self._described(Op.FUNCTIONS) if needs_info else None)
         info = self._described()
         if info is not None:
-            return callee.pack(args, kwargs, list(info.arguments.get("properties", ())))
+            return callee.pack(args, kwargs, list(info.arguments.get("properties", ())), info if needs_info else None)
         names = result_of(self._client, self._stub.request(Op.PARAMETERS))
         return callee.pack(args, kwargs, decode(names, type=list[str]))
 
-    def _described(self) -> FunctionInfo | None:
+    def _described(self, op: Op = Op.DESCRIBE) -> FunctionInfo | None:
         if self._info is None:
-            found = result_of(self._client, self._stub.request(Op.DESCRIBE))
+            found = result_of(self._client, self._stub.request(op))
             self._info = next(iter(decode(found, type=list[FunctionInfo])), None)
         return self._info
 

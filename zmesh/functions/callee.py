@@ -16,7 +16,8 @@ from zmesh.base.public import exported_from
 from zmesh.errors import InvalidArguments, UsageError
 from zmesh.functions.decorator import FunctionOptions, function_options_of, is_unbound
 from zmesh.functions.encoding import read_untyped
-from zmesh.functions.signatures import Signature, pack_named
+from zmesh.functions.signatures import NAMES_CLASSES, FunctionInfo, Signature, pack_named
+from zmesh.functions.values.sending import has_instances, write_with_class_names
 from zmesh.messaging.protocol.progress import Progress
 from zmesh.messaging.validation import check_ahead, check_destination, check_hedge, check_progress, check_seconds
 
@@ -77,8 +78,14 @@ class Callee(NamedTuple):
         signature = _signature_of(target, marks.name)
         return cls(signature.name, signature, marks, signature.is_stream, signature.read_result)
 
-    def pack(self, args: tuple[Any, ...], kwargs: dict[str, Any], names: Sequence[str]) -> bytes:
-        """Encode arguments. ``names`` are the parameters of a function that is known by its name alone."""
+    def may_need_class_names(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+        """Whether only the function's description can tell if the classes of these arguments must be named."""
+        return self.signature is None and has_instances([*args, *kwargs.values()])
+
+    def pack(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], names: Sequence[str], info: FunctionInfo | None = None
+    ) -> bytes:
+        """Encode arguments. ``names`` and ``info`` describe a function that is known by its name alone."""
         try:
             if self.signature is not None:
                 return self.signature.pack_arguments(args, kwargs)
@@ -89,6 +96,8 @@ class Callee(NamedTuple):
                     f"{self.name}: expected exactly one value for each of the parameters ({', '.join(names)}), but "
                     f"got {got}"
                 )
+            if info is not None and info.arguments.get(NAMES_CLASSES):
+                return pack_named(self.name, named, write_with_class_names)
             return pack_named(self.name, named)
         except InvalidArguments as error:
             error.is_of_call = True

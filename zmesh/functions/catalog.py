@@ -33,7 +33,7 @@ CHECK_S: Final = 0.5  # for a worker to check the arguments of a job; without it
 NEXT_AGENT_S: Final = 0.2  # without an answer, until another agent with the same description is asked too
 YOUNG_S: Final = 1.5  # a node that joined less long ago may serve functions that are not announced yet
 POLL_INTERVAL_S: Final = 0.25  # between two checks whether discovery has finished
-PARAMETERS_S: Final = 0.1  # for which calls by name rely on the parameters, without checking all workers
+PARAMETERS_S: Final = 0.1  # for which calls by name rely on a description, without checking all workers
 MAX_ASKED: Final = 4  # agents, for one description
 MAX_DESCRIPTION_BYTES: Final = 1024 * 1024
 MAX_NAMED: Final = 10  # known functions in the text of an error
@@ -99,8 +99,8 @@ class Catalog:
         self._caller = caller
         self._known: dict[Version, FunctionInfo] = {}
         self._known_after_pruning = 0
-        self._parameters: dict[str, list[str]] = {}
-        self._parameters_until = 0.0
+        self._recent: dict[str, FunctionInfo] = {}
+        self._recent_until = 0.0
         self._fetches: dict[Version, tuple[asyncio.Task[None], float]] = {}  # and until when lists wait for each
 
     def workers(self, name: str | None = None) -> list[FunctionInstance]:
@@ -190,15 +190,20 @@ class Catalog:
 
     def parameters(self, name: str) -> list[str] | None:
         """The names of a function's parameters, in order; None until ``describe`` has fetched them."""
+        info = self.recent(name)
+        return None if info is None else list(info.arguments.get("properties", ()))
+
+    def recent(self, name: str) -> FunctionInfo | None:
+        """A function's description as it was up to ``PARAMETERS_S`` ago; None until ``describe`` has fetched it."""
         now = self._runtime.clock()
-        if now >= self._parameters_until:
-            self._parameters = {}
-            self._parameters_until = now + PARAMETERS_S
-        if name not in self._parameters:
+        if now >= self._recent_until:
+            self._recent = {}
+            self._recent_until = now + PARAMETERS_S
+        if name not in self._recent:
             info = self._described(self.workers(name))
             if info is not None:
-                self._parameters[name] = list(info.arguments.get("properties", ()))
-        return self._parameters.get(name)
+                self._recent[name] = info
+        return self._recent.get(name)
 
     async def describe(self, name: str | None = None, timeout_s: float | None = None) -> list[FunctionInfo]:
         """See ``AgentNetwork.functions``. ``timeout_s`` replaces ``LIST_WAIT_S``."""

@@ -117,6 +117,10 @@ class Writer:
             raise Mismatch("", "the value is nested too deeply, or contains itself") from None
         return data
 
+    def may_name_classes(self) -> bool:
+        """Whether an instance might arrive as another class unless its class is named."""
+        return bool(self._classes) and (self._has_overlaps or any(map(type.__subclasses__, self._classes)))
+
     def _with_names(self, value: object) -> bytes:
         if self._has_overlaps or any(map(type.__subclasses__, self._classes)):
             value = sending.with_class_names(self._type, value)

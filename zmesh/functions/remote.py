@@ -44,6 +44,7 @@ from zmesh.functions.encoding import is_json, read_untyped
 from zmesh.functions.exceptions import own_error
 from zmesh.functions.server import SERVING
 from zmesh.functions.service import FunctionService
+from zmesh.functions.signatures import FunctionInfo
 from zmesh.functions.steps import RemoteFunction, Step
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.rpc.requester import MIN_TIMEOUT_S
@@ -101,7 +102,17 @@ class BaseRemote(RemoteFunction):
                 names = await self._names()
             except UnknownAgent as error:
                 names = await self._retry_in_job(error, self._to, self._names)
-        return self._callee.pack(args, kwargs, names)
+        info = await self._description() if self._callee.may_need_class_names(args, kwargs) else None
+        return self._callee.pack(args, kwargs, names, info)
+
+    async def _description(self) -> FunctionInfo | None:
+        """The description of a function that is known by its name alone, if a worker gives it soon."""
+        catalog = self._functions.catalog
+        if catalog.recent(self.name) is None:
+            initial_sync = self._functions.node().initial_sync
+            await initial_sync.wait_for_agent(Capability(self.name), self._timeout_s(self._request_options))
+            await catalog.describe(self.name)
+        return catalog.recent(self.name)
 
     async def _names(self) -> list[str]:
         """The parameters of a function that is known by its name alone."""

@@ -39,6 +39,7 @@ from zmesh.functions.values.resolver import evaluated, resolve, with_field_info,
 
 _ASYNC_STREAMS: Final = (collections.abc.AsyncIterator, collections.abc.AsyncGenerator, collections.abc.AsyncIterable)
 _STREAMS: Final = (*_ASYNC_STREAMS, collections.abc.Iterator, collections.abc.Generator, collections.abc.Iterable)
+NAMES_CLASSES: Final = "x-names-classes"  # in the schema of the arguments: a call by name should name its classes
 _EMPTY: Final = inspect.Parameter.empty
 
 
@@ -241,11 +242,14 @@ class Signature:
         return data
 
     def describe(self) -> FunctionInfo:
+        arguments = arguments_schema(self._arguments, self._defaults)
+        if self._arguments_writer.may_name_classes():
+            arguments[NAMES_CLASSES] = True
         return FunctionInfo(
             name=self.name,
             description=self.text,
             stream=self.is_stream,
-            arguments=arguments_schema(self._arguments, self._defaults),
+            arguments=arguments,
             result=schema_of(self.result.type, is_result=True),
         )
 

@@ -34,6 +34,7 @@ ARRAYS: Final = "arrays"
 PYDANTIC: Final = "pydantic"
 CONSTRAINTS: Final = "constraints"  # that pydantic does not check
 PYDANTIC_CONSTRAINTS: Final = "pydantic constraints"
+VALIDATORS: Final = "validators"  # metadata with which pydantic may change a value
 OVERLAPS: Final = "overlaps"  # a union in which two members can be encoded alike
 ALIAS_CLASH: Final = "alias clash"  # a model in which one field's alias is another field's name
 RECURSIVE: Final = "recursive"

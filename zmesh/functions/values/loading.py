@@ -377,18 +377,20 @@ class Loader:
             if type(value) is dict and CLASS_KEY in value:
                 raise
             return self._untyped(value)
-        is_map = type(value) is dict
-        if is_map and len(candidates) > 1 and not union.is_discriminated:
-            needs_choice = graph.RECURSIVE in union.traits or by_alias or self._checks_floats or not self._is_plain
-        else:
-            needs_choice = is_map and CLASS_KEY in value and not union.is_discriminated
-        if needs_choice and all(map(_is_built_once, candidates)):
+        if type(value) is dict:
+            is_special = graph.RECURSIVE in union.traits or by_alias or self._checks_floats or not self._is_plain
+            if not union.is_discriminated and (CLASS_KEY in value or (len(candidates) > 1 and is_special)):
+                self._instances += 1
+                return self.choose(union, value)[1]
+        elif type(value) is list and len(candidates) > 1 and graph.RECURSIVE in union.traits:
             self._instances += 1
             return self.choose(union, value)[1]
-        if not (is_map or self._is_json) and graph.PYDANTIC not in union.traits:
+        elif not self._is_json and (type(value) is not list or len(candidates) > 1):
             with suppress(Mismatch):
-                return self.choose(union, value)[1]
-        if len(candidates) == 1 or (self._is_json and not is_map):
+                member, loaded = self.choose(union, value)
+                if graph.VALIDATORS not in member.traits:  # which pydantic would run a second time
+                    return loaded
+        if len(candidates) == 1 or (self._is_json and type(value) is not dict):
             return self._prepare(candidates[0], value, by_alias)
         return self._untyped(value)
 
@@ -405,15 +407,6 @@ def _each(convert: Callable[[Type, Any], Any], parts: Iterable[tuple[Step, Type,
 
 def _hashable(value: Any) -> Any:
     return tuple(map(_hashable, value)) if type(value) is list else value
-
-
-def _is_built_once(kind: Type) -> bool:
-    """Whether pydantic takes the loaded value as it is. It would run the validators of anything else a second time."""
-    return (
-        isinstance(kind.core, Record | Alternatives)
-        or graph.PYDANTIC not in kind.traits
-        or isinstance(kind.core, Dictionary)
-    )
 
 
 def _fields_by_key(kind: Record, value: dict[Any, Any], *, is_json: bool) -> dict[Any, RecordField]:

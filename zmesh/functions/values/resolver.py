@@ -49,7 +49,7 @@ from zmesh.functions.values.graph import (
     all_types,
 )
 from zmesh.functions.values.mismatch import SERIALIZABLE_TYPES, Mismatch, name_of
-from zmesh.functions.values.wire import is_model
+from zmesh.functions.values.wire import ATOMS, is_model
 
 Names = Mapping[str, Any]
 
@@ -219,6 +219,8 @@ class _Resolver:
         if foreign:
             constraints = [constraint for each in pieces for constraint in constraints_of(each)]
             kind = Delegated(annotation, kind, constraints if all(map(is_plain_constraint, pieces)) else None)
+            if any(hasattr(each, "func") for each in pieces):
+                kind.traits.add(graph.VALIDATORS)
             if any(getattr(each, "discriminator", None) is not None for each in (*foreign, *pieces)):
                 self._discriminated.append(kind)
         constraints = [constraint for each in own for constraint in constraints_of(each)]
@@ -457,10 +459,11 @@ def _overlap(one: Type, other: Type) -> bool:
         return False
     if isinstance(cores[0], Record) and isinstance(cores[1], Record) and cores[0].tag_field:
         return cores[0].tag_field != cores[1].tag_field or cores[0].tag == cores[1].tag
-    # pydantic also reads a string as a number or a boolean.
-    has_text = any("str" in each.shapes and getattr(each, "cls", None) not in (str, object) for each in cores)
-    has_number = any(each.shapes & {"int", "bool"} for each in cores)
-    return bool(one.shapes & other.shapes) or (has_text and has_number)
+    if one.shapes & other.shapes:
+        return True
+    # pydantic may also read the encoding of a time or an enum as a number, a boolean or bytes.
+    is_converted = any(isinstance(each, Scalar) and each.cls not in (*ATOMS, object) for each in cores)
+    return is_converted and all(each.shapes - {"null", "array", "object"} for each in cores)
 
 
 def _check_supported(kind: Type) -> None:

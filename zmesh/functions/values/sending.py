@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
@@ -32,6 +33,9 @@ from zmesh.functions.values.mismatch import Mismatch, name_of
 from zmesh.functions.values.wire import CLASS_KEY
 
 MAX_CLASS_NAMES: Final = 32  # of an instance and its base classes
+_COLLECTIONS: Final = (list, tuple, set, frozenset)
+_CONTAINERS: Final = (dict, *_COLLECTIONS)
+_FIELD_LISTS: Final = ("__struct_fields__", "__dataclass_fields__", "__attrs_attrs__")
 _FRAMEWORKS: Final = ("builtins", "typing", "abc", "msgspec", "pydantic")
 
 
@@ -140,27 +144,44 @@ def _named(value: Any, converted: Any) -> Any:
     return data | {CLASS_KEY: names[:MAX_CLASS_NAMES]}
 
 
-def with_all_class_names(value: Any) -> Any:
-    """For a receiver whose types are unknown: the value, with the name of every instance's class."""
-    if isinstance(value, dict):
-        return {key: with_all_class_names(part) for key, part in value.items()}
-    if isinstance(value, list | tuple | set | frozenset):
-        return list(map(with_all_class_names, value))
-    fields = fields_of(value)
-    if fields is None:
+def write_with_class_names(value: Any) -> bytes:
+    """For a receiver whose types are unknown: MessagePack that names the class of every instance."""
+    data = wire.write(value)  # first, because it explains a value that contains itself
+    with suppress(RecursionError):
+        data = wire.write(_with_all_class_names(value))
+    return data
+
+
+def _with_all_class_names(value: Any) -> Any:
+    if not has_instances([value]):
         return value
-    parts = {name: with_all_class_names(part) for name, part in fields.items() if has_instances(part)}
-    data = _as_data(value, parts) if parts or not getattr(value, "__pydantic_root_model__", False) else value
-    is_map = type(data) is dict and not getattr(value, "__pydantic_root_model__", False)
-    return _named(value, data) if is_map else data
+    if isinstance(value, dict):
+        return {key: _with_all_class_names(part) for key, part in value.items()}
+    if isinstance(value, _COLLECTIONS):
+        return list(map(_with_all_class_names, value))
+    parts = {name: part for name, part in (fields_of(value) or {}).items() if has_instances([part])}
+    is_root = getattr(value, "__pydantic_root_model__", False)
+    if is_root and not parts:
+        return value
+    data = _as_data(value, {name: _with_all_class_names(part) for name, part in parts.items()})
+    return _named(value, data) if type(data) is dict and not is_root else data
 
 
-def has_instances(value: Any) -> bool:
-    """Whether a value is or contains an instance of a class with fields."""
-    if isinstance(value, dict | list | tuple | set | frozenset):
-        parts = value.values() if isinstance(value, dict) else value
-        return not set(map(type, parts)) <= wire.ATOMS and any(map(has_instances, parts))
-    return type(value) not in wire.ATOMS and fields_of(value) is not None
+def has_instances(values: list[Any]) -> bool:
+    """Whether any value is or contains an instance of a class with fields. It goes level by level, for speed."""
+    seen: set[int] = set()  # a value may contain itself
+    while classes := set(map(type, values)) - wire.ATOMS:
+        if any(map(_has_fields, classes)):
+            return True
+        containers = {id(each): each for each in values if isinstance(each, _CONTAINERS) and id(each) not in seen}
+        seen.update(containers)
+        parts = [each.values() if isinstance(each, dict) else each for each in containers.values()]
+        values = list(chain.from_iterable(parts))
+    return False
+
+
+def _has_fields(cls: type) -> bool:
+    return any(hasattr(cls, name) for name in _FIELD_LISTS) or wire.is_model(cls)
 
 
 def _in_union(union: Alternatives, value: Any) -> Any:
