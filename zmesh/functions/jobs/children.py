@@ -10,7 +10,6 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Final, Protocol, TypeVar
 
 from zmesh.coordinator.retry import retry_until_available
@@ -48,18 +47,22 @@ async def spawn_child(
 ) -> bool:
     """Spawn a child, or find it again. Returns whether it is new. Raises as ``JobStore.spawn`` does."""
 
-    async def spawn(parent: Parent) -> bool:
+    while True:
+        parent = _parent_of(job)
         job.add_data_key(parent.link(store.function, job_id).key)
-        _, is_new = await store.spawn(job_id, arguments, owner, tags, parent)
-        return is_new
-
-    return await _as_parent(job, spawn)
+        try:
+            _, is_new = await store.spawn(job_id, arguments, owner, tags, parent)
+        except ParentFenced:  # the job is about to be stopped, or its claim has just got a new revision
+            await asyncio.sleep(FENCED_PAUSE_S)
+        else:
+            return is_new
 
 
 async def retry_children(store_of: StoreOf, job: RunningJob, links: Links) -> None:
     """Before a job's function starts: retry each child that had failed when the job was last retried."""
+    parent = _parent_of(job)
 
-    async def retry(function: str, job_id: str, parent: Parent) -> None:
+    async def retry(function: str, job_id: str) -> None:
         store = await store_of(function)
         while True:
             child, status = await store.read(job_id)
@@ -71,20 +74,16 @@ async def retry_children(store_of: StoreOf, job: RunningJob, links: Links) -> No
 
     async def try_to_retry(function: str, job_id: str) -> None:
         try:
-            await retry_until_available(_as_parent, job, partial(retry, function, job_id))
+            await retry_until_available(retry, function, job_id)
         except (UnknownJob, BacklogFull, Refused) as error:
             logger.warning("job %r cannot retry its child %r of %s: %s", job.job_id, job_id, function, error)
 
-    await _for_each(try_to_retry, links)
+    with suppress(ParentFenced):  # the job was cancelled, or has moved
+        await _for_each(try_to_retry, links)
 
 
-async def _as_parent(job: RunningJob, write: Callable[[Parent], Awaitable[T]]) -> T:
-    """Write under the job's fence. If that fails, the job is about to be stopped, or to get a new revision."""
-    while True:
-        try:
-            return await write(Parent(job.function, job.job_id, job.record, job.revision))
-        except ParentFenced:
-            await asyncio.sleep(FENCED_PAUSE_S)
+def _parent_of(job: RunningJob) -> Parent:
+    return Parent(job.function, job.job_id, job.record, job.revision)
 
 
 def needs_retry(child: JobRecord, parent: JobRecord) -> bool:

@@ -40,7 +40,7 @@ from zmesh.functions.jobs.replay.scope import SCOPE, Scope
 from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, encode_result
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, delete_all
 from zmesh.functions.jobs.status import JobState
-from zmesh.functions.jobs.store import TIMELINE_STEPS
+from zmesh.functions.jobs.timeline import TIMELINE_STEPS
 from zmesh.functions.steps import RETRY_BACKOFF, Step
 from zmesh.messaging.mailboxes.handlers import describe_error
 from zmesh.messaging.protocol.frames import encodable
@@ -140,6 +140,15 @@ class Execution(JobInvocation):
     @property
     def has_threads(self) -> bool:
         return self._slot.has_busy_threads
+
+    @property
+    def needs_slot(self) -> bool:
+        """Whether some part of the job could run."""
+        return self._slot.is_needed
+
+    @property
+    def has_slot(self) -> bool:
+        return self._slot.has_slot
 
     @property
     def progressed_at(self) -> float:

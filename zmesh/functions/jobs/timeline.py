@@ -16,9 +16,7 @@ from zmesh.functions.jobs.status import JobStep
 from zmesh.state.protocol.kv_store import KIB, KeyValue, Put
 
 TIMELINE_STEPS: Final = 100  # the latest steps of a job that ``Job.steps`` lists
-MAX_UNINDEXED_BYTES: Final = (
-    64 * KIB
-)  # of all its results; reading so many is as fast as reading the ring
+MAX_UNINDEXED_BYTES: Final = 64 * KIB  # of all its steps; reading so many is as fast as reading the ring
 JOB_RECENT: Final = "recent "  # below a job's data, followed by a position in the ring
 
 _NumberedStep = tuple[int, JobStep]
@@ -27,28 +25,33 @@ _decode: Final = msgspec.msgpack.Decoder(list[_NumberedStep]).decode
 
 
 class Timeline:
-    """Writes the ring of one attempt. Its first write has all the latest steps, and each further one a single step."""
+    """Writes the ring of one attempt. Its first write has all the latest steps, and each further one the new ones.
+
+    A write's position is the number of steps so far, so it is only overwritten when its steps are no longer listed.
+    """
 
     def __init__(self, data_prefix: str) -> None:
         self._prefix = data_prefix + JOB_RECENT
+        self._keys: set[str] = set()
         self._unwritten: deque[_NumberedStep] = deque(maxlen=TIMELINE_STEPS)
-        self._count = 0
-        self._result_bytes = 0
+        self._bytes = 0
 
-    def load(self, step: JobStep, result_bytes: int) -> None:
-        """Count a step of an earlier attempt."""
-        self._unwritten.append((self._count, step))
-        self._count += 1
-        self._result_bytes += result_bytes
+    def add(self, key: str, step: JobStep, size: int) -> None:
+        """Count a step that is stored under this key, or is about to be."""
+        if key not in self._keys:
+            self._unwritten.append((len(self._keys), step))
+            self._keys.add(key)
+            self._bytes += size
 
-    def add(self, step: JobStep, result_bytes: int) -> Put | None:
-        """Count a new step. Returns the write that belongs in its transaction, if any."""
-        self.load(step, result_bytes)
-        if self._result_bytes <= MAX_UNINDEXED_BYTES:
+    def next_write(self) -> Put | None:
+        """What belongs in the job's next transaction. Call ``mark_written`` when that has succeeded."""
+        if self._bytes <= MAX_UNINDEXED_BYTES or not self._unwritten:
             return None
-        put = Put(f"{self._prefix}{self._count % TIMELINE_STEPS}", _encode(list(self._unwritten)))
-        self._unwritten.clear()
-        return put
+        return Put(f"{self._prefix}{len(self._keys) % TIMELINE_STEPS}", _encode(list(self._unwritten)))
+
+    def mark_written(self) -> None:
+        if self._bytes > MAX_UNINDEXED_BYTES:
+            self._unwritten.clear()
 
 
 def latest_steps(ring: Iterable[KeyValue]) -> list[JobStep]:

@@ -1,6 +1,7 @@
 """A queue that makes no progress is reported, and one with long, healthy jobs is not."""
 
 import asyncio
+from contextlib import suppress
 
 import msgspec
 import pytest
@@ -40,9 +41,7 @@ async def test_a_hung_job_with_others_behind_it_is_reported_until_it_is_cancelle
         assert (stalls(worker), (await queued.status()).obstacle) == ([], "")
         await asyncio.sleep(5.0)
         (reason,) = stalls(worker)
-        assert reason.startswith(
-            "no progress in the queue of fetch for more than 25 s: all concurrency slots on worker"
-        )
+        assert reason.startswith("no progress in the queue of fetch for more than 25 s: the running jobs on worker")
         assert repr(attempt) in reason
         assert ((await queued.status()).obstacle, (await hung.status()).obstacle) == (reason, "")
         (finding,) = await doctor.jobs(caller)
@@ -106,6 +105,45 @@ async def test_a_queue_is_not_stalled_while_another_worker_gets_on_with_it(mesh)
     assert (alarms(first), alarms(second)) == (0, 0)
     assert status.obstacle == ""
     assert (await first.jobs.counts())[0].queued == 1
+
+
+@simulated
+async def test_an_answered_job_that_gets_no_slot_counts_as_waiting(mesh):
+    @zmesh.function(durable=True, concurrency=1)
+    async def review(context: zmesh.Context, hangs: bool) -> bool:
+        return await (asyncio.Event().wait() if hangs else context.input("Merge?", bool))
+
+    node = await serving(mesh, review)
+    asking = await node.remote(review).spawn(False)
+    await node.remote(review).spawn_as("hung", True)
+    await asyncio.sleep(40.0)
+    assert alarms(node) == 0
+    await asking.answer(True)
+    await asyncio.sleep(30.0)
+    assert "such as 'hung'" in stalls(node)[0]
+
+
+@simulated
+async def test_a_job_that_waits_for_its_own_earlier_attempt_is_reported(mesh):
+    may_end = asyncio.Event()
+
+    @zmesh.function(durable=True)
+    async def stubborn() -> None:
+        while not may_end.is_set():
+            with suppress(asyncio.CancelledError):
+                await may_end.wait()
+
+    node = await serving(mesh, stubborn)
+    job = await node.remote(stubborn).spawn()
+    await asyncio.sleep(1.0)
+    await job.cancel()
+    await job.retry()
+    try:
+        await asyncio.sleep(30.0)
+        assert (await job.status()).obstacle.startswith("no progress")
+    finally:
+        may_end.set()
+    await job.result()
 
 
 @simulated

@@ -13,13 +13,14 @@ from zmesh.functions.jobs.replay.history import JOB_EVENT, Entry, LegacyResults,
 from zmesh.functions.jobs.replay.lifecycle import Lifecycle
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS
 from zmesh.functions.jobs.status import JobStep
+from zmesh.functions.jobs.timeline import Timeline
 from zmesh.state.protocol.kv_store import KIB, Delete, KeyValue, Put
 from zmesh.state.strong.access_check import JOB_STEP
 
 MAX_STEPS: Final = 10_000  # the results, answers and sleeps of one job; all are read when it resumes
 MAX_DATA_BYTES: Final = 64 * KIB * KIB  # of its whole history
 DATA_BYTES_TOLERANCE: Final = 256 * KIB  # the stored ``data_bytes`` may lag by this much, which saves status writes
-BATCH_OPERATIONS: Final = MAX_TXN_OPERATIONS - 8  # leaves room for the status
+BATCH_OPERATIONS: Final = MAX_TXN_OPERATIONS - 8  # leaves room for the status and the timeline
 BATCH_BYTES: Final = 256 * KIB  # of a transaction, unless one value is larger
 STATUS_INTERVAL_S: Final = 0.2  # between two writes that nobody waits for
 
@@ -54,6 +55,7 @@ class Journal:
         self._lifecycle = lifecycle
         self._refresh_status = refresh_status
         self._steps = 0
+        self._timeline = Timeline(prefix)
         self._entries: dict[str, dict[str, Entry]] = {}  # by scope and key, for the scopes that may run (again)
         self._groups: deque[Group] = deque()
         self._added = 0  # groups
@@ -83,6 +85,7 @@ class Journal:
                 self.legacy.add(name, entry, stored.create_revision)
             if entry.is_listed:
                 self.keys[stored.key] = entry.step
+                self._timeline.add(stored.key, entry.step, len(stored.value))
                 self._steps += 1
         return others
 
@@ -127,7 +130,7 @@ class Journal:
         if entry.needs_format_5:
             self._claim.require_format_5()
         record = self._claim.record
-        if record.crashes and entry.outcome is Outcome.RESULT:
+        if record.crashes and entry.outcome is not Outcome.OPEN:
             self._claim.update(crashes=0)
         if self.data_bytes - record.data_bytes > DATA_BYTES_TOLERANCE:
             self._claim.update(data_bytes=self.data_bytes)
@@ -175,6 +178,7 @@ class Journal:
                     for _ in range(count):
                         self._groups.popleft()
                     self._written += count
+                    self._timeline.mark_written()
         if not self._claim.is_status_stored:
             self.flush_soon()
 
@@ -217,4 +221,16 @@ class Journal:
             if not group.is_dropped:
                 writes.update((write.key, write) for write in group.writes)
             count += 1
-        return count, list(writes.values())
+        return count, self._with_timeline(list(writes.values()))
+
+    def _with_timeline(self, writes: list[Write]) -> list[Write]:
+        """Add the write that lets callers list the latest steps without their results, if the job needs it."""
+        for write in writes:
+            step = self.keys.get(write.key)
+            if step is not None and isinstance(write, Put):
+                self._timeline.add(write.key, step, len(write.value))
+        recent = self._timeline.next_write()
+        if recent is None:
+            return writes
+        self.keys[recent.key] = None
+        return [*writes, recent]

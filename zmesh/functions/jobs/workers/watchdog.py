@@ -1,15 +1,21 @@
-"""``QueueWatchdog``: reports the jobs of one function that no worker gets on with."""
+"""``QueueWatchdog``: reports a queue that makes no progress, and jobs that no worker can run."""
 
 from __future__ import annotations
 
-from typing import Final
+import asyncio
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec import Struct
 
-from zmesh.base.incidents import IncidentKind, IncidentLog
-from zmesh.functions.jobs.records import JobRecord, describe_declined
+from zmesh.base.incidents import IncidentKind
+from zmesh.errors import LeaseGone, MinorityPartition
+from zmesh.functions.jobs.records import JobRecord, describe_declined, stall_reason_of, write_worker
+from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
+from zmesh.functions.jobs.store import JobStore
+from zmesh.state.protocol.kv_store import KeyValue, Put, Txn
 
+CHECK_INTERVAL_S: Final = 1.0  # while jobs run or wait for a slot
 MIN_STALL_S: Final = 25.0  # without progress, until a queue counts as stalled
 STALL_FACTOR: Final = 2  # times the longest interval after which a job of the function has continued
 MAX_INTERVAL_S: Final = 3600.0  # a job that has hung for a day and then continued must not hide the next stall
@@ -70,33 +76,131 @@ class StallDetector:
         return now - self._silent_since >= self.limit_s(now_ms)
 
 
+class WorkerActivity(NamedTuple):
+    """What a worker is doing at one moment."""
+
+    progressed_at: float  # when it last began a claim, or one of its jobs showed progress
+    is_busy: bool  # a job runs or waits for a slot, so the worker could stall without any change in the store
+    has_waiting_jobs: bool  # for a concurrency slot, or for the end of their own earlier attempt
+    is_healthy: bool
+    running_job: str | None  # the id of one that holds a concurrency slot
+
+
 class QueueWatchdog:
-    """Opens and ends the incidents about a function's queue, from what its worker sees in the store.
+    """Publishes whether one worker is stalled, and reports the incidents of its function's queue.
 
     A stalled worker writes its reason into its own key. The queue is stalled when all workers have done so, and a
     declined job is stuck when all have declined it. Callers read the same keys for ``JobStatus.obstacle``.
+
+    The worker passes on what its watch delivers, and calls ``check`` whenever ``wait_until_due`` returns.
     """
 
-    def __init__(self, function: str, incidents: IncidentLog) -> None:
-        self._function = function
-        self._incidents = incidents
+    def __init__(self, worker: str, store: JobStore) -> None:
+        self._worker = worker
+        self._store = store
+        self._function = store.function
+        self._runtime = store.runtime
+        self._incidents = store.runtime.incidents
+        self._clock = asyncio.get_running_loop().time
+        self._detector = StallDetector()
+        self._stored_interval = self._detector.longest
+        self._workers: dict[str, KeyValue] = {}  # by name
         self._declined: dict[str, JobRecord] = {}  # by id
+        self._is_outdated = False  # one of those two has changed since the last report
         self._open: set[IncidentKind] = set()
-        self.is_outdated = False  # ``report`` would have something new to say
+        self._wakeup = asyncio.Event()
+
+    def update_worker(self, name: str, entry: KeyValue) -> None:
+        if entry.version:
+            self._workers[name] = entry
+        else:
+            self._workers.pop(name, None)
+        self._is_outdated = True
+        self._wakeup.set()
 
     def update_job(self, job_id: str, record: JobRecord | None) -> None:
         """A job has changed, or with None has left the queue."""
         if record is not None and record.is_declined:
             self._declined[job_id] = record
-            self.is_outdated = True
+            self._is_outdated = True
         elif self._declined.pop(job_id, None) is not None:
-            self.is_outdated = True
+            self._is_outdated = True
+        self._wakeup.set()
 
-    def report(self, stalls: dict[str, str]) -> None:
-        """``stalls`` has the reason of each registered worker by its name, or "" if it is not stalled."""
-        self.is_outdated = False
-        self._set(IncidentKind.QUEUE_STALLED, min(stalls.values(), default=""))
-        stuck = [job_id for job_id, record in self._declined.items() if stalls.keys() <= set(record.declined_by)]
+    def update_interval(self, entry: KeyValue) -> None:
+        self._detector.receive(entry.value)
+        self._stored_interval = self._detector.longest
+
+    def note_answer(self) -> None:
+        """A job was answered, so it may need a slot."""
+        self._wakeup.set()
+
+    def note_interruption(self) -> None:
+        """A job was cancelled, or taken by another worker."""
+        self._detector.restart(self._clock())
+
+    def note_end(self, progressed_at: float) -> None:
+        """A job has ended by itself."""
+        self._detector.learn(self._clock() - progressed_at, self._runtime.wall_ms())
+
+    async def wait_until_due(self) -> None:
+        """An idle worker has no timer."""
+        await self._wakeup.wait()
+        await asyncio.sleep(CHECK_INTERVAL_S)
+        self._wakeup.clear()
+
+    async def check(self, activity: WorkerActivity) -> None:
+        """Raises ``Refused``, and ``PeerLost`` when the node leaves."""
+        if self._is_outdated:
+            self._report()
+        if activity.is_busy or activity.has_waiting_jobs:
+            self._wakeup.set()
+        try:
+            await self._publish(self._stall_reason(activity))
+        except (MinorityPartition, LeaseGone):  # these have incidents of their own
+            self._wakeup.set()
+
+    def _stall_reason(self, activity: WorkerActivity) -> str:
+        """Why this worker is stalled; otherwise ""."""
+        now_ms = self._runtime.wall_ms()
+        if not self._detector.is_stalled(
+            self._clock(), now_ms, activity.progressed_at, has_waiting_jobs=activity.has_waiting_jobs
+        ):
+            return ""
+        node = self._runtime.node_id
+        if not activity.is_healthy:
+            cause = f"the health check of the worker on {node} fails"
+        elif activity.running_job is not None:
+            cause = (
+                f"the running jobs on {node} show none, such as {activity.running_job!r}. Cancel them if they hang. If "
+                "they are just long, call context.progress() in them, or add workers"
+            )
+        else:
+            cause = (
+                f"calls, or the threads of jobs that were stopped, are still running on {node}. Restart that worker if "
+                "they hang"
+            )
+        limit_s = self._detector.limit_s(now_ms)
+        return f"no progress in the queue of {self._function} for more than {limit_s:.0f} s: {cause}"
+
+    async def _publish(self, stall_reason: str) -> None:
+        """Write what has changed, which is usually nothing."""
+        own = self._workers.get(self._worker)
+        interval = self._detector.longest
+        writes = []
+        if own is not None and stall_reason_of(own.value) != stall_reason:
+            writes.append(Put(own.key, write_worker(stall_reason), own.lease))
+        if interval != self._stored_interval:
+            writes.append(Put(self._store.keys.interval, msgspec.msgpack.encode(interval)))
+        if writes:
+            await self._store.strong.transact(Txn((), tuple(writes)), STORE_TIMEOUT_S)
+            self._stored_interval = interval
+
+    def _report(self) -> None:
+        self._is_outdated = False
+        stall_reasons = (stall_reason_of(entry.value) for entry in self._workers.values())
+        self._set(IncidentKind.QUEUE_STALLED, min(stall_reasons, default=""))
+        stuck = [job_id for job_id, job in self._declined.items() if set(job.declined_by).issuperset(self._workers)]
         blocked = [job_id for job_id in stuck if self._declined[job_id].is_blocked]
         undecodable = [job_id for job_id in stuck if not self._declined[job_id].is_blocked]
         self._set(IncidentKind.JOBS_BLOCKED, self._describe(blocked))

@@ -8,7 +8,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, NoReturn
 
-import msgspec
 from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
@@ -27,7 +26,6 @@ from zmesh.functions.jobs.records import (
     item_at,
     page_at,
     read_record,
-    stall_reason_of,
     unchanged,
     write_worker,
 )
@@ -35,16 +33,14 @@ from zmesh.functions.jobs.replay.attempt import WorkerContext
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.status import JobState
 from zmesh.functions.jobs.workers.ready_queue import STEAL_AFTER_S, ReadyQueue
-from zmesh.functions.jobs.workers.watchdog import QueueWatchdog, StallDetector
+from zmesh.functions.jobs.workers.watchdog import QueueWatchdog, WorkerActivity
 from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Put, Range, Txn
-from zmesh.state.strong.access_check import JOB_STEP
 
 LEASE_S: Final = 60.0  # for how long an event loop may be blocked; others revoke the lease of a dead worker at once
 UNKNOWN_NODE_GRACE_S: Final = 5.0  # until a worker counts as dead whose node this node has never heard of
 POISON_CRASHES: Final = 2  # after so many crashes, a job does not share its node with another poison candidate
 MAX_ISOLATION_S: Final = 30.0  # for how long one poison candidate keeps the next one waiting
 PRUNE_INTERVAL_S: Final = 3600.0
-WATCHDOG_INTERVAL_S: Final = 1.0  # while jobs are waiting
 LOAD_BATCH: Final = 5000  # jobs that are loaded without yielding to the event loop
 
 
@@ -56,7 +52,6 @@ def incident_source(function: str) -> str:
 class _RegisteredWorker(NamedTuple):
     lease: int
     seen_at: float  # when this node first saw the registration, by the loop's clock
-    stall_reason: str
 
 
 class SharedByWorkers:
@@ -109,10 +104,7 @@ class Worker:
         self._interrupted: set[str] = set()  # cancelled, or taken by another worker
         self._deferred: set[str] = set()  # free, but an earlier attempt is still running on this node
 
-        self._stalls = StallDetector()
-        self._watchdog = QueueWatchdog(context.store.function, self._runtime.incidents)
-        self._watchdog_wakeup = asyncio.Event()
-        self._stored_interval = self._stalls.longest
+        self._watchdog = QueueWatchdog(name, context.store)
         self._claimed_at = 0.0  # when the latest claim began
 
         self._wakeup = asyncio.Event()  # of the claim loop
@@ -250,15 +242,14 @@ class Worker:
     def _apply_worker(self, name: str, entry: KeyValue) -> None:
         known = self._workers.pop(name, None)
         if entry.version:
-            self._workers[name] = _RegisteredWorker(entry.lease, self._loop.time(), stall_reason_of(entry.value))
+            self._workers[name] = _RegisteredWorker(entry.lease, self._loop.time())
         elif name == self._name:
             if known is not None and known.lease == self._lease:  # another worker has presumed this one dead
                 self._lease_lost.set()
         else:
             for job_id in reversed(list(self._jobs_by_worker.get(name, ()))):  # each goes to the front
                 self._enqueue_if_free(job_id)
-        self._watchdog.is_outdated = True
-        self._watchdog_wakeup.set()
+        self._watchdog.update_worker(name, entry)
         earlier_workers = [other for other in self._workers if other < self._name]
         self._ready.set_position(len(earlier_workers), len(self._workers))
 
@@ -291,12 +282,12 @@ class Worker:
                 self._apply_worker(entry.key.removeprefix(keys.worker), entry)
                 has_worker_changes = True
             elif entry.key == keys.interval:
-                self._stalls.receive(entry.value)
-                self._stored_interval = self._stalls.longest
+                self._watchdog.update_interval(entry)
             else:  # ``keys.answered``
                 execution = self._executions.get(entry.value.decode(errors="replace"))
                 if execution is not None:
                     execution.answer_wakeup.set()
+                    self._watchdog.note_answer()
         if has_worker_changes:
             self.prune_dead_workers()
 
@@ -328,7 +319,7 @@ class Worker:
 
     def _note_interruption(self, job_id: str) -> None:
         self._interrupted.add(job_id)
-        self._stalls.restart(self._loop.time())
+        self._watchdog.note_interruption()
 
     def _enqueue_if_free(self, job_id: str, *, is_dropped: bool = False) -> None:
         """Record which worker has a job, and put the job into the ready queue if none has.
@@ -340,7 +331,6 @@ class Worker:
         entry = self._open_jobs.get(job_id)
         record = None if entry is None else read_record(entry.value)
         self._watchdog.update_job(job_id, record)
-        self._watchdog_wakeup.set()
         if entry is None or record is None:
             return
         if record.worker:
@@ -448,7 +438,8 @@ class Worker:
 
     async def _claim_and_run(self, job_id: str, claim: _Claim) -> None:
         try:
-            if claim.record.state is JobState.CANCELLED and not await self._needs_cleanup(claim.record):
+            is_cleanup = claim.record.state is JobState.CANCELLED
+            if is_cleanup and claim.record.crashes >= self._context.max_crashes:  # it keeps crashing its workers
                 txn = Txn((unchanged(claim.entry.key, claim.entry.mod_revision),), (Delete(claim.entry.key),))
                 await retry_until_available(self._strong.transact, txn, STORE_TIMEOUT_S)
                 return
@@ -459,14 +450,6 @@ class Worker:
         except NetworkError as error:  # a refusal, or a full etcd
             if not self._store_error.done():
                 self._store_error.set_result(error)
-
-    async def _needs_cleanup(self, record: JobRecord) -> bool:
-        """Whether to replay a job that was cancelled between two workers. Without a step, it has nothing to undo."""
-        if record.crashes >= self._context.max_crashes:
-            return False
-        first_step = Range(self._keys.data(record) + JOB_STEP, limit=1)
-        done = await retry_until_available(self._strong.read, (first_step,), STORE_TIMEOUT_S)
-        return item_at(done, 0) is not None
 
     async def _run(self, execution: Execution, data: Sequence[KeyValue]) -> None:
         record = execution.record
@@ -479,7 +462,7 @@ class Worker:
                 return
         await execution.run(data)
         if not (execution.job_id in self._interrupted or self._is_leaving):
-            self._stalls.learn(self._loop.time() - execution.progressed_at, self._runtime.wall_ms())
+            self._watchdog.note_end(execution.progressed_at)
 
     async def _claimed_record(self, job_id: str, claim: _Claim) -> JobRecord:
         """The record that assigns a job to this worker. A job of a dead worker continues from its last status."""
@@ -564,58 +547,26 @@ class Worker:
     # -- stalls --------------------------------------------------------------------------------------------------------
 
     async def _watchdog_loop(self) -> NoReturn:
-        """Publish whether this worker is stalled, and report what all workers have published. Sleeps while idle."""
         while True:
-            await self._watchdog_wakeup.wait()
-            await asyncio.sleep(WATCHDOG_INTERVAL_S)
-            self._watchdog_wakeup.clear()
-            if self._watchdog.is_outdated:
-                self._watchdog.report({name: worker.stall_reason for name, worker in self._workers.items()})
-            has_waiting_jobs = bool(self._ready or self._deferred) and not self._is_leaving
-            if has_waiting_jobs:
-                self._watchdog_wakeup.set()
-            reason = self._stall_reason(has_waiting_jobs=has_waiting_jobs)
-            try:
-                await self._publish(reason)
-            except (MinorityPartition, LeaseGone):  # these have incidents of their own
-                self._watchdog_wakeup.set()
+            await self._watchdog.wait_until_due()
+            await self._watchdog.check(self._activity())
 
-    def _stall_reason(self, *, has_waiting_jobs: bool) -> str:
-        """Why this worker is stalled; otherwise ""."""
-        now_ms = self._runtime.wall_ms()
-        executions = self._executions.values() if has_waiting_jobs else ()
-        progressed_at = max([self._claimed_at, *(execution.progressed_at for execution in executions)])
-        if not self._stalls.is_stalled(self._loop.time(), now_ms, progressed_at, has_waiting_jobs=has_waiting_jobs):
-            return ""
-        node = self._runtime.node_id
-        running = next((execution.job_id for execution in executions if not execution.is_suspended), None)
-        if not self._is_healthy():
-            cause = f"the health check of the worker on {node} fails"
-        elif running is not None and self._ready:
-            cause = (
-                f"all concurrency slots on {node} are held by jobs that show none, such as {running!r}. Cancel them if "
-                "they hang. If they are just long, call context.progress() in them, or add workers"
-            )
-        else:
-            cause = (
-                f"calls, or the threads of jobs that were stopped, are still running on {node}. Restart that worker if "
-                "they hang"
-            )
-        limit_s = self._stalls.limit_s(now_ms)
-        return f"no progress in the queue of {self._store.function} for more than {limit_s:.0f} s: {cause}"
+    def _is_free(self, job_id: str) -> bool:
+        return job_id in self._open_jobs and job_id not in self._worker_by_job
 
-    async def _publish(self, stall_reason: str) -> None:
-        """Write what has changed, which is usually nothing."""
-        own = self._workers.get(self._name)
-        interval = self._stalls.longest
-        writes = []
-        if own is not None and own.stall_reason != stall_reason:
-            writes.append(Put(self._keys.worker + self._name, write_worker(stall_reason), own.lease))
-        if interval != self._stored_interval:
-            writes.append(Put(self._keys.interval, msgspec.msgpack.encode(interval)))
-        if writes:
-            await self._strong.transact(Txn((), tuple(writes)), STORE_TIMEOUT_S)
-            self._stored_interval = interval
+    def _activity(self) -> WorkerActivity:
+        executions = self._executions.values()
+        active = [execution for execution in executions if execution.needs_slot]
+        running = [execution.job_id for execution in active if execution.has_slot]
+        is_deferring = any(map(self._is_free, self._deferred | self._interrupted))
+        has_waiting_jobs = bool(self._ready) or len(running) < len(active) or is_deferring
+        return WorkerActivity(
+            progressed_at=max([self._claimed_at, *(execution.progressed_at for execution in executions)]),
+            is_busy=bool(active),
+            has_waiting_jobs=has_waiting_jobs and not self._is_leaving,
+            is_healthy=self._is_healthy(),
+            running_job=next(iter(running), None),
+        )
 
 
 class _Claim:
