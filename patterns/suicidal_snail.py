@@ -32,6 +32,7 @@ from zmesh.patterns.machine import (
     Listener,
     Options,
     PatternMachine,
+    ReportError,
     SendMessage,
     SocketConfig,
     StateTable,
@@ -273,6 +274,7 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         self._max_delay_s = max_delay_s
         self._max_waiting = waiting
         self._waiting = 0
+        self._oldest_since = 0.0  # the oldest waiting message has waited since then, at least
         self._clocks: dict[bytes, PublisherClock] = {}  # by run, in order of arrival
         self._reason = ""
         self.skips_messages = newest
@@ -301,6 +303,11 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
             self._newest[clock, frames[0]] = message
             if is_replacing:
                 return []
+        elif not self._waiting:
+            self._oldest_since = now
+        elif now - self._oldest_since > self._max_delay_s:  # ``take`` would fail, so do not hold messages until then
+            self._die(SnailEvent.LATE, self._lateness(now - self._oldest_since))
+            return []
         self._waiting += 1
         return [DeliverItem(message)]
 
@@ -308,21 +315,21 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
         return max(BACKLOG_BYTES, self._max_waiting * BYTES_PER_WAITING)
 
     def overflowed(self, now: float, socket: str) -> list[Effect[TimedMessage]]:
-        if self.state is SnailState.KEEPING_UP and not self.skips_messages:
-            limit_mib = self.backlog_bytes(socket) / 2**20
-            self._die(SnailEvent.FULL, f"more than {limit_mib:.0f} MiB were queued (`waiting` raises this limit)")
-        return []
+        if self.state is SnailState.DEAD or self.skips_messages:
+            return []
+        limit_mib = self.backlog_bytes(socket) / 2**20
+        self._die(SnailEvent.FULL, f"more than {limit_mib:.0f} MiB were queued (`waiting` raises this limit)")
+        return [ReportError(self._too_slow())]
 
     def take(self, now: float, message: TimedMessage) -> list[bytes]:
         """The frames of the message, or of the one that has replaced it. Raises ``TooSlow`` if that is too old."""
         self._waiting -= 1
+        self._oldest_since = now
         if self._newest is not None:
             message = self._newest.pop((message.clock, message.frames[0]), message)
         late_s = message.clock.delay_s(now, message.sent_at)
         if self.state is SnailState.KEEPING_UP and late_s > self._max_delay_s:
-            self._die(
-                SnailEvent.LATE, f"a message was received {late_s:.1f} s late, but max_delay_s={self._max_delay_s}"
-            )
+            self._die(SnailEvent.LATE, self._lateness(late_s))
         self.check_alive()
         return message.frames
 
@@ -335,7 +342,13 @@ class SnailSubscriberMachine(PatternMachine[TimedMessage]):
     def check_alive(self) -> None:
         """Raise ``TooSlow`` if the subscriber has given up."""
         if self.state is SnailState.DEAD:
-            raise TooSlow(f"{self._reason}: do less work per message, subscribe to less, or start a new subscriber")
+            raise self._too_slow()
+
+    def _too_slow(self) -> TooSlow:
+        return TooSlow(f"{self._reason}: do less work per message, subscribe to less, or start a new subscriber")
+
+    def _lateness(self, late_s: float) -> str:
+        return f"a message was received {late_s:.1f} s late, but max_delay_s={self._max_delay_s}"
 
     def _die(self, event: SnailEvent, reason: str) -> None:
         self.state = STATES.after(self.state, event)

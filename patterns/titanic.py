@@ -380,7 +380,11 @@ class TitanicMachine(PatternMachine[DiskJob]):
         return [*effects, *self._ask_services(now)]
 
     def receive(self, now: float, socket: str, frames: Frames) -> Effects:
-        return self._translate(now, socket, self._parts[socket].receive(now, socket, frames))
+        part = self._parts[socket]
+        refused = part.refused
+        effects = part.receive(now, socket, frames)
+        self.refused += part.refused - refused
+        return self._translate(now, socket, effects)
 
     def progress(self, now: float, progress: Progress) -> None:
         self._parts[progress.socket].progress(now, progress._replace(socket=SERVER))

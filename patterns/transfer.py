@@ -480,6 +480,16 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
         transfer.source.granted(grant.items, grant.size)
         return self._request_next(now, transfer)
 
+    def metered_peers(self, socket: str) -> dict[bytes, bool]:
+        return {client: not transfer.source.may_send for client, transfer in self._transfers.items()}
+
+    def progress(self, now: float, progress: Progress) -> None:
+        """A client that is still receiving its window is not idle."""
+        transfer = self._transfers.pop(progress.peer, None)
+        if transfer is not None:
+            transfer.used_at = now
+            self._transfers[progress.peer] = transfer
+
     def is_wanted(self, request: ChunkRequest) -> bool:
         """Whether the client still waits for this chunk."""
         transfer = self._transfers.get(request.client)

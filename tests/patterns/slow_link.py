@@ -18,6 +18,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+import zmq
+
 from zmesh import patterns
 
 RATE = "2mbit"
@@ -125,29 +127,57 @@ def freelance_server(link: Link) -> None:
     link.run(patterns.FreelanceServer(link.at()).serve, echo)
 
 
+def queue_with_near_client(link: Link) -> None:
+    link.run(patterns.ParanoidPirateQueue(link.at(5551), link.at(), limits=patterns.Limits(tries=1)).run)
+    client = patterns.LazyPirateClient(link.at(5551), timeout_s=PATIENCE_S, tries=1)
+    link.run(lambda: link.arrived(client.request(LARGE)[0]))
+
+
+def stonehouse(link: Link) -> None:
+    certificate = patterns.Certificate.generate()
+    Path(tempfile.gettempdir(), "server key").write_bytes(certificate.public)
+    link.run(patterns.FreelanceServer(link.at(), options=certificate.stonehouse_options()).serve, echo)
+
+
+def stonehouse_client(link: Link) -> None:
+    options = patterns.Certificate.generate().client_options(Path(tempfile.gettempdir(), "server key").read_bytes())
+    ask(partial(patterns.FreelanceClient, options=options), (), link)
+
+
+def last_value_cache(link: Link) -> None:
+    with zmq.Context() as context, context.socket(zmq.XPUB) as source:
+        source.bind(link.at(5551))
+        link.run(patterns.LastValueCache(link.at(5551), link.at()).run)
+        source.recv()
+        source.send_multipart([b"map", LARGE])
+
+
 def ask(make: Callable[..., patterns.LazyPirateClient], arguments: tuple[str, ...], link: Link) -> None:
     link.arrived(make(link.at(), tries=1).request(*arguments, LARGE)[0])
 
 
-# By name: what the near end starts, and what the far end runs.
+# By pattern: what the near end starts, and what the far end runs.
 CASES: dict[str, tuple[Callable[[Link], object], Callable[[Link], object]]] = {
-    "lazy pirate": (queue_with_near_worker, partial(ask, patterns.LazyPirateClient, ())),
-    "shared client": (queue_with_near_worker, partial(ask, patterns.SharedClient, ())),
+    "lazy_pirate": (queue_with_near_worker, partial(ask, patterns.LazyPirateClient, ())),
+    "shared_client": (queue_with_near_worker, partial(ask, patterns.SharedClient, ())),
     "freelance": (freelance_server, partial(ask, patterns.FreelanceClient, ())),
-    "binary star": (binary_star_server, binary_star_client),
-    "majordomo client": (broker_with_near_worker, partial(ask, patterns.MajordomoClient, ("echo",))),
-    "majordomo worker": (
+    "binary_star": (binary_star_server, binary_star_client),
+    "majordomo: client": (broker_with_near_worker, partial(ask, patterns.MajordomoClient, ("echo",))),
+    "majordomo: worker": (
         broker_with_near_client,
         lambda link: patterns.MajordomoWorker(link.at(), "echo", pulse=SHORT_SILENCE).serve(echo),
     ),
     "pipeline": (pipeline, lambda link: patterns.ParanoidPirateWorker(link.at()).serve(slow_echo)),
+    "paranoid_pirate": (queue_with_near_client, lambda link: patterns.ParanoidPirateWorker(link.at()).serve(echo)),
+    "ironhouse": (stonehouse, stonehouse_client),
+    "last_value": (last_value_cache, lambda link: link.arrived(patterns.NumberedSubscriber(link.at()).receive().value)),
     "titanic": (broker_with_titanic_client, titanic_server),
-    "gap detection": (publisher, lambda link: link.arrived(patterns.NumberedSubscriber(link.at()).receive().value)),
-    "clone snapshot": (
+    "gap_detection": (publisher, lambda link: link.arrived(patterns.NumberedSubscriber(link.at()).receive().value)),
+    "clone: snapshot": (
         clone_server_with_a_value,
         lambda link: link.arrived(patterns.CloneClient(link.at(), timeout_s=3.0).get(b"map")),
     ),
-    "clone change": (lambda link: link.run(patterns.CloneServer(link.at()).run), clone_writer),
+    "clone: change": (lambda link: link.run(patterns.CloneServer(link.at()).run), clone_writer),
     "transfer": (
         lambda link: link.run(patterns.TransferServer(link.at()).serve, lambda _, number: None if number else LARGE),
         lambda link: link.arrived(b"".join(patterns.TransferClient(link.at(), tries=1).fetch(b"file"))),

@@ -48,6 +48,7 @@ class Stage:
     raise_errors: bool = False
     codec: object = None  # for the two ends
     endpoint: str = ANYWHERE  # where the pattern's main listener binds
+    client_settings: Mapping[str, Any] = field(default_factory=dict)  # override those of clients and subscribers
     serving: list[asyncio.Future[Any]] = field(default_factory=list)  # the calls of ``serve``
     used: set[str] = field(default_factory=set)  # the names of the classes that were opened, without ``Async``
 
@@ -56,6 +57,8 @@ class Stage:
         cls = self.find(name)
         if "pulse" in inspect.signature(cls).parameters:
             settings.setdefault("pulse", CALM)
+        if name.endswith(("Client", "Subscriber")):
+            settings |= self.client_settings
         made = cls(*arguments, **settings)
         if self.is_async:
             return await self.stack.enter_async_context(made)
@@ -370,7 +373,13 @@ BUFFERS = "takes any buffer"
 CODEC = "has a codec"
 HANDLER = "runs a handler"
 IPC = "listens at an ipc address"
+CLIENT = "has a client or a subscriber"
+REQUESTS = "has a client that waits for replies"
+DEADLINES = "has heartbeats or timeouts"
 
+NO_CLIENT = dict.fromkeys((CLIENT, REQUESTS), "its own class does not connect to a server that replies")
+ONE_WAY = {REQUESTS: "its subscribers send no requests"}
+NO_DEADLINES = {DEADLINES: "it never gives up on a peer"}
 NO_HANDLER = {HANDLER: "it runs no code of the user's"}
 FORWARDS = NO_HANDLER | {CODEC: "it forwards frames between plain sockets, unchanged"}
 
@@ -387,21 +396,26 @@ class Pattern:
 
 PATTERNS = [
     Pattern(binary_star),
-    Pattern(black_box, FORWARDS),
+    Pattern(black_box, FORWARDS | NO_CLIENT | NO_DEADLINES),
     Pattern(clone, NO_HANDLER | {IPC: "it needs three TCP ports in a row"}),
-    Pattern(espresso, NO_HANDLER),
+    Pattern(espresso, NO_HANDLER | ONE_WAY | NO_DEADLINES),
     Pattern(freelance),
-    Pattern(gap_detection, NO_HANDLER),
+    Pattern(gap_detection, NO_HANDLER | ONE_WAY),
     Pattern(ironhouse),
-    Pattern(last_value, FORWARDS),
+    Pattern(last_value, FORWARDS | ONE_WAY),
     Pattern(lazy_pirate),
     Pattern(majordomo),
     Pattern(paranoid_pirate),
-    Pattern(peers, dict.fromkeys((BUFFERS, CODEC, HANDLER, IPC), "it only watches the user's own sockets")),
-    Pattern(pipeline),
-    Pattern(proxy, FORWARDS),
+    Pattern(
+        peers,
+        dict.fromkeys(
+            (BUFFERS, CODEC, HANDLER, IPC, CLIENT, REQUESTS, DEADLINES), "it only watches the user's sockets"
+        ),
+    ),
+    Pattern(pipeline, NO_CLIENT),
+    Pattern(proxy, FORWARDS | NO_CLIENT | NO_DEADLINES),
     Pattern(shared_client),
-    Pattern(suicidal_snail, NO_HANDLER),
+    Pattern(suicidal_snail, NO_HANDLER | ONE_WAY | NO_DEADLINES),
     Pattern(titanic),
     Pattern(transfer, {CODEC: "its chunks are pieces of one stream of bytes"}),
 ]

@@ -5,10 +5,15 @@ from __future__ import annotations
 import array
 import asyncio
 import inspect
+import os
 import re
+import signal
 import socket
 import tempfile
+import traceback
+import warnings
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, is_dataclass
 from pathlib import Path
 from types import ModuleType
@@ -16,12 +21,27 @@ from typing import Any
 
 import numpy
 import pytest
+import zmq
 
 import zmesh.patterns
+from tests.patterns import slow_link
 from tests.patterns.peers import ROOT
-from tests.patterns.table import BUFFERS, CODEC, HANDLER, IPC, PATTERNS, Pattern, Stage, staged
-from zmesh.errors import AddressInUse, HandlerFailed, Refused
-from zmesh.patterns import Json
+from tests.patterns.table import (
+    BUFFERS,
+    CLIENT,
+    CODEC,
+    DEADLINES,
+    HANDLER,
+    IPC,
+    PATIENCE_S,
+    PATTERNS,
+    REQUESTS,
+    Pattern,
+    Stage,
+    staged,
+)
+from zmesh.errors import AddressInUse, HandlerFailed, Refused, RequestTimeout
+from zmesh.patterns import Certificate, Json
 
 Start = Callable[..., Any]  # ``staged`` for one form and directory
 Property = Callable[[Pattern, Start, pytest.LogCaptureFixture], Awaitable[None]]
@@ -144,6 +164,51 @@ async def an_ipc_address_is_not_taken_over(pattern: Pattern, start: Start, log: 
             assert await exchange(b"first") == [b"first"]
 
 
+def unusable_key() -> dict[int, int | bytes]:
+    """Options with which a client fits no server of the table."""
+    return {**Certificate.generate().client_options(Certificate.generate().public), zmq.LINGER: 0}
+
+
+@holds(CLIENT)
+async def a_wrong_key_is_logged(pattern: Pattern, start: Start, log: pytest.LogCaptureFixture) -> None:
+    async with start(client_settings={"options": unusable_key()}) as stage:
+        await pattern.start(stage)
+        while not any("handshake failed" in line for line in log.messages):  # noqa: ASYNC110  # there is no event
+            await asyncio.sleep(0.01)
+
+
+@holds(REQUESTS)
+async def a_timeout_names_the_failed_handshake(pattern: Pattern, start: Start, log: pytest.LogCaptureFixture) -> None:
+    async with start(client_settings={"options": unusable_key(), "timeout_s": 0.05}) as stage:
+        exchange = await pattern.start(stage)
+        said = ""
+        while "handshake" not in said:  # on a busy machine, an attempt may end before its handshake begins
+            with pytest.raises(RequestTimeout) as raised:
+                await exchange(b"hello")
+            said = str(raised.value)
+
+
+@holds(REQUESTS)
+async def a_client_reopens_after_a_fork(pattern: Pattern, start: Start, log: pytest.LogCaptureFixture) -> None:
+    async with start() as stage:
+        exchange = await pattern.start(stage)
+        assert await exchange(b"hello") == [b"hello"]
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # Python warns about threads
+            child = os.fork()
+        if not child:
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.alarm(int(PATIENCE_S))
+            try:
+                stage.threads = ThreadPoolExecutor()
+                os._exit(0 if stage.threads.submit(asyncio.run, exchange(b"hello")).result() == [b"hello"] else 1)
+            finally:
+                traceback.print_exc()
+                os._exit(2)
+        assert (await asyncio.wrap_future(stage.threads.submit(os.waitpid, child, 0)))[1] == 0
+        assert await exchange(b"again") == [b"again"]
+
+
 # -- the test ----------------------------------------------------------------------------------------------------------
 
 CASES = [
@@ -170,3 +235,9 @@ def test_every_pattern_has_every_property(
 def test_every_pattern_is_in_the_table() -> None:
     modules = {path.stem for path in (ROOT / "patterns").glob("*.py")} - {"__init__"}
     assert sorted(pattern.name for pattern in PATTERNS) == sorted(modules)
+
+
+def test_every_pattern_with_deadlines_is_tested_on_a_slow_link() -> None:
+    """That takes network namespaces: see ``test_slow_links.py``."""
+    tested = {name.partition(":")[0] for name in slow_link.CASES}
+    assert tested == {pattern.name for pattern in PATTERNS if DEADLINES not in pattern.lacks}
