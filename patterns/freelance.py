@@ -361,7 +361,8 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
     def _send(self, number: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
         """Prefer servers that have not had the request. If no server is present, it waits for the first that is."""
         present = self.present()
-        chosen = [endpoint for endpoint in present if endpoint not in request.tried][: self._at_once]
+        untried = [endpoint for endpoint in present if endpoint not in request.tried] if request.tried else present
+        chosen = untried[: self._at_once]
         if not chosen:
             request.tried.clear()
             chosen = present[: self._at_once]

@@ -45,7 +45,7 @@ def accepts_errors(address: Frames) -> bool:
 
 def error_in(body: Frames) -> HandlerFailed | None:
     """The error that a reply reports; None if the reply is a result."""
-    if len(body) != len(ErrorReply._fields) or body[0] != ERROR_MARKER:
+    if not body or body[0] != ERROR_MARKER or len(body) != len(ErrorReply._fields):
         return None
     error_type, error_text = (str(frame[:MAX_ERROR_BYTES], "utf-8", "replace") for frame in body[1:])
     return HandlerFailed(error_type, error_text)

@@ -7,7 +7,9 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
+import zmq
 
+from zmesh.patterns import Limits
 from zmesh.patterns.binary_star import CLIENTS as STAR_CLIENTS
 from zmesh.patterns.binary_star import OWN_STATUS, PEER_STATUS, BinaryStarMachine
 from zmesh.patterns.black_box import FEED as BLACK_BOX_FEED
@@ -17,7 +19,13 @@ from zmesh.patterns.espresso import PUBLISHERS, EspressoMachine
 from zmesh.patterns.espresso import SUBSCRIBERS as ESPRESSO_SUBSCRIBERS
 from zmesh.patterns.freelance import CLIENTS as FREELANCE_CLIENTS
 from zmesh.patterns.freelance import PING, PONG, FreelanceClientMachine, FreelanceServerMachine
-from zmesh.patterns.gap_detection import PUBLISHER, SUBSCRIBERS, NumberedPublisherMachine, NumberedSubscriberMachine
+from zmesh.patterns.gap_detection import (
+    PUBLISHER,
+    SUBSCRIBERS,
+    NewestSubscriberMachine,
+    NumberedPublisherMachine,
+    NumberedSubscriberMachine,
+)
 from zmesh.patterns.ironhouse import ZAP, ZapMachine
 from zmesh.patterns.last_value import SOURCES, LastValueMachine
 from zmesh.patterns.lazy_pirate import SERVER, LazyPirateMachine
@@ -32,6 +40,7 @@ from zmesh.patterns.paranoid_pirate import (
     WorkerCommand,
     WorkerMachine,
 )
+from zmesh.patterns.pipeline import PipelineMachine
 from zmesh.patterns.proxy import CLIENTS as PROXY_CLIENTS
 from zmesh.patterns.proxy import SERVERS as PROXY_SERVERS
 from zmesh.patterns.proxy import PublicationProxyMachine, RequestProxyMachine
@@ -161,3 +170,31 @@ def test_a_machine_survives_garbage(name: str) -> None:
             deadline = machine.next_deadline()
             if deadline is not None and deadline <= now:
                 list(machine.handle_timeout(now))
+
+
+# The machines whose sockets give a large last frame as a view, when their users have a codec.
+WITH_VIEWS = {
+    name: MACHINES[name]
+    for name in MACHINES
+    if name.endswith(("worker", "server", "subscription", "snail")) or name in ("binary star", "freelance")
+} | {
+    "majordomo client": MACHINES["majordomo client"],
+    "shared client": MACHINES["shared client"],
+    "pipeline": (lambda: PipelineMachine(None, Limits()), [WORKERS], True),
+    "newest": (lambda: NewestSubscriberMachine([b"a"], ME), [PUBLISHER], False),
+}
+
+
+@pytest.mark.computes
+@pytest.mark.parametrize("name", WITH_VIEWS)
+def test_a_machine_survives_a_view_in_place_of_any_frame(name: str) -> None:
+    make, (socket, *_), is_router = WITH_VIEWS[name]
+    view = zmq.Frame(bytes(100_000), copy=True).buffer.toreadonly()
+    machine = make()
+    list(machine.start(0.0))
+    hello = [b"\xff" + ME, b"H" + NUMBERS[1] + NUMBERS[0]]
+    for start in [hello, *STARTS]:
+        for words in ([], [b"\1"], [b"\2"], [b"\2", b"A"], [b"\2", b"A", b""]):
+            frames = [*([b"A"] if is_router else []), *start, *words]
+            if frames:
+                _use(machine, 0.0, list(machine.receive(0.0, socket, [*frames, view])))
