@@ -179,6 +179,7 @@ nav:
       - Overview: patterns/README.md
       - patterns/messages.md
       - patterns/errors.md
+      - patterns/connections.md
       - patterns/lazy-pirate.md
       - patterns/shared-client.md
       - patterns/freelance.md

@@ -2,7 +2,8 @@
 
 Run: ``python perf/patterns.py [--case majordomo/1]``. Each side is a process, on loopback TCP, without encryption.
 ``.../1`` are requests of 64 bytes, one at a time; the others are flows of messages of so many bytes. The goal is that a
-pattern costs at most 20 %. Titanic, Clone and the last-value cache have no bare pair: what they cost is what they keep.
+pattern costs at most 20 %, and gap detection and transfer 10 %. Titanic, Clone and the last-value cache have no bare
+pair: what they cost is what they keep.
 """
 
 from __future__ import annotations
@@ -364,8 +365,11 @@ CASES: dict[str, tuple[Sequence[str], Sequence[str]]] = {
     "black-box/64": (("bare.publish", "zmesh.black_box", "bare.pull"), ("bare.publish", "bare.share", "bare.pull")),
     "transfer/65536": (("zmesh.transfer_server", "zmesh.transfer"), ("bare.push", "bare.pull")),
 }
+HIGHER_GOALS = {"gap-detection/64": 0.9, "transfer/65536": 0.9}
 GOALS = [
-    Goal(case, "p50_us", BARE, at_most=1.2) if case.endswith("/1") else Goal(case, "messages_per_second", BARE, 0.8)
+    Goal(case, "p50_us", BARE, at_most=1.2)
+    if case.endswith("/1")
+    else Goal(case, "messages_per_second", BARE, HIGHER_GOALS.get(case, 0.8))
     for case in CASES
 ]
 

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 from collections import deque
+from contextlib import nullcontext
 
 import pytest
 import zmq
@@ -17,6 +18,7 @@ from zmesh.patterns import FreelanceServer, LazyPirateClient, SnailSubscriber, T
 from zmesh.patterns.clone import CloneClientState, snapshot_socket, update_socket
 from zmesh.patterns.machine import BACKLOG_BYTES, BlockingDriver, PatternMachine, ReopenSocket, SocketConfig
 from zmesh.patterns.machine.connections.backlog import FRAME_OVERHEAD_BYTES, Backlog, BacklogOverflow
+from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
 from zmesh.patterns.majordomo import MajordomoClientMachine
 from zmesh.patterns.suicidal_snail import SnailPublisherMachine, SnailSubscriberMachine
 
@@ -141,6 +143,26 @@ def test_a_snail_fails_after_an_overflow_unless_it_wants_only_the_newest(
         else:
             with pytest.raises(TooSlow, match="more than 32 MiB"):
                 subscriber.next(30)
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_dropped"),
+    [({}, True), ({"max_frame_bytes": 21 * MIB}, False), ({"options": {zmq.RCVHWM: 0}}, False)],
+)
+def test_the_limit_can_be_raised_or_removed(settings: dict[str, object], is_dropped: bool) -> None:
+    receiver = PatternSocket("in", SocketConfig(zmq.PULL, bind="inproc://in", **settings), PatternMachine(), "a test")
+    with zmq.Context() as context, raw_socket(zmq.PUSH, connect="inproc://in", context=context) as sender:
+        receiver.open(context)
+        try:
+            for _ in range(40):
+                sender.send(bytes(MIB))
+            for _ in range(40):  # on a busy machine, one call may not take all
+                receiver.socket.poll(0)
+                receiver.drain()
+            with pytest.raises(BacklogOverflow) if is_dropped else nullcontext():
+                receiver.receive(0)
+        finally:
+            receiver.close(0)
 
 
 def test_a_snail_holds_no_more_messages_once_the_oldest_is_late() -> None:
