@@ -102,7 +102,9 @@ class EndedJob(Struct, array_like=True, frozen=True):
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_record: Final = msgspec.msgpack.Decoder(JobRecord).decode
-_TAG_BY_STATE: Final = {state: state.value[0].encode() for state in JobState if state is not JobState.BLOCKED}
+_TAG_BY_STATE: Final[dict[JobState, bytes]] = {
+    state: state.value[0].encode() for state in JobState if state is not JobState.BLOCKED
+}
 STATE_BY_TAG: Final = {tag: state for state, tag in _TAG_BY_STATE.items()}
 
 
