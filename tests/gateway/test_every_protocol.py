@@ -325,3 +325,52 @@ async def test_a_task_asks_again_under_a_new_key_and_only_then(desk, has_worker)
             keys.append(await key())
     assert len(set(keys)) == 3
     assert await desk.network.jobs.get("order", job_id).result() == 10
+
+
+def version_with(step):
+    async def ship(context: zmesh.Context) -> str:
+        done = await context.step(step)
+        await context.input("Ship?", bool)
+        return done
+
+    return zmesh.function(ship, durable=True)
+
+
+def charge() -> str:
+    return "charged"
+
+
+def reserve() -> str:
+    return "reserved"
+
+
+@at_desk
+async def test_a_blocked_job_shows_why_on_every_protocol_until_it_is_unblocked(desk):
+    user = Protocols(desk)
+    worker = await desk.network.serve(version_with(charge))
+    job_id = (await user.http("POST", "/v1/jobs/ship"))["id"]
+    await asyncio.sleep(1.0)
+    await user.http("POST", f"/v1/jobs/ship/{job_id}/cancel")
+    await worker.close()
+    await asyncio.sleep(1.0)
+    await user.http("POST", f"/v1/jobs/ship/{job_id}/retry")
+    waiting = asyncio.ensure_future(use_tool(desk, user.token, "job", job=job_id, wait_s=600))
+    await asyncio.sleep(1.0)
+    await desk.network.serve(version_with(reserve))
+    by_tool = await asyncio.wait_for(waiting, 60.0)
+    by_http = await user.http("GET", f"/v1/jobs/ship/{job_id}")
+    task = await asked(desk, user.token, "tasks/get", taskId=job_id)
+    (by_a2a,) = [each["status"] for each in (await user.partner.ask("ship", "ListTasks"))["tasks"]]
+    shown = {
+        "http": (by_http["state"], by_http["obstacle"]),
+        "mcp tool": (by_tool["state"], by_tool["obstacle"]),
+        "mcp task": (task["status"], task["statusMessage"]),
+        "a2a": (by_a2a["state"], by_a2a["message"]["parts"][0]["text"]),
+    }
+    assert [state for state, _ in shown.values()] == ["blocked", "blocked", "working", "TASK_STATE_WORKING"]
+    assert all("charge" in text and "reserve" in text for _, text in shown.values()), shown
+    metrics = (await desk.call("GET", "/metrics", user.token))[1].decode()
+    assert 'zmesh_jobs_stuck{function="ship",node_id="desk"} 1.0' in metrics
+    assert 'zmesh_jobs_without_worker{function="ship",node_id="desk"} 0.0' in metrics
+    await user.http("POST", f"/v1/jobs/ship/{job_id}/unblock")
+    assert (await use_tool(desk, user.token, "job", job=job_id, wait_s=60))["question"] == "Ship?"
