@@ -26,6 +26,7 @@ from zmesh.registry.registry import Registry
 
 logger = logging.getLogger("zmesh.functions")
 DESCRIBE: Final = b"?"
+AS_JSON: Final = b"??"  # before the arguments of a job in MessagePack
 DESCRIPTION_HASH_KEY: Final = "function"  # in an agent's metadata: the hash of its description
 LIST_WAIT_S: Final = 1.0  # how long a list waits for a description; a later one is in the next list
 FETCH_S: Final = 10.0  # for the answer of one agent
@@ -232,26 +233,41 @@ class Catalog:
 
     async def check_job(self, name: str, arguments: bytes) -> bool:
         """Have a worker check the arguments of a job. Returns whether one has. Raises ``UsageError``."""
-        infos = await self.describe(name)
-        described = [worker for worker in self.workers(name) if worker.version in self._known]
-        durable = [worker for worker in described if self._known[worker.version].durable]
-        if infos and not durable:
+        if await self.describe(name) and not self._durable_workers(name):
             raise UsageError(
                 f"cannot spawn {name} as a job, because it is not durable: decorate it with "
                 "@zmesh.function(durable=True) on the worker"
             )
-        for worker in durable:
-            if not worker.is_silent and self._may_ask(worker):
-                payload = DESCRIBE + (arguments or b"{}")
-                timeout_s = self._runtime.with_min_wait(CHECK_S)
-                try:
-                    await self._caller().request(worker.agent_id, payload, timeout_s=timeout_s)
-                except InvalidArguments:
-                    raise
-                except NetworkError:
-                    break
-                return True
-        return False
+        return await self._ask_about_job(name, DESCRIBE + (arguments or b"{}")) is not None
+
+    async def arguments_json(self, name: str, arguments: bytes) -> bytes | None:
+        """Have a worker write the arguments of a job as JSON, by their types. None if no worker does."""
+        if self.workers(name):
+            await self.describe(name)
+        with suppress(InvalidArguments, msgspec.DecodeError, UnicodeError, RecursionError):
+            answer = await self._ask_about_job(name, AS_JSON + arguments)
+            return msgspec.json.format((answer or b"").decode(), indent=-1).encode()
+        return None
+
+    def _durable_workers(self, name: str) -> list[FunctionInstance]:
+        return [
+            each for each in self.workers(name) if each.version in self._known and self._known[each.version].durable
+        ]
+
+    async def _ask_about_job(self, name: str, payload: bytes) -> bytes | None:
+        """The answer of one worker; None if there is none in time. Raises ``InvalidArguments``."""
+        worker = next(
+            (each for each in self._durable_workers(name) if not each.is_silent and self._may_ask(each)), None
+        )
+        if worker is None:
+            return None
+        timeout_s = self._runtime.with_min_wait(CHECK_S)
+        try:
+            return (await self._caller().request(worker.agent_id, payload, timeout_s=timeout_s)).payload
+        except InvalidArguments:
+            raise
+        except NetworkError:
+            return None
 
     def _may_ask(self, worker: FunctionInstance) -> bool:
         """Check the policy without recording anything: a list must not fill the audit log with refusals."""

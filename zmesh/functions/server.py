@@ -15,10 +15,10 @@ import msgspec
 
 from zmesh.base.model import MessageType
 from zmesh.errors import InvalidArguments, UsageError
-from zmesh.functions.catalog import DESCRIBE, DESCRIPTION_HASH_KEY, hash_of
+from zmesh.functions.catalog import AS_JSON, DESCRIBE, DESCRIPTION_HASH_KEY, hash_of
 from zmesh.functions.context import Invocation, PlainCall
 from zmesh.functions.decorator import FunctionOptions, check_durable_name
-from zmesh.functions.encoding import is_json
+from zmesh.functions.encoding import Mismatch, is_json, write
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.signatures import Signature
 from zmesh.functions.thread_pool import PinnedThread, ThreadPool, contained, outcome_of, raise_as_failure
@@ -105,10 +105,7 @@ class FunctionServer:
             return None  # it is for all agents, and so is no call
         if payload[:1] == DESCRIBE:
             self._forgo(message)
-            if len(payload) > 1:  # the arguments of a job, which are only checked
-                signature.read_arguments(payload[1:])
-                return b""
-            return self._description
+            return self._answer_about_function(payload)
         try:
             arguments = signature.read_arguments(payload)
         except BaseException:
@@ -128,6 +125,21 @@ class FunctionServer:
             raise_as_failure(error)
             raise
         return signature.write_result(result, is_json(payload))
+
+    def _answer_about_function(self, payload: bytes) -> bytes:
+        """The description, or what a caller wants to know about the arguments of a job. The function does not run."""
+        if payload == DESCRIBE:
+            return self._description
+        if not payload.startswith(AS_JSON):
+            self.signature.read_arguments(payload.removeprefix(DESCRIBE))
+            return b""
+        packed = payload.removeprefix(AS_JSON)
+        arguments = self.signature.read_arguments(packed)
+        try:
+            given = msgspec.msgpack.decode(packed, type=dict[str, msgspec.Raw])
+            return write({name: arguments[name] for name in given}, as_json=True)
+        except (Mismatch, msgspec.DecodeError) as error:
+            raise InvalidArguments(f"{self.name}: the arguments cannot be serialized as JSON: {error}") from None
 
     def _forgo(self, message: ReceivedMessage) -> None:
         """Free the slot that may have been reserved for a call that does not run."""

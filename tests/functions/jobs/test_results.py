@@ -112,3 +112,27 @@ async def test_the_json_is_removed_with_its_job(mesh):
         await asyncio.sleep(1.0)
         keys.append((await node.state.strong_status()).keys)
     assert keys[-1] == keys[-3]
+
+
+class Login(pydantic.BaseModel):
+    user_name: str = pydantic.Field(alias="userName")
+    password: pydantic.SecretStr
+
+
+@zmesh.function(durable=True)
+async def sign_in(context: zmesh.Context, login: Login, tries: int = 3) -> None:
+    await context.input("Code?")
+
+
+@simulated
+async def test_a_worker_writes_the_arguments_of_a_job_by_their_types(mesh):
+    caller, worker = await mesh.pair()
+    agent = await worker.serve(sign_in)
+    job = await caller.remote(sign_in).spawn(Login(userName="anna", password="hunter2"))
+    assert json.loads(await job.arguments_json()) == {"login": {"userName": "anna", "password": "**********"}}
+    await agent.close()
+    await worker.serve(shown, name="sign_in")  # another version, which refuses them
+    await asyncio.sleep(1.0)
+    assert json.loads(await job.arguments_json())["login"]["user_name"] == "anna"
+    await worker.leave_network()
+    assert await caller._functions.catalog.arguments_json("sign_in", b"\x80") is None

@@ -186,14 +186,19 @@ class Job(Generic[R]):
         return await store.steps(self.id)
 
     async def arguments_json(self) -> bytes | None:
-        """The arguments as a JSON object; None once the job is done, since they are deleted then."""
+        """The arguments as a JSON object; None once the job is done, since they are deleted then.
+
+        Only a worker knows their types. While there is none, models that a Python program has passed show the names of
+        their fields instead of aliases, and their secrets.
+        """
         store = await self._store_of(self.function)
         record, _ = await store.read(self.id)
         stored = await store.value(store.keys.data(record) + JOB_ARGUMENTS)
         if stored is None:
             return None
         _, arguments = caller_of(stored)
-        return untyped_json(arguments or b"{}", is_json=is_json(arguments))
+        typed = None if is_json(arguments) else await store.catalog.arguments_json(self.function, arguments)
+        return typed or untyped_json(arguments or b"{}", is_json=is_json(arguments))
 
     async def children(self) -> list[JobStatus]:
         """The jobs that this job has spawned, the oldest first. The list is deleted when this job is done."""

@@ -161,7 +161,7 @@ class JobStore(ABC):
         self.latest_revision = 0  # of the last change of a status that this node has made or seen
         self._processes = processes
         self._tasks = runtime.tasks
-        self._catalog = catalog
+        self.catalog = catalog
         self._workers: frozenset[str] = frozenset()  # as of the last read
         self._lacks_workers = False  # that read has found none, and none was about to register
         self.stall_reason = ""  # that read has found all workers stalled
@@ -296,7 +296,7 @@ class JobStore(ABC):
         reasons = [stall_reason_of(value) for value in values]
         self.stall_reason = min(reasons, default="")
         self.has_only_earlier_workers = bool(values) and not any(values)
-        self._lacks_workers = not (self._workers or self._catalog.has_new_worker(self.function, REGISTRATION_S))
+        self._lacks_workers = not (self._workers or self.catalog.has_new_worker(self.function, REGISTRATION_S))
         if before != (self._lacks_workers, self.stall_reason, self.has_only_earlier_workers) and self._is_watching:
             self._wake_waiters()
 

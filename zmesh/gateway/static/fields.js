@@ -82,7 +82,8 @@ function example(schema, outer = []) {
   const inner = (each) => example(each, [...outer, parts]);
   const isExpanded = outer.length < MOST_LEVELS && !(parts && outer.includes(parts)); // a type may contain itself
   if (valuesOf(one)) return valuesOf(one)[0];
-  if (one.type === "array") return isExpanded ? (one.prefixItems ?? (one.items ? [one.items] : [])).map(inner) : [];
+  const holdsOuter = Boolean(one.items) && alternatives(one.items).some(({ properties }) => properties && outer.includes(properties));
+  if (one.type === "array") return isExpanded && !holdsOuter ? (one.prefixItems ?? (one.items ? [one.items] : [])).map(inner) : [];
   if (one.type !== "object") return { string: FORMATS[one.format] ?? "", integer: 0, number: 0, boolean: false }[one.type] ?? null;
   const fields = isExpanded ? Object.entries(one.properties ?? {}) : [];
   return Object.fromEntries(fields.map(([name, each]) => [name, inner(each)]));
