@@ -102,6 +102,34 @@ def test_a_single_dial_reaches_a_seed_that_has_already_answered() -> None:
     assert machine.next_deadline() is not None, "it is still a seed"
 
 
+def test_the_other_addresses_of_a_seed_rest_until_its_node_is_lost() -> None:
+    machine = dialler()
+    dials = {host: opened(machine.dial_address(0.0, host, 7650, persistent=True))[host] for host in B.hosts}
+    machine.answered(0.1, dials["10.0.0.1"], B, "10.0.0.1")
+    assert CloseDial(dials["fd00::1"]) in machine.met(0.1, "b", [(host, 7650) for host in B.hosts])
+    assert machine.next_deadline() is None
+    machine.lost(1.0, "b")
+    assert set(opened(machine.handle_timeout(60.0))) == set(B.hosts)
+
+
+def test_a_seed_at_the_address_of_a_member_is_still_dialled_but_not_reported() -> None:
+    machine = dialler()
+    (dial,) = opened(machine.dial_address(0.0, "10.0.0.1", 7650, persistent=True)).values()
+    assert machine.met(0.1, "b", [("10.0.0.1", 7650)]) == []
+    assert machine.handle_timeout(DIAL_TIMEOUT_S) == [CloseDial(dial)]
+    assert machine.next_deadline() is not None
+
+
+def test_one_address_of_a_host_name_is_enough() -> None:
+    machine = dialler()
+    hosts = ("203.0.113.5", "2001:db8::5", "elsewhere")
+    dials = {host: opened(machine.dial_address(0.0, host, 7650, persistent=True))[host] for host in hosts}
+    machine.group([(host, 7650) for host in hosts[:2]])
+    machine.answered(0.1, dials[hosts[0]], B, hosts[0])
+    reported = [each.host for each in machine.handle_timeout(DIAL_TIMEOUT_S) if isinstance(each, SeedUnanswered)]
+    assert reported == ["elsewhere"]
+
+
 def test_a_persistent_seed_backs_off_and_a_passing_one_is_forgotten() -> None:
     machine = dialler()
     machine.dial_address(0.0, "seed", 7650, persistent=True)

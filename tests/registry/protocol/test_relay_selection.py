@@ -107,6 +107,21 @@ def test_few_questions_are_open_at_a_time():
     assert sum(len(choice.suspect_unreachable(0.0, contact(f"n{number}"))) for number in range(100)) == MAX_QUESTIONS
 
 
+def test_a_report_gets_a_relay_although_questions_to_unreachable_peers_are_open():
+    choice = RelaySelector("laptop")
+    for number in range(MAX_QUESTIONS):
+        choice.suspect_unreachable(0.0, contact(f"n{number}"))
+    effects = choice.reported(0.0, contact("other"), DialBack("no response", (contact("server"),), offers_relay=True))
+    assert effects == [AskDialBack(contact("server"), RelayQuestion.RELAY)]
+
+
+def test_a_presumed_failure_takes_a_relay_and_does_not_replace_a_known_one():
+    laptop = Laptop("a", "b")
+    laptop.do(laptop.selector.presume(0.0, contact("other"), (contact("a"),)))
+    assert laptop.tunnels == {"a"}
+    assert laptop.selector.presume(0.0, contact("other"), (contact("b"),)) == []
+
+
 def test_a_peer_that_cannot_dial_back_relays_and_a_second_member_is_kept_in_reserve():
     laptop = Laptop("a", "b", "c")
     laptop.suspect_unreachable("a")
