@@ -2,16 +2,21 @@
 
 import asyncio
 import contextvars
+import functools
+import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from unittest import mock
 
 import pytest
 
 import zmesh
+from tests.support.real_meshes import until
 from zmesh.base.incidents import IncidentLog
-from zmesh.functions.thread_pool import ThreadPool
+from zmesh.functions import thread_pool
+from zmesh.functions.thread_pool import IDLE_S, PinnedThread, ThreadPool, check_cancelled, contained
 
 PATIENCE_S = 20.0
 
@@ -119,3 +124,216 @@ zmesh.run(main())
 def test_a_stuck_call_keeps_no_process_from_ending(tmp_path):
     done = subprocess.run([sys.executable, "-c", STUCK, tmp_path], capture_output=True, timeout=PATIENCE_S, check=True)
     assert done.stderr == b""
+
+
+def in_pool(limit, **settings):
+    """Make a test of a coroutine function that takes a pool. All its threads must end once it is closed."""
+
+    def decorate(test):
+        async def main():
+            pool = ThreadPool(asyncio.get_running_loop(), "pooled", limit, **settings)
+            try:
+                async with asyncio.timeout(PATIENCE_S):
+                    await test(pool)
+            finally:
+                pool.close()
+
+        def run():
+            asyncio.run(main())
+            for thread in threads_of_pool():
+                thread.join(IDLE_S / 2)
+            assert threads_of_pool() == []
+
+        return run
+
+    return decorate
+
+
+def threads_of_pool():
+    return [thread for thread in threading.enumerate() if thread.name == "zmesh pooled"]
+
+
+async def occupy(pool, count):
+    """Start calls that block, and wait until they run. Returns them, and the event that ends them."""
+    may_end = threading.Event()
+    began = asyncio.Semaphore(0)
+
+    def work():
+        pool.post(began.release)
+        may_end.wait(PATIENCE_S)
+
+    calls = [pool.run(work) for _ in range(count)]
+    for _ in calls:
+        await began.acquire()
+    return calls, may_end
+
+
+async def ticks():
+    """Let the loop start the threads that it would."""
+    for _ in range(3):
+        await asyncio.sleep(0)
+
+
+@in_pool(2)
+async def test_a_call_waits_at_the_limit_unless_a_thread_is_spared(pool):
+    for _ in range(2):  # the second time, the threads were idle
+        calls, may_end = await occupy(pool, 2)
+        cancelled = pool.run(pytest.fail)
+        cancelled.future.cancel()
+        waiting = pool.run(lambda: "ran")
+        await ticks()
+        assert (len(threads_of_pool()), waiting.future.done()) == (2, False)
+        assert all(thread.daemon for thread in threads_of_pool())
+        may_end.set()
+        assert await waiting.future == ("ran", None)
+        await asyncio.gather(*(call.future for call in calls))
+        assert cancelled.outcome == (None, None)
+    _, may_end = await occupy(pool, 2)
+    waiting = pool.run(lambda: "ran")
+    await ticks()
+    with pool.spare_thread():
+        await waiting.future
+        _, also = await occupy(pool, 1)
+        pool.run(int)
+        await ticks()
+        assert len(threads_of_pool()) == 3
+    assert pool._limit == 2
+    may_end.set()
+    also.set()
+
+
+@in_pool(8)
+async def test_an_idle_thread_takes_the_next_call(pool):
+    first = await pool.call(threading.get_ident)
+    await until(lambda: pool._idle, "the thread is idle")
+    assert (await pool.call(threading.get_ident), len(threads_of_pool())) == (first, 1)
+
+
+@in_pool(1)
+async def test_a_closed_pool_still_runs_a_call(pool):
+    await pool.call(int)
+    await until(lambda: pool._idle, "the thread is idle")
+    pool.close()
+    for _ in range(2):
+        await until(lambda: not threads_of_pool(), "the thread has ended")
+        assert pool._count == 0
+        assert await pool.call(int) == 0
+
+
+def test_an_idle_thread_ends_and_is_replaced(monkeypatch):
+    monkeypatch.setattr(thread_pool, "IDLE_S", 0.0)  # threads need real time
+
+    @in_pool(1)
+    async def test(pool):
+        for _ in range(2):
+            assert await pool.call(int) == 0
+            await until(lambda: not threads_of_pool(), "the thread has ended")
+            assert (pool._count, pool._idle) == (0, [])
+
+    test()
+
+
+@in_pool(2)
+async def test_without_a_new_thread_a_call_waits_for_an_existing_one_or_fails(pool):
+    refusal = mock.patch.object(threading.Thread, "start", side_effect=RuntimeError("can't start new thread"))
+    with refusal:
+        outcomes = await asyncio.gather(pool.run(int).future, pool.run(int).future)
+    assert [type(error) for _, error in outcomes] == [RuntimeError] * 2
+    _, may_end = await occupy(pool, 1)
+    with refusal:
+        waiting = pool.run(int)
+        await ticks()
+    may_end.set()
+    assert (await waiting.future, pool._count) == ((0, None), 1)
+
+
+@in_pool(1)
+async def test_what_is_no_ordinary_exception_fails_its_call_alone(pool):
+    def throw(error):
+        raise error
+
+    for kind in (SystemExit, StopIteration, StopAsyncIteration, KeyboardInterrupt):
+        with pytest.raises(RuntimeError, match=f"the function raised {kind.__name__}"):
+            await pool.call(functools.partial(throw, kind()))
+    with pytest.raises(KeyError):
+        await pool.call(functools.partial(throw, KeyError()))
+    assert await pool.call(lambda: asyncio.sleep(0, "awaited")) == "awaited"
+
+
+@in_pool(1)
+async def test_a_plain_function_hears_of_its_cancellation_once(pool):
+    may_go_on = threading.Event()
+    began, ended = asyncio.Event(), asyncio.Event()
+    heard = []
+
+    def work():
+        check_cancelled()
+        pool.post(began.set)
+        may_go_on.wait(PATIENCE_S)
+        for _ in range(2):
+            try:
+                check_cancelled()
+                heard.append(False)
+            except asyncio.CancelledError:
+                heard.append(True)
+
+    check_cancelled()  # outside of a function
+    call = pool.run(work, ended.set)
+    await began.wait()
+    call.future.cancel()
+    may_go_on.set()
+    await ended.wait()
+    assert heard == [True, False]
+
+
+def test_only_calls_that_are_overdue_and_still_run_are_a_problem():
+    incidents = IncidentLog(lambda _: None)
+
+    @in_pool(3, incidents=incidents, overdue_s=0.0)
+    async def test(pool):
+        finished = pool.run(int)
+        await finished.future
+        pool.expect_end(finished)
+        (first,), first_may_end = await occupy(pool, 1)
+        (second,), second_may_end = await occupy(pool, 1)
+        for call, count in ((first, 1), (second, 2)):
+            pool.expect_end(call)
+            await until(lambda count=count: f"({count}/3 concurrency" in repr(incidents.problems()), "it is reported")
+        first_may_end.set()
+        await first.future
+        assert "(1/3 concurrency" in repr(incidents.problems())
+        second_may_end.set()
+        await second.future
+        assert incidents.problems() == []
+
+    test()
+
+
+@in_pool(2)
+async def test_a_pinned_thread_runs_all_its_steps_and_then_frees_its_slot(pool):
+    freed = asyncio.Event()
+    thread = PinnedThread(pool, freed.set)
+    outcomes = [await thread.run(threading.get_ident) for _ in range(3)]
+    assert (len(set(outcomes)), freed.is_set()) == (1, False)
+    thread.close()
+    await freed.wait()
+
+
+def test_a_callback_for_a_loop_that_has_ended_is_dropped():
+    loop = asyncio.new_event_loop()
+    pool = ThreadPool(loop, "pooled", 1)
+    loop.close()
+    pool.post(pytest.fail)
+    assert not pool._posted
+
+
+@pytest.mark.parametrize("kind", [KeyError, asyncio.CancelledError, GeneratorExit, SystemExit, KeyboardInterrupt])
+@pytest.mark.parametrize("handler", [signal.default_int_handler, signal.SIG_IGN])
+def test_async_code_ends_the_program_only_by_ctrl_c(kind, handler):
+    is_failure = kind is SystemExit or (kind is KeyboardInterrupt and handler is signal.SIG_IGN)
+    before = signal.signal(signal.SIGINT, handler)
+    try:
+        with pytest.raises(RuntimeError if is_failure else kind), contained():
+            raise kind
+    finally:
+        signal.signal(signal.SIGINT, before)

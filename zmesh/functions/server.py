@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 
 from zmesh.base.model import MessageType
-from zmesh.errors import InvalidArguments, UsageError
+from zmesh.errors import InvalidArguments, MessageTooLarge, UsageError
 from zmesh.functions.catalog import AS_JSON, DESCRIBE, DESCRIPTION_HASH_KEY, hash_of
 from zmesh.functions.context import Invocation, PlainCall
 from zmesh.functions.decorator import FunctionOptions, check_durable_name
@@ -246,8 +246,11 @@ class FunctionServer:
             async for item in items:
                 parts.append(msgspec.Raw(item))
                 size += len(item)
-                if size > self._max_bytes:  # such an answer is refused, with advice
-                    break
+                if size > self._max_bytes:
+                    raise MessageTooLarge(
+                        f"the items of {self.name} exceed {self._max_bytes} bytes (max_message_bytes): read them with "
+                        "'async for'"
+                    )
         return msgspec.msgpack.encode(parts)
 
 
