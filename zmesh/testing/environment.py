@@ -96,6 +96,8 @@ def address_of(endpoint: str) -> str:
 class SimulatedTransport:
     """Sends frames to a peer over a stream."""
 
+    is_local = False
+
     def __init__(
         self, host: Host, loop: VirtualLoop, connected: Callable[[], None], disconnected: Callable[[], None]
     ) -> None:
@@ -126,7 +128,8 @@ class SimulatedTransport:
 
     def send(self, parts: tuple[bytes | memoryview, ...]) -> bool:
         """Send a frame. Returns False if there is no connection."""
-        return self._stream is not None and self._stream.send(DataFrame(tuple(bytes(part) for part in parts)))
+        frame = DataFrame(tuple(bytes(part) for part in parts))
+        return self._stream is not None and self._stream.send(frame, sum(map(len, parts)))
 
     def _opened(self, now: float) -> None:
         self._loop.call_soon(self._report_connected, self._stream)
@@ -209,7 +212,7 @@ class SimulatedPublishSocket:
             if node_id in self._early:
                 self._early[node_id].append(frame)
             else:
-                self._streams[node_id].send(frame)
+                self._streams[node_id].send(frame, len(data))
 
     def take(self, sender: str, message: Subscribe | Unsubscribe) -> None:
         """Record that a peer subscribes or unsubscribes."""
@@ -233,7 +236,7 @@ class SimulatedPublishSocket:
 
     def _send_early(self, node_id: str) -> None:
         for frame in self._early.pop(node_id, ()):
-            self._streams[node_id].send(frame)
+            self._streams[node_id].send(frame, len(frame.data))
 
     def forget(self, node_id: str) -> None:
         """Forget a peer's subscriptions: its connection has closed, and it repeats them on the next one."""
@@ -577,7 +580,7 @@ class ControlProcess(MachineProcess):
         stream = self._streams.get(address)
         if stream is None:
             stream = self._streams[address] = Stream(self.host, address, lambda now: self._opened(address))
-        if stream.send(frame):
+        if stream.send(frame, len(frame.data)):
             self.sent += 1
             return
         waiting = self._waiting.setdefault(address, {})
@@ -586,7 +589,7 @@ class ControlProcess(MachineProcess):
 
     def _opened(self, address: str) -> None:
         for frame in self._waiting.pop(address, {}).values():
-            if self._streams[address].send(frame):
+            if self._streams[address].send(frame, len(frame.data)):
                 self.sent += 1
 
     def _probe_port(self, to: Contact) -> None:

@@ -806,11 +806,13 @@ class SimulatedLink:
         "clogged",
         "conditions",
         "free_at",
+        "is_busy",
         "is_plain",
         "loss",
         "scale",
         "table",
         "target",
+        "turns",
     )
 
     def __init__(self, target: Host, base: Conditions) -> None:
@@ -818,6 +820,8 @@ class SimulatedLink:
         self.base = base
         self.arrives_at = 0.0  # the last message that keeps its order
         self.free_at = 0.0  # the link has sent all it was given: for throttled links
+        self.turns: deque[Stream] = deque()  # streams that wait for the bandwidth of a throttled link
+        self.is_busy = False  # one of them is being served
         self.clogged: list[tuple[Any, int]] = []
         self.become(base)
 
@@ -1037,6 +1041,7 @@ class Network:
 
 RETRANSMIT_S: Final = 0.2  # TCP's least timeout on Linux
 RECONNECT_S: Final = 0.1  # ZeroMQ's default interval
+TURN_S: Final = 0.01  # for which one stream has a throttled link to itself, while others wait
 
 
 @exported_from("zmesh.testing")
@@ -1046,6 +1051,9 @@ class Stream:
     While it is open, messages arrive once and in order; a lost packet delays all that follow, and a cut stalls them.
     When it breaks, the last messages under way are lost, and some may arrive after the first of the next connection, as
     from the two pipes of a ZeroMQ socket. It reconnects by itself, and calls ``opened(now)`` for each new connection.
+
+    The streams of a throttled link share its bandwidth equally. Each has a send buffer without a limit, in which no
+    message overtakes another.
     """
 
     __slots__ = (
@@ -1055,6 +1063,8 @@ class Stream:
         "_last",
         "_opened",
         "_run",
+        "_unsent",
+        "_unsent_done",
         "address",
         "drop",
         "is_lasting",
@@ -1075,7 +1085,9 @@ class Stream:
         self._epoch = 0
         self._last = 0.0  # when the last message arrives
         self._kept_until = 0.0  # of earlier connections, what arrives until then is not lost
-        self._backlog: deque[Any] = deque()  # waits for a cut to end
+        self._backlog: deque[tuple[Any, int]] = deque()  # waits for a cut to end
+        self._unsent: deque[tuple[Any, int]] = deque()  # waits for bandwidth, with its size
+        self._unsent_done = 0.0  # bytes of the first of them that have left
         source.streams.append(self)
         self._try_later()
 
@@ -1084,15 +1096,15 @@ class Stream:
         """``SOURCE>ADDRESS``, for the trace."""
         return f"{self.source.name}>{self.address}"
 
-    def send(self, message: Any) -> bool:
-        """Send a message. Returns False if there is no connection."""
+    def send(self, message: Any, size: int = 0) -> bool:
+        """Send a message, whose ``size`` in bytes matters on throttled links. Returns False without a connection."""
         if not self.is_open:
             return False
         self.source.sent += 1
         if self._backlog or self._is_stalled:
-            self._wait_behind_cut(message)
+            self._wait_behind_cut(message, size)
         elif not self.drop or self.source.chance() >= self.drop:
-            self._carry(message)
+            self._transmit(message, size)
         return True
 
     def break_(self, keep: float | None = None) -> None:
@@ -1103,6 +1115,8 @@ class Stream:
         share = self.source.chance() if keep is None else keep
         self._kept_until = now + max(self._last - now, 0.0) * share
         self._backlog.clear()
+        self._unsent.clear()
+        self._unsent_done = 0.0
         self.is_open = False
         self._epoch += 1
         self._try_later()
@@ -1147,12 +1161,46 @@ class Stream:
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
-    def _carry(self, message: Any) -> None:
-        source = self.source
-        world = self.source.world
-        link = world.network.link(source, self.address)
+    def _transmit(self, message: Any, size: int) -> None:
+        link = self.source.world.network.link(self.source, self.address)
         if link is None:
             return
+        if not self._unsent and not (size and link.conditions.bytes_per_s):
+            self._carry(link, message)
+            return
+        self._unsent.append((message, size))
+        if self not in link.turns:
+            link.turns.append(self)
+        if not link.is_busy:
+            Stream._begin_turn(self.source.world, link)
+
+    @staticmethod
+    def _begin_turn(world: World, link: SimulatedLink) -> None:
+        """Let the first stream of a link send for ``TURN_S``, or until its first message has left."""
+        turns = link.turns
+        while turns and not turns[0]._unsent:
+            turns.popleft()
+        link.is_busy = bool(turns)
+        if turns:
+            stream = turns[0]
+            rate = link.conditions.bytes_per_s or NEVER
+            amount = min(stream._unsent[0][1] - stream._unsent_done, rate * TURN_S)
+            world.after(amount / rate, stream._end_turn, link, stream._epoch, amount)
+
+    def _end_turn(self, link: SimulatedLink, epoch: int, amount: float) -> None:
+        if epoch == self._epoch:
+            self._unsent_done += amount
+            message, size = self._unsent[0]
+            if self._unsent_done >= size - 0.5:  # less is a rounding error
+                self._unsent.popleft()
+                self._unsent_done = 0.0
+                self._carry(link, message)
+        link.turns.rotate(-1)
+        Stream._begin_turn(self.source.world, link)
+
+    def _carry(self, link: SimulatedLink, message: Any) -> None:
+        source = self.source
+        world = self.source.world
         at = world.now + link.table[int(source.chance() * QUANTILES)]
         loss = min(link.conditions.loss, 0.9)
         while loss and source.chance() < loss:
@@ -1160,10 +1208,10 @@ class Stream:
         self._last = at = max(at, self._last)
         world.push(at, arrive, self, self._epoch, message)
 
-    def _wait_behind_cut(self, message: Any) -> None:
+    def _wait_behind_cut(self, message: Any, size: int) -> None:
         if not self._backlog:
             self.source.world.after(RETRANSMIT_S, self._retransmit, self._epoch)
-        self._backlog.append(message)
+        self._backlog.append((message, size))
 
     def _retransmit(self, epoch: int) -> None:
         if epoch != self._epoch or self.source.run != self._run or self.source.process is None:
@@ -1172,7 +1220,7 @@ class Stream:
             self.source.world.after(RETRANSMIT_S, self._retransmit, epoch)
             return
         while self._backlog:
-            self._carry(self._backlog.popleft())
+            self._transmit(*self._backlog.popleft())
 
     def take(self, epoch: int) -> Host | None:
         """The host that reads a message of this connection when it arrives; None if the message is lost."""
