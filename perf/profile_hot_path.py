@@ -51,7 +51,7 @@ class DeafOutbox(Outbox):
         self.take_record_groups()
         self.refill(WINDOW_BYTES)
 
-    def answer_large(self, route: Route, payload: bytes, correlation: int) -> None:
+    def send_answer(self, route: Route, payload: bytes, correlation: int, priority: int) -> None:
         raise AssertionError("the messages profiled are small: nothing asks for this")
 
     def is_acknowledged(self, number: int) -> bool:

@@ -37,6 +37,7 @@ from tests.support.routers import FIRST_PORT, Internet
 
 REQUESTS, REQUEST_BYTES = 3_000, 64
 MESSAGES, MESSAGE_BYTES = 5_000, 65_536
+BACKLOG_MESSAGES = 1_000
 LEAST = 20  # requests or messages, however small the scale
 WARMUP_SHARE = 0.1
 SLEEP_S = 10.0  # longer than a frozen node stays a member
@@ -140,6 +141,17 @@ def laptop_sleeps(internet: Internet, mesh: Residents) -> float:
     return back_after(time.monotonic(), laptop, desk)
 
 
+def laptop_is_frozen(frozen_s: float, internet: Internet, mesh: Residents) -> float:
+    """Its machine stays connected, and both nodes have more to send than their windows hold."""
+    laptop, desk = settled(internet, mesh, "server")
+    for sender, receiver in ((desk, laptop), (laptop, desk)):
+        sender("start_transfer", receiver.agent_id, "upload", BACKLOG_MESSAGES, MESSAGE_BYTES)
+    laptop.signal(signal.SIGSTOP)
+    time.sleep(frozen_s)
+    laptop.signal(signal.SIGCONT)
+    return back_after(time.monotonic(), laptop, desk)
+
+
 def laptop_moves(before: str, after: str, internet: Internet, mesh: Residents, offline_s: float = 0.0) -> float:
     """On the "lan" it is beside the server, and the desk can dial it."""
     mesh.start("server", internet.machine())
@@ -169,6 +181,9 @@ EVENTS: dict[str, Event] = {
     "back/relay-frozen": partial(relay_fails, signal.SIGSTOP),
     "back/only-relay-restarts": only_relay_restarts,
     "back/sleep": laptop_sleeps,
+    "back/frozen-briefly": partial(laptop_is_frozen, SLEEP_S / 2),
+    "back/frozen": partial(laptop_is_frozen, SLEEP_S),
+    "back/frozen-long": partial(laptop_is_frozen, 4 * SLEEP_S),
     "back/lan-to-nat": partial(laptop_moves, "lan", "nat"),
     "back/nat-to-nat": partial(laptop_moves, "nat", "nat"),
     "back/nat-to-lan": partial(laptop_moves, "nat", "lan"),

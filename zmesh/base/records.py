@@ -159,6 +159,7 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     sparse_heartbeats: bool = False  # it exchanges heartbeats with few of its neighbours, and polls the others
     # The members of the strong store whose replicas it runs. None if it can only run its own, as earlier versions do.
     replicas: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] | None = None
+    supports_unicast_repairs: bool = False  # it accepts a whole published frame as the body of a unicast message
 
     def changed(self, **changes: Unpack[RecordChanges]) -> NodeRecord:
         """The next version, with these changes."""

@@ -120,7 +120,8 @@ class Drainer:
 
         def check(now: float) -> float:
             left = self.unfinished()
-            if loop.time() < settled or left.handlers or left.queued or left.work:
+            has_answers = any(link.deferred_answers and link.is_reachable for link in self._links.all())
+            if loop.time() < settled or has_answers or left.handlers or left.queued or left.work:
                 sent.clear()
                 return now
             if not sent:  # only now: shared state keeps sending, so there would always be unacknowledged records
@@ -219,6 +220,7 @@ async def flush_links(plane: DataPlane, registry: Registry, timeout_s: float) ->
             for link in links:
                 if link.unacknowledged and link.is_reachable and not registry.table.is_gone(link.node_id):
                     with suppress(NetworkError):  # the other peers are still waited for
+                        await plane.requests.unless_dead(link, link.answers_sent())
                         await plane.requests.unless_dead(link, link.acknowledged(link.next_record - 1))
     except TimeoutError:
         pass  # the remaining records are counted below, and the links report them when they close

@@ -873,8 +873,8 @@ class AgentManager:
             try:
                 return Receipt(route.outbox, await self._append(route, data))
             except PeerLost:
-                # A message in one piece has not left yet. If the agent's node has restarted, send it to the new
-                # process.
+                # The message has not left yet, or not all of it. If the agent's node has restarted, send it to the new
+                # process, unless it is very large.
                 if self._is_current(route.outbox) or len(data) > LAST_CHUNK_BYTES:
                     raise
                 agent.forget_routes()
@@ -904,7 +904,7 @@ class AgentManager:
             fields = int(message_type), int(priority), ttl_ms, self.tracing.headers()
             route = Route(outbox, Kind.MESSAGE, destination.agent_id, from_agent, *fields)
             try:
-                if has_room(outbox, destination.agent_id) and len(payload) <= LAST_CHUNK_BYTES:
+                if has_room(outbox, destination.agent_id) and len(payload) <= outbox.whole_bytes:
                     number = await self._append(route, payload)
                 elif waits_alone or not await self.requests.unless_dead(
                     outbox, router.wait_for_room(to, from_agent, len(payload))
@@ -926,7 +926,7 @@ class AgentManager:
 
         Raises ``PeerLost``, and ``MessageFailed`` if the ttl runs out first.
         """
-        if not route.ttl_ms or (len(payload) <= LAST_CHUNK_BYTES and has_room(route.outbox, route.to_agent)):
+        if not route.ttl_ms or (len(payload) <= route.outbox.whole_bytes and has_room(route.outbox, route.to_agent)):
             return await self._append_when_possible(route, payload, label)
         route = route.copy()  # waiting uses up its ttl
         ttl_ms = route.ttl_ms

@@ -12,7 +12,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from zmesh.base.limits import LAST_CHUNK_BYTES
 from zmesh.base.statistics import Counters
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, answer_route
 from zmesh.messaging.pending_requests import UNKNOWN_AGENT
@@ -128,8 +127,6 @@ def messages_among(records: Iterable[tuple[int, RecordGroup]]) -> list[tuple[int
     for number, record_group in records:
         if record_group.kind not in USERS_KINDS:
             continue
-        if record_group.part is not None and record_group.part[1] + LAST_CHUNK_BYTES < record_group.part[0]:
-            continue  # a message is named by its last chunk
         count = record_count(record_group)
         sender = record_group.from_agent
         receiver = record_group.to_agent

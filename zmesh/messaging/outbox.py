@@ -23,7 +23,14 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from msgspec import Struct, field
 
-from zmesh.base.limits import ANSWERS_IN_FRAME, FRAME_BYTES, INLINE_BYTES, RECORD_OVERHEAD_BYTES, RESERVE_BYTES
+from zmesh.base.limits import (
+    ANSWERS_IN_FRAME,
+    FRAME_BYTES,
+    INLINE_BYTES,
+    LAST_CHUNK_BYTES,
+    RECORD_OVERHEAD_BYTES,
+    RESERVE_BYTES,
+)
 from zmesh.base.model import AgentMessage, MessagePriority, MessageType
 from zmesh.base.process.loop import LoopThread
 from zmesh.errors import MessageTooLarge, NetworkError
@@ -107,17 +114,32 @@ class SendQueue(ABC):
         ``mailbox`` is the agent whose mailbox they are for, if they are for one. If that becomes full meanwhile, the
         caller waits for the mailbox instead, and leaves the credit to others.
         """
-        ticket = 0
+        if self.budget <= 0:
+            await self._wait_in_turn(size, priority, mailbox, 0)
+
+    async def _wait_in_turn(self, size: int, priority: int, mailbox: int | None, ticket: int) -> None:
+        """``wait_for_room``, at the position in the queue that ``ticket`` gives, or at its end if that is 0."""
         while self.budget <= 0:
             self.check_open()
             self.flush()
-            if self.budget > (-RESERVE_BYTES if priority >= HIGH else 0) or self.may_pass(mailbox, is_woken=ticket > 0):
+            if self.budget > 0 or self._take_reserve(priority, size) or self.may_pass(mailbox, is_woken=ticket > 0):
                 return
-            if not ticket:
-                ticket = self._ticket = self._ticket + 1
+            ticket = ticket or self._new_ticket()
             # A sender may be woken, and find that others have used up the credit. Then it keeps its position in the
             # queue.
             await self._wait_for_credit(WaitingSender(priority, mailbox, size, ticket))
+
+    def _new_ticket(self) -> int:
+        self._ticket += 1
+        return self._ticket
+
+    def _take_reserve(self, priority: int, size: int) -> bool:
+        """Whether ``size`` bytes of this priority may be appended after a flush that has left no budget."""
+        return priority >= HIGH and self.budget > -RESERVE_BYTES
+
+    def _reserve_left(self, priority: int, room: int) -> int:
+        """How many bytes senders of this urgent priority may append, if other senders leave ``room`` bytes."""
+        return room + RESERVE_BYTES
 
     def may_pass(self, mailbox: int | None, *, is_woken: bool) -> bool:
         """Whether a message for this agent may be appended without credit."""
@@ -143,8 +165,11 @@ class SendQueue(ABC):
         while waiters and room > 0:
             room -= self._wake_sender(waiters.choose())
         for priority in (CRITICAL, HIGH):
-            while room > -RESERVE_BYTES and waiters.first(priority) is not None:
-                room -= self._wake_sender(priority)
+            left = self._reserve_left(priority, room)
+            while left > 0 and waiters.first(priority) is not None:
+                size = self._wake_sender(priority)
+                left -= size
+                room -= size
 
     def _wake_sender(self, priority: int) -> int:
         """Wake the first sender of a priority. Returns how many bytes it will send."""
@@ -253,9 +278,9 @@ class Route:
         return self.to_agent if self.kind <= REQUEST or self.kind in (Kind.STREAM, Kind.QUEUED) else None
 
 
-def answer_route(outbox: Outbox, kind: Kind, to_agent: int, from_agent: int) -> Route:
+def answer_route(outbox: Outbox, kind: Kind, to_agent: int, from_agent: int, priority: int = NORMAL) -> Route:
     """The route of answers: ``kind`` is REPLY, FAILURE, ITEM or PROGRESS."""
-    return Route(outbox, kind, to_agent, from_agent, MessageType.RESPONSE, MessagePriority.NORMAL, 0)
+    return Route(outbox, kind, to_agent, from_agent, MessageType.RESPONSE, priority, 0)
 
 
 class OpenRequest(Struct, eq=False):
@@ -439,13 +464,16 @@ class Outbox(SendQueue):
                 fields = route.to_agent, route.from_agent, route.message_type, route.priority
                 self.record_groups.append(RecordGroup(kind, *fields, 0, list(found.values()), list(found)))
 
-    def append_reply(self, route: Route, correlation: int, payload: bytes) -> None:
-        """Answer the request numbered ``correlation``. Answers may overdraw the credit, because a requester waits."""
+    def append_reply(self, route: Route, correlation: int, payload: bytes, priority: int = CRITICAL) -> None:
+        """Answer the request numbered ``correlation``. Answers may overdraw the credit, because a requester waits.
+
+        On a congested path, they are sent later, in the order of ``priority``, which is that of their requests.
+        """
         size = len(payload)
-        payloads = route.payloads
-        if size > INLINE_BYTES:
-            self.answer_large(route, payload, correlation)
+        if size > INLINE_BYTES or self.budget <= 0:
+            self.send_answer(route, payload, correlation, priority)
             return
+        payloads = route.payloads
         if payloads is None:  # from here on, ``append`` written out
             payloads = self.open_record_group(route)
         payloads.append(payload)
@@ -481,7 +509,7 @@ class Outbox(SendQueue):
         if route is None or (route.kind, route.to_agent, route.from_agent, route.priority) != fields:
             message_type = MessageType.RESPONSE if kind is Kind.PROGRESS else MessageType.QUERY
             route = self._about = Route(self, kind, to_agent, from_agent, message_type, priority, 0)
-        self.append_reply(route, number, payload)
+        self.append(route, payload, number)
 
     def refuses_answer(self, route: Route, size: int, correlation: int, max_bytes: int) -> bool:
         """Whether an answer is too large to be sent. If so, the requester gets ``MessageTooLarge``."""
@@ -603,6 +631,11 @@ class Outbox(SendQueue):
         """Add a large payload if it continues a burst, and need not wait. Returns the number of its record, else 0."""
         return 0
 
+    @property
+    def whole_bytes(self) -> int:
+        """A payload up to this size is sent in one piece, so it does not wait once there is room."""
+        return LAST_CHUNK_BYTES
+
     def flush_soonest(self) -> None:
         """Send what was appended, without waiting for more."""
         self.flush()
@@ -654,8 +687,8 @@ class Outbox(SendQueue):
         """Wait until the record has been handled. Raises ``MessageFailed``, ``PeerLost``."""
 
     @abstractmethod
-    def answer_large(self, route: Route, payload: bytes, correlation: int) -> None:
-        """Send an answer of any size."""
+    def send_answer(self, route: Route, payload: bytes, correlation: int, priority: int) -> None:
+        """Send an answer of any size, with or without budget."""
 
     @abstractmethod
     async def send_large(

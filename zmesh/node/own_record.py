@@ -69,7 +69,8 @@ class OwnRecord:
             voter_count=self._config.voter_count or 0,
             replicas=(),
         )
-        self.current = replace(record, supports_rulings=True, max_unicast_bytes=self._config.max_message_bytes)
+        record = replace(record, supports_rulings=True, supports_unicast_repairs=True)
+        self.current = replace(record, max_unicast_bytes=self._config.max_message_bytes)
         host = self.current.hosts[0] if self.current.hosts else ""
         self._registry.table.add_self(self.current, host, self._home.identity.fingerprint)
 

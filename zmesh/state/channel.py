@@ -1,7 +1,8 @@
 """Messages between the stores of nodes. Each is a STATE record for one of the services below.
 
 An urgent message is sent at once, even beyond the link's credit: it is small, and a caller waits for it. Other messages
-are sent in order, when the link has room.
+are sent in order, when the link has room. So are larger urgent ones while the path is congested, so that a burst of
+writes does not delay heartbeats and leases.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from math import inf
 from typing import Final
 
 from zmesh.base.limits import FRAME_BYTES, INLINE_BYTES
+from zmesh.base.model import MessagePriority
 from zmesh.errors import PeerLost, ProtocolViolation
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.dispatcher import RecordDispatcher
@@ -23,6 +25,7 @@ from zmesh.messaging.protocol.frames import Kind, RecordGroup
 __all__ = ["Channel", "Service"]
 
 MAX_QUEUED_BYTES: Final = 16 * 1024 * 1024  # may wait for the credit of one node; above this the queue is dropped
+SMALL_BYTES: Final = 2048  # of an urgent message that passes any congestion: a heartbeat, a vote, a lease
 
 
 class Service(enum.IntEnum):
@@ -41,12 +44,19 @@ class _StateQueue:
     def __init__(self, link: Link) -> None:
         self.link = link
         self.route = Route(link, Kind.STATE, 0, 0, 0, 0, 0)
+        self.urgent_route = Route(link, Kind.STATE, 0, 0, 0, MessagePriority.HIGH, 0)
         self.messages: deque[bytes] = deque()
         self.queued_bytes = 0
         self.is_busy = False
         self.accepted = 0  # how many messages were queued
         self.finished = 0  # how many of them have left the queue
+        self.last_urgent = 0  # the number of the last urgent one
         self.last_of: dict[int, int] = {}  # by stream: the number of its last queued message
+
+
+def _may_overdraw(link: Link, size: int) -> bool:
+    path_room = link.sending.path_room_bytes - link.pending_bytes
+    return size <= SMALL_BYTES or (size <= FRAME_BYTES and path_room > -INLINE_BYTES)
 
 
 class Channel:
@@ -87,12 +97,14 @@ class Channel:
             return
         has_room = not queue.is_busy and len(data) <= INLINE_BYTES and queue.link.budget > 0
         is_next = queue.last_of.get(stream, 0) <= queue.finished
-        if has_room or (is_urgent and is_next and len(data) <= FRAME_BYTES):
+        if has_room or (is_urgent and is_next and _may_overdraw(queue.link, len(data))):
             queue.link.append(queue.route, data)
             if is_raft:  # it has gathered its entries, and the other disk must not wait for this one
                 queue.link.flush_soonest()
         else:
             self._enqueue(node_id, queue, data)
+            if is_urgent:
+                queue.last_urgent = queue.accepted
             if stream:
                 queue.last_of[stream] = queue.accepted
 
@@ -124,11 +136,12 @@ class Channel:
             while queue.messages:
                 data = queue.messages.popleft()
                 queue.queued_bytes -= len(data)
+                route = queue.urgent_route if queue.last_urgent > queue.finished else queue.route
                 if len(data) > INLINE_BYTES:
-                    await queue.link.send_large(queue.route, data)
+                    await queue.link.send_large(route, data)
                 else:
-                    await queue.link.wait_for_room(len(data))
-                    queue.link.append(queue.route, data)
+                    await queue.link.wait_for_room(len(data), max(route.priority, MessagePriority.NORMAL))
+                    queue.link.append(route, data)
                 queue.finished += 1
             queue.last_of.clear()
         except PeerLost:

@@ -64,6 +64,7 @@ SUBJECTS: Final = {
     "reachability": "tests.subjects.reachability:ReachabilitySubject",
     "reachability-wide": "tests.subjects.reachability:WideReachabilitySubject",
     "delivery": "tests.subjects.delivery:DeliverySubject",
+    "slow-links": "tests.subjects.slow_links:SlowLinksSubject",
     "broadcast": "tests.subjects.broadcast:BroadcastSubject",
     "broadcast-patterns": "tests.subjects.broadcast:PatternSubject",
     "durable": "tests.subjects.durable:DurableSubject",

@@ -105,6 +105,11 @@ class PeerTransport:
         return self._uses_direct or self._dealer.is_connected
 
     @property
+    def is_local(self) -> bool:
+        """Whether the connection is a Unix socket. One to a loopback address may lead into a tunnel."""
+        return self._uses_direct and isinstance(self._direct, UnixConnection)
+
+    @property
     def connection(self) -> str:
         """See ``NodeInfo.connection``."""
         if self._uses_direct and self._direct is not None:

@@ -76,6 +76,10 @@ class Transport(Protocol):
     def is_connected(self) -> bool:
         """Whether there is a connection now."""
 
+    @property
+    def is_local(self) -> bool:
+        """Whether the connection is known to stay within this machine, so that no network limits its bandwidth."""
+
     def open(self, address: PeerAddress) -> None:
         """Start connecting to the peer, which must prove the key. Raises ``OSError`` as ``new_subscription`` does."""
 

@@ -22,6 +22,8 @@ from zmesh.transport.interfaces import PeerAddress
 class Cable:
     """The way from node "a" to node "b", which the test plugs in and pulls out."""
 
+    is_local = True
+
     def __init__(self, connected: Callable[[], None], disconnected: Callable[[], None]) -> None:
         self._connected, self._disconnected = connected, disconnected
         self.is_open = self.is_connected = False

@@ -47,6 +47,8 @@ class Orders:
     def __init__(self, network: zmesh.AgentNetwork) -> None:
         self._network = network
         self._heard: set[str] = set()  # the words after "note"
+        self._taken = 0  # messages of transfers
+        self._transfer: asyncio.Future[Any] | None = None
         self._serial = itertools.count()
         self._flow: asyncio.Task[None] | None = None
         self._receipts: dict[str, Any] = {}
@@ -74,6 +76,13 @@ class Orders:
             self._heard.add(rest.partition(b" ")[0].decode())
         elif word == b"heard?":
             return b"yes" if rest.decode() in self._heard else b""
+        elif word == b"take":
+            self._taken += 1
+            return b""
+        elif word == b"taken?":
+            return b"%d" % self._taken
+        elif word == b"give":
+            return bytes(int(rest))
         elif word == b"value?":
             return self._read(rest.decode())
         return count_to(100) if word == STREAM else message.payload
@@ -222,6 +231,36 @@ class Orders:
         self._flow.cancel()
         acknowledged = [word for word, receipt in self._receipts.items() if receipt.is_delivered]
         return [*acknowledged, *self._stored]
+
+    async def start_transfer(self, to: int, kind: str, count: int, size: int) -> None:
+        """Begin an "upload", a "download" or to "publish", in ``count`` messages of ``size`` bytes."""
+        payload = b"take " + bytes(size)
+
+        async def send(one: Callable[[], Awaitable[object]]) -> None:
+            for _ in range(count):
+                await one()
+
+        if kind == "download":
+            self._transfer = asyncio.gather(*(self._answer(to, b"give %d" % size) for _ in range(count)))
+        elif kind == "upload":
+            self._transfer = asyncio.create_task(send(lambda: self._agent.send(to, payload)))
+        else:
+            self._transfer = asyncio.create_task(send(lambda: self._agent.publish(f"plain.{to}", payload)))
+
+    async def sent_bytes(self) -> int:
+        return self._network.statistics().bytes_sent
+
+    async def overtake_upload(self, to: int, count: int, size: int) -> float:
+        """Begin an upload, and send an urgent request as soon as that has to wait. Returns how many came before it."""
+        await self.start_transfer(to, "upload", count, size)
+        await asyncio.sleep(0)
+        return (await self.ask_urgently(to))["taken"]
+
+    async def ask_urgently(self, to: int) -> dict[str, float]:
+        """A CRITICAL request: how long it took, and how many messages of transfers the agent had taken before it."""
+        began = time.monotonic()
+        answer = await self._agent.request(to, b"taken?", timeout_s=PATIENCE_S, priority=zmesh.MessagePriority.CRITICAL)
+        return {"seconds": time.monotonic() - began, "taken": int(answer.payload)}
 
     async def time_requests(self, to: int, count: int, size: int) -> list[int]:
         """The nanoseconds of each, one at a time."""

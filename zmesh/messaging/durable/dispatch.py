@@ -34,7 +34,7 @@ class OutcomeSink(Protocol):
     @property
     def closed(self) -> NetworkError | None: ...
 
-    def append_reply(self, route: Route, correlation: int, payload: bytes) -> None: ...
+    def append_reply(self, route: Route, correlation: int, payload: bytes, priority: int) -> None: ...
 
 
 def _as_outbox(sink: OutcomeSink) -> Outbox:
@@ -193,7 +193,7 @@ class InboxDispatcher:
             dispatched.is_over = True
             self._in_flight = {key: each for key, each in self._in_flight.items() if each is not dispatched}
 
-    def append_reply(self, route: Route, correlation: int, payload: bytes) -> None:
+    def append_reply(self, route: Route, correlation: int, payload: bytes, priority: int) -> None:
         """Process an outcome: a handler has returned or raised, or an iterating agent has replied."""
         dispatched = self._in_flight.get(correlation)
         if dispatched is None:

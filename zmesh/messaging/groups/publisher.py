@@ -596,7 +596,9 @@ class Groups:
         before = self._peers.get(node_id)
         is_new = before is None or before[0].incarnation != incarnation
         self._peers[node_id] = record, address
-        self._unicast.set_peer(node_id, self._max_unicast_bytes_of(record))
+        self._unicast.set_peer(
+            node_id, self._max_unicast_bytes_of(record), takes_repairs=record.supports_unicast_repairs
+        )
         self._connect(record, address, is_in_groups=self._is_in_groups)
         if before is not None and is_new:
             self.publisher.forget_incarnation(node_id)

@@ -345,7 +345,7 @@ class Subscriptions:
             if control.head:
                 self.receive(peer, control.head, body)
             else:
-                self._receive_retained(peer, body)
+                self.receive_repairs(node_id, [body])
 
     def receive_repairs(self, node_id: str, repairs: Iterable[bytes]) -> None:
         """Process frames that a peer sends again, to this node alone, and pages of retained messages."""

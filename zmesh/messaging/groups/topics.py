@@ -17,7 +17,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.limits import FRAME_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES, RECORD_OVERHEAD_BYTES, WIRE_VERSION
+from zmesh.base.limits import (
+    FRAME_BYTES,
+    INLINE_BYTES,
+    LAST_CHUNK_BYTES,
+    MAX_NUMBER,
+    RECORD_OVERHEAD_BYTES,
+    WIRE_VERSION,
+)
 from zmesh.base.model import MessageType
 from zmesh.base.wildcards import WildcardIndex, matches
 from zmesh.errors import NetworkError, UsageError
@@ -91,20 +98,22 @@ URGENT_FRAME_BYTES: Final = 1024  # the least that a frame counts in the reserve
 class FlushBatch:
     """The frames of many topics in one tick of the loop, gathered for the link of each subscriber."""
 
-    __slots__ = ("_links", "frames", "now", "timestamp")
+    __slots__ = ("_links", "frames", "now", "room_bytes", "timestamp")
 
     def __init__(self, runtime: NodeContext, links: LinkTable) -> None:
         self._links = links
         self.now = runtime.clock()
         self.timestamp = runtime.wall_ms()
         self.frames: dict[str, list[bytes]] = {}  # by node
+        self.room_bytes = MAX_NUMBER  # on the slowest of their links
 
     def open(self, node_id: str) -> bool:
-        """Begin to gather for a node. Returns False if it is not connected."""
+        """Begin to gather for a node. Returns False if it is not connected, or its link is congested."""
         link = self._links.by_node.get(node_id)
-        if link is None or not link.is_reachable:
+        if link is None or not link.is_reachable or (room := link.room_for_repairs()) <= 0:
             return False
         self.frames[node_id] = []
+        self.room_bytes = min(self.room_bytes, room)
         return True
 
     def send(self) -> None:
@@ -333,6 +342,7 @@ class PublishedTopic(SendQueue):
             not record_groups
             or self._priority != NORMAL
             or size > INLINE_BYTES
+            or batch.room_bytes <= 0
             or self._undelivered
             or self.closed is not None
         ):
@@ -349,6 +359,7 @@ class PublishedTopic(SendQueue):
         runtime = self._runtime
         data = self.topic + encode(TopicFrame(WIRE_VERSION, runtime.incarnation, first, batch.timestamp, record_groups))
         machine.published(batch.now, self._next - first, data)
+        batch.room_bytes -= len(data)
         for node_id in machine.subscribers:
             frames[node_id].append(data)
         parts.behind.setdefault(self, batch.now + TAIL_WAIT.first_s)
@@ -434,7 +445,7 @@ class PublishedTopic(SendQueue):
         if frame.priority >= HIGH and size <= INLINE_BYTES:
             direct = tuple(SendRepair(node_id, (data,)) for node_id in machine.active())
         if direct:
-            self.notify_subscribers(direct)
+            self.notify_subscribers(direct, frame.priority)
         statistics.frames_sent += 1
         statistics.bytes_sent += size
         if group is None:
@@ -507,8 +518,8 @@ class PublishedTopic(SendQueue):
         """Make a subscriber of a node whose pattern matches this topic, and tell it that the topic exists."""
         self.notify_subscribers(self.machine.enlist(self._runtime.clock(), node_id))
 
-    def notify_subscribers(self, effects: Iterable[PublisherEffect]) -> None:
-        """Send control messages and repairs to subscribers."""
+    def notify_subscribers(self, effects: Iterable[PublisherEffect], priority: int = NORMAL) -> None:
+        """Send control messages and repairs to subscribers. ``priority`` is that of the repairs."""
         if self not in self._parts.behind:
             self._parts.behind[self] = 0.0
             self._runtime.timers.wake()
@@ -539,7 +550,7 @@ class PublishedTopic(SendQueue):
                     if isinstance(frame, LargeFrame):
                         self._parts.large.send(effect.node_id, self.topic, frame)
                     else:
-                        link.add_repair(frame)
+                        self._parts.large.send_repair(effect.node_id, self.topic, frame, priority)
 
     def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
         """The repairs for a subscriber that lacks everything from ``position`` on."""
@@ -570,7 +581,7 @@ class PublishedTopic(SendQueue):
         data = encode_retained(self.topic, answer)
         parts = self._parts
         if len(data) <= LAST_CHUNK_BYTES:
-            parts.links.link_to_node(node_id).add_repair(data)
+            parts.large.send_repair(node_id, self.topic, data)
         elif not parts.unicast.is_too_large(node_id, len(data)):  # a large record has a page of its own
             parts.large.send(node_id, self.topic, LargeFrame(-records[0].number, NORMAL, b"", data))
         else:

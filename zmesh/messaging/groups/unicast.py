@@ -25,6 +25,8 @@ from zmesh.messaging.protocol.topics import ROOM_WINDOWS, LargeFrame
 
 # The priority of every header: a frame's urgent record groups are read first, which could separate it from its body.
 NORMAL: Final = int(MessagePriority.NORMAL)
+HIGH: Final = int(MessagePriority.HIGH)
+HEADER_BYTES: Final = 40  # after its topic, these contain the numbers that identify a published frame or a page
 
 
 class UnicastChannel:
@@ -40,6 +42,7 @@ class UnicastChannel:
         self._receivers: dict[type[UnicastMessage], Callable[[str, Any, bytes | None], None]] = {}
         self._bodies: dict[str, bytes] = {}  # by node: a body whose header comes next
         self.limits: dict[str, int] = {}  # by known peer: its largest body; 0 for an earlier version, which takes none
+        self.taking_repairs: dict[str, None] = {}  # peers that accept a whole published frame as a body
         links.dispatcher.register(self._receive, Kind.UNICAST)
         links.on_link.append(self._drop_body)
         links.on_renewed.append(self._drop_body)
@@ -48,11 +51,16 @@ class UnicastChannel:
         """``receive`` gets the sending node, the header and its body."""
         self._receivers[kind] = receive
 
-    def set_peer(self, node_id: str, limit_bytes: int) -> None:
+    def set_peer(self, node_id: str, limit_bytes: int, *, takes_repairs: bool) -> None:
         self.limits[node_id] = limit_bytes
+        if takes_repairs:
+            self.taking_repairs[node_id] = None
+        else:
+            self.taking_repairs.pop(node_id, None)
 
     def forget_peer(self, node_id: str) -> None:
         self.limits.pop(node_id, None)
+        self.taking_repairs.pop(node_id, None)
         self._drop_body(node_id)
 
     def _drop_body(self, node_id: str) -> None:
@@ -102,28 +110,48 @@ class UnicastChannel:
 
 
 class LargeMessages:
-    """Sends frames and retained pages that are too large for the publish socket, to each subscriber over its link."""
+    """Sends frames and retained pages that are too large for the publish socket, to each subscriber over its link.
+
+    It also sends the repairs that a congested link cannot take at once.
+    """
 
     def __init__(self, runtime: NodeContext, links: LinkTable, unicast: UnicastChannel, away: Collection[str]) -> None:
         self._runtime = runtime
         self._links = links
         self._unicast = unicast
         self._away = away
-        # By node and topic: the sizes of what the node has not acknowledged, by number; a page has a negative one.
-        self._in_flight: dict[tuple[str, bytes], dict[int, int]] = {}
+        # By node and topic: the sizes of what the node has not acknowledged, by number. A page has a negative one,
+        # and a repair its first bytes instead.
+        self._in_flight: dict[tuple[str, bytes], dict[int | bytes, int]] = {}
         self._acked: dict[str, int] = {}  # by node: its link's position at the last call of ``progressing``
 
     def send(self, node_id: str, topic: bytes, frame: LargeFrame) -> None:
         """Send a frame, unless it is on its way. If it cannot be sent now, the subscriber asks for it later."""
-        if node_id in self._away or self._unicast.limits.get(node_id, 0) < len(frame.body):
-            return
+        if node_id not in self._away and self._unicast.limits.get(node_id, 0) >= len(frame.body):
+            self._start(node_id, topic, frame.first, frame)
+
+    def send_repair(self, node_id: str, topic: bytes, data: bytes, priority: int = NORMAL) -> None:
+        """Send a published frame or a retained page: with the link's next frame if the path has room, else in turn.
+
+        A subscriber on a slow path asks for all frames that are still on their way, which may be a whole window.
+        """
+        link = self._links.link_to_node(node_id)
+        fits = len(data) <= min(link.room_for_repairs(), link.whole_bytes) or link.transport.is_local
+        is_behind = priority < HIGH and (node_id, topic) in self._in_flight
+        can_wait = node_id in self._unicast.taking_repairs and not self._unicast.is_too_large(node_id, len(data))
+        if (fits and not is_behind) or not can_wait or node_id in self._away:
+            link.add_repair(data)
+        else:
+            self._start(node_id, topic, data[: len(topic) + HEADER_BYTES], LargeFrame(0, priority, b"", data))
+
+    def _start(self, node_id: str, topic: bytes, key: int | bytes, frame: LargeFrame) -> None:
         sizes = self._in_flight.setdefault((node_id, topic), {})
         is_full = sum(sizes.values()) >= ROOM_WINDOWS * self._runtime.window_bytes
-        if frame.first not in sizes and not is_full:
-            sizes[frame.first] = len(frame)
-            self._runtime.tasks.spawn(self._send(node_id, topic, frame))
+        if key not in sizes and not is_full:
+            sizes[key] = len(frame)
+            self._runtime.tasks.spawn(self._send(node_id, topic, key, frame))
 
-    async def _send(self, node_id: str, topic: bytes, frame: LargeFrame) -> None:
+    async def _send(self, node_id: str, topic: bytes, key: int | bytes, frame: LargeFrame) -> None:
         try:
             with suppress(PeerLost):
                 link = self._links.link_to_node(node_id)
@@ -132,7 +160,7 @@ class LargeMessages:
                 )
         finally:
             sizes = self._in_flight[node_id, topic]
-            del sizes[frame.first]
+            del sizes[key]
             if not sizes:
                 del self._in_flight[node_id, topic]
 

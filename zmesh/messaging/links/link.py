@@ -4,6 +4,10 @@ Records that agents append become frames here. ``_commit`` numbers a frame (``Se
 it until the peer acknowledges it, and hands it to the transport. In the other direction ``receive`` processes the
 peer's frames, and ``InboundSession`` hands their records to the ``RecordDispatcher``.
 
+A sender needs *room*: the receiver's credit, which bounds its memory, and space in the congestion window, which keeps
+the queues of a slow path short (``protocol/congestion.py``). Answers need only the second, and the small records of
+zmesh itself need neither.
+
 ``LinkTable`` holds the links of a node. All frames arrive through ``LinkTable.receive_frame``, which finds the link of
 each. A peer that restarts gets a new link. The old one is closed, and reports what was not acknowledged.
 """
@@ -13,9 +17,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import weakref
+from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import chain
 from math import inf
 from typing import Final
 
@@ -23,7 +27,16 @@ from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.limits import ATTACHMENT_BYTES, FRAME_BYTES, INITIAL_CREDIT_BYTES, LAST_CHUNK_BYTES, WIRE_VERSION
+from zmesh.base.limits import (
+    ATTACHMENT_BYTES,
+    FRAME_BYTES,
+    INITIAL_CREDIT_BYTES,
+    INLINE_BYTES,
+    LAST_CHUNK_BYTES,
+    RECORD_OVERHEAD_BYTES,
+    RESERVE_BYTES,
+    WIRE_VERSION,
+)
 from zmesh.base.model import MessagePriority
 from zmesh.base.process.timers import earliest
 from zmesh.errors import NetworkError, PeerLost, ProtocolViolation
@@ -54,6 +67,7 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.session import (
+    PROBE_WAIT,
     Reassembly,
     ReceiveSession,
     ReplaceSession,
@@ -74,6 +88,7 @@ ACK_TICK_S: Final = 0.001
 OVERSIZE: Final = "oversize_message"
 CLOCKS_APART_MS: Final = 300_000  # longer than a busy machine leaves a frame unread
 HIGH: Final = int(MessagePriority.HIGH)
+URGENT: Final = (MessagePriority.HIGH, MessagePriority.CRITICAL)
 # In a burst, each frame costs more than copying 64 KiB, so frames grow to this size. The default window then still fits
 # into the large slots of the shared memory.
 BURST_FRAME_BYTES: Final = 640 * 1024
@@ -93,6 +108,12 @@ REQUEST = Kind.REQUEST
 DELIVER: Final = Verdict.DELIVER
 
 
+class _DeferredAnswer(Struct):
+    route: Route
+    payload: bytes
+    correlation: int
+
+
 class Link(Outbox):
     """The two sessions with a peer, one in each direction, and the connection that they share.
 
@@ -104,21 +125,30 @@ class Link(Outbox):
     __slots__ = (
         "_ack_wanted",
         "_address",
+        "_answer_waiters",
+        "_answers",
+        "_at_chunk_lock",
         "_bundle",
         "_bundle_end",
         "_burst",
         "_burst_until",
         "_chunk_lock",
         "_clock",
+        "_congestion",
         "_dispatcher",
         "_has_been_connected",
+        "_is_budget_open",
+        "_is_waking",
         "_last_used",
         "_leaving",
         "_peer_takes_bundles",
+        "_plain_frame_bytes",
         "_receipts",
+        "_reserve_used",
         "_runtime",
         "_table",
         "_timers",
+        "_unnumbered_bytes",
         "_wall_ns",
         "controls",
         "inbound",
@@ -155,6 +185,15 @@ class Link(Outbox):
         self.remote_incarnation = remote_incarnation
         self.session = session
         self.sending = SendSession(INITIAL_CREDIT_BYTES)
+        self._congestion = self.sending.congestion
+        self._is_waking = False  # until the last of the woken senders has run
+        self._is_budget_open = True  # not until the first of them runs, and not after ``close``
+        self._plain_frame_bytes = FRAME_BYTES  # less on a slow path
+        self._reserve_used: dict[int, int] = {}  # by urgent priority: bytes sent since the window was last open
+        # Answers that wait for the congestion window, by priority and by whether they are sent in chunks.
+        self._answers: dict[tuple[int, bool], deque[_DeferredAnswer]] = {}
+        self._answer_waiters: list[asyncio.Future[None]] = []
+        self._unnumbered_bytes = 0  # of repairs that do not count as in flight yet
         self.sent_below = 1  # every record below this was sent over a connection at least once
         self.inbound = inbound if inbound is not None else InboundSession(0, table, node_id)
         self.controls: list[TopicControl] = []
@@ -164,6 +203,7 @@ class Link(Outbox):
         self._receipts = AckWaiters(runtime.loop)  # for records that the peer has not acknowledged
         self._leaving = AckWaiters(runtime.loop)  # for records that have not left
         self._chunk_lock = PriorityLock()  # the receiver joins the chunks of one message at a time
+        self._at_chunk_lock: dict[tuple[int, int | None], int] = {}  # how many wait for it, by priority and mailbox
         self._bundle: list[bytes] = []  # the payloads of the first records that wait for the flush
         self._bundle_end = 0  # the number that a record must have to join them
         self._peer_takes_bundles = False
@@ -173,6 +213,7 @@ class Link(Outbox):
         self._has_been_connected = False
         self._last_used = self._clock()
         self._name_origin()
+        self._update_room()
 
     # -- sending records -----------------------------------------------------------------------------------------------
 
@@ -201,9 +242,9 @@ class Link(Outbox):
                 and len(data) > count * BURST_RECORD_BYTES
                 and not REQUEST <= record_groups[0].kind <= FAILURE
             ):
-                self.frame_bytes = BURST_FRAME_BYTES
+                self.frame_bytes = min(BURST_FRAME_BYTES, self._congestion.chunk_bytes)
             else:
-                self.frame_bytes = FRAME_BYTES
+                self.frame_bytes = self._plain_frame_bytes
             self._commit(count, len(data), (data,))
 
     flush_soonest = flush
@@ -239,7 +280,123 @@ class Link(Outbox):
         statistics.messages_sent += count
         statistics.frames_sent += 1
         statistics.bytes_sent += size
-        self.refill(sending.limit - sending.sent_bytes)
+        if self._is_budget_open:  # ``_refill`` written out
+            room = sending.limit - sending.sent_bytes
+            path_room = self._congestion.window_bytes - sending.in_flight_bytes
+            if path_room < room:
+                room = path_room
+            self._base = self.budget = room if room < self.frame_bytes else self.frame_bytes
+        else:
+            self._base = self.budget = 0
+
+    # -- room for senders ----------------------------------------------------------------------------------------------
+
+    @property
+    def _room_bytes(self) -> int:
+        return min(self.sending.room_bytes, self.sending.path_room_bytes)
+
+    async def wait_for_room(
+        self, size: int, priority: int = MessagePriority.NORMAL, mailbox: int | None = None
+    ) -> None:
+        """Also wait behind earlier messages to this mailbox that wait for the chunk lock, so that the order holds."""
+        if self.budget > 0:
+            return
+        ticket = self._new_ticket()
+        await self._wait_in_turn(size, priority, mailbox, ticket)
+        if (priority, mailbox) in self._at_chunk_lock:
+            await self._enter_chunk_lock(priority, mailbox)
+            try:
+                await self._wait_in_turn(size, priority, None, ticket)
+            finally:
+                self._chunk_lock.leave()
+
+    def _refill(self) -> None:
+        """Adapt the budget to the credit and the congestion window."""
+        if self.closed is None:
+            pending = self.pending_bytes
+            self._base = min(self._room_bytes, self.frame_bytes) if self._is_budget_open else 0
+            self.budget = self._base - pending
+
+    def _update_room(self) -> None:
+        """Adapt the budget and the size of frames to the congestion window, and wake what has waited for room."""
+        has_path_room = self.sending.path_room_bytes > 0
+        self._plain_frame_bytes = min(FRAME_BYTES, self._congestion.chunk_bytes)
+        self.frame_bytes = max(self._plain_frame_bytes, min(self.frame_bytes, self._congestion.chunk_bytes))
+        if has_path_room:
+            self._reserve_used.clear()
+        self._refill()
+        self._wake_senders()
+        if has_path_room:
+            self._wake_answers()
+
+    def _wake_senders(self) -> None:
+        """Wake the senders for which there is room.
+
+        They run in the next tick of the loop. Until then the budget stays closed, or a message that is sent meanwhile
+        would overtake theirs. It opens directly before them, and senders that came meanwhile are woken directly after.
+        """
+        waiters = self._waiters
+        if not waiters.length or self._is_waking:
+            return
+        heads = (waiters.first(priority) for priority in MessagePriority)
+        is_ordered = self._chunk_lock.is_taken or any(head is not None and head.mailbox is not None for head in heads)
+        room = self._room_bytes - self.pending_bytes
+        is_ordered = is_ordered and (room > 0 or any(self._may_wake(priority, room) for priority in URGENT))
+        if is_ordered:
+            self._call_soon(self._open_budget)
+        self.wake_waiters(room)
+        if is_ordered:
+            self._is_waking = True
+            self._is_budget_open = False
+            self._refill()
+            self._call_soon(self._end_waking)
+
+    def _may_wake(self, priority: int, room: int) -> bool:
+        return self._waiters.first(priority) is not None and self._reserve_left(priority, room) > 0
+
+    def _open_budget(self) -> None:
+        self._is_budget_open = self.closed is None
+        self._refill()
+
+    def _end_waking(self) -> None:
+        self._is_waking = False
+        self._wake_senders()
+
+    def _take_reserve(self, priority: int, size: int) -> bool:
+        has_credit = self._is_budget_open and self.sending.room_bytes > -RESERVE_BYTES
+        return has_credit and self._take_path_reserve(priority, size)
+
+    def _take_path_reserve(self, priority: int, size: int) -> bool:
+        """Whether an urgent record may be sent now, however much is in flight.
+
+        Each urgent priority has a small reserve, which is renewed only when the window has room again. So a flood of
+        urgent messages neither builds a queue nor starves the others.
+        """
+        if priority < HIGH:
+            return False
+        if self.sending.path_room_bytes > 0:
+            return True
+        used = self._reserve_used.get(priority, 0)
+        if used >= self._path_reserve_bytes:
+            return False
+        self._reserve_used[priority] = used + size + RECORD_OVERHEAD_BYTES
+        return True
+
+    @property
+    def _path_reserve_bytes(self) -> int:
+        return max(INLINE_BYTES, self._congestion.chunk_bytes)
+
+    def _reserve_left(self, priority: int, room: int) -> int:
+        sending = self.sending
+        given = self._room_bytes - room  # pending, or for senders that were just woken
+        path_left = self._path_reserve_bytes - self._reserve_used.get(priority, 0)
+        return min(sending.room_bytes - given + RESERVE_BYTES, max(0, sending.path_room_bytes - given) + path_left)
+
+    @property
+    def whole_bytes(self) -> int:
+        return self._congestion.whole_bytes
+
+    # -- transmitting frames -------------------------------------------------------------------------------------------
 
     def _left(self, below: int) -> None:
         """Record that all records below this number have left."""
@@ -300,8 +457,8 @@ class Link(Outbox):
         self, route: Route, payload: bytes, label: Label | None = None, correlation: int | None = None
     ) -> int:
         """Send a payload, each chunk when there is credit for it. Returns the number of its last record."""
-        if len(payload) > LAST_CHUNK_BYTES:
-            return await self._send_chunks(route, payload, correlation, label)
+        if len(payload) > self._congestion.whole_bytes:
+            return await self._send_chunks(route, payload, correlation, label, route.priority)
         number = self.add_to_bundle(route, payload, correlation) if label is None else 0
         if number:
             return number
@@ -325,12 +482,12 @@ class Link(Outbox):
                 if self.record_groups:
                     self.flush()  # a bundle belongs to the first records of its frame
                 self._bundle_end = self.next_record
-                self.frame_bytes = BURST_FRAME_BYTES
-                self.refill(self.sending.room_bytes)
+                self.frame_bytes = min(BURST_FRAME_BYTES, self._congestion.chunk_bytes)
+                self._refill()
             self._burst_until = self._clock() + BURST_GAP_S
             if number := self.add_to_bundle(route, payload, correlation):
                 return number
-        number = self._send_chunk(route, memoryview(payload), 0, correlation, label)
+        number = self._send_chunk(route, memoryview(payload), 0, len(payload), correlation, label)
         self._burst_until = self._clock() + BURST_GAP_S
         return number
 
@@ -339,6 +496,8 @@ class Link(Outbox):
         size = len(payload)
         now = self._clock()
         if number != self._bundle_end or self.budget <= 0 or now > self._burst_until or size > BUNDLED_BYTES:
+            return 0
+        if size > self._congestion.whole_bytes:
             return 0
         (route.payloads or self.open_record_group(route)).append(b"")
         if correlation is not None:
@@ -352,38 +511,72 @@ class Link(Outbox):
         self._burst_until = now + BURST_GAP_S
         return number
 
-    def answer_large(self, route: Route, payload: bytes, correlation: int) -> None:
-        """Send an answer now, overdrawing credit. An answer in several chunks waits for credit and the chunk lock."""
-        if self.refuses_answer(route, len(payload), correlation, self._runtime.max_message_bytes):
-            return
-        if len(payload) > LAST_CHUNK_BYTES:
-            self._runtime.tasks.spawn(self._answer_in_chunks(route, payload, correlation))
-        elif not self.add_to_bundle(route, payload, correlation):
-            self._count_burst()
-            self._send_whole(route, payload, correlation, None)
-
-    async def _answer_in_chunks(self, route: Route, payload: bytes, correlation: int) -> None:
-        try:
-            await self._send_chunks(route, payload, correlation, None)
-        except PeerLost as error:
-            logger.info("a reply of %d bytes could not be delivered: %s", len(payload), error)
-
-    async def _send_chunks(self, route: Route, payload: bytes, correlation: int | None, label: Label | None) -> int:
+    async def _send_chunks(
+        self, route: Route, payload: bytes, correlation: int | None, label: Label | None, priority: int
+    ) -> int:
+        """Send a payload that is too large for the path to take in one piece. Returns the number of its last record."""
         view = memoryview(payload)
-        number = 0
+        total = len(view)
         expires_at = self._expiry_of(route)
-        await self._chunk_lock.enter(route.priority, route.mailbox)
+        ticket = self._new_ticket()
+        await self._wait_in_turn(total, priority, route.mailbox, ticket)
+        if self._goes_whole(total, priority) and (priority, route.mailbox) not in self._at_chunk_lock:
+            self._spend_ttl(route, expires_at)
+            return self._send_chunk(route, view, 0, total, correlation, label)
+        has_room = not self._chunk_lock.is_taken
+        await self._enter_chunk_lock(priority, route.mailbox)
         try:
-            for offset in range(0, len(payload) - (LAST_CHUNK_BYTES - ATTACHMENT_BYTES), ATTACHMENT_BYTES):
-                await self.wait_for_room(min(ATTACHMENT_BYTES, len(payload) - offset), route.priority)
+            offset = 0
+            while True:
+                if not has_room:
+                    await self._wait_in_turn(total - offset, priority, None, ticket)
                 self._spend_ttl(route, expires_at)
-                number = self._send_chunk(route, view, offset, correlation, label)
+                end = self._end_of_chunk(total, offset)
+                number = self._send_chunk(route, view, offset, end, correlation, label)
+                if end == total:
+                    return number
+                offset = end
+                has_room = False
+                if self.budget <= 0 and self._others_may_pass(priority, route.mailbox):
+                    ticket = self._new_ticket()
         finally:
             self._chunk_lock.leave()
-        return number
+            self._wake_senders()  # this sender was given room for all that it had left
+
+    async def _enter_chunk_lock(self, priority: int, mailbox: int | None) -> None:
+        if mailbox is None or not self._chunk_lock.is_taken:
+            await self._chunk_lock.enter(priority, mailbox)
+            return
+        key = (priority, mailbox)
+        self._at_chunk_lock[key] = self._at_chunk_lock.get(key, 0) + 1
+        try:
+            await self._chunk_lock.enter(priority, mailbox)
+        finally:
+            self._at_chunk_lock[key] -= 1
+            if not self._at_chunk_lock[key]:
+                del self._at_chunk_lock[key]
+
+    def _goes_whole(self, size: int, priority: int) -> bool:
+        """Whether a payload is sent in one piece. An urgent one does not wait for the end of another's chunks."""
+        is_urgent = priority >= HIGH and self._chunk_lock.is_taken
+        return size <= (LAST_CHUNK_BYTES if is_urgent else self._congestion.whole_bytes)
+
+    def _end_of_chunk(self, total: int, offset: int) -> int:
+        size = self._congestion.chunk_bytes
+        if 0 < self.sending.room_bytes <= size:  # the last chunk may overdraw the credit, so let it fill the path
+            size = max(size, min(self.sending.path_room_bytes, ATTACHMENT_BYTES))
+        return total if total - offset <= max(size, self._congestion.whole_bytes) else offset + size
+
+    def _others_may_pass(self, priority: int, mailbox: int | None) -> bool:
+        """Whether the waiting senders of this priority may go between two chunks, and keep each agent's order."""
+        whole_bytes = self._congestion.whole_bytes
+        return not any(
+            waiter.size > whole_bytes or (mailbox is not None and waiter.mailbox == mailbox)
+            for waiter in self._waiters.of(priority)
+        )
 
     def _send_chunk(
-        self, route: Route, view: memoryview, offset: int, correlation: int | None, label: Label | None
+        self, route: Route, view: memoryview, offset: int, end: int, correlation: int | None, label: Label | None
     ) -> int:
         """Send a frame of one record, whose payload is an attachment. Returns the record's number."""
         record_group = RecordGroup(
@@ -401,12 +594,12 @@ class Link(Outbox):
         )
         if route.trace is not None:
             record_group = traced(record_group, route.trace)
-        is_last = len(view) - offset <= LAST_CHUNK_BYTES
-        attachment = view[offset:] if is_last else view[offset : offset + ATTACHMENT_BYTES]
+        attachment = view[offset:end]
         self.flush()
         number = self.next_record
         self.next_record = number + 1
-        header = self._encode(number, [record_group])
+        is_measured = end < len(view) and len(attachment) < ATTACHMENT_BYTES  # the window grows by acknowledgements
+        header = self._encode(number, [record_group], FLAG_ACK_NOW if is_measured else 0)
         self._commit(1, len(header) + len(attachment), (header, attachment))
         return number
 
@@ -421,6 +614,105 @@ class Link(Outbox):
         """Subtract the time that a message has waited from its ttl. A route with a ttl is used for one message only."""
         if expires_at is not None:
             route.ttl_ms = max(1, int((expires_at - self._clock()) * 1000))
+
+    # -- sending answers -----------------------------------------------------------------------------------------------
+
+    def send_answer(self, route: Route, payload: bytes, correlation: int, priority: int) -> None:
+        """Send an answer now, overdrawing the credit, or defer it until the path has room."""
+        size = len(payload)
+        if self.refuses_answer(route, size, correlation, self._runtime.max_message_bytes):
+            return
+        if size > LAST_CHUNK_BYTES or not self._goes_whole(size, priority):
+            self._defer(_DeferredAnswer(route, payload, correlation), priority, is_chunked=True)
+        elif self.sending.path_room_bytes > self.pending_bytes or self._take_path_reserve(priority, size):
+            self._append_answer(route, payload, correlation)
+        else:
+            self._defer(_DeferredAnswer(route, payload, correlation), priority, is_chunked=False)
+
+    def _append_answer(self, route: Route, payload: bytes, correlation: int) -> None:
+        if len(payload) <= INLINE_BYTES:
+            self.append(route, payload, correlation)
+        elif not self.add_to_bundle(route, payload, correlation):
+            self._count_burst()
+            self._send_whole(route, payload, correlation, None)
+
+    def _defer(self, answer: _DeferredAnswer, priority: int, *, is_chunked: bool) -> None:
+        key = (priority, is_chunked)
+        if key not in self._answers:
+            self._answers[key] = deque()
+            self._runtime.tasks.spawn(self._send_deferred(key))
+        self._answers[key].append(answer)
+
+    async def _send_deferred(self, key: tuple[int, bool]) -> None:
+        priority, _ = key
+        answers = self._answers[key]
+        try:
+            while answers:
+                answer = answers[0]
+                if len(answer.payload) > LAST_CHUNK_BYTES:  # the receiver's memory is at stake, so it needs credit
+                    await self._send_chunks(answer.route, answer.payload, answer.correlation, None, priority)
+                else:
+                    await self._send_without_credit(answer, priority)
+                answers.popleft()
+        except PeerLost as error:
+            logger.info("%d replies could not be delivered: %s", len(answers), error)
+        finally:
+            del self._answers[key]
+
+    async def _send_without_credit(self, answer: _DeferredAnswer, priority: int) -> None:
+        """Send an answer as the path has room. It must not wait for credit: its requester may hold all there is."""
+        total = len(answer.payload)
+        await self._wait_for_path()
+        if self._goes_whole(total, priority) or not await self._lock_chunks_while_there_is_credit(priority):
+            self._append_answer(answer.route, answer.payload, answer.correlation)
+            return
+        try:
+            view = memoryview(answer.payload)
+            offset = 0
+            while offset < total:
+                if offset:
+                    await self._wait_for_path()
+                end = self._end_of_chunk(total, offset)
+                self._send_chunk(answer.route, view, offset, end, answer.correlation, None)
+                offset = end
+        finally:
+            self._chunk_lock.leave()
+
+    async def _lock_chunks_while_there_is_credit(self, priority: int) -> bool:
+        """Returns False, without the lock, once its holder may be waiting for credit."""
+        while self.sending.room_bytes > 0 or not self._chunk_lock.is_taken:
+            try:
+                async with asyncio.timeout(PROBE_WAIT.first_s):
+                    await self._chunk_lock.enter(priority)
+            except TimeoutError:
+                continue
+            if self.closed is None:
+                return True
+            self._chunk_lock.leave()
+            break
+        self.check_open()
+        return False
+
+    async def _wait_for_path(self) -> None:
+        """Wait until the congestion window has room, or has had some since this call. Raises ``PeerLost``.
+
+        Waiting senders are woken at the same time. The caller continues even if they take the room, or they could
+        starve it.
+        """
+        if self.closed is None and self.sending.path_room_bytes <= self.pending_bytes:
+            self.flush()
+            if self.sending.path_room_bytes <= 0:
+                woken = self._runtime.loop.create_future()
+                self._answer_waiters.append(woken)
+                await woken
+        self.check_open()
+
+    def _wake_answers(self) -> None:
+        waiters = self._answer_waiters
+        self._answer_waiters = []
+        for woken in waiters:
+            if not woken.done():
+                woken.set_result(None)
 
     # -- sending frames without records --------------------------------------------------------------------------------
 
@@ -439,13 +731,29 @@ class Link(Outbox):
         batch: list[bytes] = []
         size = 0
         for repair in repairs:
-            if batch and size + len(repair) > ATTACHMENT_BYTES:
-                self._transmit((self._encode(0, [], 0, batch),))
+            if batch and size + len(repair) > self._congestion.chunk_bytes:
+                self._send_repair_frame(batch, size)
                 batch = []
                 size = 0
             batch.append(repair)
             size += len(repair)
-        self._transmit((self._encode(0, [], 0, batch),))
+        self._send_repair_frame(batch, size)
+
+    def _send_repair_frame(self, repairs: list[bytes], size: int) -> None:
+        """Repairs have no numbers. So a record follows them now and then, whose acknowledgement shows their arrival."""
+        if not self._transmit((self._encode(0, [], 0, repairs),)) or self.transport.is_local:
+            return
+        self._unnumbered_bytes += size
+        if self._unnumbered_bytes >= self._congestion.chunk_bytes:
+            self.request_outcome(0)  # no record has this number
+            self.flush()
+            self.sending.add_unnumbered(self._clock(), self._unnumbered_bytes)
+            self._unnumbered_bytes = 0
+            self._update_room()
+
+    def room_for_repairs(self) -> int:
+        """How many bytes of repairs can be added now without delaying urgent messages."""
+        return self.sending.path_room_bytes - self._unnumbered_bytes - sum(map(len, self.repairs))
 
     def _send_probe(self) -> None:
         self._runtime.statistics.probes_sent += 1
@@ -487,7 +795,7 @@ class Link(Outbox):
         )
         if not is_plain:
             if concerns_us and frame.flags & FLAG_REWIND:
-                self._receive_ack(now, frame.ack, frame.limit, True)
+                self._receive_ack(now, frame.ack, frame.limit, True, frame.timestamp)
                 if self.closed is not None:
                     return True  # the session has ended: the peer sends the rest of the frame again
         elif (
@@ -498,7 +806,7 @@ class Link(Outbox):
         ):
             # Wake the requesters first: the next request leaves sooner, and carries the acknowledgement of this answer.
             self.inbound.receive_records(now, frame, size, attachment, self)
-            self._call_soon(self._settle_answers, frame.ack, frame.limit)
+            self._call_soon(self._settle_answers, frame.ack, frame.limit, frame.timestamp)
             return True
         self._flush_scheduled = True  # ``settle`` flushes
         try:
@@ -511,14 +819,14 @@ class Link(Outbox):
         # Done last, because nothing waits for it: the answers are sent.
         has_changed = frame.ack != self.sending.acked or frame.limit != self.sending.limit
         if concerns_us and has_changed and self.closed is None:
-            self._receive_ack(now, frame.ack, frame.limit, False)
+            self._receive_ack(now, frame.ack, frame.limit, False, frame.timestamp)
         return is_settled
 
-    def _settle_answers(self, ack: int, limit: int) -> None:
+    def _settle_answers(self, ack: int, limit: int, peer_ms: int) -> None:
         """Process the acknowledgement that came with answers, after their requesters have run."""
         if self.closed is None:
             now = self._clock()
-            self._receive_ack(now, ack, limit, False)
+            self._receive_ack(now, ack, limit, False, peer_ms)
             is_due = self.inbound.state.ack_at is not None  # not if the next request has left meanwhile
             if is_due and not self.settle(now):
                 self._table.settle_later(self)
@@ -545,9 +853,10 @@ class Link(Outbox):
         if frame.controls is not None or frame.repairs is not None:
             self._dispatcher.deliver_topic_controls(self.node_id, frame.controls or [], frame.repairs or [])
 
-    def _receive_ack(self, now: float, ack: int, limit: int, rewind: bool) -> None:
+    def _receive_ack(self, now: float, ack: int, limit: int, rewind: bool, peer_ms: int) -> None:
         sending = self.sending
-        for effect in sending.receive(now, ack, limit, rewind):
+        measured = len(self._congestion.measured)  # before the acknowledgement removes them
+        for effect in sending.receive(now, ack, limit, rewind, peer_ms):
             if isinstance(effect, Resend):
                 self._resend(effect.frames)
             elif isinstance(effect, ReplaceSession):
@@ -555,7 +864,17 @@ class Link(Outbox):
                 return
         if self._receipts.waiting:
             self._receipts.acknowledge(ack)
-        self.update_credit(sending.limit - sending.sent_bytes)
+        if measured or self._waiters.length:
+            self._update_room()
+        elif self._is_budget_open:  # the hot path: ``_refill`` written out
+            room = sending.limit - sending.sent_bytes
+            path_room = self._congestion.window_bytes - sending.in_flight_bytes
+            if path_room < room:
+                room = path_room
+            if room > self.frame_bytes:
+                room = self.frame_bytes
+            self.budget += room - self._base
+            self._base = room
 
     @property
     def remote_session(self) -> int:
@@ -609,15 +928,18 @@ class Link(Outbox):
         """Probe the peer, or close an idle connection. Returns when to call this again; never, if the link sleeps."""
         if self.sending.handle_timeout(now):
             self._send_probe()
+        if self._congestion.handle_timeout(now):
+            self._update_room()
         if self.transport.is_open and self.is_idle() and now - self._last_used > self._table.idle_link_s:
             self.transport.close()
             self._has_been_connected = False  # the next connection replaces none that was lost
         is_awake = self.transport.is_open or not self.is_idle()
-        return earliest(self.sending.next_deadline(), self._last_used + self._table.idle_link_s if is_awake else None)
+        idle_at = self._last_used + self._table.idle_link_s if is_awake else None
+        return earliest(self.sending.next_deadline(), self._congestion.next_deadline(), idle_at)
 
     def is_idle(self) -> bool:
         """Whether nothing waits to be sent or to be acknowledged."""
-        return not (self.sending.held or self.record_groups or self.controls or self._waiters)
+        return not (self.sending.held or self.record_groups or self.controls or self._waiters or self._answers)
 
     # -- receipts ------------------------------------------------------------------------------------------------------
 
@@ -661,17 +983,34 @@ class Link(Outbox):
 
     @property
     def unacknowledged(self) -> int:
-        return self.next_record - self.sending.acked
+        return self.next_record - self.sending.acked + self.deferred_answers
+
+    @property
+    def deferred_answers(self) -> int:
+        """How many answers wait for room, and have no number yet."""
+        return sum(map(len, self._answers.values()))
+
+    async def answers_sent(self) -> None:
+        """Wait until no answer is deferred. Raises ``PeerLost``."""
+        while self._answers:
+            await self.acknowledged(self.next_record - 1)
+            await asyncio.sleep(ACK_TICK_S)  # the next answer may wait for credit, with nothing in flight
 
     def _unacknowledged_record_groups(self) -> Iterator[tuple[int, RecordGroup]]:
-        """The record groups that the peer has not acknowledged, each with the number of its first record."""
+        """The record groups that the peer has not acknowledged, each with the number of its first record.
+
+        Of a message in chunks, only the last chunk is listed, because its number is the message's.
+        """
         number = self.sending.acked
-        held = (
-            record_group for frame in self.sending.held for record_group in decode_frame(frame.parts[0]).record_groups
-        )
-        for record_group in chain(held, self.record_groups):
-            yield number, record_group
-            number += record_count(record_group)
+        for frame in self.sending.held:
+            for record_group in decode_frame(frame.parts[0]).record_groups:
+                part = record_group.part
+                if part is None or part[1] + len(frame.parts[1]) == part[0]:
+                    yield number, record_group
+                number += record_count(record_group)
+        for unsent in self.record_groups:
+            yield number, unsent
+            number += record_count(unsent)
 
     def credit_wanted(self) -> None:
         """Ask the peer for credit, unless an acknowledgement that brings it is on its way."""
@@ -723,6 +1062,8 @@ class Link(Outbox):
 
     def connected(self) -> None:
         self._timers.wake()
+        self._congestion.connected(self._clock(), is_local=self.transport.is_local)
+        self._update_room()
         for effect in self.sending.connected(self._clock()):
             if isinstance(effect, Resend):
                 self._resend(effect.frames)
@@ -755,7 +1096,9 @@ class Link(Outbox):
                 to_agent=to_agent,
             )
         super().close(error)
+        self._is_budget_open = False
         self._bundle = []
+        self._wake_answers()
         self._receipts.fail(error)
         self._leaving.fail(error)
         self._dispatcher.end_session(self, error)

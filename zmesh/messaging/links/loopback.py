@@ -131,7 +131,7 @@ class LocalOutbox(Outbox):
         """Records that the next tick of the loop delivers."""
         return self.next_record - self._dispatched
 
-    def answer_large(self, route: Route, payload: bytes, correlation: int) -> None:
+    def send_answer(self, route: Route, payload: bytes, correlation: int, priority: int) -> None:
         """Add an answer of any size up to ``max_message_bytes``."""
         if self.refuses_answer(route, len(payload), correlation, self._runtime.max_message_bytes):
             return

@@ -258,14 +258,14 @@ class ResponseSender:
             route.ttl_ms = self._load()  # an answer has the load in place of a ttl (docs/spec/03, section 8)
         if type(result) is bytes:
             if outbox.closed is None:
-                outbox.append_reply(route, message._number, result)
+                outbox.append_reply(route, message._number, result, message.priority)
             return
         if result is None:
             result = b""
         elif not isinstance(result, bytes | bytearray | memoryview):
             raise TypeError(_why_not_run(result) or f"a handler must return bytes or None, not {type(result).__name__}")
         if outbox.closed is None:
-            outbox.append_reply(route, message._number, bytes(result))
+            outbox.append_reply(route, message._number, bytes(result), message.priority)
 
     async def stream(self, outbox: Outbox, message: ReceivedMessage, result: object) -> None:
         """Send the items of a stream, and then its end. Raises what its generator raises, and ``PeerLost``."""
@@ -279,7 +279,8 @@ class ResponseSender:
         """Notify a requester that its request has failed, and why."""
         if outbox.closed is None:
             route = answer_route(outbox, Kind.FAILURE, message.from_agent, self._agent_id)
-            outbox.append_reply(route, message._number, encode_failure(error_type, error_text, details))
+            payload = encode_failure(error_type, error_text, details)
+            outbox.append_reply(route, message._number, payload, message.priority)
 
     def _route(self, outbox: Outbox, to_agent: int) -> Route:
         routes = self._routes.get(outbox)
@@ -335,7 +336,7 @@ async def send_items(outbox: Outbox, message: ReceivedMessage, result: Any, max_
     stream_state = message._stream_state
     if stream_state is None:
         stream_state = message._stream_state = StreamState()
-    route = answer_route(outbox, ITEM, message.from_agent, message.to_agent or 0)
+    route = answer_route(outbox, ITEM, message.from_agent, message.to_agent or 0, message.priority)
     source = stream_state.source
     number = message._number
     async with aclosing(_items_of(result)) as items:

@@ -7,6 +7,7 @@ in the simulator. docs/spec/ specifies the formats.
 - ``frames``: the frames of links and topics, and the control messages between nodes.
 - ``progress``: the progress report of a handler.
 - ``session``: ordered delivery between two nodes: numbers, acknowledgements, credit and reassembly.
+- ``congestion``: how many bytes a link may have in flight, so that urgent messages pass on slow paths.
 - ``streams``: flow control for streamed replies.
 - ``backpressure``: priority queues, and backpressure for a single full mailbox.
 - ``balancing``: load balancing, circuit breakers, failover and hedging.

@@ -78,6 +78,10 @@ class PriorityQueue(Generic[T]):
         queue = self._queues[priority]
         return queue[0] if queue else None
 
+    def of(self, priority: int) -> Iterator[T]:
+        """The items of one priority, in order."""
+        return iter(self._queues[priority])
+
     def next(self) -> T:
         """The item to serve now. It stays in the queue, but counts as served. Raises ``IndexError``."""
         return self._queues[self.choose()][0]

@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
 from zmesh.errors import ProtocolViolation, check
+from zmesh.messaging.protocol.congestion import CongestionWindow
 
 
 class Reassembly:
@@ -231,7 +232,17 @@ class SendSession:
     without asking would fill ZeroMQ's queue with copies for a peer that is only paused.)
     """
 
-    __slots__ = ("_probe_at", "_probe_wait_s", "acked", "held", "limit", "next_record", "sent_bytes")
+    __slots__ = (
+        "_probe_at",
+        "_probe_wait_s",
+        "acked",
+        "congestion",
+        "held",
+        "in_flight_bytes",
+        "limit",
+        "next_record",
+        "sent_bytes",
+    )
 
     def __init__(self, initial_credit_bytes: int) -> None:
         self.next_record = 1  # the number the next record gets
@@ -239,6 +250,8 @@ class SendSession:
         self.sent_bytes = 0
         self.limit = initial_credit_bytes  # the peer lets sent_bytes grow to this
         self.held: deque[UnacknowledgedFrame] = deque()
+        self.in_flight_bytes = 0  # of the held frames
+        self.congestion = CongestionWindow()
         self._probe_at: float | None = None
         self._probe_wait_s = PROBE_WAIT.first_s
 
@@ -247,18 +260,40 @@ class SendSession:
         """The remaining credit; negative if replies have overdrawn it."""
         return self.limit - self.sent_bytes
 
+    @property
+    def path_room_bytes(self) -> int:
+        """The free part of the congestion window; negative if more is in flight."""
+        return self.congestion.window_bytes - self.in_flight_bytes
+
     def commit(self, now: float, count: int, size: int, parts: tuple[bytes | memoryview, ...]) -> UnacknowledgedFrame:
         """Number ``count`` records and hold their frame."""
         frame = UnacknowledgedFrame(self.next_record, count, size, parts, now)
         self.next_record += count
         self.sent_bytes += size
         self.held.append(frame)
+        self.in_flight_bytes = in_flight = self.in_flight_bytes + size
+        if in_flight >= self.congestion.measured_from_bytes:
+            self._measure(now)
         if self._probe_at is None:
             self._probe_at = now + self._probe_wait_s
         return frame
 
-    def receive(self, now: float, ack: int, limit: int, rewind: bool) -> tuple[DeliveryEffect, ...]:
-        """Process the ack part of a frame from the peer. Raises ``ProtocolViolation`` for an impossible ack."""
+    def add_unnumbered(self, now: float, size: int) -> None:
+        """Count ``size`` bytes of frames without records as in flight, until the last held frame is acknowledged."""
+        self.held[-1].size += size
+        self.in_flight_bytes += size
+        if self.in_flight_bytes >= self.congestion.measured_from_bytes:
+            self._measure(now)
+
+    def _measure(self, now: float) -> None:
+        oldest = self.held[0]
+        self.congestion.sent(now, self.next_record, self.in_flight_bytes, oldest.committed_at, oldest.size)
+
+    def receive(self, now: float, ack: int, limit: int, rewind: bool, peer_ms: int = 0) -> tuple[DeliveryEffect, ...]:
+        """Process the ack part of a frame from the peer. Raises ``ProtocolViolation`` for an impossible ack.
+
+        ``peer_ms`` is the frame's timestamp.
+        """
         if ack > self.next_record:
             raise ProtocolViolation(
                 "impossible_ack",
@@ -269,10 +304,12 @@ class SendSession:
         if ack > self.acked:
             held = self.held
             while held:
-                end = held[0].first + held[0].count
+                frame = held[0]
+                end = frame.first + frame.count
                 if end > ack:
                     break
                 self.acked = end
+                self.in_flight_bytes -= frame.size
                 held.popleft()
             if self.acked != ack:
                 end = held[0].first + held[0].count
@@ -281,8 +318,10 @@ class SendSession:
                     f"the peer acknowledged record {ack}, which is in the middle of the frame that ends at record "
                     f"{end}",
                 )
-            self._probe_wait_s = PROBE_WAIT.first_s
-            self._probe_at = now + PROBE_WAIT.first_s if held else None
+            self._probe_wait_s = wait_s = PROBE_WAIT.first_s
+            self._probe_at = now + wait_s if held else None
+            if self.congestion.measured:
+                self.congestion.acknowledged(now, ack, peer_ms / 1000)
         if not rewind:
             return _NOTHING
         if ack == 1 and self.acked > 1:

@@ -34,7 +34,10 @@ Subject = tuple[_Group, _AgentId, _Key]  # group, publishing agent and key: a ne
 
 
 class LargeRepair(Struct, array_like=True, frozen=True, gc=False, tag=0):
-    """A published frame of one message, whose payload is the body. Without a ``head``, the body is a retained page."""
+    """A published frame of one message, whose payload is the body.
+
+    Without a ``head``, the body is a retained page, or a whole published frame.
+    """
 
     head: bytes  # the topic and the frame, with an empty payload
 

@@ -1,0 +1,227 @@
+"""Congestion control: how many bytes a link may have in flight (docs/design/06-the-life-of-a-message.md).
+
+Nothing can overtake bytes that were handed to a connection, whether they wait in a socket, a relay or a router. So a
+link hands over only as much as its path delivers in a short time. The other messages wait at their senders, where
+priorities apply. The receiver takes no part in this, except that it acknowledges frames as it always does.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import deque
+from math import inf
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, KIB, LAST_CHUNK_BYTES, MAX_NUMBER
+
+# The queue that the window aims at. It keeps a path busy while either process is interrupted, and delays an urgent
+# message by as much. A path with a longer round trip gets a queue of that length, so that its window can double in each
+# round trip, as TCP's does.
+MIN_QUEUE_S: Final = 0.1
+MAX_QUEUE_S: Final = 0.25
+INITIAL_WINDOW_BYTES: Final = 64 * KIB  # of a path that is not measured: a quarter of a second at 2 Mbit/s
+MIN_WINDOW_BYTES: Final = 16 * KIB
+MAX_GROWTH: Final = 8  # in one round trip, because a traffic shaper lets a first burst pass at full speed
+CHUNKS_PER_WINDOW: Final = 8  # so that acknowledgements keep arriving while the window is full
+MIN_CHUNK_BYTES: Final = 4 * KIB  # the header of a chunk then costs about 2 %
+MIN_WHOLE_BYTES: Final = 2 * INLINE_BYTES  # a payload up to this size is never split
+MEASURED_BYTES: Final = 8 * KIB  # less in flight says nothing about the bandwidth, and must not cost any time
+TIMESTAMP_STEP_S: Final = 0.001  # the resolution of the timestamps in frames
+OVERLOAD_FACTOR: Final = 3  # a queue this many times as long as the target ends all earlier measurements
+MEMORY_S: Final = 2.0  # a measurement counts for at least this long, and at most twice as long
+BASE_S: Final = 20.0  # the queue is drained this often to measure the path again, which costs a round trip
+STALL_S: Final = 1.0  # without an acknowledgement; a path of 64 kbit/s delivers the first chunk in this time
+
+
+class _Mode(enum.Enum):
+    MEASURING = "measuring"
+    STALLED = "stalled"  # the peer is paused or unreachable, which says nothing about the path
+    LOCAL = "local"  # the peer is on this machine, so there is no path
+
+
+class _SentFrame(Struct, gc=False):
+    end: int  # the number after its last record
+    sent_at: float
+    in_flight_bytes: int  # with this frame
+    oldest_at: float  # when the oldest frame in flight was sent
+    oldest_bytes: int
+
+
+class CongestionWindow:
+    """Estimates a path's bandwidth and round-trip time from acknowledgements, and limits the bytes in flight.
+
+    The window is the bandwidth times the sum of the shortest round trip and a short queue, much as in BBR (Cardwell et
+    al., 2016). Each acknowledgement gives a lower bound of the bandwidth, so the largest recent estimate is used. On a
+    fast path the window soon exceeds the receiver's credit, and has no effect.
+
+    The queue is measured in one direction, with the peer's timestamps, as in LEDBAT (RFC 6817). Round trips alone would
+    mistake a queue on the way back for an own one, and acknowledgements that leave it together for a fast path.
+
+    A peer that stops acknowledging gets no limit, unless its path is known to be slow: a program can then send as much
+    as the credit allows, and is not blocked by a short outage.
+    """
+
+    __slots__ = (
+        "_base_at",
+        "_base_bytes",
+        "_base_s",
+        "_draining_since",
+        "_earlier_bytes",
+        "_mode",
+        "_one_way_base_s",
+        "_period_ends_at",
+        "_progress_at",
+        "_queued_since",
+        "_recent_bytes",
+        "_valid_from",
+        "chunk_bytes",
+        "measured",
+        "measured_from_bytes",
+        "whole_bytes",
+        "window_bytes",
+    )
+
+    def __init__(self) -> None:
+        self.measured: deque[_SentFrame] = deque()  # call ``acknowledged`` only while it has frames
+        self._mode = _Mode.MEASURING
+        self._valid_from = -inf  # frames that were sent earlier are not measured
+        self._progress_at = -inf
+        self._forget_path()
+        self._restart()
+
+    def _forget_path(self) -> None:
+        # Call ``sent`` only with at least this much in flight. A connection's first frames show its round trip.
+        self.measured_from_bytes = 0
+        self._base_s = inf  # the round trip without a queue
+        self._base_at = -inf  # when a frame last met no queue
+        self._draining_since = inf
+        self._one_way_base_s = inf  # the same for the way to the peer, plus the difference between the two clocks
+        self._base_bytes = MAX_NUMBER  # the least that was in flight: these times include its transmission
+
+    def _restart(self) -> None:
+        self._recent_bytes = 0  # the largest window that was estimated in this period
+        self._earlier_bytes = 0  # in the period before
+        self._period_ends_at: float | None = None
+        self._draining_since = inf  # the window is minimal until the path is measured again
+        self._queued_since: float | None = None  # since when frames have waited in a queue of the path
+        self._resize(INITIAL_WINDOW_BYTES)
+
+    def _resize(self, window_bytes: int) -> None:
+        self.window_bytes = window_bytes
+        self.chunk_bytes = min(max(window_bytes // CHUNKS_PER_WINDOW, MIN_CHUNK_BYTES), ATTACHMENT_BYTES)
+        # A payload, or the rest of one, up to this size is sent in one piece.
+        is_fast = self.chunk_bytes == ATTACHMENT_BYTES
+        self.whole_bytes = LAST_CHUNK_BYTES if is_fast else max(self.chunk_bytes, MIN_WHOLE_BYTES)
+
+    def connected(self, now: float, *, is_local: bool) -> None:
+        """Record a new connection, perhaps over another path. All frames in flight are sent again now."""
+        if self._base_s < inf:
+            self._valid_from = now  # an acknowledgement may be for the first copy of a frame, or for the second
+        else:
+            for frame in self.measured:
+                frame.sent_at = frame.oldest_at = now
+        self._forget_path()
+        self._progress_at = now
+        if is_local:
+            self._mode = _Mode.LOCAL
+            self.measured.clear()
+            self.measured_from_bytes = MAX_NUMBER
+            self._period_ends_at = None
+            self._resize(MAX_NUMBER)
+        elif self._mode is _Mode.LOCAL:
+            self._mode = _Mode.MEASURING
+            self._restart()
+
+    def sent(self, now: float, end: int, in_flight_bytes: int, oldest_at: float, oldest_bytes: int) -> None:
+        """Record a frame whose records end before ``end``. The last two arguments describe the oldest one in flight."""
+        if not self.measured:
+            self._progress_at = now
+        self.measured.append(_SentFrame(end, now, in_flight_bytes, oldest_at, oldest_bytes))
+
+    def acknowledged(self, now: float, ack: int, peer_time: float) -> None:
+        """Record that the peer has acknowledged more records: all below ``ack``, at ``peer_time`` by its own clock."""
+        self._progress_at = now
+        measured = self.measured
+        if self._mode is _Mode.STALLED:
+            self._mode = _Mode.MEASURING
+            self._valid_from = now
+            self._restart()
+        newest = None
+        while measured and measured[0].end <= ack:
+            newest = measured.popleft()
+        if newest is not None and newest.sent_at >= self._valid_from:
+            self._measure(now, newest, peer_time)
+
+    def _measure(self, now: float, frame: _SentFrame, arrived_at: float) -> None:
+        round_trip_s = max(now - frame.sent_at, 1e-6)
+        one_way_s = arrived_at - frame.sent_at
+        in_flight = frame.in_flight_bytes
+        if frame.sent_at > self._draining_since and in_flight <= MIN_WINDOW_BYTES + MIN_WHOLE_BYTES:
+            self._forget_path()
+        self._base_s = min(self._base_s, round_trip_s)
+        self._one_way_base_s = min(self._one_way_base_s, one_way_s)
+        self._base_bytes = min(self._base_bytes, in_flight)
+        self.measured_from_bytes = MEASURED_BYTES
+        queued_s = one_way_s - self._one_way_base_s
+
+        # A burst shows the bandwidth long before it fills the path: by how far its frames were spread out.
+        spread_s = frame.sent_at - frame.oldest_at + queued_s + TIMESTAMP_STEP_S
+        spread_bytes = in_flight - max(frame.oldest_bytes, self._base_bytes)
+        bytes_per_s = max(in_flight / round_trip_s, spread_bytes / spread_s)
+        # The window must also cover the time that acknowledgements wait behind the peer's own data.
+        return_queue_s = min(max(round_trip_s - queued_s - self._base_s, 0.0), MAX_QUEUE_S)
+        target_s = min(max(self._base_s, MIN_QUEUE_S), MAX_QUEUE_S)
+        estimate = int(min(bytes_per_s * (self._base_s + return_queue_s + target_s), in_flight * MAX_GROWTH))
+
+        queued_s = min(queued_s, round_trip_s)  # more means that the peer's clock was set
+        if estimate >= INITIAL_WINDOW_BYTES * MAX_GROWTH:
+            self._queued_since = None
+        elif self._queued_since is None and queued_s > target_s / 2:
+            self._queued_since = now
+        if min(queued_s, round_trip_s - self._base_s) > OVERLOAD_FACTOR * target_s:
+            self._recent_bytes = self._earlier_bytes = 0  # the path has become slower
+        # A queue that persists may be a path that has become longer. Only an empty queue tells them apart.
+        if queued_s <= target_s / 2:
+            self._base_at = now
+        elif now - self._base_at > (MEMORY_S if queued_s > 2 * target_s else BASE_S):
+            self._draining_since = min(self._draining_since, now)
+        self._remember(now, estimate)
+
+    def _remember(self, now: float, estimate: int) -> None:
+        if self._period_ends_at is None or now >= self._period_ends_at:
+            self._earlier_bytes = self._recent_bytes
+            self._recent_bytes = 0
+            self._period_ends_at = now + MEMORY_S
+        self._recent_bytes = max(self._recent_bytes, estimate)
+        # Without a queue, a small estimate only means that the program sends little.
+        least = INITIAL_WINDOW_BYTES if self._queued_since is None else MIN_WINDOW_BYTES
+        window_bytes = max(self._recent_bytes, self._earlier_bytes, least)
+        if self._draining_since < inf:
+            window_bytes = MIN_WINDOW_BYTES
+        if window_bytes != self.window_bytes:
+            self._resize(window_bytes)
+
+    def handle_timeout(self, now: float) -> bool:
+        """Notice a stalled peer, or forget the measurements of an idle link. Returns whether either has happened."""
+        due = self.next_deadline()
+        if due is None or now < due:
+            return False
+        if self.measured:
+            self._mode = _Mode.STALLED
+            self._resize(MAX_NUMBER)
+        else:
+            self._restart()
+        return True
+
+    def next_deadline(self) -> float | None:
+        if self._mode is not _Mode.MEASURING:
+            return None
+        if not self.measured:
+            is_initial = self.window_bytes == INITIAL_WINDOW_BYTES and self._queued_since is None
+            return None if is_initial or self._period_ends_at is None else self._period_ends_at + MEMORY_S
+        is_slow = self._queued_since is not None and self._progress_at - self._queued_since >= STALL_S
+        if is_slow or self.measured[-1].in_flight_bytes < MEASURED_BYTES:
+            return None
+        return self._progress_at + STALL_S + (self._base_s if self._base_s < inf else 0.0)
