@@ -4,6 +4,7 @@ import dataclasses
 import datetime
 import decimal
 import enum
+import inspect
 import math
 import pathlib
 import random
@@ -18,9 +19,11 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 import pydantic
+import pytest
 import typing_extensions
 
 import zmesh
+from zmesh.functions.signatures import Signature
 
 
 class Size(enum.Enum):
@@ -248,3 +251,31 @@ class Generator:
         }[flavor]()
         is_ambiguous = first.is_ambiguous or second.is_ambiguous
         return Kind(cls, lambda: cls(first=first.make(), second=second.make()), is_ambiguous)
+
+
+def signature_for(annotation, default=inspect.Parameter.empty):
+    """The signature of ``echo(value: annotation) -> annotation``."""
+
+    def echo(): ...
+
+    parameter = inspect.Parameter("value", inspect.Parameter.KEYWORD_ONLY, annotation=annotation, default=default)
+    echo.__signature__ = inspect.Signature([parameter], return_annotation=annotation)
+    return Signature(echo)
+
+
+def sent(annotation, value):
+    """What a function gets from a Python caller that has its signature."""
+    signature = signature_for(annotation)
+    return signature.read_arguments(signature.pack_arguments((), {"value": value}))["value"]
+
+
+def from_json(annotation, text):
+    """What a function gets from any other caller."""
+    return signature_for(annotation).read_arguments(f'{{"value": {text}}}'.encode())["value"]
+
+
+def refusal(send, annotation, value):
+    """The path within the argument, and the reason."""
+    with pytest.raises(zmesh.InvalidArguments) as caught:
+        send(annotation, value)
+    return str(caught.value).removeprefix("echo: argument `value").replace("`: ", ": ", 1).removeprefix(": ")

@@ -13,9 +13,10 @@ from zmesh.client.stub import Stub, checked_wait
 from zmesh.errors import HandlerFailed, InternalError, InvalidArguments, NetworkError, UnknownFunction, UsageError
 from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions
 from zmesh.functions.decorator import check_durable_name
-from zmesh.functions.encoding import Mismatch, write
+from zmesh.functions.encoding import Mismatch
 from zmesh.functions.jobs.status import JobStatus, JobStep, checked_id
 from zmesh.functions.signatures import FunctionInfo
+from zmesh.functions.values.sending import write_with_class_names
 from zmesh.node.clients.messages import MAX_OPEN_REQUESTS, Op, Request, decode
 
 P = ParamSpec("P")
@@ -231,7 +232,7 @@ class BlockingJob(Generic[R]):
     def answer(self, value: object, *, question_id: str | None = None, early: bool = False) -> None:
         """As ``Job.answer``."""
         try:
-            data = write(value)
+            data = write_with_class_names(value)
         except Mismatch as error:
             raise InvalidArguments(f"cannot serialize the answer to the job's request for input: {error}") from None
         self._ask(Op.JOB_ANSWER, data, question_id=question_id, early=bool(early))

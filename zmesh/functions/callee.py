@@ -16,8 +16,9 @@ from zmesh.base.public import exported_from
 from zmesh.errors import InvalidArguments, UsageError
 from zmesh.functions.decorator import FunctionOptions, function_options_of, is_unbound
 from zmesh.functions.encoding import read_untyped
-from zmesh.functions.signatures import NAMES_CLASSES, FunctionInfo, Signature, pack_named
+from zmesh.functions.signatures import FunctionInfo, Signature, pack_named
 from zmesh.functions.values.sending import has_instances, write_with_class_names
+from zmesh.functions.values.wire import NAMES_CLASSES
 from zmesh.messaging.protocol.progress import Progress
 from zmesh.messaging.validation import check_ahead, check_destination, check_hedge, check_progress, check_seconds
 

@@ -7,6 +7,7 @@ receiver's annotations alone decide which classes are made.
 from __future__ import annotations
 
 import dataclasses
+import datetime
 import re
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -53,6 +54,7 @@ __all__ = [
 T = TypeVar("T")
 
 EXPLAINED_BYTES: Final = 1024 * 1024  # a larger payload is not decoded a second time to show its wrong value
+ARGUMENTS_MODULE: Final = "zmesh.arguments"  # of the generated classes that hold the arguments of a function
 UNREADABLE: Final = (Mismatch, msgspec.DecodeError, RecursionError, ValueError, TypeError, OverflowError)
 
 _AT: Final = re.compile(r"(.*?)(?: - at `(?:key` in `)?\$(.*)`)?", re.DOTALL)  # how msgspec ends its errors
@@ -102,14 +104,20 @@ class Writer:
         has_times = bool(kind.traits & {graph.TIMES, graph.UNTYPED})
         self._encode = wire.write_msgpack if has_times else wire.write_in_utc
         self._has_overlaps = graph.OVERLAPS in kind.traits
+        self._has_clock_times = any(isinstance(each, graph.Scalar) and each.cls is datetime.time for each in types)
         # For the hot path: writes MessagePack, and raises ``Mismatch`` or ``UNWRITABLE``. ``write`` says what is wrong.
         self.quickly: Callable[[Any], bytes] = self._with_names if records or self._has_overlaps else self._encode
+        if self._has_clock_times:
+            self.quickly = self.write
 
     def write(self, value: object, as_json: bool = False) -> bytes:
         """Raises ``Mismatch``."""
         try:
             if not as_json:
-                return write(sending.with_class_names(self._type, value))
+                data = write(sending.with_class_names(self._type, value))
+                if self._has_clock_times:
+                    wire.check_offsets(value)
+                return data
             data = write(sending.as_in_schema(self._type, value) if self._has_serializers else value, as_json=True)
             if b"null" in data:
                 checks.check_finite(self._type, value)
@@ -131,8 +139,8 @@ def _outside_models(kind: Type) -> list[Type]:
     return graph.all_types(kind, enters=lambda each: not (isinstance(each, graph.Delegated) and each.adapter))
 
 
-class _NotForMsgspec(ValueError):
-    """A payload holds something that msgspec's decoder would lose."""
+class _HasExtension(Exception):
+    """Stops msgspec's decoder at a value that only the loader can build."""
 
 
 class Reader:
@@ -147,11 +155,12 @@ class Reader:
         traits = kind.traits
         self._has_floats = graph.FLOATS in traits
         self._marks = [
-            *([wire.CLASS_MARK] if _may_name_classes(kind) else []),
+            *([wire.CLASS_MARK] if _has_maps(kind) else []),
             *([wire.OFFSET_MARK] if traits & {graph.TIMES, graph.UNTYPED} else []),
         ]
-        self._json: Callable[[Payload], Any] = _decline
-        self._msgpack: Callable[[Payload], Any] = _decline
+        self._json: Callable[[Payload], Any] | None = None
+        # For the hot path: reads MessagePack, and raises ``UNREADABLE``. Then ``read`` has the last word.
+        self.quickly: Callable[[Payload], Any] = self._load
         if kind.is_for_msgspec:
             annotation = Any if isinstance(kind, graph.Untyped) else kind.annotation
             # Where no annotation announces an array, only the loader finds it.
@@ -159,12 +168,9 @@ class Reader:
             self._msgpack = msgspec.msgpack.Decoder(
                 annotation, dec_hook=loading.load_from_msgpack, ext_hook=_decline if has_hidden_arrays else _extension
             ).decode
+            self.quickly = self._checked_msgpack if self._marks or self._has_floats else self._msgpack
             if not traits >= {graph.PYDANTIC, graph.DECIMALS}:  # the hook would get floats
                 self._json = msgspec.json.Decoder(annotation, dec_hook=loading.load_from_json).decode
-        # For the hot path: reads MessagePack, and raises ``UNREADABLE``. Then ``read`` has the last word.
-        self.quickly: Callable[[Payload], Any] = self._msgpack
-        if self._marks or self._has_floats:
-            self.quickly = self._checked_msgpack
 
     def read(self, payload: Payload, *, as_json: bool = False) -> Any:
         """Raises ``Mismatch``."""
@@ -174,37 +180,39 @@ class Reader:
             try:
                 return self._checked_json(payload) if as_json else self.quickly(payload)
             except msgspec.ValidationError as error:
-                is_final = not (as_json and "got `float`" in str(error)) and _DECLINED not in str(error)
-                if is_final and len(payload) > EXPLAINED_BYTES:
+                may_be_whole = as_json and "got `float`" in str(error)  # for JSON Schema, 5.0 is an integer
+                if len(payload) > EXPLAINED_BYTES and not may_be_whole:
                     raise _briefly_explained(str(error)) from None
-            except _NotForMsgspec:
-                pass
-            decoded = wire.Decoded(payload, is_json=as_json, keeps_digits=graph.DECIMALS in self.type.traits)
-            return Loader(decoded).load_whole(self.type, decoded.value)
+            return self._load(payload, as_json=as_json)
         except RecursionError:
             raise Mismatch("", "nested too deeply") from None
         except (msgspec.DecodeError, ValueError, TypeError, OverflowError) as error:
             raise Mismatch("", str(error)) from None
+
+    def _load(self, payload: Payload, *, as_json: bool = False) -> Any:
+        decoded = wire.Decoded(payload, is_json=as_json, keeps_digits=graph.DECIMALS in self.type.traits)
+        return Loader(decoded).load_whole(self.type, decoded.value)
 
     def _checked_msgpack(self, payload: Payload) -> Any:
         is_small = type(payload) is bytes and len(payload) < wire.SMALL_BYTES
         for mark in self._marks:
             # Looking for one byte takes a tenth of the time.
             if (mark[0] in payload and mark in payload) if is_small else wire.may_contain(payload, mark):
-                _decline()
-        value = self._msgpack(payload)
+                return self._load(payload)
+        try:
+            value = self._msgpack(payload)
+        except _HasExtension:
+            return self._load(payload)
         # Only the two formats of 64-bit integers hold numbers that a float cannot.
-        if self._has_floats and (not is_small or 0xCF in payload or 0xD3 in payload):  # noqa: SIM102  # two steps
-            if checks.may_have_rounded(self.type, value):
-                _decline()
-        return value
+        may_round = self._has_floats and (not is_small or 0xCF in payload or 0xD3 in payload)
+        return self._load(payload) if may_round and checks.may_have_rounded(self.type, value) else value
 
     def _checked_json(self, payload: Payload) -> Any:
-        if wire.CLASS_MARK in self._marks and wire.CLASS_MARK in bytes(payload):
-            _decline()
+        if self._json is None or (wire.CLASS_MARK in self._marks and wire.CLASS_MARK in bytes(payload)):
+            return self._load(payload, as_json=True)
         value = self._json(payload)
         if self._has_floats and checks.may_have_rounded(self.type, value):
-            _decline()
+            return self._load(payload, as_json=True)
         if graph.CLASS_DEFAULTS in self.type.traits:
             checks.set_class_defaults(self.type, value)
         return value
@@ -214,7 +222,9 @@ class Reader:
 
         A value that is no instance of the type, such as a dict for a dataclass, is converted or refused by ``restore``.
         """
-        if type(value) in (type(None), bool, str, float, bytes) and graph.PYDANTIC not in self.type.traits:
+        cls = type(value)
+        is_simple = cls in (type(None), bool, str, float, bytes) or (cls is int and value.bit_length() < 64)  # type: ignore[attr-defined]  # it is an int
+        if is_simple and graph.PYDANTIC not in self.type.traits:
             return write(value)
         try:
             if not graph.is_instance(self.type, value):
@@ -222,6 +232,10 @@ class Reader:
             checks.check_constraints(self.type, value, all_of_them=True)
         except RecursionError:
             return write(value)
+        return self.record_checked(value)
+
+    def record_checked(self, value: object) -> bytes:
+        """``record``, for a value that ``read`` has made. Its defaults and validators need not keep to its type."""
         snapshot = self._snapshots.write(value)
         with suppress(Mismatch):
             data = write(value)
@@ -239,21 +253,16 @@ class Reader:
         return snapshots
 
 
-def _may_name_classes(kind: Type) -> bool:
-    """Whether a part of the type can be a map. The arguments themselves, which are a Struct, do not count."""
-    is_arguments = isinstance(kind, Record) and kind.cls.__module__ == ARGUMENTS_MODULE
-    return any(
-        "object" in each.shapes and not isinstance(each.core, graph.Array)
-        for each in graph.all_types(kind)[is_arguments:]
-    )
+def _has_maps(kind: Type) -> bool:
+    """Whether a part of the type can be a map that names a class. The map of a call's arguments never does."""
+    types = graph.all_types(kind)
+    if isinstance(kind, Record) and kind.cls.__module__ == ARGUMENTS_MODULE:
+        types.remove(kind)
+    return any("object" in each.shapes and not isinstance(each.core, graph.Array) for each in types)
 
 
-ARGUMENTS_MODULE: Final = "zmesh.arguments"  # of the generated classes that hold the arguments of a function
-_DECLINED: Final = "the payload needs the loader"
-
-
-def _decline(*_: object) -> NoReturn:
-    raise _NotForMsgspec(_DECLINED)
+def _decline(_code: int, _view: memoryview) -> NoReturn:
+    raise _HasExtension
 
 
 def _extension(code: int, view: memoryview) -> Any:

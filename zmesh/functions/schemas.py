@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zmesh.functions.encoding import Reader, reader_of
+from zmesh.functions.encoding import Reader, Writer
 from zmesh.functions.values import graph
 from zmesh.functions.values.constraints import Constraint
 from zmesh.functions.values.graph import (
@@ -41,9 +41,9 @@ from zmesh.functions.values.loading import Loader
 from zmesh.functions.values.mismatch import Mismatch
 from zmesh.functions.values.references import PREFIX, Schema, copied, referenced_name, subschemas
 from zmesh.functions.values.sending import has_own_serializer
-from zmesh.functions.values.wire import Decoded, write
+from zmesh.functions.values.wire import NAMES_CLASSES, Decoded, write
 
-MAX_REPEATED_SCHEMAS: Final = 500  # that writing out the definitions may add to a schema
+MAX_REPEATED_BYTES: Final = 32 * 1024  # that writing out the definitions may add to a schema
 MAX_INLINED_LEVELS: Final = 16  # of definitions within definitions
 
 # The formats "date-time" and "time" demand a time zone, and validators would refuse a result without one.
@@ -61,13 +61,14 @@ _NUMBER_KEYWORDS: Final = {
     "multiple_of": "multipleOf",
 }
 _LENGTH_NOUNS: Final = {"string": "Length", "array": "Items", "object": "Properties"}
+_PLACEHOLDER: Final = "$pydantic"
 _LEFT_OUT: Final = ("discriminator", "uniqueItems")  # one refers to definitions; a set takes an item twice
 
 
-def schema_of(kind: Any, *, is_result: bool = False) -> Schema:
-    """The JSON schema of a resolved type, or of an annotation. Raises ``Mismatch``."""
+def schema_of(kind: Type, *, is_result: bool = False) -> Schema:
+    """The JSON schema of a type as it is read, or with ``is_result`` as it is written."""
     builder = _Builder(is_result=is_result)
-    return builder.finished(builder.schema(kind if isinstance(kind, Type) else reader_of(kind).type))
+    return builder.finished(builder.schema(kind))
 
 
 def arguments_schema(reader: Reader, defaults: dict[str, Any]) -> Schema:
@@ -83,7 +84,27 @@ def arguments_schema(reader: Reader, defaults: dict[str, Any]) -> Schema:
                 properties[field.name]["default"] = decoded.value
     required = [field.name for field in fields if field.is_required]
     root = {"type": "object", "properties": properties, "required": required, "additionalProperties": False}
-    return builder.finished(root, written_out=list(properties.values()))
+    schema = builder.finished(root, written_out=list(properties.values()))
+    return _with_class_note(schema, reader.type.as_typed_dict())  # type: ignore[attr-defined]  # as above
+
+
+def answer_schema(reader: Reader) -> Schema:
+    """The schema of the answer to a job's question."""
+    return _with_class_note(schema_of(reader.type), reader.type)
+
+
+def _with_class_note(schema: Schema, kind: Type) -> Schema:
+    return schema | {NAMES_CLASSES: True} if Writer(kind).may_name_classes() else schema
+
+
+def outline(schema: Schema) -> Schema:
+    """What remains of a schema that is too large to be sent: the names of its properties, and their JSON types."""
+    short: Schema = {keyword: schema[keyword] for keyword in ("type", "required", NAMES_CLASSES) if keyword in schema}
+    if "properties" in schema:
+        short["properties"] = {
+            name: {"type": part["type"]} if "type" in part else {} for name, part in schema["properties"].items()
+        }
+    return short
 
 
 class _Builder:
@@ -92,18 +113,17 @@ class _Builder:
     def __init__(self, *, is_result: bool) -> None:
         self._is_result = is_result
         self._definitions: dict[str, Schema] = {}
-        self._names: dict[Type, str] = {}
-        self._pending: list[Type] = []
+        self._names: dict[object, str] = {}
+        self._pending: list[tuple[str, Record | Named | Scalar]] = []
+        self._delegated: dict[Delegated, int] = {}
 
     def schema(self, kind: Type) -> Schema:  # noqa: C901  # one case for each kind of type
         match kind:
-            case Scalar():
+            case Scalar() if not issubclass(kind.cls, enum.Enum):
                 return _scalar_schema(kind)
-            case Delegated() if kind.adapter is not None and not kind.is_model:
+            case Delegated() if self._is_described_by_pydantic(kind):
                 return self._by_pydantic(kind)
-            case Record() | Named():
-                return self._reference(kind)
-            case Delegated() if kind.is_model:
+            case Record() | Named() | Scalar():
                 return self._reference(kind)
             case Constrained() | Delegated():
                 schema = self.schema(kind.inner)
@@ -130,13 +150,18 @@ class _Builder:
                 return {"type": "array", "items": {}, "format": "ndarray", "description": description, **dtype}
         return {"description": "any value"} if kind.annotation is object else {}
 
-    def _reference(self, kind: Type) -> Schema:
-        if kind not in self._names:
-            name = self._free_name(kind.name if isinstance(kind, Named) else kind.core.cls.__name__)  # type: ignore[attr-defined]  # a record
-            self._names[kind] = name
+    def _is_described_by_pydantic(self, kind: Delegated) -> bool:
+        """pydantic reads all of its types, but writes only some."""
+        is_written = kind.is_model or has_own_serializer(kind) or isinstance(kind.core, graph.Opaque)
+        return kind.adapter is not None and (is_written or not self._is_result)
+
+    def _reference(self, kind: Record | Named | Scalar) -> Schema:
+        key = kind.cls if isinstance(kind, Scalar) else kind
+        if key not in self._names:
+            name = self._names[key] = self._free_name(kind.name if isinstance(kind, Named) else kind.cls.__name__)
             self._definitions[name] = {}
-            self._pending.append(kind)
-        return {"$ref": PREFIX + self._names[kind]}
+            self._pending.append((name, kind))
+        return {"$ref": PREFIX + self._names[key]}
 
     def _free_name(self, wanted: str) -> str:
         name = base = re.sub(r"[^A-Za-z0-9_.-]", "_", wanted)
@@ -146,12 +171,12 @@ class _Builder:
             name = f"{base}{number}"
         return name
 
-    def _definition(self, kind: Type) -> Schema:
+    def _definition(self, kind: Record | Named | Scalar) -> Schema:
         if isinstance(kind, Named):
             return self.schema(kind.inner)
-        if isinstance(kind, Delegated):
-            return self._by_pydantic(kind)
-        assert isinstance(kind, Record)  # noqa: S101  # for the type checker
+        if isinstance(kind, Scalar):
+            is_flag = issubclass(kind.cls, enum.Flag)  # any combination of its members
+            return _heading(kind.cls) | ({"type": "integer"} if is_flag else _as_json({"enum": kind.encoded_choices}))
         schema = _heading(kind.cls)
         fields = {kind.tag_field: {"enum": [kind.tag]}} if kind.tag_field else {}
         required = list(fields) + [field.key for field in kind.fields if field.is_required]
@@ -175,34 +200,50 @@ class _Builder:
         return {}
 
     def _by_pydantic(self, kind: Delegated) -> Schema:
-        if self._is_result and not (kind.is_model or has_own_serializer(kind) or isinstance(kind.core, graph.Opaque)):
-            # pydantic does not write this JSON.
-            schema = self.schema(kind.inner)
-            for constraint in kind.constraints or ():
-                _add_constraint(schema, constraint, kind.core)
-            return schema
+        """A placeholder. pydantic describes all its types at once, so that they share their definitions."""
+        if kind not in self._delegated:
+            self._delegated[kind] = len(self._delegated)
+        return {_PLACEHOLDER: self._delegated[kind]}
+
+    def _fill_placeholders(self, root: Schema) -> None:
+        parts = [part for each in (root, *self._definitions.values()) for part in subschemas(each)]
         try:
-            schema = kind.adapter.json_schema(mode="serialization" if self._is_result else "validation")
-        except (sys.modules["pydantic"].PydanticUserError, RecursionError):  # a model with an array
+            schemas = self._pydantic_schemas(list(self._delegated))
+        except _pydantic_errors():
+            schemas = [self._pydantic_schema(kind) for kind in self._delegated]
+        for part in parts:
+            if _PLACEHOLDER in part:
+                _replace(part, schemas[part.pop(_PLACEHOLDER)] or {"description": "any value"})
+
+    def _pydantic_schema(self, kind: Delegated) -> Schema:
+        try:
+            return self._pydantic_schemas([kind])[0]
+        except _pydantic_errors():  # a model with an array
             return {"title": getattr(kind.core, "cls", object).__name__}
-        definitions = schema.get("$defs", {})
+
+    def _pydantic_schemas(self, kinds: list[Delegated]) -> list[Schema]:
+        mode = "serialization" if self._is_result else "validation"
+        inputs = [(at, mode, kind.adapter) for at, kind in enumerate(kinds)]
+        by_input, shared = sys.modules["pydantic"].TypeAdapter.json_schemas(inputs)
         names = {}
-        for name, definition in definitions.items():
+        for name, definition in shared.get("$defs", {}).items():
             names[name] = self._free_name(name)
             self._definitions[names[name]] = definition
-        for part in subschemas(schema):
+        schemas = [copied(by_input[at, mode]) for at in range(len(kinds))]
+        for part in subschemas({**shared, "anyOf": schemas}):
             for keyword in _LEFT_OUT:
                 part.pop(keyword, None)
             if (name := referenced_name(part)) in names:
                 part["$ref"] = PREFIX + names[name]
-        schema.pop("$defs", None)
-        return schema or {"description": "any value"}
+        return schemas
 
     def finished(self, root: Schema, written_out: list[Schema] | None = None) -> Schema:
         """The whole schema. The root, or each schema in ``written_out``, is no bare reference."""
         while self._pending:
-            kind = self._pending.pop(0)
-            self._definitions[self._names[kind]] = self._definition(kind)
+            name, kind = self._pending.pop(0)
+            self._definitions[name] = self._definition(kind)
+        if self._delegated:
+            self._fill_placeholders(root)
         definitions = self._definitions
         inlined = _inlined_names(root, definitions)
         for schema in (*(definitions[name] for name in inlined), *definitions.values(), root):
@@ -225,10 +266,18 @@ def _references(schema: Schema) -> list[str]:
 
 
 def _write_out(reference: Schema, definitions: dict[str, Schema]) -> None:
-    definition = copied(definitions[reference.pop("$ref").removeprefix(PREFIX)])
-    own = dict(reference)
-    reference.clear()
-    reference.update(definition | own)
+    _replace(reference, definitions[reference.pop("$ref").removeprefix(PREFIX)])
+
+
+def _replace(part: Schema, schema: Schema) -> None:
+    """Make a part a copy of a schema. The keywords that the part has stay."""
+    merged = copied(schema) | part
+    part.clear()
+    part.update(merged)
+
+
+def _pydantic_errors() -> tuple[type[Exception], ...]:
+    return sys.modules["pydantic"].PydanticUserError, RecursionError
 
 
 def _inlined_names(root: Schema, definitions: dict[str, Schema]) -> dict[str, None]:
@@ -242,8 +291,8 @@ def _inlined_names(root: Schema, definitions: dict[str, Schema]) -> dict[str, No
     for _ in range(MAX_INLINED_LEVELS):
         ready = [name for name in uses if name not in sizes and all(each in sizes for each in uses[name])]
         for name in ready:
-            size = sum(1 for _ in subschemas(definitions[name])) + sum(sizes[each] for each in uses[name])
-            if repeated + (counts[name] - 1) * size <= MAX_REPEATED_SCHEMAS:
+            size = len(write(definitions[name], as_json=True)) + sum(sizes[each] for each in uses[name])
+            if repeated + (counts[name] - 1) * size <= MAX_REPEATED_BYTES:
                 repeated += (counts[name] - 1) * size
                 sizes[name] = size
     return dict.fromkeys(sizes)
@@ -253,10 +302,8 @@ def _scalar_schema(kind: Scalar) -> Schema:
     cls = kind.cls
     if issubclass(cls, PurePath):
         return {"type": "string", "format": "path"}
-    if issubclass(cls, enum.Flag):  # any combination of its members
-        return _heading(cls) | {"type": "integer"}
-    if issubclass(cls, enum.Enum):
-        return _heading(cls) | {"enum": sorted(kind.encoded_choices)}
+    if kind.choices and not kind.is_for_msgspec:
+        return _as_json({"enum": kind.encoded_choices})
     if cls in TIME_EXAMPLES:
         return {"type": "string", "format": _TIME_FORMATS[cls], "examples": [TIME_EXAMPLES[cls][1]]}
     try:
@@ -272,7 +319,7 @@ def _heading(cls: type) -> Schema:
 
 
 def _default_of(field: RecordField) -> Schema:
-    default = field.factory() if field.factory in (list, dict, set, bytearray) else field.default  # type: ignore[misc]  # it is not None
+    default = field.factory() if field.factory in (list, dict, set, bytearray) else field.default
     return {} if default is msgspec.NODEFAULT or default is msgspec.UNSET else _as_json({"default": default})
 
 

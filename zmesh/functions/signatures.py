@@ -31,15 +31,15 @@ from zmesh.functions.encoding import (
     reader_of,
     write,
 )
-from zmesh.functions.schemas import arguments_schema, schema_of
 from zmesh.functions.values import graph, wire
 from zmesh.functions.values.checks import check_constraints
 from zmesh.functions.values.constraints import is_field_info
 from zmesh.functions.values.resolver import evaluated, resolve, with_field_info, without_aliases
 
+MAX_DESCRIBED_BYTES: Final = 1_000_000  # other nodes discard a description of more than 1 MiB
+MAX_OUTLINED_TEXT_CHARS: Final = 10_000
 _ASYNC_STREAMS: Final = (collections.abc.AsyncIterator, collections.abc.AsyncGenerator, collections.abc.AsyncIterable)
 _STREAMS: Final = (*_ASYNC_STREAMS, collections.abc.Iterator, collections.abc.Generator, collections.abc.Iterable)
-NAMES_CLASSES: Final = "x-names-classes"  # in the schema of the arguments: a call by name should name its classes
 _EMPTY: Final = inspect.Parameter.empty
 
 
@@ -203,7 +203,7 @@ class Signature:
     def record_arguments(self, arguments: Mapping[str, Any]) -> bytes:
         """Encode checked arguments for a job's history, with the values of default factories. Raises ``Mismatch``."""
         given = {name: value for name, value in arguments.items() if value is not self._defaults.get(name, _EMPTY)}
-        return self._recorded_arguments.record(given)
+        return self._recorded_arguments.record_checked(given)
 
     def restore_arguments(self, data: Payload) -> dict[str, Any]:
         """The arguments from ``record_arguments``, or from the payload of a call. Raises ``InvalidArguments``."""
@@ -242,15 +242,18 @@ class Signature:
         return data
 
     def describe(self) -> FunctionInfo:
-        arguments = arguments_schema(self._arguments, self._defaults)
-        if self._arguments_writer.may_name_classes():
-            arguments[NAMES_CLASSES] = True
-        return FunctionInfo(
-            name=self.name,
-            description=self.text,
-            stream=self.is_stream,
-            arguments=arguments,
-            result=schema_of(self.result.type, is_result=True),
+        from zmesh.functions import schemas  # callers do not need it
+
+        arguments = schemas.arguments_schema(self._arguments, self._defaults)
+        result = schemas.schema_of(self.result.type, is_result=True)
+        info = FunctionInfo(
+            name=self.name, description=self.text, stream=self.is_stream, arguments=arguments, result=result
+        )
+        if len(msgspec.json.encode(info)) <= MAX_DESCRIBED_BYTES:
+            return info
+        text = f"{self.text:.{MAX_OUTLINED_TEXT_CHARS}}\n\nIts schemas are too large to be shown in full.".lstrip()
+        return msgspec.structs.replace(
+            info, description=text, arguments=schemas.outline(arguments), result=schemas.outline(result)
         )
 
 

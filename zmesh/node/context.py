@@ -17,7 +17,7 @@ from zmesh.base.model import is_number
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.functions.encoding import Mismatch, name_of, reader_of
-from zmesh.functions.schemas import schema_of
+from zmesh.functions.schemas import answer_schema
 from zmesh.functions.signatures import ContextParameter
 
 if TYPE_CHECKING:
@@ -195,7 +195,7 @@ class Context(ContextParameter):
         question_id = _checked_id(id, "a question")
         try:
             reader = reader_of(kind)
-            return self._call.input(Question(question, reader, schema_of(reader.type), question_id, timeout_s))
+            return self._call.input(Question(question, reader, answer_schema(reader), question_id, timeout_s))
         except Mismatch as error:
             raise UsageError(f"an answer of the type {name_of(kind)} cannot be serialized: {error}") from None
 

@@ -22,7 +22,7 @@ from zmesh.errors import (
     UnknownJob,
     UsageError,
 )
-from zmesh.functions.encoding import Mismatch, is_json, reader_of, write
+from zmesh.functions.encoding import Mismatch, is_json, read_untyped, reader_of, write
 from zmesh.functions.exceptions import Classes, own_error
 from zmesh.functions.jobs.children import cancel_descendants, list_children
 from zmesh.functions.jobs.execution import current_scope
@@ -31,6 +31,8 @@ from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, json_of, unt
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.jobs.status import MAX_ID_CHARS, JobState, JobStatus, JobStep, checked_id
 from zmesh.functions.jobs.store import JobSnapshot, JobStore
+from zmesh.functions.values.sending import write_with_class_names
+from zmesh.functions.values.wire import CLASS_MARK, NAMES_CLASSES
 from zmesh.state.protocol.kv_store import Get
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
@@ -216,7 +218,7 @@ class Job(Generic[R]):
         ``Context.input``.
         """
         try:
-            data = write(value)
+            data = write_with_class_names(value)
         except Mismatch as error:
             raise InvalidArguments(f"cannot serialize the answer to the job's request for input: {error}") from None
         await self._answer(data, question_id, early=early)
@@ -231,8 +233,10 @@ class Job(Generic[R]):
         store = await self._store_of(self.function)
         if early:
             await store.answer_early(self.id, checked_size(data, "the answer"), _checked_question_id(question_id))
-        else:
-            await store.answer(self.id, checked_size(data, "the answer"), question_id)
+            return
+        if CLASS_MARK in data and not is_json(data) and not ((await self.status()).schema or {}).get(NAMES_CLASSES):
+            data = write(read_untyped(data))  # a worker of an earlier version would take the names for fields
+        await store.answer(self.id, checked_size(data, "the answer"), question_id)
 
     async def cancel(self, *, children: bool = False) -> bool:
         """Cancel the job, wherever it is running. Returns False if the job had already finished.

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import datetime
+import decimal
+import math
 import operator
 import re
 import sys
@@ -12,11 +14,20 @@ from typing import Any, Final, NamedTuple
 
 from zmesh.functions.values.mismatch import Mismatch, shown
 
+FLOAT_TOLERANCE: Final = 1e-9  # of a multiple, as a fraction of its factor
+
 
 class _Rule(NamedTuple):
     classes: tuple[type, ...]  # the values to which it applies
     test: Callable[[Any, Any], object]
     wording: str
+
+
+def _is_multiple(value: Any, factor: Any) -> bool:
+    """As in pydantic, the float 0.3 is a multiple of 0.1."""
+    if isinstance(value, float):
+        return math.isclose(math.remainder(value, factor), 0, abs_tol=abs(factor) * FLOAT_TOLERANCE)
+    return bool(value % factor == 0)
 
 
 def _has_zone(value: Any, wanted: Any) -> bool:
@@ -36,7 +47,7 @@ _RULES: Final = {
     "ge": _Rule(_ORDERED, operator.ge, ">= {}"),
     "lt": _Rule(_ORDERED, operator.lt, "< {}"),
     "le": _Rule(_ORDERED, operator.le, "<= {}"),
-    "multiple_of": _Rule((Number,), lambda value, factor: value % factor == 0, "that is a multiple of {}"),
+    "multiple_of": _Rule((Number,), _is_multiple, "that is a multiple of {}"),
     "min_length": _Rule((Sized,), lambda value, length: len(value) >= length, "of length >= {}"),
     "max_length": _Rule((Sized,), lambda value, length: len(value) <= length, "of length <= {}"),
     "pattern": _Rule((str,), lambda value, pattern: re.search(pattern, value), "matching regex {!r}"),
@@ -59,8 +70,10 @@ class Constraint(NamedTuple):
     def check(self, value: object) -> None:
         """Raises ``Mismatch``."""
         rule = _RULES[self.name]
+        is_mixed = isinstance(value, decimal.Decimal) and isinstance(self.bound, float)
+        bound = decimal.Decimal(repr(self.bound)) if is_mixed else self.bound  # the float 0.1 is more than 0.1
         try:
-            if not self.applies_to(type(value)) or rule.test(value, self.bound):
+            if not self.applies_to(type(value)) or rule.test(value, bound):
                 return
         except (TypeError, ValueError, ArithmeticError, LookupError):  # such as a naive time against an aware bound
             pass
@@ -100,6 +113,10 @@ def flattened(notes: Iterable[Any]) -> Iterator[Any]:
 def is_plain_constraint(note: object) -> bool:
     """Whether ``constraints_of`` covers all that a piece of metadata means, so that it works without pydantic."""
     if type(note).__name__ == "_PydanticGeneralMetadata":
+        try:
+            re.compile(getattr(note, "pattern", None) or "")
+        except re.error:  # pydantic has another syntax
+            return False
         return all(name in _RULES or value is None for name, value in vars(note).items())
     if type(note).__name__ in _NOTES:
         return True

@@ -422,6 +422,8 @@ def _spread_traits(root: Type) -> None:
     nodes = all_types(root)
     parents: dict[Type, list[Type]] = {each: [] for each in nodes}
     for each in nodes:
+        if not each.shapes:  # this raises RecursionError for a type that is defined as itself
+            raise TypeError(f"{name_of(each.annotation)} has no values")
         for part in each.parts():
             parents[part].append(each)
         if isinstance(each, Alternatives) and any(_overlap(*pair) for pair in combinations(each.leaves, 2)):
@@ -455,7 +457,8 @@ def _leading_to_cycles(parents: dict[Type, list[Type]]) -> list[Type]:
 def _overlap(one: Type, other: Type) -> bool:
     """Whether the encoding of one member of a union might be read as another."""
     cores = (one.core, other.core)
-    if {getattr(each, "cls", None) for each in cores} == {int, float} or "null" in one.shapes & other.shapes:
+    classes = {getattr(each, "cls", None) for each in cores}
+    if classes == {int, float} or type(None) in classes or any(isinstance(each, Untyped) for each in cores):
         return False
     if isinstance(cores[0], Record) and isinstance(cores[1], Record) and cores[0].tag_field:
         return cores[0].tag_field != cores[1].tag_field or cores[0].tag == cores[1].tag

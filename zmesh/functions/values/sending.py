@@ -148,7 +148,8 @@ def write_with_class_names(value: Any) -> bytes:
     """For a receiver whose types are unknown: MessagePack that names the class of every instance."""
     data = wire.write(value)  # first, because it explains a value that contains itself
     with suppress(RecursionError):
-        data = wire.write(_with_all_class_names(value))
+        if has_instances([value]):
+            return wire.write(_with_all_class_names(value))
     return data
 
 

@@ -52,7 +52,9 @@ class Snapshots:
         self._records = [each for each in types if isinstance(each, Record) and each.flavor is not Flavor.TYPED_DICT]
         self._classes = tuple(each.cls for each in self._records)
         self._enums = [each.cls for each in types if isinstance(each, Scalar) and issubclass(each.cls, enum.Enum)]
-        self._enums += [type(choice) for each in types if isinstance(each, Scalar) for choice in each.choices]
+        choices = [choice for each in types if isinstance(each, Scalar) for choice in each.choices]
+        self._enums += [type(choice) for choice in choices if isinstance(choice, enum.Enum)]
+        self._declared = {(cls.__module__, cls.__qualname__): cls for cls in (*self._classes, *self._enums)}
         self._opaque = {each.cls: each.annotation for each in types if isinstance(each, Opaque)}
 
     def write(self, value: object) -> bytes:
@@ -115,9 +117,9 @@ class Snapshots:
             fields = value._asdict() if is_named_tuple else fields_of(value) or {}
             given = sorted(getattr(value, "model_fields_set", ()) if wire.is_model(cls) else ())
             return ["instance", *self._reference(cls), {name: self._form(fields[name]) for name in fields}, given]
-        if isinstance(value, enum.Enum):
-            return ["enum", *self._reference(cls), self._form(value.value)]
-        if is_named_tuple and self._find(cls.__module__, cls.__qualname__) is cls:
+        if isinstance(value, enum.Enum) and self._can_find(cls):
+            return ["enum", cls.__module__, cls.__qualname__, self._form(value.value)]
+        if is_named_tuple and self._can_find(cls):
             return ["namedtuple", cls.__module__, cls.__qualname__, *map(self._form, value)]
         for known in self._opaque:
             if known is cls or (isinstance(known, type) and known in cls.__mro__):
@@ -128,7 +130,7 @@ class Snapshots:
         """What stands for a value whose class is not restored, as it does in a call: an instance becomes a dict."""
         if isinstance(value, tuple | list | set | frozenset | dict):
             return next(cls for cls in (tuple, list, set, frozenset, dict) if isinstance(value, cls))(value)
-        if isinstance(value, msgspec.Struct | msgspec.Raw):
+        if isinstance(value, msgspec.Struct | msgspec.Raw | enum.Enum | datetime.date | datetime.time | uuid.UUID):
             decoded = wire.Decoded(wire.write(value), is_json=False)
             return wire.untyped(decoded.value)
         fields = None if wire.is_model(type(value)) else fields_of(value)
@@ -137,8 +139,11 @@ class Snapshots:
     def _pairs(self, mapping: Mapping[Any, Any]) -> list[Any]:
         return [self._form(each) for pair in mapping.items() for each in pair]
 
+    def _can_find(self, cls: type) -> bool:
+        return self._find(cls.__module__, cls.__qualname__) is cls
+
     def _reference(self, cls: type) -> tuple[str, str]:
-        if self._find(cls.__module__, cls.__qualname__) is not cls:
+        if not self._can_find(cls):
             raise TypeError(
                 f"the class `{cls.__name__}` could not be found on replay: define it at module level, or name it in "
                 "the return annotation"
@@ -149,6 +154,8 @@ class Snapshots:
 
     def _find(self, module: str, qualified_name: str) -> Any:
         """A class of the annotation, a subclass of one, or a loaded class. One of the former may have moved."""
+        if (module, qualified_name) in self._declared:
+            return self._declared[module, qualified_name]
         known: list[Any] = [*self._classes, *self._enums]
         for cls in known:
             if issubclass(cls, self._classes):

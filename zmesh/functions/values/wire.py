@@ -31,6 +31,7 @@ Payload = bytes | bytearray | memoryview
 
 UNWRITABLE: Final = (msgspec.EncodeError, RecursionError, ValueError, TypeError, OverflowError)
 CLASS_KEY: Final = "$zmesh_class"
+NAMES_CLASSES: Final = "x-names-classes"  # in a schema: a sender that lacks the types should name its classes
 CLASS_MARK: Final = CLASS_KEY.encode()
 # A timestamp with an offset has the header of "ext 32", which no encoder chooses for 12 bytes.
 OFFSET_MARK: Final = b"\xc9\x00\x00\x00\x0c\xff"
@@ -42,10 +43,11 @@ FEW_ITEMS: Final = 64  # in a large payload with so few items, skipping from ite
 
 _LOCAL_TIME: Final = -126  # an extension type that exists only while a payload is decoded
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-_TIMESTAMP: Final = re.compile(rb"[\xd6\xd7\x0c]\xff")
+_TIMESTAMP: Final = re.compile(rb"\xff(?:(?<=[\xd6\xd7]\xff)|(?<=\xc7\x0c\xff))")  # a literal start is fast
 _JSON_OFFSET: Final = re.compile(rb':\d\d"')
 ATOMS: Final = frozenset({type(None), bool, int, float, str, bytes, bytearray, memoryview, msgspec.msgpack.Ext})
-_KEPT: Final = (datetime.datetime, datetime.time, bytes, bytearray, memoryview, msgspec.msgpack.Ext, msgspec.Raw)
+_TIMES: Final = (datetime.datetime, datetime.time)
+_KEPT: Final = (*_TIMES, bytes, bytearray, memoryview, msgspec.msgpack.Ext, msgspec.Raw)
 
 
 def is_json(payload: Payload) -> bool:
@@ -81,16 +83,22 @@ def write_msgpack(value: object) -> bytes:
     data = write_in_utc(value)
     if 0xFF not in data or (len(data) < SMALL_BYTES and not _TIMESTAMP.search(data)):
         return data
-    if not any(offset for cls, offset in _offsets(value) if cls is datetime.datetime):
+    if not any(offset for cls, offset in _offsets(value) if issubclass(cls, datetime.datetime)):
         return data
     return write_in_utc(_with_times(_builtins(value), _local_time))
 
 
 def _write_json(value: object) -> bytes:
     data = msgspec.json.encode(value, enc_hook=_JsonHook())
-    if _JSON_OFFSET.search(data) and any(offset.total_seconds() % 60 for _, offset in _offsets(value)):
-        _with_times(_builtins(value), _refuse_seconds)
+    if _JSON_OFFSET.search(data):
+        check_offsets(value)
     return data
+
+
+def check_offsets(value: object) -> None:
+    """msgspec would round a UTC offset with seconds when it writes a time as a string. Raises ``Mismatch``."""
+    if any(offset.total_seconds() % 60 for _, offset in _offsets(value)):
+        _with_times(_builtins(value), _refuse_seconds)
 
 
 def plain(value: Any) -> Any:
@@ -196,13 +204,13 @@ def _offsets(value: object) -> Iterator[tuple[type, datetime.timedelta]]:
     level = [value]
     while level:
         below: list[Any] = []
-        classes = dict.fromkeys(map(type, level)) if len(level) < FEW_ITEMS else set(map(type, level))
+        classes = set(map(type, level))
         for cls in classes:
             if cls in ATOMS or cls is msgspec.Raw:
                 continue
             alike: list[Any] = level if len(classes) == 1 else [each for each in level if type(each) is cls]
-            if cls is datetime.datetime or cls is datetime.time:
-                yield from ((cls, offset) for offset in map(cls.utcoffset, alike) if offset)
+            if issubclass(cls, _TIMES):
+                yield from ((cls, offset) for offset in filter(None, map(cls.utcoffset, alike)))
             elif cls is dict:
                 below += chain(chain.from_iterable(alike), chain.from_iterable(map(dict.values, alike)))
             elif cls is list or cls is tuple:
@@ -214,7 +222,7 @@ def _offsets(value: object) -> Iterator[tuple[type, datetime.timedelta]]:
 
 def _with_times(value: Any, convert: Callable[[Any], Any]) -> Any:
     """Builtin values, with each datetime and time converted."""
-    if type(value) in (datetime.datetime, datetime.time):
+    if isinstance(value, _TIMES):
         return convert(value)
     step: Step = 0
     try:
@@ -253,16 +261,20 @@ def _local_time(moment: Any) -> Any:
 def _refuse_seconds(moment: Any) -> Any:
     offset = moment.utcoffset()
     if offset and offset.total_seconds() % 60:
-        raise Mismatch("", f"the UTC offset of {moment.isoformat()} has seconds, which JSON cannot hold: use UTC")
+        raise Mismatch("", f"the UTC offset of {moment.isoformat()} has seconds, which RFC 3339 cannot hold: use UTC")
     return moment
 
 
 def _read_local_time(data: memoryview) -> datetime.datetime:
     nanoseconds, seconds = struct.unpack(">Iq", data)
     microseconds, code = divmod(nanoseconds, 1000)
-    offset: datetime.timedelta = (code - MAX_OFFSET_STEPS - 1) * OFFSET_STEP
-    since_epoch = datetime.timedelta(seconds=seconds, microseconds=microseconds)
-    return _EPOCH.replace(tzinfo=datetime.timezone(offset)) + (since_epoch + offset)
+    local_epoch = _local_epoch(code - MAX_OFFSET_STEPS - 1)
+    return local_epoch + datetime.timedelta(0, seconds, microseconds)
+
+
+@lru_cache(2 * MAX_OFFSET_STEPS + 1)
+def _local_epoch(steps: int) -> datetime.datetime:
+    return _EPOCH.astimezone(datetime.timezone(steps * OFFSET_STEP))
 
 
 # -- reading -----------------------------------------------------------------------------------------------------------
@@ -292,7 +304,8 @@ def may_contain(payload: Payload, mark: bytes) -> bool:
         starts = list(islice(_item_starts(payload), FEW_ITEMS))
         if len(starts) < FEW_ITEMS:
             return any(mark in bytes(payload[at : at + len(mark) + 1]) for at in starts)
-    return mark in (payload.tobytes() if isinstance(payload, memoryview) else payload)
+    data = payload.tobytes() if isinstance(payload, memoryview) else payload
+    return mark[0] in data and mark in data
 
 
 def is_snapshot(data: Payload) -> bool:
@@ -323,7 +336,8 @@ class Decoded:
             self.value = (_json_with_digits if keeps_digits else msgspec.json.decode)(payload)
             return
         self.names_classes = may_contain(payload, CLASS_MARK)
-        if may_contain(payload, OFFSET_MARK):
+        self._has_offsets = may_contain(payload, OFFSET_MARK)
+        if self._has_offsets:
             payload = _with_local_times(payload)
         self.value = msgspec.msgpack.decode(payload, ext_hook=self._extension)
 
@@ -331,7 +345,7 @@ class Decoded:
         if code == arrays.ARRAY_BYTES:
             self.has_arrays = True
             return arrays.ArrayBytes(view)
-        if code == _LOCAL_TIME and len(view) == 12:
+        if code == _LOCAL_TIME and self._has_offsets and len(view) == 12:
             return _read_local_time(view)
         return msgspec.msgpack.Ext(code, bytes(view))
 
