@@ -111,7 +111,7 @@ def test_a_report_gets_a_relay_although_questions_to_unreachable_peers_are_open(
     choice = RelaySelector("laptop")
     for number in range(MAX_QUESTIONS):
         choice.suspect_unreachable(0.0, contact(f"n{number}"))
-    effects = choice.reported(0.0, contact("other"), DialBack("no response", (contact("server"),), offers_relay=True))
+    effects = choice.reported(0.0, contact("n0"), DialBack("no response", (contact("server"),), offers_relay=True))
     assert effects == [AskDialBack(contact("server"), RelayQuestion.RELAY)]
 
 
@@ -132,6 +132,16 @@ def test_a_peer_that_cannot_dial_back_relays_and_a_second_member_is_kept_in_rese
     laptop.wait(3)
     assert laptop.relays == ["b", "c"]
     assert len(laptop.told(Reconnect)) == 1, "one line has stood all the time, so the network is the same"
+
+
+def test_the_search_for_a_reserve_ends_if_all_others_can_dial_this_node():
+    others = [f"n{number}" for number in range(100)]
+    laptop = Laptop("server", *others)
+    laptop.reach_it.update(others)
+    laptop.suspect_unreachable("server")
+    laptop.wait(300)
+    assert laptop.relays == ["server"]
+    assert len(laptop.told(AskDialBack)) == 2 + 32
 
 
 def test_a_new_first_tunnel_replaces_all_connections_and_makes_a_new_contact():

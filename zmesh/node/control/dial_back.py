@@ -140,6 +140,22 @@ class DialBackService:
         self._direct_checks[contact.node_id] = self._clock() + CONNECT_S, 0
         self._checks.join(contact, max(CONNECT_S, self._settings.probe_wait_s), partial(self._use, contact))
 
+    def confirm_path(self, contact: Contact) -> bool:
+        """Keep the direct route to a node with relays, unless a check fails. Returns False if none can run now.
+
+        A node often takes a relay for only one peer, and the others should not all move to that relay and back.
+        """
+
+        def checked(result: DialResult) -> None:
+            member = self._membership.view.members.get(contact.node_id)
+            if result.address is not None:
+                self._use(contact, result)
+            elif member is not None:
+                self._handshakes.introduce(member.contact)
+
+        is_local = contact.machine == self._membership.record.machine
+        return not is_local and self._checks.join(contact, max(CONNECT_S, self._settings.probe_wait_s), checked)
+
     def _use(self, contact: Contact, result: DialResult) -> None:
         if result.address is not None and relays_of(contact):
             self._handshakes.dial(*result.address, persistent=False)

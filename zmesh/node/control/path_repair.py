@@ -16,7 +16,7 @@ from zmesh.base.config import PORTS_PER_NODE
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import now_ms
 from zmesh.base.process.open_files import is_near_file_limit
-from zmesh.base.records import Contact, NodeRecord, RelayPart, contact_of, relays_of
+from zmesh.base.records import Contact, NodeRecord, RelayPart, addresses_of, contact_of, relays_of
 from zmesh.node.control.context import ControlContext
 from zmesh.node.control.dial_probes import DialResult, DirectChecks
 from zmesh.node.control.handshake import HandshakeClient
@@ -122,6 +122,14 @@ class PathRepair:
         if contact is not None and contact.machine != own.machine and len(self._membership.view) > 2:
             self._search.suspect(self._clock(), contact, symptom)
 
+    def has_direct_path(self, contact: Contact) -> bool:
+        """Whether this node is connected to one of the member's present addresses, and has no sign of a fault."""
+        node_id = contact.node_id
+        route = self._links.connected_route(node_id)
+        if route is None or (route.host, route.port - 1) not in addresses_of(contact):
+            return False
+        return not (self._search.is_failing(node_id) or node_id in self._membership.machine.suspects())
+
     def answered(self, node_id: str) -> None:
         """Handle a node that has answered a handshake."""
         route = self._links.route_of(node_id)
@@ -204,9 +212,8 @@ class PathRepair:
         if caller == own or not report.answer.failure:
             return
         self._nat_traversal.report_received(report)
-        if self._links.connected_route(caller) is None:  # replies need a path too
-            self.suspect(caller, Symptom.NO_ROUTE)
-            self._membership.find(caller)
+        if caller not in self._links.relayed:  # replies need a path too
+            self.suspect(caller, Symptom.REPORTED)
         if report.is_lasting and (caller in self._complaints or len(self._complaints) < MAX_SEARCHES):
             self._complaints[caller] = _Complaint(report.answer.failure, now_ms())
 

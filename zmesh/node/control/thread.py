@@ -36,6 +36,7 @@ from zmesh.base.records import (
     RelayAddress,
     addresses_of,
     contact_of,
+    relays_of,
     replica_warning,
 )
 from zmesh.base.statistics import ControlStatistics
@@ -579,6 +580,8 @@ class ControlLoop:
         self._notify(notice)
 
     def start_handshake(self, contact: Contact) -> None:
+        if relays_of(contact) and self.path_repair.has_direct_path(contact) and self.dial_back.confirm_path(contact):
+            return
         self.handshakes.introduce(contact)
         if self.links.route_of(contact.node_id) is None:
             self.path_repair.suspect(contact.node_id, Symptom.NO_ROUTE)

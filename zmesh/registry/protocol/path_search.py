@@ -35,6 +35,7 @@ class Symptom(enum.Enum):
     NO_ROUTE = 0.5, 1.2  # it has not answered a handshake; the timeout allows for one lost packet
     SILENT = 1.0, 2.5  # a connection is down, or heartbeats are missing; the link may only be congested
     STALLED = 0.0, 2.5  # it has acknowledged no message for a while
+    REPORTED = 0.0, 1.2  # it cannot dial this node, and most faults affect both directions
 
     def __init__(self, wait_s: float, timeout_s: float) -> None:
         self.wait_s = wait_s
@@ -204,7 +205,7 @@ class PathSearch:
         unused_s = UNUSED_S if is_member else REMOVED_S
         if search.step is _Step.RESTING or now - search.wanted_at > unused_s * self._scale:
             return True
-        if search.failure or search.symptom is Symptom.STALLED:  # its frames prove only the other direction
+        if search.failure or search.symptom in (Symptom.STALLED, Symptom.REPORTED):  # its frames prove nothing
             return False
         return self._peers.is_responding(search.contact.node_id, search.began_at)
 

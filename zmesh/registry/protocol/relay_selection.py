@@ -20,6 +20,7 @@ from zmesh.registry.protocol.handshake import DialBack, RelayQuestion
 TARGET_TUNNELS: Final = 2  # one in use, and one for the moment at which that relay dies
 MAX_QUESTIONS: Final = 4  # of each kind at the same time
 MAX_REMEMBERED: Final = 256  # peers that were asked, and failed dial-backs
+MAX_DIALLING: Final = 32  # members that can dial this node, after which the search for a reserve relay ends
 ASK_AGAIN: Final = Backoff(1.0, 30.0)  # a peer that is still silent
 # a peer whose dial-back has failed, while this node has no tunnel: it may know a relay by now
 ASK_UNSERVED: Final = Backoff(1.0, 2.0)
@@ -115,6 +116,7 @@ class RelaySelector:
         self._failures: dict[str, _FailedDialBack] = {}
         self._open: dict[str, AskDialBack] = {}
         self._asked: dict[str, tuple[float, int]] = {}  # when a peer may be asked again, and how often it was
+        self._dialling: set[str] = set()  # peers whose dial-back has succeeded: they are no candidates for a reserve
         self._serial = 0
         self._effects: list[RelayEffect] = []
 
@@ -165,6 +167,8 @@ class RelaySelector:
                 self._ask_to_relay(now, contact)
         elif answer.failure is not None:
             self._failures.pop(node_id, None)
+            if self._relays and len(self._dialling) < MAX_DIALLING:
+                self._dialling.add(node_id)
         self._serve(now)
         return self._take()
 
@@ -207,6 +211,7 @@ class RelaySelector:
         relay.failure = failure
         if had_tunnel and not self._up():
             self._asked.clear()  # any of them may know another relay
+            self._dialling.clear()
         self._announce()
         self._serve(now)
         return self._take()
@@ -221,6 +226,7 @@ class RelaySelector:
     def reset(self, now: float) -> list[RelayEffect]:
         """Process a change of this node's network or incarnation: its tunnels and all earlier answers are void."""
         self._asked.clear()
+        self._dialling.clear()
         self._open.clear()
         for node_id, relay in self._relays.items():
             relay.is_up = False
@@ -244,7 +250,8 @@ class RelaySelector:
             # Without a tunnel this node soon has no members, but those that have offered lately may still be up.
             lately = [each for each in self._failures.values() if now - each.at < STALE_S * self._timeout_scale]
             offered = [each.contact for each in lately if each.answer.offers_relay and not up]
-            for contact in itertools.chain(candidates, offered):
+            untried = (each for each in candidates if each.node_id not in self._dialling)
+            for contact in itertools.chain(untried if len(self._dialling) < MAX_DIALLING else (), offered):
                 if contact.node_id not in self._relays and self._ask(now, contact, RelayQuestion.DIAL_BACK):
                     break
         if members:
@@ -303,6 +310,7 @@ class RelaySelector:
 
     def _drop(self, node_id: str) -> None:
         if self._relays.pop(node_id, None) is not None:
+            self._dialling.clear()
             self._effects.append(CloseTunnel(node_id))
             self._announce()
 
@@ -334,7 +342,10 @@ class RelaySelector:
             tried = [self._relays[name] for name in names if name in self._relays]
             if any(now - relay.since < wait_s for relay in tried):
                 continue
-            if any(name in self._open and name not in self._relays for name in names) and now - failed.at < wait_s:
+            asked = [self._open[name].question for name in names if name in self._open and name not in self._relays]
+            # A dial-back of the peer that has sent a report will probably stay unanswered.
+            is_asking = RelayQuestion.RELAY in asked if failed.is_forwarded else bool(asked)
+            if is_asking and now - failed.at < wait_s:
                 continue
             if any(self._ask_to_relay(now, contact) for contact in failed.relays) and now - failed.at < wait_s:
                 continue
