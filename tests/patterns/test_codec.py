@@ -183,7 +183,10 @@ def test_an_array_is_converted_only_without_loss() -> None:
 @pytest.mark.parametrize(
     ("frames", "problem"),
     [
-        ([zmesh.pack({"item": "tea", "amount": "2"})], r"not a valid Order as MessagePack: amount: expected `int`"),
+        (
+            [zmesh.pack({"item": "tea", "amount": "2"})],
+            r"not a valid Order as MessagePack: amount: expected `int`[^;]*$",
+        ),
         ([b'{"item":"tea","amount":2}'], r"give both sides the same codec"),
         ([b"a", b"b", b"c"], "3 frames"),
         ([b"a", b"b"], "2 frames that are no array"),
