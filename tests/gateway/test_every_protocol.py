@@ -20,6 +20,8 @@ from tests.gateway.mcp.test_mcp_jobs import asked
 from tests.gateway.support.clients import Client
 from tests.gateway.support.simulated import at_desk
 from tests.gateway.test_a2a import Partner, message_of, request_of
+from tests.support.real_meshes import Mesh, in_loop
+from zmesh.gateway.websocket.messages import MSGPACK_PROTOCOL
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.node import run_line
 
@@ -374,3 +376,23 @@ async def test_a_blocked_job_shows_why_on_every_protocol_until_it_is_unblocked(d
     assert 'zmesh_jobs_without_worker{function="ship",node_id="desk"} 0.0' in metrics
     await user.http("POST", f"/v1/jobs/ship/{job_id}/unblock")
     assert (await use_tool(desk, user.token, "job", job=job_id, wait_s=60))["question"] == "Ship?"
+
+
+@at_desk
+async def test_a_websocket_message_of_millions_of_invalid_ops_is_not_read_to_its_end(desk):
+    socket = await Client(desk, MSGPACK_PROTOCOL).begin(token=desk.token())
+    await socket.socket.send(b"\x07" * (4 * MIB))
+    errors = 0
+    while (op := await socket.next())["op"] != "bye":
+        errors += 1
+    assert (op["error"], errors < 200_000) == ("BufferFull", True)
+
+
+@pytest.mark.parametrize("line", ["call --spawn refund rows:=@{}", "jobs answer any @{}", "jobs answer any :=@{}"])
+@in_loop
+async def test_a_command_does_not_parse_a_file_that_is_far_too_large_for_a_job(tmp_path, line):
+    path = tmp_path / "rows.json"
+    path.write_bytes(b"[" * (4 * MIB + 1))
+    async with Mesh(tmp_path) as mesh:
+        report = await run_line(CommandContext(await mesh.node("desk"), 5.0, lambda _: None), line.format(path))
+    assert report.fields["error"] == "MessageTooLarge"

@@ -19,6 +19,7 @@ from zmesh.base.model import Capability, Choice
 from zmesh.errors import (
     HandlerFailed,
     InvalidArguments,
+    MessageTooLarge,
     PeerError,
     RequestTimeout,
     UnknownAgent,
@@ -46,6 +47,7 @@ if TYPE_CHECKING:
 
 SHOWN_NODES: Final = 5
 SHOWN_CHOICES: Final = 8
+MAX_JOB_FILE_BYTES: Final = 4 * 1024 * 1024  # eight times what a job stores, since whitespace does not count there
 NAMED_LEVELS: Final = 6  # of lists and dicts in the name of a type
 SHOWN_LEVELS: Final = 4  # of classes within classes, in the description of one function
 _TYPE_NAMES: Final = {"string": "str", "integer": "int", "number": "float", "boolean": "bool", "null": "None"}
@@ -156,6 +158,7 @@ async def _spawn(
     job_id: str | None,
 ) -> Reports:
     """Start a job. Only its id goes to standard output, for scripts."""
+    check_job_files(files)
     jobs = ClientJobs(context.rights)
     try:
         schema: Schema = (await _described(context, name)).arguments
@@ -176,6 +179,15 @@ async def _spawn(
     yield Report("job_spawned", [job.id], {"function": name, "id": job.id, "is_new": job.is_new, "state": state})
     if not job.is_new:
         yield Report("", [f"a job with this id already exists, and is {state}"], beside_output=True)
+
+
+def check_job_files(files: Mapping[str, bytes]) -> None:
+    """Refuse files that are far too large for a job, before they are parsed on the node's event loop."""
+    size = sum(map(len, files.values()))
+    if size > MAX_JOB_FILE_BYTES:
+        raise MessageTooLarge(
+            f"the files have {size:,} bytes, which is more than a job can store: pass a reference to them"
+        )
 
 
 def _without_worker(name: str, assignments: Sequence[Assignment]) -> Schema:

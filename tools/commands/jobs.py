@@ -16,13 +16,13 @@ from zmesh.base.model import clean
 from zmesh.errors import HandlerFailed, MinorityPartition, PeerError, RequestTimeout, UsageError, WrongJobState
 from zmesh.gateway.schemas import alternatives, linked
 from zmesh.gateway.services.jobs import ClientJob, ClientJobs
-from zmesh.tools.commands.functions import members_of, result_report, type_name
+from zmesh.tools.commands.functions import check_job_files, members_of, result_report, type_name
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.json_arguments import arguments_json
 from zmesh.tools.framework.options import SWITCH, Argument, Reports, check_utf_8, network_command, whole_number
 from zmesh.tools.framework.output import clock_time, payload_text, table
-from zmesh.tools.framework.value_parser import Schema, arguments_of, ignored_fields, parse_assignment
+from zmesh.tools.framework.value_parser import Assignment, Schema, arguments_of, ignored_fields, parse_assignment
 
 if TYPE_CHECKING:
     from zmesh import JobCounts, JobStatus, JobStep
@@ -260,7 +260,7 @@ async def result(context: CommandContext, job_id: str, function: str | None) -> 
         "ID",
     ),
     Argument("--early", "store the answer even if the job has not asked yet; needs --question", options=SWITCH),
-    files=lambda arguments: [each.text for each in map(parse_assignment, arguments["words"]) if each.is_file],
+    files=lambda arguments: [each.text for each in map(_parse_word, arguments["words"]) if each.is_file],
 )
 async def answer(
     context: CommandContext,
@@ -273,6 +273,7 @@ async def answer(
 ) -> Reports:
     if early and not question:
         raise UsageError("--early needs --question ID, with the id that the job passes to input()")
+    check_job_files(files)
     job = await _job(context, job_id, function)
     status = job.found
     if early and question != status.question_id:
@@ -291,6 +292,11 @@ async def answer(
     await job.answer_json(data, question or status.question_id)
     line = f"answered {status.question!r:.200} with {payload_text(data)}"
     yield Report("job_answered", [line], {"function": job.function, "id": job.id, "question_id": status.question_id})
+
+
+def _parse_word(word: str) -> Assignment:
+    """In an answer, ``:=`` needs no name before it."""
+    return parse_assignment(ANSWER + word if word.startswith(":=") else word)
 
 
 def answer_of(function: str, schema: Schema, words: Sequence[str], files: Mapping[str, bytes]) -> object:

@@ -38,7 +38,7 @@ from zmesh.gateway.websocket.messages import (
     SessionLimits,
     WelcomeOp,
 )
-from zmesh.gateway.websocket.session import MAX_BUFFERED_BYTES, MAX_OPEN, UNACKNOWLEDGED, ClientSession
+from zmesh.gateway.websocket.session import MAX_OPEN, UNACKNOWLEDGED, ClientSession
 
 logger = logging.getLogger("zmesh.gateway")
 
@@ -327,7 +327,7 @@ class WebSocketConnection:
                 break
             try:
                 session.receive(_content(event))
-                if session.buffer.size > MAX_BUFFERED_BYTES + BUFFER_BYTES:
+                if session.is_overflowing:
                     text = "the client keeps sending requests without reading or acknowledging the responses"
                     raise ConnectionClosing(CLOSE_SLOW, "BufferFull", text)
             except Unauthenticated as error:

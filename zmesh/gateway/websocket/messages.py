@@ -7,7 +7,7 @@ message, or as MessagePack.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Annotated, Any, Final, Protocol, TypeAlias, cast
 
 import msgpack
@@ -457,7 +457,7 @@ class Codec(Protocol):
     def encode(self, op: Struct) -> Line:
         """Encode one op."""
 
-    def split(self, received: Line) -> Sequence[Line]:
+    def split(self, received: Line) -> Iterable[Line]:
         """Split a WebSocket message into its ops. Raises ``msgspec.DecodeError`` if the last one is incomplete."""
 
     def decode(self, line: Line) -> FromClient:
@@ -482,7 +482,7 @@ class JsonCodec:
     def encode(self, op: Struct) -> Line:
         return self._encode(op).decode()
 
-    def split(self, received: Line) -> Sequence[Line]:
+    def split(self, received: Line) -> Iterable[Line]:
         try:
             text = received if isinstance(received, str) else received.decode()
         except UnicodeDecodeError as error:
@@ -516,11 +516,10 @@ class MsgpackCodec:
         except UnicodeError as error:
             raise msgspec.DecodeError(f"a string in the WebSocket message is not valid UTF-8: {error}") from None
 
-    def split(self, received: Line) -> Sequence[Line]:
+    def split(self, received: Line) -> Iterable[Line]:
         data = received if isinstance(received, bytes) else received.encode()
         unpacker = msgpack.Unpacker(max_buffer_size=len(data))
         unpacker.feed(data)
-        lines = []
         begin = 0
         while begin < len(data):
             try:
@@ -529,9 +528,8 @@ class MsgpackCodec:
                 raise msgspec.DecodeError(f"the WebSocket message at byte {begin} is {TOO_DEEP}") from None
             except (msgpack.OutOfData, ValueError) as error:
                 raise msgspec.DecodeError(f"there is no complete MessagePack object at byte {begin}") from error
-            lines.append(data[begin : unpacker.tell()])
+            yield data[begin : unpacker.tell()]
             begin = unpacker.tell()
-        return lines
 
     def message(self, lines: Sequence[Line]) -> dict[str, object]:
         data = lines[0] if len(lines) == 1 else b"".join(cast("Sequence[bytes]", lines))

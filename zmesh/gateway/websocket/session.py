@@ -234,13 +234,19 @@ class ClientSession:
         """
         self.caller.check_valid()
         try:
-            lines = self.codec.split(received)
+            for line in self.codec.split(received):
+                self._receive(line)
+                if self.is_overflowing:  # a message can have millions of ops, each of which gets a longer error
+                    break
         except msgspec.DecodeError as error:
             raise UsageError(str(error)) from None
-        for line in lines:
-            self._receive(line)
         if self.received - self._acknowledged >= UNACKNOWLEDGED:
             self._emit_ack()
+
+    @property
+    def is_overflowing(self) -> bool:
+        """Whether so many responses are unacknowledged that the connection must be closed."""
+        return self.buffer.size > MAX_BUFFERED_BYTES + BUFFER_BYTES
 
     def _receive(self, line: Line) -> None:
         try:
