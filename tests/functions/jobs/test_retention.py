@@ -4,14 +4,17 @@ import asyncio
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 import zmesh
 from tests.functions.jobs.test_jobs import KIB, serving, until
+from tests.functions.jobs.test_store import KEYS, Stored
 from tests.support.meshes import simulated
 from zmesh import JobState
-from zmesh.functions.jobs.records import EndedJob
+from zmesh.functions.jobs.records import EndedJob, JobRecord
 from zmesh.functions.jobs.retention import expired_jobs
-from zmesh.state.protocol.kv_store import KeyValue
+from zmesh.node.network import node_of
+from zmesh.state.protocol.kv_store import KeyValue, Put
 
 
 def done(size=1):
@@ -71,3 +74,24 @@ async def test_a_failed_job_is_not_removed_by_those_that_succeed(mesh):
     await asyncio.sleep(1.0)
     assert [status.state for status in await node.jobs.list()] == ["done"] * 5 + ["failed"]
     assert await job.arguments_json() == b'{"size":-1}'
+
+
+@pytest.mark.computes
+@simulated
+async def test_a_worker_removes_the_jobs_that_ended_a_week_ago_with_all_their_keys(mesh):
+    @zmesh.function(durable=True, name="f")
+    async def nothing() -> None: ...
+
+    stored = Stored(await mesh.node("desk"))
+    week_ago_ms = node_of(stored.node).plane.runtime.wall_ms() - 7 * 24 * 3600 * 1000
+    for number in range(60):
+        ended_ms = week_ago_ms + (-60_000 if number else 60_000)
+        record = JobRecord(uid=f"{number:032x}", size_class=10, state=JobState.CANCELLED, changed_ms=ended_ms)
+        writes = KEYS.end_writes(str(number), record, 0, has_data=True, cleanup=replace(record, worker="gone 1 1"))
+        await stored.write(*writes, Put(KEYS.data(record) + "left", b""), Put(KEYS.timeline + record.uid, b""))
+    await stored.node.serve(nothing)
+    await asyncio.sleep(5.0)
+    for prefix in KEYS.status, KEYS.ended, KEYS.timeline, "~job/f/data/":
+        entries, _ = await stored.strong.items(prefix, 5.0)
+        assert len(entries) == 1
+    assert await stored.ids() == ["0"]
