@@ -206,8 +206,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         ``take`` is called with the item while no other thread uses the machine.
         """
         lock = self._socket_lock
-        is_current = self._sockets and not self._is_stopped and time.monotonic() < self._caught_up_at + CATCH_UP_S
-        if self._arrived and is_current and lock.try_acquire():
+        is_current = self._arrived and time.monotonic() < self._caught_up_at + CATCH_UP_S
+        if is_current and self._sockets and not self._is_stopped and lock.try_acquire():
             try:
                 if self._arrived:  # the fast path: most items of a flow have been read ahead
                     return self._take_next(take)
@@ -309,10 +309,11 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         if deadline is not None and now >= deadline:
             self._process_all()
             return
-        wait_s = min(
-            self._socket_lock.longest_wait_s(now), until - now, math.inf if deadline is None else deadline - now
-        )
-        wait_ms = max(math.ceil(wait_s * 1000), 0)
+        if deadline is not None and deadline < until:
+            until = deadline
+        longest_s = self._socket_lock.longest_wait_s(now)
+        wait_s = until - now if until - now < longest_s else longest_s
+        wait_ms = math.ceil(wait_s * 1000) if wait_s > 0 else 0
         if len(self._names) == 1:
             self._wait_in_socket(wait_ms)
         else:
@@ -330,6 +331,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             self._receive_timeout = (socket, wait_ms)
         source = self._sockets[name]
         message = self._receive(source, 0)
+        if self._machine.read_ahead == 1:
+            return
         for _ in range(1, self._machine.read_ahead):
             if not message or len(message[-1]) > MAX_READ_AHEAD_BYTES:
                 break
@@ -338,12 +341,14 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def _poll(self, wait_ms: int) -> None:
         """Receive one message of each socket, so that the call that waits for it continues before more are read."""
         if self._more_to_read:
-            names = self._more_to_read.copy()
-            self._more_to_read.clear()
-            self._more_to_read |= {name: None for name in names if self._read_all(name)}
+            for name in list(self._more_to_read):
+                if not self._read_all(name):
+                    self._more_to_read.pop(name, None)
             return
-        names = {self._names[socket]: None for socket, _ in self._poller.poll(wait_ms) if socket in self._names}
-        self._more_to_read |= {name: None for name in names if self._read_one(name)}
+        for socket, _ in self._poller.poll(wait_ms):
+            name = self._names.get(socket)  # None if the previous message made the machine reopen it
+            if name is not None and self._read_one(name):
+                self._more_to_read[name] = None
 
     def _check_open(self) -> None:
         if self._sockets:

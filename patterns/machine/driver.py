@@ -270,11 +270,17 @@ class Driver(ABC, Generic[Item]):
 
     def _read_all(self, name: str) -> bool:
         """Receive what has arrived on a socket; whether there may be more."""
-        return all(self._read_one(name) for _ in range(MESSAGES_PER_BATCH))
+        source = self._sockets.get(name)
+        if source is None or not source.can_receive:
+            return False
+        for _ in range(MESSAGES_PER_BATCH):  # noqa: SIM110  # a generator is slower, and every message passes here
+            if self._receive(source, NOBLOCK) is None:
+                return False
+        return True
 
     def _read_one(self, name: str) -> bool:
         """Receive a message; False if there is none. Polling the socket first would cost a system call a message."""
-        source = self._sockets.get(name)  # None if the previous message made the machine close it
+        source = self._sockets.get(name)
         return source is not None and source.can_receive and self._receive(source, NOBLOCK) is not None
 
     def _receive(self, source: PatternSocket, flags: int) -> Frames | None:
