@@ -134,6 +134,7 @@ nav:
   - Reference:
       - Behaviour and limits:
           - Functions: reference/functions.md
+          - Types: reference/types.md
           - Jobs: reference/jobs.md
           - reference/workers.md
           - reference/clients.md

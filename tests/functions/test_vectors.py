@@ -1,5 +1,6 @@
 """A function answers as the vectors of docs/spec/14-functions.md say."""
 
+import datetime
 from collections.abc import Iterator
 
 import msgpack
@@ -32,11 +33,17 @@ async def test_a_function_answers_as_the_page_says(mesh):
 
     a = await mesh.node("a")
     agent, served = await a.agent(), await a.call(a.network.serve, count)
-    for payload, expected in accepted("14-functions").values():
+    for payload, expected in accepted("14-functions", "call").values():
         assert await a.call(outcome, payload) == expected
     for payload, _ in refused("14-functions").values():
         with pytest.raises(zmesh.InvalidArguments):
             await a.call(outcome, payload)
+
+
+def test_datetimes_are_encoded_as_the_page_says():
+    for payload, text in accepted("14-functions", "datetime").values():
+        assert zmesh.pack(datetime.datetime.fromisoformat(text)) == payload
+        assert zmesh.unpack(payload).isoformat() == text
 
 
 @pytest.mark.parametrize(

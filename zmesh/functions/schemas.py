@@ -176,7 +176,8 @@ class _Builder:
             return self.schema(kind.inner)
         if isinstance(kind, Scalar):
             is_flag = issubclass(kind.cls, enum.Flag)  # any combination of its members
-            return _heading(kind.cls) | ({"type": "integer"} if is_flag else _as_json({"enum": kind.encoded_choices}))
+            choices = sorted(kind.encoded_choices) if kind.is_for_msgspec else kind.encoded_choices
+            return _heading(kind.cls) | ({"type": "integer"} if is_flag else _as_json({"enum": choices}))
         schema = _heading(kind.cls)
         fields = {kind.tag_field: {"enum": [kind.tag]}} if kind.tag_field else {}
         required = list(fields) + [field.key for field in kind.fields if field.is_required]

@@ -59,13 +59,6 @@ def test_other_decoders_read_the_same_instant(text):
     assert msgspec.msgpack.decode(payload) == msgpack.unpackb(payload, timestamp=3) == moment(text)
 
 
-def test_offset_has_the_form_of_the_specification():
-    assert zmesh.pack(moment("1970-01-01T01:00:01.000002+01:00")).hex(" ") == (
-        "c9 00 00 00 0c ff 00 00 08 b5 00 00 00 00 00 00 00 01"
-    )
-    assert zmesh.pack(moment("1970-01-01T00:00:01Z")).hex(" ") == "d6 ff 00 00 00 01"
-
-
 @pytest.mark.parametrize(
     ("header", "nanoseconds"), [(b"\xc7\x0c\xff", 229), (b"\xc9\0\0\0\x0c\xff", 0), (b"\xc9\0\0\0\x0c\xff", 434)]
 )

@@ -157,6 +157,11 @@ def test_deep_nesting_is_refused(annotation):
             from_json(annotation, f'{{"{key}":' * depth + "0" + "}" * depth)
 
 
+def test_documented_depths_are_read():
+    for annotation, key, leaf, depth in ((Json, "a", "0", 100), (And, "left", '"a"', 100), (typing.Any, "a", "0", 850)):
+        assert from_json(annotation, f'{{"{key}":' * depth + leaf + "}" * depth)
+
+
 def test_large_payload_is_refused_with_its_path_without_being_read_again():
     filler = "x" * 1024 * 1024
     assert refusal(sent, list[str], [filler, 1]) == "[1]: expected `str`, got `int`"

@@ -2,14 +2,19 @@
 
 import re
 from dataclasses import dataclass
+from decimal import Decimal
+from typing import Any
 
 import numpy as np
+import pydantic
 import pytest
+from numpy.typing import NDArray
 
 from tests.tools.commands.test_functions import typed
 from zmesh.errors import InvalidArguments
 from zmesh.functions.signatures import Signature
-from zmesh.tools.framework.value_parser import arguments_of, parse_assignment
+from zmesh.tools.framework.json_arguments import arguments_json
+from zmesh.tools.framework.value_parser import arguments_of, ignored_fields, parse_assignment
 
 
 def from_file(kind, text):
@@ -107,3 +112,54 @@ def test_an_object_that_fits_the_first_parameter_is_its_value():
 def test_a_misspelt_name_in_a_file_of_arguments_is_refused():
     with pytest.raises(InvalidArguments, match=r"`max_word`: unknown in 'file'.*max_words.*write text=@FILE"):
         called(summarize, '{"text": "a", "max_word": 2}')
+
+
+def test_a_table_for_integers_has_no_decimal_commas():
+    assert from_file(NDArray[np.int64], "1,5\n2,5").tolist() == [[1, 5], [2, 5]]
+
+
+@dataclass
+class Task:
+    dry_run: bool = False
+    price: Decimal = Decimal(0)
+    labels: dict[str, Any] | None = None
+    subtasks: "tuple[Task, ...]" = ()
+
+
+class Book(pydantic.BaseModel, populate_by_name=True):
+    page_count: int = pydantic.Field(0, alias="pageCount")
+
+
+def plan(task: Task, book: Book | None = None): ...
+
+
+def plan_arguments(*words, file=b""):
+    schema = Signature(plan).describe().arguments
+    arguments = arguments_of("plan", schema, list(map(parse_assignment, words)), {"file": file})
+    return Signature(plan).read_arguments(arguments_json(arguments)), ignored_fields(schema, arguments)
+
+
+@pytest.mark.parametrize(
+    ("word", "file", "path", "meant"),
+    [
+        ("task=@file", b'{"dryrun": true}', "task.dryrun", "dry_run"),
+        ("@file", b'{"task": {"subtasks": [{}, {"dryRun": true}]}}', "task.subtasks[1].dryRun", "dry_run"),
+        ('book:={"pageCuont": 1}', b"", "book.pageCuont", "pageCount"),
+    ],
+)
+def test_a_misspelt_field_in_json_is_refused(word, file, path, meant):
+    with pytest.raises(InvalidArguments, match=re.escape(f"`{path}`: unknown; did you mean {meant!r}?")):
+        plan_arguments(word, file=file)
+
+
+def test_another_unknown_field_causes_one_warning():
+    task = b'{"subtasks": [{"owner": 1}, {"owner": 2}], "labels": {"any": {"thing": 1}}, "$zmesh_class": "Task"}'
+    arguments, warnings = plan_arguments("task=@file", 'book={"page_count": 3}', file=task)
+    assert arguments["book"].page_count == 3
+    assert [each.split("'")[1] for each in warnings] == ["task.subtasks[0].owner", "book.page_count"]
+
+
+@pytest.mark.parametrize("word", ["task=@file", 'task:={"price": 12345678901234567.890}', "@file"])
+def test_a_decimal_in_json_keeps_its_digits(word):
+    arguments, _ = plan_arguments(word, file=b'{"price": 12345678901234567.890}')
+    assert str(arguments["task"].price) == "12345678901234567.890"

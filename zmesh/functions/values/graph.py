@@ -102,7 +102,7 @@ class Type:
         try:
             msgspec.msgpack.Decoder(self.annotation)
             msgspec.json.Decoder(self.annotation)
-        except (TypeError, NameError, ValueError, RuntimeError):
+        except (TypeError, NameError, ValueError, LookupError, RuntimeError):
             return False
         return True
 

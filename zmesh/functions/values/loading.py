@@ -366,7 +366,7 @@ class Loader:
                 part = self._prepare(field.type, part, by_alias)
             except Mismatch as error:
                 raise error.inside(key) from None
-            _put(prepared, field.aliases[0] if by_alias and field.aliases else (key,), part)
+            _put(prepared, (*field.aliases, (field.key,))[0] if by_alias else (key,), part)
         return prepared
 
     def _prepare_union(self, union: Alternatives, value: Any, by_alias: bool) -> Any:
