@@ -45,20 +45,24 @@ def compact(raw: Raw) -> bytes:
     return msgspec.json.format(memoryview(raw), indent=-1)
 
 
+def _first_byte(raw: Raw) -> bytes:
+    return bytes(memoryview(raw)[:1])
+
+
 def is_object(raw: Raw) -> bool:
-    return memoryview(raw)[:1] == b"{"
+    return _first_byte(raw) == b"{"
 
 
 def is_array(raw: Raw) -> bool:
-    return memoryview(raw)[:1] == b"["
+    return _first_byte(raw) == b"["
 
 
 def is_string(raw: Raw) -> bool:
-    return memoryview(raw)[:1] == b'"'
+    return _first_byte(raw) == b'"'
 
 
 def is_null(raw: Raw) -> bool:
-    return memoryview(raw) == b"null"
+    return _first_byte(raw) == b"n"
 
 
 def decoded(raw: Raw) -> Any:

@@ -160,7 +160,7 @@ def _add(received: ParsedMessages, raw: Raw) -> None:
     message = fields_of(raw, _FIELDS)
     request = None
     try:
-        envelope = {name: decoded(message[name]) for name in ("id", "method") if name in message}
+        envelope: Message = {name: decoded(message[name]) for name in ("id", "method") if name in message}
         request = _id_in(envelope, "id")
         given = message.get("params", EMPTY_OBJECT)
         members = members_of(given, _DECODED_PARAMS + _RAW_PARAMS, forbid_unknown=False) if is_object(given) else {}
