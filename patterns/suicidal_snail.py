@@ -149,26 +149,27 @@ class SnailSubscriber(_SnailSubscriber, StoppableHandle[TimedMessage]):
 
         Once it has raised ``TooSlow``, it always does.
         """
-        if not self._codec.has_values:
-            return self._next_frames(timeout_s)
-        until = self._driver.end_of(timeout_s)
-        while (frames := self._next_frames(max(until - time.monotonic(), 0.0))) is not None:
+        while True:
+            if self._is_newest:
+                with self._driver.turn():
+                    self._driver.receive_all()
+            self._machine.check_alive()
+            began = time.monotonic() if self._codec.has_values else None
+            message = self._driver.next(timeout_s)
+            if message is None:
+                return None
+            frames = self._machine.take(time.monotonic(), message)
+            if began is None:
+                return frames
             decoded = self._decode(frames)
             if decoded is not None:
                 return decoded
-        return None
+            if timeout_s is not None:
+                timeout_s = max(timeout_s - (time.monotonic() - began), 0.0)
 
     def __iter__(self) -> Iterator[list[Any]]:
         """Every message, until ``stop`` is called."""
         return iter(self.next, None)
-
-    def _next_frames(self, timeout_s: float | None) -> list[bytes] | None:
-        if self._is_newest:
-            with self._driver.turn():
-                self._driver.receive_all()
-        self._machine.check_alive()
-        message = self._driver.next(timeout_s)
-        return None if message is None else self._machine.take(time.monotonic(), message)
 
 
 @exported_from("zmesh.patterns")

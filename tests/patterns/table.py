@@ -21,6 +21,7 @@ import zmq.asyncio
 
 import zmesh.patterns
 from tests.patterns.peers import free_endpoint, free_endpoint_of_four
+from tests.support.real_meshes import until
 from zmesh.patterns import Certificate, Published
 
 ANYWHERE = "tcp://127.0.0.1:*"
@@ -189,8 +190,7 @@ async def binary_star(stage: Stage) -> Exchange:
         endpoints = (clients[own], status[own], status[1 - own])
         servers.append(await stage.open("BinaryStarServer", *endpoints, peer_options={zmq.LINGER: 0}, **settings))
         stage.serve(servers[-1], lambda request, token: stage.handle(request))
-    while not servers[0].is_active:  # noqa: ASYNC110  # there is no event for it
-        await asyncio.sleep(0.01)
+    await until(lambda: servers[0].is_active, "the primary is active")
     return partial(stage.call, (await stage.open("BinaryStarClient", clients, codec=stage.codec, **PATIENT)).request)
 
 

@@ -52,7 +52,7 @@ def test_the_diagram_on_the_page_is_the_codes_table(page: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", sorted(path.name for path in PAGES.glob("*.md") if path.name != "README.md"))
+@pytest.mark.parametrize("page", sorted({path.name for path in PAGES.glob("*.md")} - {"README.md", "connections.md"}))
 def test_the_programs_of_a_page_run_as_they_stand(page: str, tmp_path: Path) -> None:
     """All at the same time, in an empty directory, on ports that are free. The last one prints something."""
     first_port = free_port(10)

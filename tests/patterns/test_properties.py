@@ -40,6 +40,7 @@ from tests.patterns.table import (
     Stage,
     staged,
 )
+from tests.support.real_meshes import until
 from zmesh.errors import AddressInUse, HandlerFailed, Refused, RequestTimeout
 from zmesh.patterns import Certificate, Json
 
@@ -173,8 +174,7 @@ def unusable_key() -> dict[int, int | bytes]:
 async def a_wrong_key_is_logged(pattern: Pattern, start: Start, log: pytest.LogCaptureFixture) -> None:
     async with start(client_settings={"options": unusable_key()}) as stage:
         await pattern.start(stage)
-        while not any("handshake failed" in line for line in log.messages):  # noqa: ASYNC110  # there is no event
-            await asyncio.sleep(0.01)
+        await until(lambda: any("handshake failed" in line for line in log.messages), "the handshake is logged")
 
 
 @holds(REQUESTS)
