@@ -169,13 +169,16 @@ class RelayingProcess(MembershipProcess):
         elif isinstance(effect, SendToNode) and not self.reaches(effect.to.node_id):
             self._suspect(effect.to.node_id)
         elif isinstance(effect, ProbePort) and not self._is_dialled_directly(effect.to.node_id):
-            self.host.after(self.mesh.settings.probe_wait_s, self._port_probed, effect.to.node_id, ProbeOutcome.SILENT)
+            self.host.after(self.mesh.settings.probe_wait_s, self._probe_timed_out, effect.to.node_id)
             if effect.to.node_id in self.routes:
                 self._dial(effect.to)
         else:
             super().perform(effect)
         if isinstance(effect, NotifyMember):
             self._member_changed(effect)
+
+    def _probe_timed_out(self, node_id: str) -> None:
+        self.perform_all(self.machine.port_probed(self.host.now, node_id, ProbeOutcome.SILENT))
 
     def _member_changed(self, change: NotifyMember) -> None:
         if change.has_ended:
