@@ -194,9 +194,16 @@ class BaseRemote(RemoteFunction):
             except NetworkError as error:
                 is_new = options is self._stream_options and not items.count
                 retry_options = await self._wait_for_worker(error, to, options, began) if is_new else None
-                if retry_options is None:
-                    raise self._explained(error, to) from None
-                options = retry_options
+                failure = self._explained(error, to) if retry_options is None else error
+            if retry_options is None:
+                if items.count or not isinstance(failure, UnknownAgent):
+                    raise failure from None
+                await self._retry_in_job(failure, to, self._check_served)
+            options = retry_options or self._stream_options
+
+    async def _check_served(self) -> None:
+        if not self._functions.catalog.workers(self.name):
+            raise self._functions.catalog.unknown(self.name)
 
     async def _wait_for_worker(
         self, error: NetworkError, to: int | Capability, options: dict[str, Any], began: float

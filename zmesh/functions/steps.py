@@ -71,7 +71,6 @@ def _is_form_of(form: bytes | None, value: object) -> bool:
 class _Function(NamedTuple):
     """What a step needs of a local function. Reading a signature is slow, so this is cached."""
 
-    label: str
     reader: Reader
     is_plain: bool
     defaults: Defaults
@@ -87,9 +86,7 @@ def _inspect(work: Any, name: str) -> _Function:
     known = cache.get(function) if cache else None
     if known is None:
         reader = result_reader(work, f"the step {name}")
-        known = _Function(
-            qualified_name(work), reader, not is_coroutine_function(work), Defaults.of(_parameters_of(work))
-        )
+        known = _Function(reader, not is_coroutine_function(work), Defaults.of(_parameters_of(work)))
         if inspect.isfunction(function):
             cache[function] = known
     return known
@@ -97,6 +94,9 @@ def _inspect(work: Any, name: str) -> _Function:
 
 def qualified_name(work: Any) -> str:
     """As in ``mail.Client.send``. A script has the name that it would have as a module."""
+    if inspect.ismethod(work):  # two classes may inherit it from one
+        owner = work.__self__
+        return f"{qualified_name(owner if isinstance(owner, type) else type(owner))}.{work.__name__}"
     named = work if hasattr(work, "__qualname__") else type(work)
     name: str = named.__qualname__.rpartition("<locals>.")[2]  # the function around it may be renamed freely
     module = getattr(named, "__module__", None)
@@ -139,7 +139,8 @@ class Step:
                     "a step cannot be a lambda, because on replay it is identified by its function's name and its "
                     "arguments: write step(search, topic) instead of step(lambda: search(topic))"
                 )
-            self.label, self._reader, self.is_plain, self._defaults = _inspect(work, self.name)
+            self.label = qualified_name(work)
+            self._reader, self.is_plain, self._defaults = _inspect(work, self.name)
         if step_id is not None:
             self.name = step_id
             self.label = repr(step_id)
@@ -184,8 +185,18 @@ class Step:
         if all(isinstance(value, IMMUTABLE) for value in values):
             return call
         return partial(
-            call.func, *map(_copied, call.args), **{name: _copied(each) for name, each in call.keywords.items()}
+            call.func,
+            *map(self._copied, call.args),
+            **{name: self._copied(each) for name, each in call.keywords.items()},
         )
+
+    def _copied(self, value: Any) -> Any:
+        with suppress(Mismatch, TypeError, RecursionError):
+            if not isinstance(value, IMMUTABLE):
+                if self.id is not None:  # it may take something like a client, which is no data and must not be copied
+                    write(value)
+                return deepcopy(value)
+        return value
 
     def warn_if_changed(self, call: partial[Any]) -> None:
         """Say that a change to an argument is lost. ``call`` is from ``call_with_copies``, and has run."""
@@ -240,14 +251,3 @@ def _parameters_of(function: Callable[..., Any]) -> Collection[inspect.Parameter
 def _without_context(call: partial[Any]) -> tuple[list[Any], dict[str, Any]]:
     args = [None if isinstance(each, ContextParameter) else each for each in call.args]
     return args, {name: each for name, each in call.keywords.items() if not isinstance(each, ContextParameter)}
-
-
-def _copied(value: Any) -> Any:
-    """What cannot be serialized is no data, but something like a client, which only a step with an id can take."""
-    if isinstance(value, IMMUTABLE):
-        return value
-    try:
-        write(value)
-        return deepcopy(value)
-    except (Mismatch, TypeError, RecursionError):
-        return value

@@ -22,7 +22,7 @@ from zmesh.functions.jobs.replay.arguments import JOB_DEFAULTS, fix_arguments
 from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, Attempt, WorkerContext
 from zmesh.functions.jobs.replay.errors import missed_part
 from zmesh.functions.jobs.replay.history import MAX_LABEL_CHARS, settled_children
-from zmesh.functions.jobs.replay.lifecycle import State
+from zmesh.functions.jobs.replay.lifecycle import ContainedTasks, State
 from zmesh.functions.jobs.replay.names import child_identity
 from zmesh.functions.jobs.replay.operations import (
     MAX_TEXT_CHARS,
@@ -198,7 +198,7 @@ class Execution(JobInvocation):
                 root.notice_cancel()
             RUNNING_JOB.set(self)
             try:
-                with root.entered():
+                with root.entered(), ContainedTasks.of(self._lifecycle.loop):
                     returned = await server.run_job(self, arguments)
             except Exception:
                 await self._let_steps_finish(root)
@@ -356,7 +356,17 @@ class Execution(JobInvocation):
 
     async def _limit_cleanup(self) -> None:
         grace_s = self._context.grace_s
-        await asyncio.sleep(grace_s)
+        self._slot.hold()
+        try:
+            await self._slot.acquire()  # the time counts from when the job can use it
+            began = self._lifecycle.loop.time()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(grace_s):
+                    await self._lifecycle.cancel_delivered.wait()
+                    await asyncio.sleep(0)
+        finally:
+            self._slot.release()
+        await asyncio.sleep(began + grace_s - self._lifecycle.loop.time())
         if not self.is_stopped:
             self._warn_of_cleanup(f"it did not end within the grace period of {grace_s:g} s")
             with suppress(NetworkError):  # the worker finds that out by itself

@@ -8,7 +8,9 @@ starts before the replay has ended. docs/design/19-jobs.md gives the reasons.
 ``jobs/execution.py`` puts these parts together. Each imports only those below it:
 
 - ``operations``: what a step, a sleep, a question, a spawn and a wait for another job do.
-- ``scope``: the operations of a job's body or of one step's body: their order, their replay, and divergence.
+- ``scope``: the operations of a job's body or of one step's body, as its code starts and awaits them.
+- ``driver``: delivers the outcomes of a scope in their order, replays that order, and detects divergence.
+- ``recorder``: makes the entries of a scope.
 - ``attempt``: what the scopes of one attempt share.
 - ``journal``: writes entries and the status in batches, and enforces the limits of a history.
 - ``claim``: the job's record, and the fenced writes of the worker that has claimed it.

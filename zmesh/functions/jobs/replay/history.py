@@ -63,7 +63,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     name: str = ""  # from the stable identity of the operation
     tries: int = 0
     alias: str = ""  # its name in format 4, on which its key and its own scope are based
-    scope: str = ""  # "" for the job's body; otherwise the alias and the tries of the step around it
+    scope: str = ""  # "" for the job's body; otherwise the name and the tries of the step around it
     label: str = ""  # for people: the qualified name of its function
     began: Position = START
     ended: Position = START
@@ -142,6 +142,7 @@ class History:
         self.end = START  # the latest position
         self.progress = START  # when the latest step, question or spawn began that has succeeded
         self.cancelled_at: Position | None = None  # unless a retry has followed
+        self.is_unblocked = False  # an operator has accepted a divergence
         self._results: dict[str, Entry] = {}  # by name
         self._failures: dict[Try, Entry] = {}
         self._open: dict[Try, Entry] = {}
@@ -156,6 +157,7 @@ class History:
         self.end = max(entry.ended[0] for entry in entries), max(entry.ended[1] for entry in entries)
         rewinds = _Cuts(entries, Outcome.REWOUND)
         unblocks = _Cuts(entries, Outcome.UNBLOCKED)
+        self.is_unblocked = unblocks.after(START) != NEVER
         kept = []
         for entry in entries:
             self._aliases[entry.name] = entry.alias
@@ -243,7 +245,7 @@ def settled_children(entries: Sequence[Entry]) -> set[str]:
     for entry in entries:
         by_scope.setdefault(entry.scope, []).append(entry)
     results = [entry for entry in entries if entry.outcome is Outcome.RESULT]
-    finished = {entry.alias for entry in results}
+    finished = {entry.name for entry in results}
     settled = {
         f"{entry.label}/{entry.data.decode()}"[:MAX_LABEL_CHARS]
         for entry in results

@@ -19,7 +19,7 @@ from zmesh.functions.jobs.records import checked_size
 from zmesh.functions.jobs.replay.attempt import Attempt
 from zmesh.functions.jobs.replay.history import Kind
 from zmesh.functions.jobs.replay.journal import MAX_DATA_BYTES
-from zmesh.functions.jobs.replay.scope import Operation, Scope, Unstorable
+from zmesh.functions.jobs.replay.scope import Scope, Unstorable, Work
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.steps import RETRY_BACKOFF, Step
 from zmesh.functions.thread_pool import SERVED
@@ -87,7 +87,7 @@ class Outage:
         self._attempt.clear_obstacle(self)
 
 
-class StepOperation(Operation):
+class StepOperation(Work):
     """Runs a step in a scope of its own, and again after a failure if it has retries."""
 
     kind = Kind.STEP
@@ -171,7 +171,7 @@ class StepOperation(Operation):
         return returned
 
 
-class SleepOperation(Operation):
+class SleepOperation(Work):
     kind = Kind.SLEEP
     title = "sleep"
 
@@ -201,7 +201,7 @@ class SleepOperation(Operation):
         return None
 
 
-class InputOperation(Operation):
+class InputOperation(Work):
     """Shows a question in the job's status, and waits for a valid answer."""
 
     kind = Kind.INPUT
@@ -273,6 +273,10 @@ class InputOperation(Operation):
                 finally:
                     timer.cancel()
         except TimeoutError:
+            await attempt.journal.flush_shielded()  # from now on, answers are refused
+            answer = await self._read_answer(attempt, key, question_id)
+            if answer is not None:
+                return answer
             text = f"nobody answered {self._question.text!r:.100} within {self._question.timeout_s:g} s"
             raise TimeoutError(text) from None
 
@@ -317,7 +321,7 @@ class InputOperation(Operation):
         return self._question.reader.read(data, as_json=len(data) > 1 and is_json(data))
 
 
-class SpawnOperation(Operation):
+class SpawnOperation(Work):
     """Stores a child job. Its id is the same in every attempt, so trying again is safe."""
 
     kind = Kind.SPAWN
@@ -348,7 +352,7 @@ class SpawnOperation(Operation):
         return data.decode(), False
 
 
-class ChildOperation(Operation):
+class ChildOperation(Work):
     """Waits for the encoded result of another job."""
 
     kind = Kind.CHILD

@@ -1,0 +1,260 @@
+"""Generated job programs, and the world in which they run.
+
+The world decides when each step ends and each question is answered: one at a time, in an order that depends only on the
+program. So all runs of a program have the same outcomes in the same order, wherever its worker is restarted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import random
+import zlib
+from collections import Counter
+from itertools import count
+
+import zmesh
+
+TIMER_S = 0.7  # of the sleeps and timeouts that expire
+LEAVES = ("step", "step", "step", "failing", "retried", "input", "sleep", "child", "identified")
+BRANCHES = ("sequence", "loop", "gather", "completed", "race", "group", "timeout", "wait_for", "reminder", "nested")
+
+
+@dataclasses.dataclass(frozen=True)
+class Node:
+    kind: str
+    label: str
+    parts: tuple[Node, ...] = ()
+
+
+def generate(seed):
+    chance = random.Random(seed)
+    numbers = count()
+
+    def node(depth):
+        label = str(next(numbers))
+        if not depth or chance.random() < 0.2:
+            return Node(chance.choice(LEAVES), label)
+        kind = chance.choice(BRANCHES)
+        width = 1 if kind in ("loop", "timeout", "wait_for", "nested") else chance.randint(2, 3)
+        return Node(kind, label, tuple(node(depth - 1) for _ in range(width)))
+
+    return Node("sequence", "root", (node(2), node(1), Node("step", "last")))
+
+
+class Declined(Exception):
+    def __init__(self, label):
+        super().__init__(f"declined {label}")
+        self.label = label
+
+
+class World:
+    """What is outside of one job."""
+
+    def __init__(self, seed):
+        self.seed = seed
+        self.program = generate(seed)
+        self.opened = set()
+        self.waiting = Counter()  # the steps that wait for the world, in the present process
+        self.timers = 0  # in the present process
+        self.effects = {}  # in their order. The outside ignores a repeated one, as it does with an idempotency key
+        self.seen = set()  # the steps whose outcomes the job has got
+        self.repeated = []
+
+    def forget_process(self):
+        self.waiting = Counter()
+        self.timers = 0
+
+    def next_of(self, labels):
+        return min(labels, key=lambda label: random.Random(f"{self.seed} {label}").random(), default=None)
+
+    async def act(self, label):
+        if label in self.seen:
+            self.repeated.append(label)
+        waiting = self.waiting
+        waiting[label] += 1
+        try:
+            while label not in self.opened:  # noqa: ASYNC110  # the test and the node have different event loops
+                await asyncio.sleep(0.05)
+        finally:
+            waiting[label] -= 1
+        self.effects[label] = None
+
+
+def functions_of(worlds, version):  # noqa: C901  # each version needs definitions of its own
+    """The job and its child. ``version`` 2 has only changes that the manual calls safe."""
+    is_new = version == 2
+    fields = [("seed", int), ("label", str), ("before", int)]
+    fields += [("is_gift", bool, False), ("notes", list, dataclasses.field(default_factory=list))] * is_new
+    order_class = dataclasses.make_dataclass("Order", fields)
+
+    async def act(order, is_urgent=False) -> str:
+        await worlds[order.seed].act(order.label)
+        return order.label
+
+    async def renamed_act(seed: int, label: str) -> str:
+        await worlds[seed].act(label)
+        return label
+
+    async def fail(order) -> None:
+        await act(order)
+        raise Declined(order.label)
+
+    async def flaky(order) -> str:
+        world = worlds[order.seed]
+        if f"{order.label} failed" not in world.effects:
+            await world.act(f"{order.label} failed")
+            raise ConnectionError
+        return await act(order)
+
+    @zmesh.function(durable=True)
+    async def child(seed: int, label: str) -> str:
+        await worlds[seed].act(label)
+        return label
+
+    async def nested(context: zmesh.Context, seed: int, node: Node, path: str) -> list[str]:
+        run = Run(context, seed)
+        await run.node(node, path)
+        return run.trace
+
+    class Run:
+        """``trace`` has what the code has seen, in that order. Each step's arguments depend on it."""
+
+        def __init__(self, context, seed):
+            self.context = context
+            self.seed = seed
+            self.world = worlds[seed]
+            self.trace = []
+
+        async def node(self, node, path):
+            await getattr(self, node.kind)(node, f"{path}{node.label}")
+
+        def branches(self, node, label):
+            return [asyncio.ensure_future(self.node(part, f"{label}/")) for part in node.parts]
+
+        def order(self, label):
+            return order_class(self.seed, label, zlib.crc32(str(self.trace).encode()))
+
+        def saw(self, label):
+            self.trace.append(label)
+            self.world.seen.add(label)
+
+        async def step(self, _node, label):
+            options = {"is_urgent": False} if is_new else {}
+            self.saw(await self.context.step(act, self.order(label), **options))
+
+        async def identified(self, _node, label):
+            call = (renamed_act, self.seed, label) if is_new else (act, self.order(label))
+            self.saw(await self.context.step_with(id=label)(*call))
+
+        async def failing(self, _node, label):
+            try:
+                await self.context.step(fail, self.order(label))
+            except Declined as error:
+                self.saw(error.label)
+
+        async def retried(self, _node, label):
+            order = self.order(label)
+            while True:
+                try:
+                    return self.saw(await self.context.step(flaky, order))
+                except ConnectionError:
+                    self.trace.append("again")
+
+        async def input(self, _node, label):
+            self.saw(await self.context.input(f"{label} in version {version}?", id=label))
+
+        async def child(self, _node, label):
+            job = await self.context.network.remote(child).spawn(self.seed, label)
+            self.saw(await job.result())
+
+        async def timer(self, label, wait):
+            """The world stands still while a timer runs, so that it has no rival."""
+            await self.step(None, f"{label} armed")
+            self.world.timers += 1
+            try:
+                await wait()
+            except TimeoutError:
+                self.trace.append(f"{label} expired")
+            finally:
+                if not self.context.is_stopping:
+                    self.world.timers -= 1
+
+        async def sleep(self, _node, label):
+            await self.timer(label, lambda: self.context.sleep(TIMER_S))
+
+        async def sequence(self, node, label):
+            for part in node.parts:
+                await self.node(part, f"{label}/")
+
+        async def loop(self, node, label):
+            for turn in range(2):
+                await self.node(node.parts[0], f"{label}.{turn}/")
+
+        async def gather(self, node, label):
+            await asyncio.gather(*self.branches(node, label))
+
+        async def group(self, node, label):
+            async with asyncio.TaskGroup() as group:
+                for part in node.parts:
+                    group.create_task(self.node(part, f"{label}/"))
+
+        async def completed(self, node, label):
+            branches = self.branches(node, label)
+            try:
+                for branch in asyncio.as_completed(branches):
+                    await branch
+                    self.trace.append(f"{label} {[each.done() for each in branches]}")
+            finally:
+                for branch in branches:
+                    branch.cancel()
+
+        async def race(self, node, label):
+            branches = self.branches(node, label)
+            try:
+                await asyncio.wait(branches, return_when=asyncio.FIRST_COMPLETED)
+                self.trace.append(f"{label} {[each.done() for each in branches]}")
+            finally:
+                for branch in branches:
+                    branch.cancel()
+
+        async def timeout(self, node, label):
+            async def expire():
+                async with asyncio.timeout(TIMER_S):
+                    await self.context.step(act, self.order(f"{label} never"))
+
+            async with asyncio.timeout(3600):
+                await self.node(node.parts[0], f"{label}/")
+            await self.timer(label, expire)
+
+        async def wait_for(self, node, label):
+            await asyncio.wait_for(self.node(node.parts[0], f"{label}/"), 3600)
+            await self.timer(label, lambda: asyncio.wait_for(self.context.sleep(3600), TIMER_S))
+
+        async def reminder(self, node, label):
+            """A wait that times out without abandoning anything."""
+            started = []
+
+            async def wait():
+                started.append(asyncio.ensure_future(self.step(None, f"{label} slow")))
+                done, _ = await asyncio.wait(started, timeout=TIMER_S)
+                self.trace.append(f"{label} {len(done)}")
+
+            try:
+                await self.timer(label, wait)
+                await self.node(node.parts[0], f"{label}/")
+                await started[0]
+            finally:
+                for each in started:
+                    each.cancel()
+
+        async def nested(self, node, label):
+            self.trace.append(str(await self.context.step(nested, self.context, self.seed, node.parts[0], f"{label}/")))
+
+    @zmesh.function(durable=True)
+    async def program(context: zmesh.Context, seed: int) -> list[str]:
+        run = Run(context, seed)
+        await run.node(worlds[seed].program, "")
+        return run.trace
+
+    return program, child

@@ -1,0 +1,492 @@
+"""``Driver``: delivers the outcomes of one scope in their order, replays that order, and detects divergence."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from contextlib import suppress
+from heapq import heappop, heappush
+from itertools import count
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, Attempt
+from zmesh.functions.jobs.replay.history import (
+    MAX_LABEL_CHARS,
+    NEVER,
+    REPEATABLE,
+    Action,
+    Entry,
+    Event,
+    Kind,
+    Outcome,
+    Position,
+    Try,
+    describe,
+)
+from zmesh.functions.jobs.replay.journal import BATCH_BYTES, BATCH_OPERATIONS, Write
+from zmesh.functions.jobs.replay.lifecycle import State
+from zmesh.functions.jobs.replay.recorder import Operation, Recorder
+from zmesh.messaging.protocol.frames import encodable
+
+# After an outcome, the code gets so many iterations of the event loop to react before it sees the next one. Each level
+# of ``gather``, ``wait`` or ``wait_for`` takes two on the way up, and a cancellation one on the way down.
+SETTLE_TICKS: Final = 24
+PATIENCE_S: Final = 3.0  # how much longer than the first time the code may take to get to its next operation
+MAX_GAP_S: Final = 300.0  # the most that counts of that first time
+TIMER_SLACK_US: Final = 100_000  # by which a timer may seem to be due after something that it has caused
+MAX_TIMERS: Final = 1000  # that a replay fires between two events, for a loop that polls
+EVENTS_PER_PAUSE: Final = 200  # a long replay pauses after so many, as the simulator takes it for a busy loop otherwise
+
+
+class Driver:
+    """Decides when the code of one scope sees each outcome.
+
+    The code sees outcomes in *turns*. A turn has the operations that have finished since the last one. It is stored in
+    one transaction, then delivered within one iteration of the event loop, and then the code gets time to react. A
+    replay delivers the same turns in the same way, so ``gather``, ``wait`` and ``as_completed`` decide as they did.
+
+    An operation that waits here is *matched* with a recorded outcome, *finished* with a new one, or *held*. One without
+    a recorded outcome is held until the replay has ended: it was either interrupted, or is new. If the replay cannot
+    end, because the code does not ask for what is recorded, the code has diverged.
+
+    One task does all of this, and only while there is something to deliver.
+    """
+
+    def __init__(self, attempt: Attempt, recorder: Recorder) -> None:
+        self.open: dict[object, None] = {}  # all operations and other waits of the scope
+        self.running = 0  # of those operations
+        self.finished: deque[Operation] = deque()
+        self._attempt = attempt
+        self._journal = attempt.journal
+        self._lifecycle = attempt.lifecycle
+        self._slot = attempt.slot
+        self._recorder = recorder
+        self._history = recorder.history
+        self._clock = recorder.clock
+
+        self._begun: set[Try] = set()  # the recorded operations that the code has begun
+        self._matched: dict[str, Operation] = {}  # by the key of their entries
+        self._unordered: list[tuple[Position, int, Operation]] = []  # a heap of the matched that have no event
+        self._held: dict[Operation, None] = {}
+        self._numbers = count()
+
+        self._task: asyncio.Task[None] | None = None
+        self._activity = asyncio.Event()  # something has begun, finished or was abandoned
+        self._is_settled = False  # the code has had its time to react
+        self._departure = NEVER  # the first event that the code has not followed
+
+        if self._history.events:
+            self._clock.begin_replay()
+            self.wake()
+        elif recorder.has_entries:
+            self.end_replay()
+
+    # -- what the scope tells it ---------------------------------------------------------------------------------------
+
+    def unreplayed(self) -> list[Entry]:
+        """What was recorded in this scope, and the code has not asked for."""
+        return [*self._history.required.values(), *([] if self._recorder.id else self._journal.legacy.unreplayed())]
+
+    def match(self, operation: Operation, entry: Entry) -> None:
+        operation.entry = entry
+        self._matched[entry.key] = operation
+        if not self._history.is_ordered(entry):
+            self._queue_unordered(operation, entry)
+
+    def _queue_unordered(self, operation: Operation, entry: Entry) -> None:
+        if entry.outcome is not Outcome.ABANDONED:
+            heappush(self._unordered, (entry.ended, next(self._numbers), operation))
+
+    def hold(self, operation: Operation) -> None:
+        operation.entry = None
+        self._held[operation] = None
+
+    def must_hold(self, operation: Operation) -> bool:
+        if self._history.events or self._history.required or self._unordered:
+            return True
+        return self._lifecycle.state is State.CANCEL_PENDING or self._has_legacy_namesake(operation)
+
+    def _has_legacy_namesake(self, operation: Operation) -> bool:
+        if self._recorder.id or operation.kind is not Kind.STEP or self._history.is_unblocked:
+            return False
+        return self._journal.legacy.has_step(operation.title[:MAX_LABEL_CHARS])
+
+    async def park(self, operation: Operation) -> None:
+        """Wait for the driver, which takes over the operation's hold on the slot until ``_unpark``."""
+        operation.future = self._lifecycle.loop.create_future()
+        self.wake()
+        self._slot.release()
+        try:
+            await operation.future
+        finally:
+            if operation.future.cancelled():
+                self._slot.hold()
+
+    def _unpark(self, operation: Operation) -> bool:
+        """Returns False if the code has just abandoned the operation."""
+        if operation.future.done():
+            return False
+        self._slot.hold()
+        operation.future.set_result(None)
+        self._is_settled = False
+        return True
+
+    def forget(self, operation: Operation) -> bool:
+        """The code has abandoned an operation. Returns whether it was waiting for a recorded outcome."""
+        self._held.pop(operation, None)
+        if self._task is not None:
+            self.wake()
+        return self._unmatch(operation)
+
+    def _unmatch(self, operation: Operation) -> bool:
+        if operation.entry is None or self._matched.get(operation.entry.key) is not operation:
+            return False
+        del self._matched[operation.entry.key]
+        self._clock.has_waiting_operations = bool(self._matched or self._held)
+        return True
+
+    def note_begin(self, entry: Entry) -> None:
+        """The code has begun the operation of an entry."""
+        self._begun.add(entry.of_try)
+        self._clock.note_begin(entry.began[1])
+
+    def close(self) -> None:
+        self.end_replay()
+        self._activity.set()
+
+    # -- delivering ----------------------------------------------------------------------------------------------------
+
+    def wake(self) -> None:
+        self._activity.set()
+        self._clock.has_waiting_operations = bool(self._matched or self._held)
+        if self._task is None and not self._lifecycle.is_over:
+            self._slot.hold()
+            self._task = self._lifecycle.spawn(self._drive, "job replay")
+
+    async def _drive(self) -> None:
+        self._attempt.busy_replays += 1
+        try:
+            for number in count(1):
+                if self._lifecycle.is_over or not await self._advance():
+                    return
+                if self._recorder.has_entries and not number % EVENTS_PER_PAUSE:
+                    await asyncio.sleep(0.001)
+        finally:
+            self._attempt.busy_replays -= 1
+            self._task = None
+            self._slot.release()
+
+    async def _advance(self) -> bool:
+        """Do the next thing. Returns False if there is none."""
+        events = self._history.events
+        if self._unordered and not (events and events[0].position < self._unordered[0][0]):
+            await self._deliver_unordered()
+        elif events:
+            await self._follow(events[0])
+        elif self._clock.is_replaying:
+            await self._settle_if_concurrent()
+            self.end_replay()
+        elif self._lifecycle.state is State.CANCEL_PENDING and (self.running or self.finished or not self.unreplayed()):
+            await self._await_cancel()
+        elif not self._release_held():
+            if self.finished:
+                await self._record_turn()
+            elif (self._held or self._matched) and not (self.running or self._recorder.is_closed):
+                if not await self._wait_for_code(self._clock.seconds_until(0)):
+                    await self._depart()
+            else:
+                return False
+        return True
+
+    async def _settle(self) -> None:
+        """Let the code react to what it has got. asyncio cannot tell when it has, so this counts iterations."""
+        if not self._is_settled:
+            self._is_settled = True
+            for _ in range(SETTLE_TICKS):
+                await asyncio.sleep(0)
+
+    async def _settle_if_concurrent(self) -> None:
+        """The outcome of the only open operation cannot overtake anything."""
+        if len(self.open) > 1:
+            await self._settle()
+
+    def _deliver(self, operation: Operation) -> None:
+        entry = operation.entry
+        if entry is not None and self._unpark(operation):
+            self._lifecycle.note_progress()
+            if self._unmatch(operation):
+                self.consume(entry)
+            elif entry.outcome is Outcome.RESULT and operation.kind not in REPEATABLE:
+                self._history.progress = max(self._history.progress, entry.began)
+
+    def consume(self, entry: Entry) -> None:
+        if entry.name:
+            self._history.consume(entry)
+        else:
+            self._journal.legacy.consume(entry)
+
+    async def _record_turn(self) -> None:
+        """Store the outcomes that are waiting, and deliver them."""
+        turn = self._recorder.next_turn()
+        operations: list[Operation] = []
+        writes: list[Write] = []
+        size = 0
+        can_wait = True  # a replay would get the same outcomes without the entries
+        while self.finished and len(writes) < BATCH_OPERATIONS - 1:
+            operation = self.finished[0]
+            entry = operation.entry
+            size += 0 if entry is None else len(entry.data)
+            if operations and size > BATCH_BYTES:
+                break
+            self.finished.popleft()
+            is_kept = entry is not None and entry.outcome is Outcome.RESULT and not self._attempt.claim.is_cancelled
+            if entry is not None and (is_kept or not operation.future.cancelled()):
+                operation.entry = replace(entry, ended=(turn, self._clock.now()))
+                operations.append(operation)
+                writes += [self._recorder.put(operation.entry), *operation.writes]
+                is_repeatable = entry.outcome is Outcome.RESULT and operation.kind not in (Kind.STEP, Kind.INPUT)
+                can_wait = can_wait and is_repeatable and operation.is_alone
+        if can_wait and not self._journal.is_behind:
+            self._journal.add(*writes)
+            self._journal.flush_soon()
+        else:
+            group = self._journal.add(*writes, is_outcome=True)
+            await self._journal.flush()
+            if group.is_dropped:  # the cancellation comes first
+                self.finished.extendleft(reversed(operations))
+                return
+            self._attempt.release_isolation()
+        await self._slot.acquire()
+        self._recorder.turn = turn
+        for operation in operations:
+            self._deliver(operation)
+        await self._settle_if_concurrent()
+
+    def _release_held(self) -> bool:
+        """Let the held operations run that need not wait any longer. Returns whether there was one."""
+        if self._history.required:
+            return False
+        released = [operation for operation in self._held if not self.must_hold(operation)]
+        self._release(released)
+        return bool(released)
+
+    def _release(self, operations: list[Operation]) -> None:
+        for operation in operations:
+            del self._held[operation]
+            self._unpark(operation)
+
+    # -- replaying -----------------------------------------------------------------------------------------------------
+
+    async def _deliver_unordered(self) -> None:
+        await self._settle_if_concurrent()
+        await self._slot.acquire()
+        _, _, operation = heappop(self._unordered)
+        self._deliver(operation)
+        await self._settle_if_concurrent()
+
+    async def _follow(self, event: Event) -> None:
+        """Replay one event. If the code does not get there, skip it or depart from the history."""
+        events = self._history.events
+        time_us = event.position[1]
+        if event.action is Action.RESTART:
+            await self._settle()
+            self._clock.restart_at(time_us)
+        elif event.action is Action.CANCEL:
+            await self._settle()
+            await self._fire_timers(time_us)
+            await self._cancel()
+        elif not await self._reach(event):
+            return
+        elif event.action is Action.DELIVER:
+            await self._replay_turn(event)
+            return
+        if events and events[0] is event:
+            events.popleft()
+            self._recorder.turn = max(self._recorder.turn, event.position[0])
+            self._clock.move_to(time_us)
+
+    async def _replay_turn(self, first: Event) -> None:
+        events = self._history.events
+        await self._fire_timers(first.position[1])
+        await self._slot.acquire()
+        self._recorder.turn = first.position[0]
+        while events and events[0].action is Action.DELIVER and events[0].position[0] == self._recorder.turn:
+            event = events.popleft()
+            self._clock.move_to(event.position[1])
+            self._history.unorder(event.entry)
+            if (operation := self._matched.get(event.entry.key)) is not None:
+                self._deliver(operation)
+        await self._settle_if_concurrent()
+
+    def _has_reached(self, event: Event) -> bool:
+        entry = event.entry
+        if event.action is Action.AWAIT_BEGIN:
+            return entry.of_try in self._begun
+        return event.action is Action.DELIVER or entry.key not in self._matched
+
+    async def _reach(self, event: Event) -> bool:
+        """Wait for the code to begin or abandon an operation. Returns False if the driver must look again first."""
+        time_us = event.position[1]
+        if self._has_reached(event):
+            return True
+        for _ in range(MAX_TIMERS):
+            if not self._is_settled:
+                self._activity.clear()
+                for _tick in range(SETTLE_TICKS):
+                    await asyncio.sleep(0)
+                    if self._activity.is_set():
+                        return False
+                self._is_settled = True
+            if not self._clock.fire_next(time_us + TIMER_SLACK_US):
+                break
+            self._is_settled = False
+        else:
+            self._clock.move_to(time_us)
+        is_skipping = self._departure != NEVER and bool(self._matched)
+        if not is_skipping and await self._wait_for_code(self._clock.seconds_until(time_us)):
+            return False
+        if self._adopt_sleep(event.entry):
+            return False
+        self._departure = min(self._departure, event.position)
+        if not self._matched:
+            await self._depart()
+            return False
+        self._unorder(event.entry)  # the code has removed or moved it, and waits for something that came later
+        return True
+
+    async def _fire_timers(self, until_us: int) -> None:
+        for _ in range(MAX_TIMERS):
+            if not self._clock.fire_next(until_us):
+                return
+            self._is_settled = False
+            await self._settle()
+
+    async def _wait_for_code(self, expected_s: float) -> bool:
+        """Wait until the code does something. Returns False if it only waits for the replay, and so never will."""
+        self._activity.clear()
+        is_waiting = bool(self._matched or self._held)
+        timeout_s = PATIENCE_S + min(expected_s, MAX_GAP_S) if is_waiting else None
+        self._attempt.busy_replays -= 1
+        try:
+            async with self._slot.waiting():
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(timeout_s):
+                        await self._activity.wait()
+        finally:
+            self._attempt.busy_replays += 1
+        if not self._activity.is_set():  # the timeout may have passed while something blocked the loop
+            self._is_settled = False
+            await self._settle()
+        self._is_settled = not self._activity.is_set()
+        return self._activity.is_set()
+
+    def _adopt_sleep(self, entry: Entry) -> bool:
+        """A sleep that has ended stays so if the code now gives it another duration."""
+        if entry.step.kind != Kind.SLEEP or entry.outcome is not Outcome.RESULT or entry.of_try in self._begun:
+            return False
+        for operation in self._held:
+            if operation.kind is Kind.SLEEP and operation.opened is None:
+                del self._held[operation]
+                self._begun.add(entry.of_try)
+                self.match(operation, entry)
+                return True
+        return False
+
+    def _unorder(self, entry: Entry) -> None:
+        if self._history.is_ordered(entry):
+            self._history.unorder(entry)
+            if (operation := self._matched.get(entry.key)) is not None:
+                self._queue_unordered(operation, entry)
+
+    def end_replay(self) -> None:
+        """Continue after the last entry. Those that were not delivered remain, without their order."""
+        history = self._history
+        if history.events or not self._clock.is_replaying:
+            self._clock.restart_at(history.end[1])
+        while history.events:
+            self._unorder(history.events.pop().entry)
+        self._clock.move_to(history.end[1])
+        self._clock.end_replay()
+        self._recorder.turn = max(self._recorder.turn, history.end[0])
+
+    async def _depart(self) -> None:
+        """The code waits for nothing that the history could give it."""
+        self.end_replay()
+        for operation in self._matched.values():  # they were abandoned before, and now they are not
+            if operation.entry is not None:
+                self.consume(operation.entry)
+            self.hold(operation)
+        self._matched.clear()
+        held = [operation for operation in self._held if not operation.future.done()]
+        suspects = [operation for operation in held if self._history.required or self._has_legacy_namesake(operation)]
+        is_cancelled = self._lifecycle.state is State.CANCEL_PENDING
+        if is_cancelled and self.unreplayed():
+            self._lifecycle.block(_divergence(held[0] if held else None, self.unreplayed()))
+        elif harmless := [operation for operation in suspects if operation.kind in REPEATABLE]:
+            self._release(harmless)
+        elif suspects and self._attempt.may_diverge:
+            self._history.required.clear()
+            self._history.is_unblocked = True
+            self._recorder.note_mark(Outcome.UNBLOCKED, self._departure)
+        elif suspects:
+            reason = _divergence(suspects[0], self.unreplayed())
+            self._slot.release()
+            try:
+                await self._slot.drain(STEP_GRACE_S)
+            finally:
+                self._slot.hold()
+            self._lifecycle.block(reason)
+
+    # -- cancelling ----------------------------------------------------------------------------------------------------
+
+    async def _await_cancel(self) -> None:
+        """The job is cancelled, and this scope has replayed all that it had done."""
+        if self._recorder.id:
+            self._resume_steps()
+            self._attempt.busy_replays -= 1
+            try:
+                await self._lifecycle.cancel_delivered.wait()
+            finally:
+                self._attempt.busy_replays += 1
+            self._is_settled = False
+            await self._settle()
+            return
+        await self._settle()
+        if self._unordered:
+            return
+        if self._recorder.has_entries or self.open:
+            self._recorder.note_mark(Outcome.CANCELLED)
+        await self._cancel()
+
+    async def _cancel(self) -> None:
+        """Raise ``CancelledError`` in the job, once its interrupted steps have got as far as they were."""
+        is_resuming = self._resume_steps()
+        while is_resuming:
+            await asyncio.sleep(0.001)
+            is_resuming = self._attempt.busy_replays > 1
+        self._lifecycle.deliver_cancel()
+        self._is_settled = False
+        await self._settle()
+
+    def _resume_steps(self) -> bool:
+        """Start the held steps that have steps of their own, since they may have cleanup of their own."""
+        resumed = [operation for operation in self._held if self._journal.entries_of(operation.scope_id)]
+        self._release(resumed)
+        return bool(resumed)
+
+
+def _divergence(new: Operation | None, unreplayed: list[Entry]) -> str:
+    """Why a job is blocked."""
+    namesakes = [entry for entry in unreplayed if new is not None and entry.step.name == new.title]
+    recorded = min(namesakes or unreplayed, key=lambda entry: (entry.began, entry.ended))
+    expected = describe(recorded.step.kind, recorded.label)
+    found = "nothing" if new is None else describe(new.kind, new.label[:MAX_LABEL_CHARS])
+    if new is not None and recorded.label in (new.label, new.title) and new.kind is not Kind.INPUT:
+        expected += " with other arguments"
+    return encodable(
+        f"the code has diverged from the job's history: it starts {found}, but the history has {expected}, which it "
+        "has not asked for. Roll the code back, or unblock the job to run the new step. If the code has not changed, "
+        "it is not deterministic: get times and random values from a step"
+    )

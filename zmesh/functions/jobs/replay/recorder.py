@@ -1,0 +1,164 @@
+"""``Recorder``: makes the entries of one scope."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.functions.jobs.replay.attempt import Attempt
+from zmesh.functions.jobs.replay.clock import ScopeClock
+from zmesh.functions.jobs.replay.errors import causes_of
+from zmesh.functions.jobs.replay.history import (
+    LISTED,
+    MAX_LABEL_CHARS,
+    NEVER,
+    START,
+    Entry,
+    History,
+    Kind,
+    Outcome,
+    Position,
+    Try,
+)
+from zmesh.functions.jobs.replay.journal import Write
+from zmesh.functions.jobs.replay.names import Name
+from zmesh.functions.jobs.status import JobState, JobStep
+from zmesh.messaging.protocol.frames import encodable
+
+SEEN_AT: Final = "__zmesh_seen_at__"  # an attribute of exceptions: by scope, the position at which the code got it
+
+
+class Operation:
+    """Something that a job waits for, and whose outcome it records."""
+
+    kind: Kind
+    title: str  # in ``Job.steps``
+    label: str  # in messages
+    identity: bytes
+    legacy_identity: bytes | None = None  # under which workers of earlier versions look for it
+
+    # The scope sets the rest.
+    has_started = False  # in this attempt
+    name: Name
+    legacy_name: Name | None = None
+    alias = ""
+    began = START
+    began_ms = 0
+    entry: Entry | None = None  # its outcome
+    opened: Entry | None = None  # what it has noted before it had one
+    is_alone = True  # no other operation of its scope was open meanwhile
+    is_counted = False  # toward the limit on steps
+    future: asyncio.Future[None]
+
+    ended_ms = 0  # if ``Job.steps`` is not to show the real time
+    writes: tuple[Write, ...] = ()  # that belong in the transaction of its result
+
+    @property
+    def of_try(self) -> Try:
+        return self.name.text, self.name.tries
+
+    @property
+    def scope_id(self) -> str:
+        """That of a step's own scope. Each try has its own steps, keys and children."""
+        return f"{self.name.text} {self.name.tries}"
+
+
+class Recorder:
+    """Knows where a scope is in its history, and turns what happens there into entries for the journal."""
+
+    def __init__(self, attempt: Attempt, parent: Recorder | None, step: Operation | None) -> None:
+        self.id = "" if step is None else step.scope_id
+        self.history = History(attempt.journal.entries_of(self.id))
+        self.clock = ScopeClock(attempt.lifecycle.loop)
+        self.turn = 0  # the last that was delivered
+        self.has_entries = self.history.end != START
+        self.is_closed = False  # the body has ended
+        self._attempt = attempt
+        self._journal = attempt.journal
+        self._parent = parent
+        self._step = step
+        self._last_turn = self.history.end[0]  # the last that was recorded
+        self._failures: list[tuple[Position, Outcome]] = []  # that the code has seen
+        if self.history.cancelled_at is not None and attempt.claim.record.state is not JobState.CANCELLED:
+            rewind = self._mark(Outcome.REWOUND, self.history.cancelled_at)  # the job was retried
+            self.history = History([*self._journal.entries_of(self.id), rewind])
+            self._journal.add(self._journal.put(rewind))
+        if step is None:
+            self._journal.forget(self.id)
+
+    def position(self) -> Position:
+        return self.turn, self.clock.now()
+
+    def next_turn(self) -> int:
+        self._last_turn += 1
+        return self._last_turn
+
+    def entry(self, operation: Operation, outcome: Outcome, data: bytes) -> Entry:
+        runtime = self._attempt.runtime
+        title = encodable(operation.title[:MAX_LABEL_CHARS])
+        ended_ms = operation.ended_ms or runtime.wall_ms()
+        step = JobStep(title, operation.kind.value, runtime.node_id, operation.began_ms, ended_ms)
+        label = encodable(operation.label[:MAX_LABEL_CHARS])
+        name = operation.name
+        if operation.kind in LISTED and (
+            operation.legacy_name is None or operation.legacy_name.text != operation.alias
+        ):
+            self._attempt.claim.require_format_5()
+        if not operation.is_alone:  # workers of earlier versions do not replay the order
+            self._attempt.claim.require_format_5()
+        return Entry(step, data, outcome, name.text, name.tries, operation.alias, self.id, label, operation.began)
+
+    def _mark(self, outcome: Outcome, began: Position) -> Entry:
+        """An entry about the whole scope, which takes a turn of its own."""
+        ended = self.next_turn(), max(self.history.end[1], self.clock.now()) + 1
+        runtime = self._attempt.runtime
+        step = JobStep("", Kind.SCOPE.value, runtime.node_id, runtime.wall_ms(), runtime.wall_ms())
+        name = f"{self.id or 'job'} turn {self._last_turn}"
+        return Entry(step, b"", outcome, name, scope=self.id, began=min(began, ended), ended=ended)
+
+    def put(self, entry: Entry) -> Write:
+        self.announce()
+        self.has_entries = True
+        return self._journal.put(entry)
+
+    def announce(self) -> bool:
+        """Record that this scope's step has begun, so that a replay requires it. Returns False if that is known."""
+        if self._parent is None or self._step is None or self._step.opened is not None or self.is_closed:
+            return False
+        self._parent.note_open(self._step, b"")
+        return True
+
+    def note_open(self, operation: Operation, data: bytes) -> None:
+        """Queue what a running operation needs to continue in a later attempt, where it is ``operation.opened``."""
+        operation.opened = replace(self.entry(operation, Outcome.OPEN, data), ended=self.position())
+        self._journal.add(self.put(operation.opened))
+
+    def note_abandoned(self, operation: Operation, position: Position) -> None:
+        self._journal.add_barrier(self.put(replace(self.entry(operation, Outcome.ABANDONED, b""), ended=position)))
+
+    def note_mark(self, outcome: Outcome, began: Position = NEVER) -> None:
+        """Record something about the whole scope that takes effect now."""
+        mark = self._mark(outcome, began)
+        self.turn = self._last_turn
+        self.clock.move_to(mark.ended[1])
+        self._journal.add_barrier(self.put(mark))
+
+    def note_failure(self, error: BaseException, position: Position, outcome: Outcome) -> None:
+        """The code gets an error, or has abandoned an operation."""
+        self._failures.append((position, outcome))
+        vars(error).setdefault(SEEN_AT, {}).setdefault(self.id, position)
+
+    def rewind(self, error: BaseException) -> bool:
+        """Queue the note that the body has raised. Returns False if running it again would repeat an effect in vain.
+
+        A retry forgets the failures that may have caused the error: those in its chain, and those after which nothing
+        has succeeded. A failure that the code has handled stays, so that a retry takes the same branch.
+        """
+        causes = [vars(cause).get(SEEN_AT, {}).get(self.id, NEVER) for cause in causes_of(error)]
+        unhandled = [position for position, _ in self._failures if position > self.history.progress]
+        point = min(causes + unhandled)
+        if self.has_entries:
+            self._journal.add(self.put(self._mark(Outcome.REWOUND, point)))
+        return not any(outcome is Outcome.UNSTORABLE and position >= point for position, outcome in self._failures)
