@@ -176,7 +176,11 @@ def test_jobs_are_spawned_answered_cancelled_and_retried(worker, mesh):
     assert next(status for status in job.watch() if status.question).question == "Pay 5?"
     with pytest.raises(zmesh.RequestTimeout, match="Pay 5"):
         job.result(0.01)
-    assert job.cancel()
+    assert job.children() == []
+    job.answer(True, question_id="later", early=True)
+    with pytest.raises(zmesh.WrongJobState, match="only a blocked job"):
+        job.unblock()
+    assert job.cancel(children=True)
     with pytest.raises(zmesh.JobCancelled):
         job.result()
     job.retry()

@@ -28,6 +28,10 @@ def test_a_job_is_started_answered_retried_and_read_from_a_shell(tmp_path):
         assert ("\x1b" in shown, "\nstate  done" in shown) == (False, False)
         assert shown.endswith("zmesh jobs answer one is_approved=...\n")
         assert shell("jobs", "answer", "one", "is_approved=perhaps")[0] == 2
+        assert shell("jobs", "answer", "one", "true", "--early")[0] == 2
+        early = ("jobs", "answer", "one", "copies=2", "--early", "--question", "later")
+        assert shell(*early) == """stored the answer {"copies":2} to the question 'later'\n"""
+        assert "already been answered" in shell(*early)[1]
         assert "cancelled job 'one'" in shell("jobs", "cancel", "one", "--children")
         assert shell("jobs", "result", "one")[0] == 1
         assert "only a blocked job can be unblocked" in shell("jobs", "unblock", "one")[1]

@@ -47,8 +47,7 @@ from zmesh.functions.jobs.records import (
 from zmesh.functions.jobs.retention import MAX_RETAINED_JOBS, JobRetention
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.status import ID_SUFFIX_CHARS, JobState, JobStatus, JobStep, id_suffix
-from zmesh.functions.jobs.timeline import JOB_RECENT, latest_steps
-from zmesh.functions.jobs.timeline import TIMELINE_STEPS as TIMELINE_STEPS
+from zmesh.functions.jobs.timeline import JOB_RECENT, TIMELINE_STEPS, latest_steps
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.state.protocol.kv_store import (

@@ -10,7 +10,7 @@ import zmesh
 from tests.functions.jobs.test_jobs import serving
 from tests.support.meshes import simulated
 from zmesh import IncidentKind
-from zmesh.functions.jobs.workers.watchdog import StallDetector
+from zmesh.functions.jobs.workers.watchdog import QueueStallDetector
 from zmesh.tools.commands import doctor
 
 pytestmark = pytest.mark.computes
@@ -161,7 +161,7 @@ async def test_a_worker_whose_health_check_fails_is_named_as_the_cause_until_it_
 
 
 def test_silence_counts_from_the_first_waiting_job_or_the_latest_progress():
-    detector = StallDetector()
+    detector = QueueStallDetector()
 
     def is_stalled(now, progressed_at=0.0, has_waiting_jobs=True):
         return detector.is_stalled(now, 0, progressed_at, has_waiting_jobs=has_waiting_jobs)
@@ -176,7 +176,7 @@ def test_silence_counts_from_the_first_waiting_job_or_the_latest_progress():
 
 
 def test_the_learned_interval_is_at_most_an_hour_and_is_forgotten_after_a_week():
-    detector = StallDetector()
+    detector = QueueStallDetector()
     detector.learn(15.6, 0)
     assert detector.limit_s(0) == 25.0
     detector.learn(16.0, 0)
@@ -186,7 +186,7 @@ def test_the_learned_interval_is_at_most_an_hour_and_is_forgotten_after_a_week()
 
 
 def test_a_stored_interval_replaces_the_own_and_a_malformed_one_is_ignored():
-    detector = StallDetector()
+    detector = QueueStallDetector()
     detector.receive(msgspec.msgpack.encode((50.0, 0)))
     assert detector.limit_s(0) == 100.0
     detector.receive(b"\xc1")

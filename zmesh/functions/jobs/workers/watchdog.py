@@ -30,7 +30,7 @@ class LongestInterval(Struct, array_like=True, frozen=True):
     at_ms: int = 0
 
 
-class StallDetector:
+class QueueStallDetector:
     """Decides whether one worker is stalled: jobs are waiting, and it neither starts one nor sees progress in one.
 
     A job that hangs looks just like a long one that reports nothing. So the detector learns how long the jobs of its
@@ -102,7 +102,7 @@ class QueueWatchdog:
         self._runtime = store.runtime
         self._incidents = store.runtime.incidents
         self._clock = asyncio.get_running_loop().time
-        self._detector = StallDetector()
+        self._detector = QueueStallDetector()
         self._stored_interval = self._detector.longest
         self._workers: dict[str, KeyValue] = {}  # by name
         self._declined: dict[str, JobRecord] = {}  # by id
