@@ -148,6 +148,7 @@ COMMAND = {
     "jobs cancel": ("ask report", "anna:one --function report"),
     "jobs result": ("ask report", "anna:one --function report"),
     "jobs retry": ("ask report", "anna:one --function report"),
+    "jobs unblock": ("ask report", "anna:one --function report"),
     "publish": ("publish to news", "news hi"),
     "say": ("publish to news", "#news hi"),
     "listen": ("subscribe to news", "--group news"),
