@@ -117,6 +117,7 @@ OPTIONS_OF_OTHERS = {
         "--replicas",
     ),
     *("--endpoints", "--auto-compaction-mode", "--auto-compaction-retention", "--max-txn-ops", "--max-request-bytes"),
+    "--client-cert-auth",
     *("--prefix", "--zmesh-seeds", "--zmesh-first-seed"),
     *("--transport", "--header", "--url", "--bearer-token-env-var"),  # of assistants
     *("--preload", "--worker-class", "--threads", "--max-requests", "--path"),  # of gunicorn, and openapi-python-client
