@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import json
 import logging
 import math
@@ -172,7 +173,7 @@ def _array_of(header: bytes, data: bytes) -> Any:
     """A read-only view of ``data``. Raises ``PeerError``."""
     try:
         described = json.loads(header)
-        import numpy  # optional
+        numpy = importlib.import_module("numpy")  # the receiver has it only if its program uses arrays
 
         dtype = numpy.dtype(described["dtype"])
         if dtype.kind not in PLAIN_DTYPE_KINDS:

@@ -42,8 +42,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "base": frozenset({"*", "msgspec"}),
     "base/backoff.py": PURE | {"msgspec"},
     "base/decoders.py": PROTOCOL,
-    "base/etcd_client.py": frozenset({"*", "aiohttp", "msgspec"}),
-    "base/http_session.py": frozenset({"*", "aiohttp"}),
+    "base/http": frozenset({"*", "aiohttp", "msgspec"}),
     "base/incidents.py": PURE | {"msgspec"},
     "base/limits.py": PURE,
     "base/model.py": PURE | {"base64", "contextvars", "msgspec", "os", "time"},  # for now_ms and message ids
@@ -92,7 +91,7 @@ BROKEN_ON_PURPOSE = {
     "only security imports cryptography, nacl and spake2": ("base/planted.py", "import nacl"),
     "only base.process imports uvloop": ("base/planted.py", "import uvloop"),
     "only the gateway imports starlette, uvicorn and prometheus_client": ("base/planted.py", "import uvicorn"),
-    "patterns work without a mesh: they import only errors, base and messaging.protocol": (
+    "patterns work without a mesh: they import only errors, base, messaging.protocol and functions.encoding": (
         "patterns/planted.py",
         "import zmesh.security",
     ),

@@ -42,7 +42,7 @@ AWAITED_TASKS = {
     "zmesh/registry/discovery/mdns.py": 1,
     "zmesh/registry/discovery/dns.py": 1,
     "zmesh/registry/discovery/service.py": 1,
-    "zmesh/base/etcd_client.py": 1,
+    "zmesh/base/http/etcd_client.py": 1,
     "zmesh/functions/remote.py": 3,
     "zmesh/functions/jobs/index.py": 1,
     "zmesh/functions/jobs/store.py": 1,

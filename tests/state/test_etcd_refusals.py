@@ -11,9 +11,9 @@ import pytest
 from aiohttp import web
 
 from tests.support.real_meshes import PATIENCE_S, in_loop, run, until
-from zmesh.base import etcd_client as etcd
 from zmesh.base.config import parse_etcd_address
-from zmesh.base.etcd_client import MemberUnavailable, failure_of
+from zmesh.base.http import etcd_client as etcd
+from zmesh.base.http.etcd_client import MemberUnavailable, failure_of
 from zmesh.errors import MinorityPartition, PeerError, PeerLost, Refused
 from zmesh.state.protocol.kv_store import Get
 from zmesh.state.strong.etcd_store import EtcdStore

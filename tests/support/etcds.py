@@ -18,7 +18,7 @@ import pytest
 
 from perf.harness.servers import ServerMissing, etcd_command, free_port, installed_etcd
 from tests.support.real_meshes import PATIENCE_S
-from zmesh.base.etcd_client import end_of
+from zmesh.base.http.etcd_client import end_of
 
 POLL_S = 0.02
 QUICK = ["--heartbeat-interval=50", "--election-timeout=500"]  # in ms; leases last a second at least

@@ -12,13 +12,12 @@ of zmesh except ``zmesh.errors``. Put code here only if several components need 
     wildcards.py    names with ``*`` and ``>``, and an index that matches them
     backoff.py      exponential backoff with jitter
     decoders.py     MessagePack decoders that are built on first use
-    etcd_client.py  a client of etcd, for strong keys and for discovery
-    http_session.py HTTP requests to etcd and Consul, with TLS and client certificates
     public.py       gives public classes and functions the name of their public module
     extras.py       the optional dependencies, and the command that installs them
     lazy.py         deferred imports, which keep the start of a program short
     moved.py        former module paths, so that pickles of earlier releases still load
     version.py      the version of zmesh
+    http/           HTTP clients for etcd and Consul
     process/        this process and its operating system: event loop, tasks, timers, threads, forks
     sqlite/         SQLite files with group commit, encryption, and reserved space for a full disk
 """

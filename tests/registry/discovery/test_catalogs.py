@@ -23,8 +23,8 @@ from tests.security.makers import founded
 from tests.support.etcds import SecureEtcd, add_users, administer, need_etcd
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
 from zmesh.base.config import ConsulAddress, TlsFiles
-from zmesh.base.etcd_client import EtcdClient
-from zmesh.base.http_session import tls_context
+from zmesh.base.http.etcd_client import EtcdClient
+from zmesh.base.http.session import tls_context
 from zmesh.errors import PeerError
 from zmesh.registry.discovery import consul
 from zmesh.registry.discovery.addresses import Announcement

@@ -17,7 +17,7 @@ from tests.support.etcds import SecureEtcd, add_users, administer, need_etcd
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
 from zmesh import AgentNetwork, ConsistencyLevel, NetworkConfig
 from zmesh.base.config import TlsFiles, parse_discovery_address
-from zmesh.base.http_session import tls_context
+from zmesh.base.http.session import tls_context
 from zmesh.errors import ConfigurationError, Refused
 
 

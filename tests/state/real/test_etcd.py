@@ -12,8 +12,8 @@ import pytest
 
 from tests.support.etcds import Etcd, SecureEtcd, add_users, administer, need_etcd
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
-from zmesh.base import etcd_client as module
 from zmesh.base.config import parse_etcd_address
+from zmesh.base.http import etcd_client as module
 from zmesh.errors import (
     ConfigurationError,
     MessageTooLarge,

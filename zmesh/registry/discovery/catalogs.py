@@ -18,7 +18,7 @@ import msgspec
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.config import EtcdAddress
-from zmesh.base.etcd_client import (
+from zmesh.base.http.etcd_client import (
     DELETED,
     EtcdClient,
     EtcdKeyValue,

@@ -16,7 +16,7 @@ import aiohttp
 import msgspec
 
 from zmesh.base.config import ConsulAddress
-from zmesh.base.http_session import MAX_SHOWN, OK, HttpSession
+from zmesh.base.http.session import MAX_SHOWN, OK, HttpSession
 from zmesh.errors import NetworkError, PeerError, Refused
 from zmesh.registry.discovery.addresses import Announcement, instance_label
 from zmesh.registry.discovery.catalogs import ANSWER_S, LEASE_S, Listing

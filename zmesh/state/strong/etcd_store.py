@@ -2,7 +2,7 @@
 
 ``EtcdStore`` implements ``StrongStore``, as the client of the mesh's own Raft group does. Below it are the guards,
 which ensure that a transaction takes effect once, and the layout of a mesh's keys in etcd.
-``zmesh/base/etcd_client.py`` has the requests and messages.
+``zmesh/base/http/etcd_client.py`` has the requests and messages.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from itertools import count
 from typing import Final
 
 from zmesh.base.config import EtcdAddress, parse_etcd_address
-from zmesh.base.etcd_client import (
+from zmesh.base.http.etcd_client import (
     DELETED,
     DeleteRangeRequest,
     EtcdClient,

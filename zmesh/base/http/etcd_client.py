@@ -18,7 +18,7 @@ import msgspec
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.config import EtcdAddress
-from zmesh.base.http_session import MAX_SHOWN, OK, HttpSession, ssl_error_behind
+from zmesh.base.http.session import MAX_SHOWN, OK, HttpSession, ssl_error_behind
 from zmesh.base.process.loop import LoopThread, outcome
 from zmesh.base.process.portability import keep_alive
 from zmesh.errors import (
