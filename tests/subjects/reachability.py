@@ -105,7 +105,7 @@ class FirewalledMesh(MembershipMesh):
 
 
 class RelayingProcess(MembershipProcess):
-    """A node that chooses routes and relays. It is the ``PeerState`` of its ``PathSearch``."""
+    """A node that chooses routes and relays. It is the ``Connectivity`` of its ``PathSearch``."""
 
     mesh: FirewalledMesh
 
@@ -136,7 +136,7 @@ class RelayingProcess(MembershipProcess):
     def reaches(self, node_id: str) -> bool:
         return self.mesh.works(self.node_id, node_id, self.routes.get(node_id, ""))
 
-    # -- ``PeerState`` -------------------------------------------------------------------------------------------------
+    # -- ``Connectivity`` ----------------------------------------------------------------------------------------------
 
     def member(self, node_id: str) -> Contact | None:
         alive = self.machine.view.members.get(node_id)

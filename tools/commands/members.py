@@ -44,11 +44,12 @@ async def members(context: CommandContext) -> Reports:
     for report in table_reports("member", nodes, lambda node: node_row(node, is_cut_off=node.node_id in cut_off)):
         yield report
     lines = [partition_line(status)] if missing else []
-    lines += reasons.values()
     if status.has_majority is False:
         lines.append(MINORITY)
     if lines:
         yield Report("", [f"! {line}" for line in lines], beside_output=True)
+    if reasons:
+        yield Report("", [f"! {reason}" for reason in reasons.values()], beside_output=True, is_for_logs=True)
 
 
 PATH_PROBLEMS = (IncidentKind.NO_PATH, IncidentKind.ONE_SIDED, IncidentKind.NOT_DIALLED)

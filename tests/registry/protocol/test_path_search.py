@@ -13,7 +13,7 @@ def contact(name, *more_hosts):
 
 
 class Caller:
-    """Drives a ``PathSearch`` whose checks end at once, and is its ``PeerState``."""
+    """Drives a ``PathSearch`` whose checks end at once, and is its ``Connectivity``."""
 
     def __init__(self, *others):
         self.search = PathSearch(self)

@@ -80,10 +80,12 @@ def test_members_without_a_path_say_so_until_there_is_a_relay(internet: Internet
     mesh.start("server", internet.machine(), relay=False)
     one, lamp = map(mesh.start, ("one", "lamp"), machines)
     soon(lambda: without_path(one) == {"lamp"} and without_path(lamp) == {"one"}, lambda: one("problems"))
-    rows = [line.split()[:2] for line in run(one, "members").stdout.splitlines()]
-    assert ["lamp", "unreachable"] in rows
+    members = run(one, "members")
+    assert ["lamp", "unreachable"] in [line.split()[:2] for line in members.stdout.splitlines()]
+    assert "! lamp " in members.stderr
     findings = map(json.loads, run(lamp, "doctor", "--json").stdout.splitlines())
-    assert any(each["ok"] is False and "one is a member of the mesh, but" in each["text"] for each in findings)
+    faults = [each["text"] for each in findings if each["ok"] is False]
+    assert any(text.startswith("lamp, since") and ": one " in text and "cannot connect" in text for text in faults)
     mesh.start("spare", internet.machine())
     both_ways("talk", one, lamp)
     soon(lambda: not without_path(one) and not without_path(lamp), lambda: one("problems"))

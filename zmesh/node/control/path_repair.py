@@ -46,7 +46,7 @@ class _Complaint(Struct, frozen=True):
 
 
 class PathRepair:
-    """Makes sure that this node has a path to the members that it needs, and implements ``PeerState``.
+    """Makes sure that this node has a path to the members that it needs, and implements ``Connectivity``.
 
     ``NatTraversal`` gets a node its relays, but only notices the peers that this node can dial. This class covers the
     pairs of which neither can dial the other. It has three roles: as the caller it sends ``PathReport``, as the
@@ -72,7 +72,7 @@ class PathRepair:
         self._search = PathSearch(self, self._timeout_scale)
         self._complaints: dict[str, _Complaint] = {}
 
-    # -- ``PeerState`` -------------------------------------------------------------------------------------------------
+    # -- ``Connectivity`` ----------------------------------------------------------------------------------------------
 
     def member(self, node_id: str) -> Contact | None:
         alive = self._membership.view.members.get(node_id)

@@ -73,7 +73,7 @@ class OfferPath(Struct, frozen=True):
 PathEffect = CheckPath | Redial | SendReport | OfferPath
 
 
-class PeerState(Protocol):
+class Connectivity(Protocol):
     """What a ``PathSearch`` needs to know about the other members."""
 
     def member(self, node_id: str) -> Contact | None:
@@ -96,7 +96,7 @@ class _Step(enum.Enum):
     RESTING = enum.auto()  # there is a path, and symptoms are ignored
 
 
-class _Search(Struct):
+class _MemberSearch(Struct):
     contact: Contact
     symptom: Symptom
     began_at: float
@@ -118,10 +118,10 @@ class PathSearch:
     when one of these paths works. Inputs take the time, and return effects in order.
     """
 
-    def __init__(self, peers: PeerState, timeout_scale: float = 1.0) -> None:
+    def __init__(self, peers: Connectivity, timeout_scale: float = 1.0) -> None:
         self._peers = peers
         self._scale = timeout_scale
-        self._searches: dict[str, _Search] = {}
+        self._searches: dict[str, _MemberSearch] = {}
 
     def is_failing(self, node_id: str) -> bool:
         """Whether the last check of this member has failed, and no path was found since."""
@@ -146,7 +146,7 @@ class PathSearch:
             search.wanted_at = now
         elif search is not None or len(self._searches) < MAX_SEARCHES:
             due = now + symptom.wait_s * self._scale
-            self._searches[contact.node_id] = _Search(contact, symptom, now, now, due)
+            self._searches[contact.node_id] = _MemberSearch(contact, symptom, now, now, due)
 
     def answered(self, now: float, node_id: str, *, is_relayed: bool) -> None:
         """Process a completed handshake. A relay leads to all ports, but a direct handshake proves only the first."""
@@ -201,7 +201,7 @@ class PathSearch:
                 effects.append(CheckPath(search.contact, search.symptom.timeout_s * self._scale))
         return effects
 
-    def _is_over(self, now: float, search: _Search, *, is_member: bool) -> bool:
+    def _is_over(self, now: float, search: _MemberSearch, *, is_member: bool) -> bool:
         unused_s = UNUSED_S if is_member else REMOVED_S
         if search.step is _Step.RESTING or now - search.wanted_at > unused_s * self._scale:
             return True
@@ -212,13 +212,13 @@ class PathSearch:
     def _may_check(self) -> bool:
         return sum(1 for each in self._searches.values() if each.step is _Step.CHECKING) < MAX_CHECKING
 
-    def _rest(self, now: float, search: _Search) -> None:
+    def _rest(self, now: float, search: _MemberSearch) -> None:
         search.step = _Step.RESTING
         search.failure = ""
         search.is_lasting = False
         search.due = now + REST_S * self._scale
 
-    def _report(self, now: float, search: _Search) -> list[PathEffect]:
+    def _report(self, now: float, search: _MemberSearch) -> list[PathEffect]:
         """Use the best intermediary, and in each round another one too: not all of them reach the member."""
         node_id = search.contact.node_id
         candidates = [each for each in self._peers.intermediaries(node_id) if not self.is_failing(each.node_id)]
