@@ -112,8 +112,8 @@ async def test_a_worker_is_new_for_the_given_time_while_its_node_is_active(mesh)
     catalog = catalog_of(a)
     assert not catalog.has_new_worker("add", 10.0)
     await a.serve(add)
-    await asyncio.sleep(3.0)
-    assert [catalog.has_new_worker("add", within_s) for within_s in (2.99, 3.01)] == [False, True]
+    await asyncio.sleep(30.0)
+    assert [catalog.has_new_worker("add", within_s) for within_s in (29.99, 30.01)] == [False, True]
     await a.drain()
     assert not catalog.has_new_worker("add", 100.0)
 

@@ -1,9 +1,11 @@
 """Remotes, the server and the service: the details of options, errors, slots and timeouts."""
 
 import asyncio
+import functools
 import json
 import logging
 import pickle
+import re
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
@@ -350,8 +352,9 @@ async def test_every_kind_of_stream_raises_its_listed_errors_and_is_closed(mesh,
     assert "the generator plain raised an exception while it was being closed" in caplog.text
 
 
+@pytest.mark.parametrize(("max_bytes", "count"), [(9_999, 10), (10_000, 11)])
 @simulated
-async def test_a_stream_that_is_awaited_ends_at_the_size_of_a_message(mesh):
+async def test_a_stream_that_is_awaited_ends_at_the_size_of_a_message(mesh, max_bytes, count):
     made = []
 
     async def blocks() -> AsyncIterator[bytes]:
@@ -359,10 +362,10 @@ async def test_a_stream_that_is_awaited_ends_at_the_size_of_a_message(mesh):
             made.append(None)
             yield bytes(997)  # 1,000 in MessagePack
 
-    a = await mesh.node("a", max_message_bytes=10_000)
+    a = await mesh.node("a", max_message_bytes=max_bytes)
     await a.serve(blocks)
     error = await failure_of(a.remote("blocks")(), zmesh.HandlerFailed)
-    assert (error.error_type, len(made)) == ("MessageTooLarge", 11)
+    assert (error.error_type, len(made)) == ("MessageTooLarge", count)
 
 
 @simulated
@@ -404,3 +407,53 @@ async def test_calls_that_wait_for_a_slot_do_not_use_up_the_handlers(mesh):
         began = now()
         await asyncio.gather(*(a.remote(name)(seconds=1.0) for _ in range(count)))
         assert now() - began == pytest.approx(expected_s, abs=0.1)
+
+
+def defined_in(module, qualified_name, name="load", *, durable=True):
+    def function() -> None:
+        pass
+
+    function.__module__ = module
+    function.__qualname__ = qualified_name
+    function.__name__ = name
+    return zmesh.function(function, durable=durable)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "outcome"),
+    [
+        (defined_in("a", "load"), defined_in("b", "load"), "refused"),
+        (defined_in("a", "load"), functools.partial(defined_in("a", "load")), ""),
+        (defined_in("a", "load"), defined_in("b", "add", "add"), ""),
+        (defined_in("a", "load"), defined_in("b", "save", "save"), ""),
+        (defined_in("b", "load"), defined_in("a", "load", durable=False), "calls"),
+        (defined_in("a", "load", durable=False), defined_in("b", "load"), "calls"),
+        *[(defined_in("a", "load"), defined_in("b", f"{owner}.load"), "jobs") for owner in "Az"],
+        *[(defined_in("a", f"{owner}.load"), defined_in("b", f"{owner}.load"), "jobs") for owner in "Az"],
+    ],
+)
+@simulated
+async def test_namesakes_are_refused_if_both_are_durable_functions_and_otherwise_get_a_warning(
+    mesh, caplog, first, second, outcome
+):
+    a = await mesh.node("a")
+    await a.serve(nap)
+    await a.serve(first)
+    if outcome == "refused":
+        assert "a.load and b.load are both served" in str(await failure_of(a.serve(second), zmesh.UsageError))
+        await a.serve(second, name="load")  # by intent
+    else:
+        await a.serve(second)
+        assert re.findall(r"would get the (\w+) of the other", caplog.text) == ([outcome] if outcome else [])
+
+
+@simulated
+async def test_an_async_generator_needs_no_thread(mesh):
+    class Ticker:
+        async def __call__(self) -> AsyncIterator[bool]:
+            yield True
+
+    a = await mesh.node("a")
+    await a.serve(ticks)
+    await a.serve(Ticker(), name="ticker")
+    assert [server._is_plain for server in a._functions._servers] == [False, False]

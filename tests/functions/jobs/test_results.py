@@ -129,7 +129,7 @@ async def test_a_worker_writes_the_arguments_of_a_job_by_their_types(mesh):
     caller, worker = await mesh.pair()
     agent = await worker.serve(sign_in)
     job = await caller.remote(sign_in).spawn(Login(userName="anna", password="hunter2"))
-    assert json.loads(await job.arguments_json()) == {"login": {"userName": "anna", "password": "**********"}}
+    assert await job.arguments_json() == b'{"login":{"userName":"anna","password":"**********"}}'
     await agent.close()
     await worker.serve(shown, name="sign_in")  # another version, which refuses them
     await asyncio.sleep(1.0)
