@@ -88,7 +88,7 @@ class FirewalledMesh(MembershipMesh):
 
     def has_relay_for(self, source: str, target: str) -> bool:
         """Whether both can dial a node that relays, which may be the source itself."""
-        relays = self.world.hosts.keys() - self.declining - {target}
+        relays = [name for name in self.world.hosts if name != target and name not in self.declining]
         return any(self.can_dial(source, relay) and self.can_dial(target, relay) for relay in relays)
 
     def block(self, pairs: Iterable[tuple[str, str]]) -> Callable[[], None]:
@@ -149,7 +149,7 @@ class RelayingProcess(MembershipProcess):
         return False
 
     def intermediaries(self, node_id: str) -> Sequence[Contact]:
-        silent = set(self.machine.suspects())
+        silent = self.machine.suspects()
         others = [
             each.contact for name, each in self.machine.view.members.items() if name not in (node_id, self.node_id)
         ]

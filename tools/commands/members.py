@@ -53,7 +53,7 @@ async def members(context: CommandContext) -> Reports:
 
 
 PATH_PROBLEMS = (IncidentKind.NO_PATH, IncidentKind.ONE_SIDED, IncidentKind.NOT_DIALLED)
-LOCAL_ANSWER_S = 1.0  # for a node of this machine; a node that is blocked must not delay the list for long
+LOCAL_ANSWER_S = 3.0  # for a node of this machine; a node that is blocked must not delay the list for long
 
 
 async def _path_problems(context: CommandContext) -> dict[str, str]:
@@ -68,8 +68,9 @@ async def _path_problems(context: CommandContext) -> dict[str, str]:
         local = {node.node_id for node in await asyncio.to_thread(keystore.running)}
         up = [node for node in network.registry.nodes(NodeStatus.ACTIVE) if not (node.is_self or node.is_client)]
         if asked := next((node.node_id for node in up if node.node_id in local), None):
+            timeout_s = max(LOCAL_ANSWER_S, network.config.effective_timings.least_wait_s)
             with suppress(NetworkError):
-                problems += (await network.activity(asked, LOCAL_ANSWER_S)).problems or ()
+                problems += (await network.activity(asked, timeout_s)).problems or ()
     return {problem.source: problem.reason for problem in problems if problem.kind in PATH_PROBLEMS and problem.source}
 
 
