@@ -136,6 +136,7 @@ nav:
           - Functions: reference/functions.md
           - Types: reference/types.md
           - Jobs: reference/jobs.md
+          - reference/replay.md
           - reference/workers.md
           - reference/clients.md
           - Agents and messages: reference/agents.md

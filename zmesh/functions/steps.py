@@ -71,6 +71,7 @@ def _is_form_of(form: bytes | None, value: object) -> bool:
 class _Function(NamedTuple):
     """What a step needs of a local function. Reading a signature is slow, so this is cached."""
 
+    label: str
     reader: Reader
     is_plain: bool
     defaults: Defaults
@@ -86,7 +87,9 @@ def _inspect(work: Any, name: str) -> _Function:
     known = cache.get(function) if cache else None
     if known is None:
         reader = result_reader(work, f"the step {name}")
-        known = _Function(reader, not is_coroutine_function(work), Defaults.of(_parameters_of(work)))
+        known = _Function(
+            qualified_name(work), reader, not is_coroutine_function(work), Defaults.of(_parameters_of(work))
+        )
         if inspect.isfunction(function):
             cache[function] = known
     return known
@@ -139,8 +142,8 @@ class Step:
                     "a step cannot be a lambda, because on replay it is identified by its function's name and its "
                     "arguments: write step(search, topic) instead of step(lambda: search(topic))"
                 )
-            self.label = qualified_name(work)
-            self._reader, self.is_plain, self._defaults = _inspect(work, self.name)
+            label, self._reader, self.is_plain, self._defaults = _inspect(work, self.name)
+            self.label = qualified_name(work) if inspect.ismethod(work) else label  # that depends on the instance
         if step_id is not None:
             self.name = step_id
             self.label = repr(step_id)

@@ -103,6 +103,40 @@ def test_a_job_of_the_web_application_outlives_its_server_and_waits_for_a_worker
             assert ask("/nothing")["status"] == 404
 
 
+def test_a_plain_job_that_waits_for_its_child_frees_its_slot_and_its_thread(tmp_path):
+    @zmesh.function(durable=True, concurrency=1)
+    def count(depth: int) -> int:
+        if not depth:
+            return 0
+        with zmesh.connect() as mesh:
+            return 1 + mesh.remote(count).spawn(depth - 1).result()
+
+    async def main():
+        async with zmesh.AgentNetwork(config(tmp_path, "a")) as network:
+            await network.serve(count)
+            return await (await network.remote(count).spawn(2)).result(PATIENCE_S)
+
+    assert asyncio.run(main()) == 2
+
+
+def test_an_exit_in_a_task_of_a_job_fails_only_that_job(tmp_path):
+    async def leave() -> None:
+        sys.exit(2)
+
+    @zmesh.function(durable=True)
+    async def gathers() -> None:
+        await asyncio.gather(leave())
+
+    async def main():
+        async with zmesh.AgentNetwork(config(tmp_path, "a")) as network:
+            await network.serve(gathers)
+            with pytest.raises(zmesh.HandlerFailed, match=r"raised SystemExit\(2\)"):
+                await (await network.remote(gathers).spawn()).result(PATIENCE_S)
+            assert asyncio.get_running_loop().get_task_factory() is None
+
+    zmesh.run(main())
+
+
 def test_a_cancelled_plain_job_keeps_its_slot_until_its_thread_ends(tmp_path):
     began, may_end = threading.Semaphore(0), threading.Event()
 
