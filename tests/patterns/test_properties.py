@@ -5,6 +5,7 @@ from __future__ import annotations
 import array
 import asyncio
 import inspect
+import logging
 import os
 import re
 import signal
@@ -40,7 +41,6 @@ from tests.patterns.table import (
     Stage,
     staged,
 )
-from tests.support.real_meshes import until
 from zmesh.errors import AddressInUse, HandlerFailed, Refused, RequestTimeout
 from zmesh.patterns import Certificate, Json
 
@@ -172,9 +172,18 @@ def unusable_key() -> dict[int, int | bytes]:
 
 @holds(CLIENT)
 async def a_wrong_key_is_logged(pattern: Pattern, start: Start, log: pytest.LogCaptureFixture) -> None:
-    async with start(client_settings={"options": unusable_key()}) as stage:
-        await pattern.start(stage)
-        await until(lambda: any("handshake failed" in line for line in log.messages), "the handshake is logged")
+    loop = asyncio.get_running_loop()
+    logged = asyncio.Event()
+
+    def notice(record: logging.LogRecord) -> bool:
+        if "handshake failed" in record.getMessage():
+            loop.call_soon_threadsafe(logged.set)
+        return True
+
+    with log.filtering(notice):
+        async with start(client_settings={"options": unusable_key()}) as stage:
+            await pattern.start(stage)
+            await logged.wait()
 
 
 @holds(REQUESTS)
