@@ -41,7 +41,7 @@ else:
         "zmesh.functions.jobs.status": "JobCounts JobState JobStatus JobStep",
         "zmesh.functions.signatures": "FunctionInfo",
         "zmesh.messaging.protocol.progress": "Progress",
-        "zmesh.node.context": "Context",
+        "zmesh.node.context": "Context StepCaller",
     }
 
     def __getattr__(name: str) -> object:

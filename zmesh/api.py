@@ -85,7 +85,7 @@ from zmesh.node.admin.pairing import JoinRequest, NearbyMesh
 from zmesh.node.admin.recovery import StoreRecovery
 from zmesh.node.administrator import AuthorityMember
 from zmesh.node.assembly import NetworkInfo
-from zmesh.node.context import Context
+from zmesh.node.context import Context, StepCaller
 from zmesh.node.network import AgentNetwork
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.member_table import RegistryEvent, RegistryEventKind
@@ -245,6 +245,7 @@ __all__ = [
     "Singleton",
     "State",
     "Statistics",
+    "StepCaller",
     "StoreRecovery",
     "StoredDeadLetters",
     "Stream",

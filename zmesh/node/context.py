@@ -44,8 +44,9 @@ class _Done:
 _DONE: Final = _Done()
 
 
+@exported_from("zmesh")
 class StepCaller(Protocol):
-    """For type checkers: what ``Context.step_with`` returns."""
+    """What ``Context.step_with`` returns. Call it like ``Context.step``."""
 
     @overload
     def __call__(
@@ -140,7 +141,7 @@ class Context(ContextParameter):
         """
         return self._step(None, 0, work, *args, **kwargs)
 
-    def step_with(self, *, id: str | None = None, retries: int = 0) -> StepCaller:  # noqa: A002
+    def step_with(self, *, id: str | None = None, retries: int = 0) -> StepCaller:  # noqa: A002  # as in JobStatus
         """Return ``step`` with options, as in ``await context.step_with(id="charge", retries=3)(charge, order)``.
 
         With an ``id``, the step is matched by that alone, so its function and its arguments may change while jobs run.
@@ -175,7 +176,7 @@ class Context(ContextParameter):
         question: str,
         kind: object = str,
         *,
-        id: str | None = None,  # noqa: A002
+        id: str | None = None,  # noqa: A002  # as in JobStatus
         timeout_s: float | None = None,
     ) -> Coroutine[Any, Any, Any]:
         """Suspend the job until somebody answers with a value of the type ``kind``, and return that answer.

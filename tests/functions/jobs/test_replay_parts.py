@@ -146,12 +146,14 @@ class Options:
 
 
 CLIENT = object()
+SMALL = Options(1)
+LARGE = Options(2)
 
 
 def test_only_completed_arguments_are_stored_and_unset_fields_stay_unset():
     def plain(number: int, patch: dict[str, int]) -> None: ...
-    def first(patch: Patch, options: Options = Options(1), client: object = CLIENT) -> None: ...  # noqa: B008
-    def second(patch: Patch, options: Options = Options(2), added: int = 7) -> None: ...  # noqa: B008
+    def first(patch: Patch, options: Options = SMALL, client: object = CLIENT) -> None: ...
+    def second(patch: Patch, options: Options = LARGE, added: int = 7) -> None: ...
 
     assert fix_arguments(Signature(plain), msgspec.msgpack.encode({"patch": {}, "number": 1}), None).completion is None
     payload = b'{"patch": {"name": "a"}}'
