@@ -27,10 +27,10 @@ from zmesh.functions.values.graph import (
     Alternatives,
     Array,
     Constrained,
+    Container,
     Delegated,
     Dictionary,
     FixedTuple,
-    Items,
     Named,
     Record,
     RecordField,
@@ -133,7 +133,7 @@ class _Builder:
             case Alternatives():
                 members = sorted(kind.members, key=lambda member: member.shapes == {"null"})
                 return {"anyOf": [self.schema(member) for member in members]}
-            case Items():
+            case Container():
                 items = self.schema(kind.item)
                 return {"type": "array", "items": items} if items else {"type": "array"}
             case FixedTuple():
@@ -353,7 +353,7 @@ def _add_constraint(schema: Schema, constraint: Constraint, kind: Type) -> None:
         if bound is not False:
             schema["format"] = "date-time" if cls is datetime.datetime else "time"
     elif name in ("min_length", "max_length") and not isinstance(kind, Record):
-        json_type = "array" if isinstance(kind, Items) else "object" if cls is dict else "string"
+        json_type = "array" if isinstance(kind, Container) else "object" if cls is dict else "string"
         size = 4 * ((bound + 2) // 3) if cls in (bytes, bytearray, memoryview) else bound  # in base64
         _tighten(schema, name[:3] + _LENGTH_NOUNS[json_type], size, is_lower=name == "min_length")
 

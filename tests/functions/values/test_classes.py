@@ -108,6 +108,10 @@ class Colour(enum.StrEnum):
     RED = "red"
 
 
+class Shade(enum.Enum):
+    DARK = 1
+
+
 class Amount(pydantic.BaseModel):
     value: float | decimal.Decimal | bytes | None
 
@@ -147,6 +151,7 @@ CREDIT = Credit(cents=5)
         (tuple[int, ...] | list[int], [1]),
         (list[str] | list[int], [1]),
         (float | int | uuid.UUID | str, 1),
+        (list[Literal[Shade.DARK, "light"]], [Shade.DARK, "light"]),
         (Amount, Amount(value=decimal.Decimal("1.5"))),
     ],
 )
@@ -163,6 +168,7 @@ def test_value_keeps_its_class(annotation, value):
         (list[Animal], [Animal("a"), Dog("b")], "[1]: expected `Animal`, got its subclass 'Dog', which would lose"),
         (Animal | Credit, Dog("b"), "expected `Animal`, got its subclass 'Dog'"),
         (Page[Credit], Page[Credit](item=type("Bonus", (Credit,), {})(cents=1)), ".item: expected `Credit`, got its"),
+        (pydantic.BaseModel, CREDIT, "expected `BaseModel`, got its subclass 'Credit'"),
         (Pair, Couple(1), "a `Couple` would arrive as its base class `Pair`"),
         (dict[str, str | uuid.UUID], {"a": uuid.UUID(int=1)}, "['a']: a `UUID` would arrive as a `str`, because"),
         (Colour | str, Colour.RED, "a `Colour` would arrive as a `str`"),
@@ -206,7 +212,7 @@ class Cow(pydantic.BaseModel):
 @pytest.mark.parametrize(
     ("annotation", "value", "names"),
     [
-        (Credit | Debit, DEBIT, ["Debit"]),
+        (Credit | Debit, DEBIT, ["Debit", "BaseModel"]),
         (Animal | Dog, Animal("rex"), ["Animal"]),
         (Animal, Dog("rex"), ["Dog", "Animal"]),
         (Credit, CREDIT, None),
@@ -255,6 +261,7 @@ def test_json_may_name_a_class_and_otherwise_gets_the_first_that_uses_most_keys(
         (dict[int, Pair], '{"x": [1]}', "invalid key: expected `int`, got `str`: 'x'"),
         (dict[int, Pair], '{"1": [1], "1.0": [2]}', "invalid key: '1.0' means the same as another key"),
         (dict[int, Pair], '{"1.5": [1]}', "invalid key: expected `int`, got `float`: 1.5"),
+        (Literal[Shade.DARK], "true", "expected one of 1 (DARK), got True"),
         (set[Any], "[{}]", "unhashable"),
     ],
 )

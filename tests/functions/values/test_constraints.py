@@ -160,6 +160,26 @@ def test_each_member_of_a_union_has_its_own_constraint():
         assert "expected `int` < 0, got 5" in refusal(from_json, annotation, wrap(5))
 
 
+def test_strict_type_is_not_coerced_in_messagepack_either():
+    class Strict(pydantic.BaseModel, strict=True):
+        counts: tuple[int, ...] = ()
+        loose: int = Field(0, strict=False)
+        parsed: Annotated[int, pydantic.BeforeValidator(int)] = 0
+
+    class Parsing(pydantic.BaseModel):
+        n: pydantic.StrictInt
+
+        @pydantic.field_validator("n", mode="before")
+        @classmethod
+        def parse(cls, n):
+            return int(n)
+
+    assert sent(pydantic.PositiveInt, "5") == sent(Parsing, {"n": "5"}).n == 5
+    assert sent(Strict, {"counts": [1], "loose": "5", "parsed": "5"}) == Strict(counts=(1,), loose=5, parsed=5)
+    assert refusal(sent, pydantic.StrictInt, "5") == "expected `int`, got `str`: '5'"
+    assert refusal(sent, Strict, {"counts": [True]}) == ".counts[0]: expected `int`, got `bool`: True"
+
+
 def test_validator_in_a_union_runs_once():
     doubled = Annotated[int, pydantic.AfterValidator(lambda n: 2 * n)]
     assert sent(model_of(doubled | datetime.date), {"n": 1}).n == 2

@@ -101,6 +101,14 @@ def test_offset_that_cannot_be_sent_is_refused(offset):
     assert said.startswith(f"[1].at[1]: the UTC offset of 1890-01-01T00:00:00{offset} cannot be sent")
 
 
+def test_dict_with_instances_as_keys_has_datetimes_only_in_utc():
+    key = dataclasses.make_dataclass("Key", [("number", int)], frozen=True)
+    holder = dataclasses.make_dataclass("Holder", [("times", dict[key, datetime.datetime])])
+    in_utc = holder({key(1): NEW_YEAR.astimezone(datetime.UTC)})
+    assert sent(holder, in_utc) == in_utc
+    assert "only with datetimes in UTC" in refusal(sent, holder, holder({key(1): NEW_YEAR}))
+
+
 def test_json_refuses_an_offset_with_seconds():
     write = signature_for(Any).write_result
     assert write([moment("1890-01-01T00:00+00:53")], as_json=True) == b'["1890-01-01T00:00:00+00:53"]'

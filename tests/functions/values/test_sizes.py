@@ -1,5 +1,6 @@
 """Time and memory grow no faster than the request, and schemas no faster than their types."""
 
+import contextlib
 import dataclasses
 import enum
 import json
@@ -140,6 +141,32 @@ def test_recursive_union_is_validated_in_linear_time(leaf, encode):
     except zmesh.InvalidArguments:
         assert leaf == 1
     assert len(VALIDATED) < 500  # pydantic alone takes 3 ** 8
+
+
+def counted(value):
+    VALIDATED.append(value)
+    return value
+
+
+class Sum(pydantic.BaseModel):
+    sign: Literal["+"]
+    count: Annotated[int, pydantic.AfterValidator(counted)]
+    rest: "Sum | Difference | None"
+
+
+class Difference(Sum):
+    sign: Literal["-"]
+
+
+@pytest.mark.parametrize("sign", ["+", "?"])
+def test_recursive_union_with_constants_is_validated_in_linear_time(sign):
+    value = None
+    for _ in range(12):
+        value = {"sign": sign, "count": 1, "rest": value}
+    VALIDATED.clear()
+    with contextlib.suppress(zmesh.InvalidArguments):
+        assert from_json(Sum, json.dumps(value)).rest.rest.sign == sign
+    assert len(VALIDATED) == (12 if sign == "+" else 0)
 
 
 def test_deep_tree_keeps_the_class_of_each_node():

@@ -17,7 +17,7 @@ import msgspec
 from zmesh.functions.values import wire
 from zmesh.functions.values.constraints import is_field_info
 from zmesh.functions.values.mismatch import Mismatch
-from zmesh.functions.values.sending import fields_of
+from zmesh.functions.values.wire import fields_of
 
 # MessagePack extension types, which keep these apart from lists.
 _SET: Final = 16

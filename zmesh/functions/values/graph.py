@@ -35,6 +35,7 @@ PYDANTIC: Final = "pydantic"
 CONSTRAINTS: Final = "constraints"  # that pydantic does not check
 PYDANTIC_CONSTRAINTS: Final = "pydantic constraints"
 VALIDATORS: Final = "validators"  # metadata with which pydantic may change a value
+STRICT: Final = "strict"  # a plain value that pydantic must not coerce
 OVERLAPS: Final = "overlaps"  # a union in which two members can be encoded alike
 ALIAS_CLASH: Final = "alias clash"  # a model in which one field's alias is another field's name
 RECURSIVE: Final = "recursive"
@@ -132,6 +133,10 @@ class Scalar(Type):
         self.cls = cls
         self.choices = choices
 
+    @property
+    def is_strict(self) -> bool:
+        return STRICT in self.traits
+
     @cached_property
     def encoded_choices(self) -> list[Any]:
         """The choices, or the members of an enum, as they are encoded. Empty if the type has no such list."""
@@ -179,7 +184,7 @@ class Array(Type):
         return isinstance(value, sys.modules["numpy"].ndarray)
 
 
-class Items(Type):
+class Container(Type):
     """Any number of items of one type. ``declared`` may be abstract, such as ``Sequence``; ``cls`` is what is built."""
 
     def __init__(self, annotation: Any, declared: type, cls: type, item: Type) -> None:

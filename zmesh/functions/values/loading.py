@@ -23,15 +23,16 @@ from zmesh.functions.values import graph, wire
 from zmesh.functions.values.arrays import is_exact_as_float, is_packed_array, read_array
 from zmesh.functions.values.checks import check_constraints, may_have_rounded, set_class_defaults
 from zmesh.functions.values.graph import (
+    SHAPES,
     TIME_EXAMPLES,
     Alternatives,
     Array,
     Constrained,
+    Container,
     Delegated,
     Dictionary,
     FixedTuple,
     Flavor,
-    Items,
     Record,
     RecordField,
     Scalar,
@@ -44,6 +45,7 @@ from zmesh.functions.values.unions import candidates_for, check_class_name, is_w
 from zmesh.functions.values.wire import CLASS_KEY
 
 CACHED_TYPES: Final = 512
+_PREPARED_TRAITS: Final = frozenset({graph.OVERLAPS, graph.STRICT})
 _BYTES: Final = (bytes, bytearray, memoryview)
 _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]{0,400})(\.[0-9]+)?([eE][-+]?[0-9]{1,3})?")
 _MSGSPEC_ERRORS: Final = (msgspec.ValidationError, TypeError, ValueError, OverflowError)
@@ -134,7 +136,7 @@ class Loader:
     def _load(self, kind: Type, value: Any) -> Any:
         # A recursive type gets no shortcut: after an error, each level would convert all that is below it again.
         is_quick = self._is_plain and not self._checks_floats and graph.RECURSIVE not in kind.traits
-        if is_quick and isinstance(kind, Items | Dictionary | Record) and kind.is_for_msgspec:
+        if is_quick and isinstance(kind, Container | Dictionary | Record) and kind.is_for_msgspec:
             with suppress(*_MSGSPEC_ERRORS):
                 return self._convert(kind, value)
         return self.build(kind, value)
@@ -161,7 +163,7 @@ class Loader:
                 return self.choose(kind, value)[1]
             case Record():
                 return self._record(kind, value)
-            case Items():
+            case Container():
                 return self._items(kind, value)
             case FixedTuple():
                 _check_length(value, len(kind.items), len(kind.items))
@@ -187,6 +189,8 @@ class Loader:
         cls = kind.cls
         if type(value) is cls:
             return value
+        if graph.NOT_FOR_MSGSPEC in kind.traits:
+            return _enum_literal(kind, value)
         if cls is msgspec.Raw:
             return msgspec.Raw(wire.write(self._untyped(value), self._is_json))
         if self._is_json and "int" in kind.shapes and cls is not float and is_whole(value):
@@ -203,7 +207,7 @@ class Loader:
             raise _scalar_error(kind, value, str(error)) from None
         return kind.annotation(converted) if is_path else converted
 
-    def _items(self, kind: Items, value: Any) -> Any:
+    def _items(self, kind: Container, value: Any) -> Any:
         if not isinstance(value, list | tuple):
             raise wrong_shape("array", value)
         item = kind.item
@@ -322,7 +326,7 @@ class Loader:
 
     def _prepare(self, kind: Type, value: Any, by_alias: bool) -> Any:  # noqa: C901  # one case for each kind of type
         """Data as pydantic needs it to build exactly what was sent. Errors in it are left for pydantic to find."""
-        if self._is_plain and not (by_alias or self._checks_floats or graph.OVERLAPS in kind.traits):
+        if self._is_plain and not (by_alias or self._checks_floats) and kind.traits.isdisjoint(_PREPARED_TRAITS):
             return value
         core = kind.core
 
@@ -332,7 +336,7 @@ class Loader:
         match core:
             case Scalar() if core.cls is decimal.Decimal and type(value) is decimal.Decimal:
                 return str(value)  # pydantic reads a number in JSON as a float
-            case Scalar() if core.cls is float and type(value) is int:
+            case Scalar() if core.is_strict or (core.cls is float and type(value) is int):
                 self._scalar(core, value)
             case Array() if is_packed_array(value):
                 return read_array(value, core.scalar_type)
@@ -344,7 +348,7 @@ class Loader:
                 return self._prepare_map(core, value, by_alias)
             case Record() | FixedTuple() if type(value) is list and len(value) == len(types := list(core.parts())):
                 return _each(prepare, zip(range(len(value)), types, value, strict=True))
-            case Items() if type(value) is list:
+            case Container() if type(value) is list:
                 return _each(prepare, ((at, core.item, part) for at, part in enumerate(value)))
             case Dictionary() if type(value) is dict and not is_packed_array(value):
                 keys = [key for key in value if key != CLASS_KEY]
@@ -371,28 +375,35 @@ class Loader:
 
     def _prepare_union(self, union: Alternatives, value: Any, by_alias: bool) -> Any:
         """Choose the member here if pydantic might choose another one, or would take exponential time."""
+        is_map = type(value) is dict
+        if self._must_choose(union, value):
+            self._instances += 1
+            return self.choose(union, value)[1]
         try:
             candidates = candidates_for(union, value, is_json=self._is_json)
         except Mismatch:
-            if type(value) is dict and CLASS_KEY in value:
-                raise
             return self._untyped(value)
-        if type(value) is dict:
-            is_special = graph.RECURSIVE in union.traits or by_alias or self._checks_floats or not self._is_plain
-            if not union.is_discriminated and (CLASS_KEY in value or (len(candidates) > 1 and is_special)):
+        if is_map and len(candidates) > 1 and not union.is_discriminated:
+            if by_alias or self._checks_floats or not self._is_plain:  # then it matters how the map is prepared
                 self._instances += 1
                 return self.choose(union, value)[1]
-        elif type(value) is list and len(candidates) > 1 and graph.RECURSIVE in union.traits:
-            self._instances += 1
-            return self.choose(union, value)[1]
-        elif not self._is_json and (type(value) is not list or len(candidates) > 1):
+        elif not (is_map or self._is_json) and (type(value) is not list or len(candidates) > 1):
             with suppress(Mismatch):
                 member, loaded = self.choose(union, value)
                 if graph.VALIDATORS not in member.traits:  # which pydantic would run a second time
                     return loaded
-        if len(candidates) == 1 or (self._is_json and type(value) is not dict):
+        if len(candidates) == 1 or (self._is_json and not is_map):
             return self._prepare(candidates[0], value, by_alias)
         return self._untyped(value)
+
+    def _must_choose(self, union: Alternatives, value: Any) -> bool:
+        """pydantic validates all that is below a map or a list for each member, even after it has found an error."""
+        if union.is_discriminated or not isinstance(value, dict | list):
+            return False
+        if isinstance(value, dict) and CLASS_KEY in value:
+            return True
+        shape = SHAPES[type(value)]
+        return graph.RECURSIVE in union.traits and sum(shape in each.shapes for each in union.leaves) > 1
 
 
 def _each(convert: Callable[[Type, Any], Any], parts: Iterable[tuple[Step, Type, Any]]) -> list[Any]:
@@ -403,6 +414,14 @@ def _each(convert: Callable[[Type, Any], Any], parts: Iterable[tuple[Step, Type,
         except Mismatch as error:
             raise error.inside(step) from None
     return converted
+
+
+def _enum_literal(kind: Scalar, value: Any) -> Any:
+    """msgspec supports no members of enums in a ``Literal``."""
+    for choice, encoded in zip(kind.choices, kind.encoded_choices, strict=True):
+        if type(encoded) is type(value) and encoded == value:
+            return choice
+    raise _scalar_error(kind, value, "")
 
 
 def _hashable(value: Any) -> Any:

@@ -34,11 +34,11 @@ from zmesh.functions.values.graph import (
     Alternatives,
     Array,
     Constrained,
+    Container,
     Delegated,
     Dictionary,
     FixedTuple,
     Flavor,
-    Items,
     Named,
     Opaque,
     Record,
@@ -173,12 +173,12 @@ class _Resolver:
             return FixedTuple(annotation, [self._type(each, names) for each in args])
         first, second = (*args, Any, Any)[:2]
         if cls is tuple or cls in _COLLECTIONS:
-            items = Items(annotation, cls, _COLLECTIONS.get(cls, cls), self._type(first, names))
+            items = Container(annotation, cls, _COLLECTIONS.get(cls, cls), self._type(first, names))
             if cls is abc.Iterable:
                 items.traits.add(graph.NOT_FOR_MSGSPEC)
             return items
         if cls is collections.deque:
-            return Delegated(annotation, Items(annotation, cls, cls, self._type(first, names)))
+            return Delegated(annotation, Container(annotation, cls, cls, self._type(first, names)))
         if cls in _MAPPINGS or cls in _PYDANTIC_MAPPINGS:
             mapping = Dictionary(annotation, self._type(first, names), self._type(second, names))
             return mapping if cls in _MAPPINGS else Delegated(annotation, mapping)
@@ -221,6 +221,8 @@ class _Resolver:
             kind = Delegated(annotation, kind, constraints if all(map(is_plain_constraint, pieces)) else None)
             if any(hasattr(each, "func") for each in pieces):
                 kind.traits.add(graph.VALIDATORS)
+            if any(getattr(each, "strict", None) for each in pieces):
+                _mark_strict(kind)
             if any(getattr(each, "discriminator", None) is not None for each in (*foreign, *pieces)):
                 self._discriminated.append(kind)
         constraints = [constraint for each in own for constraint in constraints_of(each)]
@@ -269,7 +271,7 @@ class _Resolver:
 
     def _model_fields(self, record: Record, names: Names) -> Iterator[RecordField]:
         cls = record.cls
-        if record.flavor is Flavor.MODEL and not cls.__pydantic_complete__:
+        if record.flavor is Flavor.MODEL and not cls.__pydantic_complete__ and cls.model_fields:
             cls.model_rebuild(raise_errors=False)
         fields = cls.model_fields if record.flavor is Flavor.MODEL else cls.__pydantic_fields__
         for name, field in fields.items():
@@ -277,6 +279,10 @@ class _Resolver:
                 kind = self._type(with_field_info(field.annotation, field), names)
             except NameError:  # pydantic also knows the names of the function in which a model is defined
                 kind = Untyped(Any, graph.UNTYPED)
+            if _has_before_validators(cls):
+                _mark_strict(kind, is_strict=False)
+            elif getattr(cls, "model_config", {}).get("strict"):
+                _mark_strict(kind)
             aliases = _alias_paths(field.validation_alias or field.alias)
             if any(path[0] != name and path[0] in fields for path in aliases):
                 record.traits.add(graph.ALIAS_CLASH)
@@ -303,7 +309,30 @@ class _Resolver:
 
 def _scalar(scalar: Scalar) -> Type:
     """msgspec supports only some values in an enum or a ``Literal``."""
+    if any(isinstance(each, enum.Enum) for each in scalar.choices):
+        scalar.traits.add(graph.NOT_FOR_MSGSPEC)
+        return scalar
     return scalar if scalar.is_for_msgspec else Delegated(scalar.annotation, scalar)
+
+
+def _mark_strict(kind: Type, *, is_strict: bool = True) -> None:
+    """MessagePack is validated in pydantic's lax mode, so the loader checks the plain values that must be strict."""
+
+    def enters(each: Type) -> bool:
+        notes = flattened(getattr(each.annotation, "__metadata__", ()))
+        is_exempt = graph.VALIDATORS in each.traits or any(getattr(note, "strict", None) is False for note in notes)
+        return not isinstance(each, Record | Named) and not (is_strict and is_exempt)
+
+    for each in all_types(kind, enters):
+        if isinstance(each, Scalar) and each.cls in (bool, int, float, str):
+            (each.traits.add if is_strict else each.traits.discard)(graph.STRICT)
+
+
+def _has_before_validators(cls: Any) -> bool:
+    """Such a validator may turn any input into what a strict field demands."""
+    decorators = cls.__pydantic_decorators__
+    validators = (*decorators.field_validators.values(), *decorators.model_validators.values())
+    return any(each.info.mode != "after" for each in validators)
 
 
 def _key(annotation: Any) -> object:

@@ -6,7 +6,6 @@ the sender adds the name of the class, or refuses the value if its encoding has 
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import chain
@@ -30,13 +29,13 @@ from zmesh.functions.values.graph import (
 )
 from zmesh.functions.values.loading import Loader
 from zmesh.functions.values.mismatch import Mismatch, name_of
-from zmesh.functions.values.wire import CLASS_KEY
+from zmesh.functions.values.wire import CLASS_KEY, fields_of
 
 MAX_CLASS_NAMES: Final = 32  # of an instance and its base classes
 _COLLECTIONS: Final = (list, tuple, set, frozenset)
 _CONTAINERS: Final = (dict, *_COLLECTIONS)
 _FIELD_LISTS: Final = ("__struct_fields__", "__dataclass_fields__", "__attrs_attrs__")
-_FRAMEWORKS: Final = ("builtins", "typing", "abc", "msgspec", "pydantic")
+_FRAMEWORKS: Final = ("builtins", "typing", "abc", "msgspec")
 
 
 def with_class_names(kind: Type, value: Any) -> Any:
@@ -116,23 +115,6 @@ def _model_as_data(model: Any, changed: dict[Any, Any]) -> Any:
 
 def _has_serializer(metadata: Any) -> bool:
     return any(type(each).__name__ in ("PlainSerializer", "WrapSerializer") for each in metadata)
-
-
-def fields_of(value: Any) -> dict[str, Any] | None:
-    """The fields of a dataclass, an attrs class, a Struct or a model, by name. None for any other value."""
-    cls = type(value)
-    if isinstance(value, msgspec.Struct):
-        names: Any = value.__struct_fields__
-    elif hasattr(cls, "__dataclass_fields__"):
-        names = [field.name for field in sys.modules["dataclasses"].fields(cls)]
-    elif hasattr(cls, "__attrs_attrs__"):
-        names = [attribute.name for attribute in cls.__attrs_attrs__]
-    elif wire.is_model(cls):
-        names = [*cls.model_fields, *(value.model_extra or ())]
-    else:
-        return None
-    fields = {name: getattr(value, name, msgspec.UNSET) for name in names}
-    return {name: part for name, part in fields.items() if part is not msgspec.UNSET}
 
 
 def _named(value: Any, converted: Any) -> Any:

@@ -27,7 +27,7 @@ from zmesh.functions.values.graph import Flavor, Opaque, Record, Scalar, Type, a
 from zmesh.functions.values.loading import Loader, new_instance
 from zmesh.functions.values.mismatch import MISSING, Mismatch
 from zmesh.functions.values.resolver import resolve
-from zmesh.functions.values.sending import fields_of
+from zmesh.functions.values.wire import fields_of
 
 _COLLECTIONS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, tuple, set, frozenset)}
 _MAPPINGS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (dict, collections.OrderedDict, collections.Counter)}

@@ -59,6 +59,23 @@ def is_model(cls: object) -> bool:
     return "pydantic" in sys.modules and isinstance(cls, type) and issubclass(cls, sys.modules["pydantic"].BaseModel)
 
 
+def fields_of(value: Any) -> dict[str, Any] | None:
+    """The fields of a dataclass, an attrs class, a Struct or a model, by name. None for any other value."""
+    cls = type(value)
+    if isinstance(value, msgspec.Struct):
+        names: Any = value.__struct_fields__
+    elif hasattr(cls, "__dataclass_fields__"):
+        names = [field.name for field in sys.modules["dataclasses"].fields(cls)]
+    elif hasattr(cls, "__attrs_attrs__"):
+        names = [attribute.name for attribute in cls.__attrs_attrs__]
+    elif is_model(cls):
+        names = [*cls.model_fields, *(value.model_extra or ())]
+    else:
+        return None
+    fields = {name: getattr(value, name, msgspec.UNSET) for name in names}
+    return {name: part for name, part in fields.items() if part is not msgspec.UNSET}
+
+
 @lru_cache(1)
 def validates_by_name() -> bool:
     """Whether pydantic can be told to accept the names of fields that have aliases."""
@@ -85,7 +102,11 @@ def write_msgpack(value: object) -> bytes:
         return data
     if not any(offset for cls, offset in _offsets(value) if issubclass(cls, datetime.datetime)):
         return data
-    return write_in_utc(_with_times(_builtins(value), _local_time))
+    try:
+        builtins = _builtins(value)
+    except TypeError:
+        raise TypeError("a dict with instances as keys can be sent only with datetimes in UTC") from None
+    return write_in_utc(_with_times(builtins, _local_time))
 
 
 def _write_json(value: object) -> bytes:
@@ -216,8 +237,16 @@ def _offsets(value: object) -> Iterator[tuple[type, datetime.timedelta]]:
             elif cls is list or cls is tuple:
                 below += chain.from_iterable(alike)
             else:
-                below += [each for each in _builtins(alike) if type(each) is not cls]
+                below += _contents(alike)
         level = below
+
+
+def _contents(alike: list[Any]) -> list[Any]:
+    """Values of one class as builtin values, or else their fields."""
+    try:
+        return [each for each in _builtins(alike) if type(each) is not type(alike[0])]
+    except TypeError:  # an instance is the key of a dict
+        return [fields_of(each) or (dict(each) if isinstance(each, Mapping) else list(each)) for each in alike]
 
 
 def _with_times(value: Any, convert: Callable[[Any], Any]) -> Any:
