@@ -124,6 +124,12 @@ def test_relay(rows_of: Any) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("internet")
+def test_slow_links(rows_of: Any) -> None:
+    assert rows_of("slow_links.py", "--case", "long/64k", "--scale", 0.001)
+
+
+@pytest.mark.slow
 def test_camera(rows_of: Any) -> None:
     rows = rows_of("newest.py", "--case", "awaits", "--scale", 0.04)
     assert next(row["value"] for row in rows if row["metric"] == "fast_got_percent") > 0

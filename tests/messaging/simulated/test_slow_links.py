@@ -247,7 +247,7 @@ async def test_a_node_that_leaves_first_sends_the_replies_that_wait_for_the_path
 @directed
 async def test_a_reply_does_not_wait_for_credit_that_its_requester_holds(mesh):
     pair = await Pair(mesh).start(window_bytes=65_536)
-    source = await pair.robot.agent(2, handler=lambda message: bytes(100_000))
+    source = await pair.robot.agent(2, handler=lambda message: bytes(int(message.payload)))
     blocked = await pair.server.agent(11, mailbox_limit=1_000_000)
     await asyncio.sleep(1)
 
@@ -258,7 +258,8 @@ async def test_a_reply_does_not_wait_for_credit_that_its_requester_holds(mesh):
     for _ in range(3):
         pair.robot.call(flood)
     await asyncio.sleep(6)
-    reply = await pair.server.call(pair.control.request, source.agent_id, timeout_s=3)
+    pair.server.call(pair.control.request, source.agent_id, b"3000000", timeout_s=30)  # this one does wait
+    reply = await pair.server.call(pair.control.request, source.agent_id, b"100000", timeout_s=3)
     assert len(reply.payload) == 100_000
 
 

@@ -15,6 +15,7 @@ each. A peer that restarts gets a new link. The old one is closed, and reports w
 from __future__ import annotations
 
 import asyncio
+import enum
 import logging
 import weakref
 from collections import deque
@@ -112,6 +113,15 @@ class _DeferredAnswer(Struct):
     route: Route
     payload: bytes
     correlation: int
+    session: int  # of the peer, in which its request came
+
+
+class _AnswerSize(enum.Enum):
+    """Deferred answers of each size have their own queue, because they wait for different things."""
+
+    WHOLE = "whole"  # for the path
+    CHUNKED = "chunked"  # for the chunk lock too
+    LARGE = "large"  # for credit too
 
 
 class Link(Outbox):
@@ -190,8 +200,8 @@ class Link(Outbox):
         self._is_budget_open = True  # not until the first of them runs, and not after ``close``
         self._plain_frame_bytes = FRAME_BYTES  # less on a slow path
         self._reserve_used: dict[int, int] = {}  # by urgent priority: bytes sent since the window was last open
-        # Answers that wait for the congestion window, by priority and by whether they are sent in chunks.
-        self._answers: dict[tuple[int, bool], deque[_DeferredAnswer]] = {}
+        # Answers that wait for the congestion window, by priority and size.
+        self._answers: dict[tuple[int, _AnswerSize], deque[_DeferredAnswer]] = {}
         self._answer_waiters: list[asyncio.Future[None]] = []
         self._unnumbered_bytes = 0  # of repairs that do not count as in flight yet
         self.sent_below = 1  # every record below this was sent over a connection at least once
@@ -622,12 +632,19 @@ class Link(Outbox):
         size = len(payload)
         if self.refuses_answer(route, size, correlation, self._runtime.max_message_bytes):
             return
-        if size > LAST_CHUNK_BYTES or not self._goes_whole(size, priority):
-            self._defer(_DeferredAnswer(route, payload, correlation), priority, is_chunked=True)
+        if size > LAST_CHUNK_BYTES:
+            kind = _AnswerSize.LARGE
+        elif not self._goes_whole(size, priority):
+            kind = _AnswerSize.CHUNKED
         elif self.sending.path_room_bytes > self.pending_bytes or self._take_path_reserve(priority, size):
             self._append_answer(route, payload, correlation)
+            return
         else:
-            self._defer(_DeferredAnswer(route, payload, correlation), priority, is_chunked=False)
+            kind = _AnswerSize.WHOLE
+        if (priority, kind) not in self._answers:
+            self._answers[priority, kind] = deque()
+            self._runtime.tasks.spawn(self._send_deferred(priority, kind))
+        self._answers[priority, kind].append(_DeferredAnswer(route, payload, correlation, self.inbound.number))
 
     def _append_answer(self, route: Route, payload: bytes, correlation: int) -> None:
         if len(payload) <= INLINE_BYTES:
@@ -636,45 +653,42 @@ class Link(Outbox):
             self._count_burst()
             self._send_whole(route, payload, correlation, None)
 
-    def _defer(self, answer: _DeferredAnswer, priority: int, *, is_chunked: bool) -> None:
-        key = (priority, is_chunked)
-        if key not in self._answers:
-            self._answers[key] = deque()
-            self._runtime.tasks.spawn(self._send_deferred(key))
-        self._answers[key].append(answer)
-
-    async def _send_deferred(self, key: tuple[int, bool]) -> None:
-        priority, _ = key
-        answers = self._answers[key]
+    async def _send_deferred(self, priority: int, kind: _AnswerSize) -> None:
+        answers = self._answers[priority, kind]
         try:
             while answers:
                 answer = answers[0]
-                if len(answer.payload) > LAST_CHUNK_BYTES:  # the receiver's memory is at stake, so it needs credit
-                    await self._send_chunks(answer.route, answer.payload, answer.correlation, None, priority)
-                else:
+                if kind is not _AnswerSize.LARGE:
                     await self._send_without_credit(answer, priority)
+                elif self._is_awaited(answer):
+                    await self._send_chunks(answer.route, answer.payload, answer.correlation, None, priority)
                 answers.popleft()
         except PeerLost as error:
             logger.info("%d replies could not be delivered: %s", len(answers), error)
         finally:
-            del self._answers[key]
+            del self._answers[priority, kind]
+
+    def _is_awaited(self, answer: _DeferredAnswer) -> bool:
+        """False once the peer has begun a new session, in which the same number means another request."""
+        return answer.session == self.inbound.number
 
     async def _send_without_credit(self, answer: _DeferredAnswer, priority: int) -> None:
         """Send an answer as the path has room. It must not wait for credit: its requester may hold all there is."""
         total = len(answer.payload)
         await self._wait_for_path()
         if self._goes_whole(total, priority) or not await self._lock_chunks_while_there_is_credit(priority):
-            self._append_answer(answer.route, answer.payload, answer.correlation)
+            if self._is_awaited(answer):
+                self._append_answer(answer.route, answer.payload, answer.correlation)
             return
         try:
             view = memoryview(answer.payload)
             offset = 0
-            while offset < total:
-                if offset:
-                    await self._wait_for_path()
+            while offset < total and self._is_awaited(answer):
                 end = self._end_of_chunk(total, offset)
                 self._send_chunk(answer.route, view, offset, end, answer.correlation, None)
                 offset = end
+                if offset < total:
+                    await self._wait_for_path()
         finally:
             self._chunk_lock.leave()
 

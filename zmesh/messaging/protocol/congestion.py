@@ -23,13 +23,14 @@ MIN_QUEUE_S: Final = 0.1
 MAX_QUEUE_S: Final = 0.25
 INITIAL_WINDOW_BYTES: Final = 64 * KIB  # of a path that is not measured: a quarter of a second at 2 Mbit/s
 MIN_WINDOW_BYTES: Final = 16 * KIB
-MAX_GROWTH: Final = 8  # in one round trip, because a traffic shaper lets a first burst pass at full speed
+FAST_WINDOW_BYTES: Final = 256 * KIB  # a path with this window does not count as slow, even if it has a queue
+MAX_GROWTH: Final = 9  # in one round trip, because a traffic shaper lets a first burst pass at full speed
 CHUNKS_PER_WINDOW: Final = 8  # so that acknowledgements keep arriving while the window is full
 MIN_CHUNK_BYTES: Final = 4 * KIB  # the header of a chunk then costs about 2 %
 MIN_WHOLE_BYTES: Final = 2 * INLINE_BYTES  # a payload up to this size is never split
 MEASURED_BYTES: Final = 8 * KIB  # less in flight says nothing about the bandwidth, and must not cost any time
 TIMESTAMP_STEP_S: Final = 0.001  # the resolution of the timestamps in frames
-OVERLOAD_FACTOR: Final = 3  # a queue this many times as long as the target ends all earlier measurements
+OVERLOAD_FACTOR: Final = 1.5  # a queue this many times as long as the target ends all earlier measurements
 MEMORY_S: Final = 2.0  # a measurement counts for at least this long, and at most twice as long
 BASE_S: Final = 20.0  # the queue is drained this often to measure the path again, which costs a round trip
 STALL_S: Final = 1.0  # without an acknowledgement; a path of 64 kbit/s delivers the first chunk in this time
@@ -173,15 +174,16 @@ class CongestionWindow:
         # The window must also cover the time that acknowledgements wait behind the peer's own data.
         return_queue_s = min(max(round_trip_s - queued_s - self._base_s, 0.0), MAX_QUEUE_S)
         target_s = min(max(self._base_s, MIN_QUEUE_S), MAX_QUEUE_S)
-        estimate = int(min(bytes_per_s * (self._base_s + return_queue_s + target_s), in_flight * MAX_GROWTH))
+        most_bytes = max(0, in_flight - MEASURED_BYTES) * MAX_GROWTH
+        estimate = int(min(bytes_per_s * (self._base_s + return_queue_s + target_s), most_bytes))
 
         queued_s = min(queued_s, round_trip_s)  # more means that the peer's clock was set
-        if estimate >= INITIAL_WINDOW_BYTES * MAX_GROWTH:
+        if estimate >= FAST_WINDOW_BYTES:
             self._queued_since = None
         elif self._queued_since is None and queued_s > target_s / 2:
             self._queued_since = now
         if min(queued_s, round_trip_s - self._base_s) > OVERLOAD_FACTOR * target_s:
-            self._recent_bytes = self._earlier_bytes = 0  # the path has become slower
+            self._recent_bytes = self._earlier_bytes = 0  # they were too high, or the path has become slower
         # A queue that persists may be a path that has become longer. Only an empty queue tells them apart.
         if queued_s <= target_s / 2:
             self._base_at = now

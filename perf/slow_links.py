@@ -1,0 +1,113 @@
+"""Urgent requests on a slow link, and throughput on a long one. Run as root: ``python perf/slow_links.py``.
+
+Whole nodes in network namespaces, with a robot behind a NAT router. The cases ``urgent/...`` limit the router to
+2 Mbit/s in each direction, and time CRITICAL requests during a transfer. The cases ``long/...`` give the router a round
+trip of 100 ms instead. ``--against CHECKOUT`` runs another version of zmesh in the same rounds.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from statistics import median
+
+from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, run_interleaved, run_script
+from msgspec import Struct
+
+from tests.support.residents import ROOT, Resident, Residents, both_ways
+from tests.support.routers import Internet, Router
+
+TRANSFER_BYTES = 5_000_000
+URGENT_FOR_S = 6.0
+PAUSE_S = 0.3  # between two urgent requests
+SETTLE_S = 2.0  # for subscriptions, and for the switch to TLS
+LONG_ROUND_TRIP_S = 0.1
+LONG_TRANSFER_BYTES = 60_000_000
+
+
+class SlowCase(Struct, frozen=True):
+    kind: str  # of the transfer
+    size: int  # of its messages
+    is_relayed: bool = False  # the server is behind a router too
+    uses_tls: bool = True
+
+
+SLOW_CASES = {
+    "urgent/large-upload": SlowCase("upload", TRANSFER_BYTES),
+    "urgent/small-uploads": SlowCase("upload", 1000),
+    "urgent/large-download": SlowCase("download", TRANSFER_BYTES),
+    "urgent/small-downloads": SlowCase("download", 10_000),
+    "urgent/publish": SlowCase("publish", 100_000),
+    "urgent/relayed": SlowCase("upload", TRANSFER_BYTES, is_relayed=True),
+    "urgent/zeromq": SlowCase("upload", TRANSFER_BYTES, uses_tls=False),
+}
+LONG_CASES = {"long/64k": 65_536, "long/1m": 1 << 20}
+GOALS = tuple(Goal(case, "max_s", "", at_most=1.0) for case in SLOW_CASES)
+
+
+@contextmanager
+def world(source: Path, case: SlowCase, round_trip_s: float = 0.0) -> Iterator[tuple[Router, Resident, Resident]]:
+    """The robot's router, the robot, and its server."""
+    with ExitStack() as stack:
+        directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="zmesh-perf-"))
+        internet = Internet(stack, round_trip_s)
+        mesh = Residents(stack, Path(directory), preset="wan", tls=case.uses_tls)
+        server = mesh.start("public", internet.machine(), source)
+        if case.is_relayed:
+            server = mesh.start("hidden", internet.machine(internet.router()), source)
+        router = internet.router()
+        robot = mesh.start("robot", internet.machine(router), source)
+        both_ways("reach", robot, server)
+        robot("publish_once", server.agent_id)
+        time.sleep(SETTLE_S)
+        yield router, robot, server
+
+
+def urgent(source: Path, case: SlowCase) -> Measured:
+    with world(source, case) as (router, robot, server):
+        router.limit_bandwidth("2mbit")
+        robot("start_transfer", server.agent_id, case.kind, TRANSFER_BYTES // case.size, case.size)
+        end = time.monotonic() + URGENT_FOR_S
+        times = []
+        while time.monotonic() < end:
+            time.sleep(PAUSE_S)
+            times.append(robot("ask_urgently", server.agent_id)["seconds"])
+        return {"p50_s": median(times), "max_s": max(times)}
+
+
+def long(source: Path, size: int, options: argparse.Namespace) -> Measured:
+    """From a connection that has carried nothing large yet."""
+    count = max(1, int(LONG_TRANSFER_BYTES * options.scale) // size)
+    with world(source, SlowCase("upload", size), LONG_ROUND_TRIP_S) as (_, robot, server):
+        return {"megabytes_per_second": count * size / 1e6 / robot("time_messages", server.agent_id, count, size)}
+
+
+def main(argv: list[str]) -> int:
+    """Run the cases asked for and show them."""
+    parser = benchmark_parser("Urgent requests at 2 Mbit/s, and throughput with a round trip of 100 ms.")
+    parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="compare with the zmesh in this directory")
+    options = parser.parse_args(argv)
+    if os.geteuid() != 0:
+        sys.exit(f"{sys.argv[0]}: only root may make network namespaces")
+    sources = {"zmesh": ROOT} if options.against is None else {"zmesh": ROOT, "other": options.against.resolve()}
+    results = Results(GOALS, options)
+    for name, case in SLOW_CASES.items():
+        if results.wants(name):
+            contenders = [Contender(who, who, partial(urgent, source, case)) for who, source in sources.items()]
+            run_interleaved(results, name, contenders, options.runs)
+    for name, size in LONG_CASES.items():
+        if results.wants(name):
+            contenders = [Contender(who, who, partial(long, path, size, options)) for who, path in sources.items()]
+            run_interleaved(results, name, contenders, options.runs)
+    return results.finish()
+
+
+if __name__ == "__main__":
+    run_script(main)
