@@ -11,7 +11,7 @@ import pytest
 from tests.subjects.slow_links import SlowLinksSubject
 from tests.support.directed import directed
 from zmesh import MessageFailed, MessagePriority
-from zmesh.testing import Delay, Rule, draw_scenario, run_trial
+from zmesh.testing import Delay, Rule, draw_scenario, inspect_node, run_trial
 
 LOW, NORMAL, HIGH, CRITICAL = MessagePriority
 TWO_MBIT = 250_000  # bytes per second
@@ -248,16 +248,12 @@ async def test_a_node_that_leaves_first_sends_the_replies_that_wait_for_the_path
 async def test_a_reply_does_not_wait_for_credit_that_its_requester_holds(mesh):
     pair = await Pair(mesh).start(window_bytes=65_536)
     source = await pair.robot.agent(2, handler=lambda message: bytes(int(message.payload)))
-    blocked = await pair.server.agent(11, mailbox_limit=1_000_000)
+    never_read = [await pair.server.agent(20 + number) for number in range(40)]
     await asyncio.sleep(1)
-
-    async def flood():
-        while True:
-            await pair.agent.send(blocked.agent_id, bytes(200_000))
-
-    for _ in range(3):
-        pair.robot.call(flood)
-    await asyncio.sleep(6)
+    for agent in never_read:
+        pair.robot.call(pair.agent.send, agent.agent_id, bytes(100_000))
+    await asyncio.sleep(15)
+    assert inspect_node(pair.robot.network).links["server"].waiting_senders, "the credit is not used up"
     pair.server.call(pair.control.request, source.agent_id, b"3000000", timeout_s=30)  # this one does wait
     reply = await pair.server.call(pair.control.request, source.agent_id, b"100000", timeout_s=3)
     assert len(reply.payload) == 100_000

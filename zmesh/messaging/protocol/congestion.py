@@ -17,8 +17,8 @@ from msgspec import Struct
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, KIB, LAST_CHUNK_BYTES, MAX_NUMBER
 
 # The queue that the window aims at. It keeps a path busy while either process is interrupted, and delays an urgent
-# message by as much. A path with a longer round trip gets a queue of that length, so that its window can double in each
-# round trip, as TCP's does.
+# message by as much. A long path gets a queue of two round trips, so that its window stays ahead of TCP's, which
+# doubles in each round trip.
 MIN_QUEUE_S: Final = 0.1
 MAX_QUEUE_S: Final = 0.25
 INITIAL_WINDOW_BYTES: Final = 64 * KIB  # of a path that is not measured: a quarter of a second at 2 Mbit/s
@@ -173,7 +173,7 @@ class CongestionWindow:
         bytes_per_s = max(in_flight / round_trip_s, spread_bytes / spread_s)
         # The window must also cover the time that acknowledgements wait behind the peer's own data.
         return_queue_s = min(max(round_trip_s - queued_s - self._base_s, 0.0), MAX_QUEUE_S)
-        target_s = min(max(self._base_s, MIN_QUEUE_S), MAX_QUEUE_S)
+        target_s = min(max(2 * self._base_s, MIN_QUEUE_S), MAX_QUEUE_S)
         most_bytes = max(0, in_flight - MEASURED_BYTES) * MAX_GROWTH
         estimate = int(min(bytes_per_s * (self._base_s + return_queue_s + target_s), most_bytes))
 
