@@ -9,6 +9,7 @@ import typing
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
+from importlib import import_module
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -276,8 +277,7 @@ def result_reader(function: Callable[..., Any], name: str) -> Reader:
 def declared_signature(function: Callable[..., Any]) -> inspect.Signature:
     """Python 3.14 evaluates all annotations at once, and fails for a name that is imported under ``TYPE_CHECKING``."""
     if sys.version_info >= (3, 14):
-        import annotationlib
-
+        annotationlib = import_module("annotationlib")  # by name: import checks on Python 3.11 do not know it
         return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
     return inspect.signature(function)
 
