@@ -398,7 +398,7 @@ class Execution(JobInvocation):
     def close(self) -> None:
         """Cancel the remaining operations, and release the slot as soon as no thread works for this job."""
         self._lifecycle.end()
-        self._slot.close()
+        self._attempt.close()
         if self._root is not None:
             self._root.close()
         self._lifecycle.cancel_tasks()

@@ -40,7 +40,7 @@ JOB_CHILD: Final = "child "  # below a job's data, followed by "FUNCTION/ID": a 
 MAX_OBSTACLE_CHARS: Final = 4096
 
 
-class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True):
+class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A status as it is stored, with the fields that only workers need."""
 
     # Names the job's data. An id may be used again after the job was deleted; a uid never is.
@@ -106,6 +106,7 @@ _TAG_BY_STATE: Final[dict[JobState, bytes]] = {
     state: state.value[0].encode() for state in JobState if state is not JobState.BLOCKED
 }
 STATE_BY_TAG: Final = {tag: state for state, tag in _TAG_BY_STATE.items()}
+_STATE_BY_ANY_TAG: Final = STATE_BY_TAG | {tag.upper(): state for tag, state in STATE_BY_TAG.items()}
 
 
 def write_record(record: JobRecord) -> bytes:
@@ -125,7 +126,7 @@ def read_record(value: bytes) -> JobRecord | None:
         record = _decode_record(memoryview(value)[1:])
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return None
-    return record if _TAG_BY_STATE.get(record.state) == value[:1].lower() else None
+    return record if _STATE_BY_ANY_TAG.get(value[:1]) is record.state else None
 
 
 def write_worker(stall_reason: str) -> bytes:

@@ -64,6 +64,12 @@ class Attempt:
         self._wakeup_heap: list[int] = []  # the same, and some that have ended
         self._obstacles: dict[object, str] = {}
 
+    def close(self) -> None:
+        """The attempt is over. Its parts drop their callbacks, so that it is freed without the garbage collector."""
+        self.slot.close()
+        self.claim.close()
+        self.journal.close()
+
     def clear_question(self) -> None:
         self.claim.update(question="", question_id="", schema=None, complaint="")
 

@@ -59,7 +59,7 @@ class Claim:
         self._store = store
         self._stalled_writes = stalled_writes
         self._lifecycle = lifecycle
-        self._on_cancel = on_cancel
+        self._on_cancel: Callable[[], None] | None = on_cancel
         self._open_key = store.keys.open + job_id
         self._status_key = store.keys.status + job_id
         self._stored_record = record  # as the store has it
@@ -90,7 +90,12 @@ class Claim:
         self.revision = max(self.revision, revision)
         if not self.is_cancelled:
             self.is_cancelled = True
-            self._on_cancel()
+            if self._on_cancel is not None:
+                self._on_cancel()
+
+    def close(self) -> None:
+        """The function is over, so a cancellation has nothing to interrupt."""
+        self._on_cancel = None
 
     def note_lost(self) -> None:
         self.is_settled = True

@@ -27,6 +27,10 @@ STATUS_INTERVAL_S: Final = 0.2  # between two writes that nobody waits for
 Write = Put | Delete
 
 
+def _nothing() -> None:
+    pass
+
+
 class Group:
     """Writes that belong in one transaction."""
 
@@ -63,6 +67,10 @@ class Journal:
         self._barrier = 0  # so many groups must be written before an operation starts
         self._lock = asyncio.Lock()
         self._is_flush_scheduled = False
+
+    def close(self) -> None:
+        """The attempt is over, so its status changes no more."""
+        self._refresh_status = _nothing
 
     # -- reading -------------------------------------------------------------------------------------------------------
 

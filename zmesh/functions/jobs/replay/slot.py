@@ -19,12 +19,12 @@ class JobSlot:
     """
 
     def __init__(self, slots: Slots, lifecycle: Lifecycle, on_idle: Callable[[], None]) -> None:
-        """``on_idle`` is called whenever the slot is given back."""
+        """``on_idle`` is called whenever the slot is given back, until ``close``."""
         self.has_slot = True
         self.is_draining = False  # the job's body starts nothing new, and a job without a slot gets none
         self._slots = slots
         self._lifecycle = lifecycle
-        self._on_idle = on_idle
+        self._on_idle: Callable[[], None] | None = on_idle
         self._holders = 0
         self._threads = 0
         self._waiting_threads = 0
@@ -64,13 +64,15 @@ class JobSlot:
         """Give the slot back as soon as no thread works for the job."""
         self._is_closed = True
         self._leave_if_idle()
+        self._on_idle = None
 
     def _leave_if_idle(self) -> None:
         if self.has_slot and not self.is_needed:
             self.has_slot = False
             self._slots.leave()
             self._changed.set()
-            self._on_idle()
+            if self._on_idle is not None:
+                self._on_idle()
 
     async def acquire(self) -> None:
         """Wait until the job has a slot. Call ``hold`` first."""
