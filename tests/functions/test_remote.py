@@ -457,3 +457,19 @@ async def test_an_async_generator_needs_no_thread(mesh):
     await a.serve(ticks)
     await a.serve(Ticker(), name="ticker")
     assert [server._is_plain for server in a._functions._servers] == [False, False]
+
+
+@simulated
+async def test_under_a_policy_a_function_calls_from_its_own_agent_even_if_its_node_has_called_before(mesh):
+    senders = []
+
+    async def outer() -> None:
+        await a.remote("inner")()
+
+    a = await mesh.node("a")
+    await a.register_agent(None, ["inner"], lambda message: senders.append(message.from_agent) or b"\xc0")
+    await a.serve(outer, agent_id=7)
+    await a.apply_policy(b'[all]\nnodes = ["a"]\nmay.do = "everything"\n')
+    await a.remote("inner")()
+    await a.remote(outer)()
+    assert [sender == 7 for sender in senders] == [False, True]
