@@ -15,12 +15,13 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
+_STRICT_SYSTEMS: Final = frozenset(("linux", "win32"))
 PROBE_TIMEOUT_S: Final = 0.2  # a connection within the machine takes microseconds, unless a firewall drops it
 
 
 def has_hidden_conflict(host: str, port: int) -> bool:
     """Whether somebody listens at an address that overlaps ``host:port``, although ``bind`` would succeed."""
-    if sys.platform in ("linux", "win32") or port == 0:
+    if sys.platform in _STRICT_SYSTEMS or port == 0:
         return False
     return any(_accepts(address, port) for address in _overlapping_addresses(host))
 
