@@ -164,8 +164,8 @@ def measure_tenfold(what: str, loop: str, scale: float) -> Measured:
     return {
         "cpu_us_per_job" if what == "jobs" else "cpu_us_per_step": tenfold_us,
         "times_the_other": tenfold_us / usual_us,
-        "megabytes": tenfold_megabytes,
-        "megabytes_at_a_tenth": usual_megabytes,
+        "peak_growth_megabytes": tenfold_megabytes,
+        "peak_growth_at_a_tenth_megabytes": usual_megabytes,
     }
 
 

@@ -360,6 +360,8 @@ UNITS = {
     "cpu_us_per_job": "us",
     "store_megabytes": "MB",
     "worker_megabytes": "MB",
+    "peak_growth_megabytes": "MB",
+    "peak_growth_at_a_tenth_megabytes": "MB",
     "kib_exchanged": "KiB",
     "synchronised_s": "s",
     "since_it_goes_on_s": "s",
