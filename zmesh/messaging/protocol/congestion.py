@@ -34,6 +34,7 @@ OVERLOAD_FACTOR: Final = 1.5  # a queue this many times as long as the target en
 MEMORY_S: Final = 2.0  # a measurement counts for at least this long, and at most twice as long
 BASE_S: Final = 20.0  # the queue is drained this often to measure the path again, which costs a round trip
 STALL_S: Final = 1.0  # without an acknowledgement; a path of 64 kbit/s delivers the first chunk in this time
+QUEUED_STALL_S: Final = 3.0  # the same on a path that has just had a queue, where acknowledgements can be that late
 
 
 class _Mode(enum.Enum):
@@ -226,4 +227,5 @@ class CongestionWindow:
         is_slow = self._queued_since is not None and self._progress_at - self._queued_since >= STALL_S
         if is_slow or self.measured[-1].in_flight_bytes < MEASURED_BYTES:
             return None
-        return self._progress_at + STALL_S + (self._base_s if self._base_s < inf else 0.0)
+        stall_s = STALL_S if self._queued_since is None else QUEUED_STALL_S
+        return self._progress_at + stall_s + (self._base_s if self._base_s < inf else 0.0)

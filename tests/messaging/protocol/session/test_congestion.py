@@ -150,6 +150,13 @@ def test_a_path_that_is_known_to_be_slow_keeps_its_limit_while_the_peer_is_silen
     assert not path.window.handle_timeout(path.now + 60)
 
 
+def test_a_path_that_has_just_had_a_queue_waits_three_seconds_for_a_silent_peer() -> None:
+    path = ModelPath(TWO_MBIT, 0.01)
+    path.run(0.5)
+    assert not path.window.handle_timeout(path.now + 2.9)
+    assert path.window.handle_timeout(path.now + 3.1)
+
+
 def test_frames_that_are_sent_again_are_not_measured() -> None:
     path = ModelPath(TWO_MBIT, 0.01)
     path.run(5)
