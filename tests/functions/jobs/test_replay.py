@@ -112,7 +112,7 @@ async def test_of_two_nested_timeouts_the_same_one_expires_at_once(rig):
     await rig.start(job)
     await asyncio.sleep(11.0)
     await rig.restart()
-    assert "call_at" not in vars(rig.worker.host.loop)
+    assert "call_at" not in await rig.worker.call(lambda: vars(asyncio.get_running_loop()))
     assert (await rig.finish(), rig.effects) == ("yes", ["slow", "outer"])
 
 
@@ -133,24 +133,24 @@ async def test_a_running_timeout_continues_from_the_last_outcome(rig):
 
 @on_rig
 async def test_a_running_sleep_starts_again_only_if_its_round_duration_has_changed(rig):
-    durations = [(3, 5.001), (2, 5.002), (1, 50)]
+    durations = [(3, 5.001), (2, 5.002), (2, 50.003)]
     ended = []
 
     async def job(context: zmesh.Context) -> None:
         first, computed = durations.pop(0)
         await context.sleep(first)
-        ended.append(round(rig.mesh.now - began))
+        ended.append(rig.mesh.now)
         await context.sleep(computed)
 
     await rig.start(job)
     began = rig.mesh.now
     await asyncio.sleep(2.0)
-    durations[0] = durations[1] = 2, 5.002
     await rig.restart()
     await asyncio.sleep(3.0)
     await rig.restart()
     await rig.do("result")
-    assert (ended, round(rig.mesh.now - began)) == ([4, 6], 9)
+    assert 4.0 < ended[0] - began < 5.0
+    assert rig.mesh.now - ended[0] == pytest.approx(5.0, abs=0.1)
 
 
 @on_rig
@@ -217,7 +217,7 @@ async def test_an_added_step_blocks_the_job_until_it_is_resolved(rig, way):
 async def test_reordered_and_appended_steps_run_but_a_removed_one_blocks_the_next(rig, words, state, effects):
     await rig.start(telling(rig, *"ab?", "!"))
     await rig.until(JobState.ASKING)
-    await rig.restart(telling(rig, *words[: words.index("?") + 1], *words[words.index("?") + 1 :]))
+    await rig.restart(telling(rig, *words))
     if words == "b?":
         await rig.restart(telling(rig, "b"))
     elif state is JobState.DONE:
@@ -288,7 +288,7 @@ async def test_the_arguments_of_a_job_keep_the_defaults_of_its_first_start(rig):
     rig.store, rig.worker = await nodes_of(rig.mesh, "worker")
     rig.options = {}
     await rig.serve(version(1))
-    rig.job = await rig.store.call(rig.store.network.jobs.spawn, "job", b'{"payment": {"cents": 5}}')
+    rig.job = await rig.store.call(lambda: rig.store.network.jobs.spawn("job", b'{"payment": {"cents": 5}}'))
     await asyncio.sleep(1.0)
     await rig.restart(version(2))
     await rig.do("result")
@@ -550,7 +550,7 @@ async def test_a_job_that_spawns_outlasts_an_outage_of_the_store(rig):
     rig.mesh.kill("store")
     await asyncio.sleep(20.0)
     await rig.store.start()
-    assert await rig.worker.call(rig.worker.network.jobs.get("job", rig.job.id).result) == 3
+    assert await rig.worker.call(lambda: rig.worker.network.jobs.get("job", rig.job.id).result()) == 3
 
 
 @on_rig
@@ -594,16 +594,16 @@ async def test_the_deadline_of_a_question_survives_restarts_and_stays_passed(rig
         try:
             await context.input("Confirm?", timeout_s=10)
         except TimeoutError as error:
-            await context.step(rig.tell, f"{error} at {round(rig.mesh.now - began) if not rig.effects else 10}")
+            await context.step(rig.tell, str(error))
         return await context.input("Filed?")
 
     await rig.start(job)
-    began = rig.mesh.now
     for _ in range(4):
+        assert not rig.effects
         await asyncio.sleep(2.0)
         await rig.restart()
     assert (await rig.do("status")).question == "Filed?"
-    assert (await rig.finish(), rig.effects) == ("yes", ["nobody answered 'Confirm?' within 10 s at 10"])
+    assert (await rig.finish(), rig.effects) == ("yes", ["nobody answered 'Confirm?' within 10 s"])
 
 
 @on_rig

@@ -19,10 +19,10 @@ from zmesh.functions.context import RUNNING_JOB, JobInvocation, Question, StoreJ
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.jobs.records import JOB_CHILD, JobRecord, declined, page_at, without_error, without_worker_fields
 from zmesh.functions.jobs.replay.arguments import JOB_DEFAULTS, fix_arguments
-from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, Attempt, WorkerContext
+from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, JobAttempt, WorkerContext
 from zmesh.functions.jobs.replay.errors import missed_part
 from zmesh.functions.jobs.replay.history import MAX_LABEL_CHARS, settled_children
-from zmesh.functions.jobs.replay.lifecycle import ContainedTasks, State
+from zmesh.functions.jobs.replay.lifecycle import AttemptState, ContainedTasks
 from zmesh.functions.jobs.replay.names import child_identity
 from zmesh.functions.jobs.replay.operations import (
     MAX_TEXT_CHARS,
@@ -89,7 +89,7 @@ class Execution(JobInvocation):
     ) -> None:
         """``release_isolation`` is called whenever the job has shown that it does not crash its node."""
         super().__init__(context.server.threads, context.server.step_threads)
-        attempt = Attempt(context, job_id, record, revision, release_isolation, self._on_cancel)
+        attempt = JobAttempt(context, job_id, record, revision, release_isolation, self._on_cancel)
         self.job_id = job_id
         self.function = context.store.function
         self.answer_wakeup = attempt.answer_wakeup
@@ -234,7 +234,7 @@ class Execution(JobInvocation):
 
     async def _let_steps_finish(self, root: Scope) -> None:
         """The function has raised, perhaps in ``gather``. A retry need not repeat the steps that are still running."""
-        if self._lifecycle.state is State.RUNNING:
+        if self._lifecycle.state is AttemptState.RUNNING:
             self._slot.hold()
             root.close()
             self._slot.release()
@@ -244,11 +244,11 @@ class Execution(JobInvocation):
 
     async def _store_outcome(self, outcome: StoredResult | BaseException) -> None:
         lifecycle = self._lifecycle
-        if lifecycle.state is State.STOPPED:  # whoever has stopped it ends the claim
+        if lifecycle.state is AttemptState.STOPPED:  # whoever has stopped it ends the claim
             return
         if self._claim.is_cancelled:
             await self._end_cleanup(outcome)
-        elif lifecycle.state is State.BLOCKED:
+        elif lifecycle.state is AttemptState.BLOCKED:
             await self._claim.requeue(declined(self.record, lifecycle.blocked_reason, is_blocked=True))
         elif isinstance(outcome, _Undecodable):
             await self._claim.requeue(declined(self.record, str(outcome), is_blocked=False))
@@ -348,7 +348,7 @@ class Execution(JobInvocation):
         self._claim.note_cancelled(revision)
 
     def _on_cancel(self) -> None:
-        if self._lifecycle.state is State.RUNNING:
+        if self._lifecycle.state is AttemptState.RUNNING:
             self._lifecycle.request_cancel()
             self._lifecycle.spawn(self._limit_cleanup, "job cleanup deadline")
             if self._root is not None:
@@ -374,7 +374,7 @@ class Execution(JobInvocation):
             self.stop()
 
     async def _end_cleanup(self, outcome: StoredResult | BaseException) -> None:
-        if self._lifecycle.state is State.BLOCKED:
+        if self._lifecycle.state is AttemptState.BLOCKED:
             self._warn_of_cleanup(self._lifecycle.blocked_reason)
         elif isinstance(outcome, Exception):
             self._warn_of_cleanup(f"it raised {outcome!r}")
@@ -413,7 +413,7 @@ class Execution(JobInvocation):
         await self._slot.drain(grace_s)
         if waits_for_threads and self.has_threads:  # a thread cannot be stopped, so the job would run on two nodes
             await self._slot.drain(None)
-        if self._lifecycle.state not in (State.ENDED, State.BLOCKED) and not self.is_settled:
+        if self._lifecycle.state not in (AttemptState.ENDED, AttemptState.BLOCKED) and not self.is_settled:
             self.stop()
             record = replace(self.record, worker="", is_suspended=False, wakes_ms=0, obstacle="")
             state = JobState.ASKING if record.question_id else JobState.QUEUED

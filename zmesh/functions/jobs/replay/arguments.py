@@ -7,6 +7,7 @@ draws a new id, or a deploy changes a default. So the worker stores what decodin
 from __future__ import annotations
 
 from contextlib import suppress
+from copy import copy
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -16,11 +17,11 @@ from zmesh.functions.encoding import UNREADABLE, Mismatch, is_json, reader_of, w
 from zmesh.functions.jobs.records import MAX_VALUE_BYTES
 from zmesh.functions.signatures import Signature
 
-JOB_DEFAULTS: Final = "defaults"  # below a job's data: a ``Completion``
+JOB_DEFAULTS: Final = "defaults"  # below a job's data: a ``FilledDefaults``
 SCALARS: Final = (str, bytes, int, float, bool, type(None))  # they have no parts that could be defaults
 
 
-class Completion(msgspec.Struct, array_like=True):
+class FilledDefaults(msgspec.Struct, array_like=True):
     """What decoding has added to the arguments that the caller sent."""
 
     omitted: dict[str, bytes] = {}  # the values of the parameters that the caller has left out
@@ -36,7 +37,7 @@ class Arguments(NamedTuple):
 
 def fix_arguments(signature: Signature, payload: bytes, stored: bytes | None) -> Arguments:
     """``stored`` is the value of ``JOB_DEFAULTS``. Raises ``InvalidArguments``."""
-    known = Completion() if stored is None else msgspec.msgpack.decode(stored, type=Completion)
+    known = FilledDefaults() if stored is None else msgspec.msgpack.decode(stored, type=FilledDefaults)
     values = _decode(signature, payload, known)
     if _packed(values) == payload:
         return Arguments(values)
@@ -48,7 +49,7 @@ def fix_arguments(signature: Signature, payload: bytes, stored: bytes | None) ->
     return Arguments(values, data, any(_packed(again[name]) != _packed(value) for name, value in values.items()))
 
 
-def _decode(signature: Signature, payload: bytes, completion: Completion) -> dict[str, Any]:
+def _decode(signature: Signature, payload: bytes, completion: FilledDefaults) -> dict[str, Any]:
     """An argument is decoded from what was sent wherever that is the same, which keeps what pydantic calls unset."""
     values = signature.read_arguments(payload)
     earlier = {}
@@ -64,11 +65,11 @@ def _decode(signature: Signature, payload: bytes, completion: Completion) -> dic
     return values
 
 
-def _completion(signature: Signature, payload: bytes, values: dict[str, Any]) -> Completion:
+def _completion(signature: Signature, payload: bytes, values: dict[str, Any]) -> FilledDefaults:
     sent: dict[str, msgspec.Raw] = {}
     with suppress(*UNREADABLE):
         sent = (msgspec.json if is_json(payload) else msgspec.msgpack).decode(payload, type=dict[str, msgspec.Raw])
-    completion = Completion()
+    completion = FilledDefaults()
     completed = []
     for name, value in values.items():
         if name in sent:
@@ -79,8 +80,9 @@ def _completion(signature: Signature, payload: bytes, values: dict[str, Any]) ->
         elif _packed(value) is not None:  # else it is no data, but something like a client
             completed.append(name)
     if completed:
-        with suppress(Mismatch, InvalidArguments):
-            whole = signature.record_arguments(values)
+        with suppress(Mismatch, InvalidArguments, TypeError):
+            # It leaves out a parameter that holds its own default object.
+            whole = signature.record_arguments(values | {name: copy(values[name]) for name in completed})
             signature.restore_arguments(whole)
             completion.whole = whole
             completion.completed = completed

@@ -1,4 +1,4 @@
-"""``Attempt``: what the scopes and operations of one attempt to run a job share."""
+"""``JobAttempt``: what the scopes and operations of one attempt to run a job share."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from zmesh.base.process.tasks import Tasks
 from zmesh.functions.jobs.records import MAX_OBSTACLE_CHARS, JobRecord
 from zmesh.functions.jobs.replay.claim import Claim
-from zmesh.functions.jobs.replay.journal import Journal
+from zmesh.functions.jobs.replay.journal import JobJournal
 from zmesh.functions.jobs.replay.lifecycle import Lifecycle
 from zmesh.functions.jobs.replay.slot import JobSlot
 from zmesh.functions.jobs.retry import StalledWrites
@@ -36,7 +36,7 @@ class WorkerContext(NamedTuple):
     grace_s: float  # for the cleanup of a cancelled job
 
 
-class Attempt:
+class JobAttempt:
     """The parts of one attempt, and what its status says about its waits."""
 
     def __init__(
@@ -54,7 +54,7 @@ class Attempt:
         self.release_isolation = release_isolation
         self.lifecycle = Lifecycle(context.tasks)
         self.claim = Claim(store, context.stalled_writes, self.lifecycle, job_id, record, revision, on_cancel)
-        self.journal = Journal(self.claim, self.lifecycle, store.keys.data(record), self._refresh_status)
+        self.journal = JobJournal(self.claim, self.lifecycle, store.keys.data(record), self._refresh_status)
         self.slot = JobSlot(context.slots, self.lifecycle, self._on_idle)
         self.may_diverge = record.is_unblocked
         self.busy_replays = 0  # scopes whose replay is advancing

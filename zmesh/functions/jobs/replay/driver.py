@@ -11,23 +11,23 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, Attempt
+from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, JobAttempt
 from zmesh.functions.jobs.replay.history import (
     MAX_LABEL_CHARS,
     NEVER,
     REPEATABLE,
     Action,
     Entry,
+    EntryKind,
+    EntryOutcome,
     Event,
-    Kind,
-    Outcome,
     Position,
     Try,
     describe,
 )
 from zmesh.functions.jobs.replay.journal import BATCH_BYTES, BATCH_OPERATIONS, Write
-from zmesh.functions.jobs.replay.lifecycle import State
-from zmesh.functions.jobs.replay.recorder import Operation, Recorder
+from zmesh.functions.jobs.replay.lifecycle import AttemptState
+from zmesh.functions.jobs.replay.recorder import JobOperation, Recorder
 from zmesh.messaging.protocol.frames import encodable
 
 # After an outcome, the code gets so many iterations of the event loop to react before it sees the next one. Each level
@@ -54,10 +54,10 @@ class Driver:
     One task does all of this, and only while there is something to deliver.
     """
 
-    def __init__(self, attempt: Attempt, recorder: Recorder) -> None:
+    def __init__(self, attempt: JobAttempt, recorder: Recorder) -> None:
         self.open: dict[object, None] = {}  # all operations and other waits of the scope
         self.running = 0  # of those operations
-        self.finished: deque[Operation] = deque()
+        self.finished: deque[JobOperation] = deque()
         self._attempt = attempt
         self._journal = attempt.journal
         self._lifecycle = attempt.lifecycle
@@ -67,9 +67,9 @@ class Driver:
         self._clock = recorder.clock
 
         self._begun: set[Try] = set()  # the recorded operations that the code has begun
-        self._matched: dict[str, Operation] = {}  # by the key of their entries
-        self._unordered: list[tuple[Position, int, Operation]] = []  # a heap of the matched that have no event
-        self._held: dict[Operation, None] = {}
+        self._matched: dict[str, JobOperation] = {}  # by the key of their entries
+        self._unordered: list[tuple[Position, int, JobOperation]] = []  # a heap of the matched that have no event
+        self._held: dict[JobOperation, None] = {}
         self._numbers = count()
 
         self._task: asyncio.Task[None] | None = None
@@ -89,31 +89,31 @@ class Driver:
         """What was recorded in this scope, and the code has not asked for."""
         return [*self._history.required.values(), *([] if self._recorder.id else self._journal.legacy.unreplayed())]
 
-    def match(self, operation: Operation, entry: Entry) -> None:
+    def match(self, operation: JobOperation, entry: Entry) -> None:
         operation.entry = entry
         self._matched[entry.key] = operation
         if not self._history.is_ordered(entry):
             self._queue_unordered(operation, entry)
 
-    def _queue_unordered(self, operation: Operation, entry: Entry) -> None:
-        if entry.outcome is not Outcome.ABANDONED:
+    def _queue_unordered(self, operation: JobOperation, entry: Entry) -> None:
+        if entry.outcome is not EntryOutcome.ABANDONED:
             heappush(self._unordered, (entry.ended, next(self._numbers), operation))
 
-    def hold(self, operation: Operation) -> None:
+    def hold(self, operation: JobOperation) -> None:
         operation.entry = None
         self._held[operation] = None
 
-    def must_hold(self, operation: Operation) -> bool:
+    def must_hold(self, operation: JobOperation) -> bool:
         if self._history.events or self._history.required or self._unordered:
             return True
-        return self._lifecycle.state is State.CANCEL_PENDING or self._has_legacy_namesake(operation)
+        return self._lifecycle.state is AttemptState.CANCEL_PENDING or self._has_legacy_namesake(operation)
 
-    def _has_legacy_namesake(self, operation: Operation) -> bool:
-        if self._recorder.id or operation.kind is not Kind.STEP or self._history.is_unblocked:
+    def _has_legacy_namesake(self, operation: JobOperation) -> bool:
+        if self._recorder.id or operation.kind is not EntryKind.STEP or self._history.is_unblocked:
             return False
         return self._journal.legacy.has_step(operation.title[:MAX_LABEL_CHARS])
 
-    async def park(self, operation: Operation) -> None:
+    async def park(self, operation: JobOperation) -> None:
         """Wait for the driver, which takes over the operation's hold on the slot until ``_unpark``."""
         operation.future = self._lifecycle.loop.create_future()
         self.wake()
@@ -124,7 +124,7 @@ class Driver:
             if operation.future.cancelled():
                 self._slot.hold()
 
-    def _unpark(self, operation: Operation) -> bool:
+    def _unpark(self, operation: JobOperation) -> bool:
         """Returns False if the code has just abandoned the operation."""
         if operation.future.done():
             return False
@@ -133,14 +133,14 @@ class Driver:
         self._is_settled = False
         return True
 
-    def forget(self, operation: Operation) -> bool:
+    def forget(self, operation: JobOperation) -> bool:
         """The code has abandoned an operation. Returns whether it was waiting for a recorded outcome."""
         self._held.pop(operation, None)
         if self._task is not None:
             self.wake()
         return self._unmatch(operation)
 
-    def _unmatch(self, operation: Operation) -> bool:
+    def _unmatch(self, operation: JobOperation) -> bool:
         if operation.entry is None or self._matched.get(operation.entry.key) is not operation:
             return False
         del self._matched[operation.entry.key]
@@ -188,7 +188,9 @@ class Driver:
         elif self._clock.is_replaying:
             await self._settle_if_concurrent()
             self.end_replay()
-        elif self._lifecycle.state is State.CANCEL_PENDING and (self.running or self.finished or not self.unreplayed()):
+        elif self._lifecycle.state is AttemptState.CANCEL_PENDING and (
+            self.running or self.finished or not self.unreplayed()
+        ):
             await self._await_cancel()
         elif not self._release_held():
             if self.finished:
@@ -212,13 +214,13 @@ class Driver:
         if len(self.open) > 1:
             await self._settle()
 
-    def _deliver(self, operation: Operation) -> None:
+    def _deliver(self, operation: JobOperation) -> None:
         entry = operation.entry
         if entry is not None and self._unpark(operation):
             self._lifecycle.note_progress()
             if self._unmatch(operation):
                 self.consume(entry)
-            elif entry.outcome is Outcome.RESULT and operation.kind not in REPEATABLE:
+            elif entry.outcome is EntryOutcome.RESULT and operation.kind not in REPEATABLE:
                 self._history.progress = max(self._history.progress, entry.began)
 
     def consume(self, entry: Entry) -> None:
@@ -230,7 +232,7 @@ class Driver:
     async def _record_turn(self) -> None:
         """Store the outcomes that are waiting, and deliver them."""
         turn = self._recorder.next_turn()
-        operations: list[Operation] = []
+        operations: list[JobOperation] = []
         writes: list[Write] = []
         size = 0
         can_wait = True  # a replay would get the same outcomes without the entries
@@ -241,12 +243,17 @@ class Driver:
             if operations and size > BATCH_BYTES:
                 break
             self.finished.popleft()
-            is_kept = entry is not None and entry.outcome is Outcome.RESULT and not self._attempt.claim.is_cancelled
+            is_kept = (
+                entry is not None and entry.outcome is EntryOutcome.RESULT and not self._attempt.claim.is_cancelled
+            )
             if entry is not None and (is_kept or not operation.future.cancelled()):
                 operation.entry = replace(entry, ended=(turn, self._clock.now()))
                 operations.append(operation)
                 writes += [self._recorder.put(operation.entry), *operation.writes]
-                is_repeatable = entry.outcome is Outcome.RESULT and operation.kind not in (Kind.STEP, Kind.INPUT)
+                is_repeatable = entry.outcome is EntryOutcome.RESULT and operation.kind not in (
+                    EntryKind.STEP,
+                    EntryKind.INPUT,
+                )
                 can_wait = can_wait and is_repeatable and operation.is_alone
         if can_wait and not self._journal.is_behind:
             self._journal.add(*writes)
@@ -272,7 +279,7 @@ class Driver:
         self._release(released)
         return bool(released)
 
-    def _release(self, operations: list[Operation]) -> None:
+    def _release(self, operations: list[JobOperation]) -> None:
         for operation in operations:
             del self._held[operation]
             self._unpark(operation)
@@ -384,10 +391,14 @@ class Driver:
 
     def _adopt_sleep(self, entry: Entry) -> bool:
         """A sleep that has ended stays so if the code now gives it another duration."""
-        if entry.step.kind != Kind.SLEEP or entry.outcome is not Outcome.RESULT or entry.of_try in self._begun:
+        if (
+            entry.step.kind != EntryKind.SLEEP
+            or entry.outcome is not EntryOutcome.RESULT
+            or entry.of_try in self._begun
+        ):
             return False
         for operation in self._held:
-            if operation.kind is Kind.SLEEP and operation.opened is None:
+            if operation.kind is EntryKind.SLEEP and operation.opened is None:
                 del self._held[operation]
                 self._begun.add(entry.of_try)
                 self.match(operation, entry)
@@ -421,7 +432,7 @@ class Driver:
         self._matched.clear()
         held = [operation for operation in self._held if not operation.future.done()]
         suspects = [operation for operation in held if self._history.required or self._has_legacy_namesake(operation)]
-        is_cancelled = self._lifecycle.state is State.CANCEL_PENDING
+        is_cancelled = self._lifecycle.state is AttemptState.CANCEL_PENDING
         if is_cancelled and self.unreplayed():
             self._lifecycle.block(_divergence(held[0] if held else None, self.unreplayed()))
         elif harmless := [operation for operation in suspects if operation.kind in REPEATABLE]:
@@ -429,7 +440,7 @@ class Driver:
         elif suspects and self._attempt.may_diverge:
             self._history.required.clear()
             self._history.is_unblocked = True
-            self._recorder.note_mark(Outcome.UNBLOCKED, self._departure)
+            self._recorder.note_mark(EntryOutcome.UNBLOCKED, self._departure)
         elif suspects:
             reason = _divergence(suspects[0], self.unreplayed())
             self._slot.release()
@@ -457,7 +468,7 @@ class Driver:
         if self._unordered:
             return
         if self._recorder.has_entries or self.open:
-            self._recorder.note_mark(Outcome.CANCELLED)
+            self._recorder.note_mark(EntryOutcome.CANCELLED)
         await self._cancel()
 
     async def _cancel(self) -> None:
@@ -477,13 +488,13 @@ class Driver:
         return bool(resumed)
 
 
-def _divergence(new: Operation | None, unreplayed: list[Entry]) -> str:
+def _divergence(new: JobOperation | None, unreplayed: list[Entry]) -> str:
     """Why a job is blocked."""
     namesakes = [entry for entry in unreplayed if new is not None and entry.step.name == new.title]
     recorded = min(namesakes or unreplayed, key=lambda entry: (entry.began, entry.ended))
     expected = describe(recorded.step.kind, recorded.label)
     found = "nothing" if new is None else describe(new.kind, new.label[:MAX_LABEL_CHARS])
-    if new is not None and recorded.label in (new.label, new.title) and new.kind is not Kind.INPUT:
+    if new is not None and recorded.label in (new.label, new.title) and new.kind is not EntryKind.INPUT:
         expected += " with other arguments"
     return encodable(
         f"the code has diverged from the job's history: it starts {found}, but the history has {expected}, which it "

@@ -16,6 +16,7 @@ from zmesh.state.strong.access_check import JOB_STEP
 
 JOB_EVENT: Final = "event "  # below a job's data: the entries that earlier versions do not know
 MAX_LABEL_CHARS: Final = 100  # of a name in an entry
+BY_CANCEL: Final = b"cancelled"  # the data of an operation that was abandoned after its job was cancelled
 
 # When something happened in a scope: the number of the last turn, and the scope's clock in microseconds.
 Position = tuple[int, int]
@@ -24,7 +25,7 @@ NEVER: Final[Position] = 2**62, 0
 Try = tuple[str, int]  # the name of an operation, and its number of earlier tries
 
 
-class Kind(enum.StrEnum):
+class EntryKind(enum.StrEnum):
     """What an entry is about."""
 
     STEP = "step"
@@ -35,11 +36,11 @@ class Kind(enum.StrEnum):
     SCOPE = "scope"  # the whole scope
 
 
-LISTED: Final = (Kind.STEP, Kind.INPUT, Kind.SLEEP)  # by ``Job.steps``
-REPEATABLE: Final = (Kind.SLEEP, Kind.CHILD)  # to repeat or omit one has no effect outside the job
+LISTED: Final = (EntryKind.STEP, EntryKind.INPUT, EntryKind.SLEEP)  # by ``Job.steps``
+REPEATABLE: Final = (EntryKind.SLEEP, EntryKind.CHILD)  # to repeat or omit one has no effect outside the job
 
 
-class Outcome(enum.IntEnum):
+class EntryOutcome(enum.IntEnum):
     RESULT = 0
     OPEN = 1  # it has begun, and ``data`` has what it needs to continue, such as its deadline
     ERROR = 2
@@ -51,7 +52,7 @@ class Outcome(enum.IntEnum):
     UNBLOCKED = 7  # the code has left the history at ``began``, and an operator has accepted that
 
 
-FAILURES: Final = (Outcome.ERROR, Outcome.UNSTORABLE, Outcome.ABANDONED)
+FAILURES: Final = (EntryOutcome.ERROR, EntryOutcome.UNSTORABLE, EntryOutcome.ABANDONED)
 
 
 class Entry(msgspec.Struct, array_like=True, frozen=True):
@@ -59,7 +60,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
 
     step: JobStep
     data: bytes
-    outcome: Outcome = Outcome.RESULT
+    outcome: EntryOutcome = EntryOutcome.RESULT
     name: str = ""  # from the stable identity of the operation
     tries: int = 0
     alias: str = ""  # its name in format 4, on which its key and its own scope are based
@@ -71,21 +72,21 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     @property
     def is_listed(self) -> bool:
         """Whether it is stored where earlier versions look for it. They store a sleep when it begins."""
-        if self.step.kind == Kind.SLEEP:
-            return self.outcome <= Outcome.OPEN
-        return self.outcome is Outcome.RESULT and self.step.kind in LISTED
+        if self.step.kind == EntryKind.SLEEP:
+            return self.outcome <= EntryOutcome.OPEN
+        return self.outcome is EntryOutcome.RESULT and self.step.kind in LISTED
 
     @property
     def needs_format_5(self) -> bool:
         """Whether a worker of an earlier version, which sees only results, could take another path."""
-        return self.outcome not in (Outcome.RESULT, Outcome.OPEN, Outcome.REWOUND)
+        return self.outcome not in (EntryOutcome.RESULT, EntryOutcome.OPEN, EntryOutcome.REWOUND)
 
     @property
     def key(self) -> str:
         """What follows the prefix of the job's data."""
         if self.is_listed:
             return step_key(self.scope, self.alias)
-        return f"{JOB_EVENT}{self.name} {self.tries}{' open' if self.outcome is Outcome.OPEN else ''}"
+        return f"{JOB_EVENT}{self.name} {self.tries}{' open' if self.outcome is EntryOutcome.OPEN else ''}"
 
     @property
     def of_try(self) -> Try:
@@ -103,10 +104,10 @@ def step_key(scope: str, alias: str) -> str:
 
 def describe(kind: str, label: str) -> str:
     """An operation, as a message names it."""
-    if kind == Kind.INPUT:
+    if kind == EntryKind.INPUT:
         return f"the question {label!r}"
-    nouns = {Kind.SLEEP: "the sleep of", Kind.SPAWN: "the spawn of", Kind.CHILD: "the wait for job"}
-    return f"{nouns.get(Kind(kind), 'the step')} {label}"
+    nouns = {EntryKind.SLEEP: "the sleep of", EntryKind.SPAWN: "the spawn of", EntryKind.CHILD: "the wait for job"}
+    return f"{nouns.get(EntryKind(kind), 'the step')} {label}"
 
 
 class Action(enum.IntEnum):
@@ -125,7 +126,7 @@ class Event(NamedTuple):
     entry: Entry
 
 
-class History:
+class ScopeHistory:
     """What the earlier runs of one scope have recorded, and this run has not replayed yet.
 
     ``events`` is the order that the replay follows. An entry that is not in it is *unordered*: it is delivered whenever
@@ -155,24 +156,26 @@ class History:
     def _load(self, entries: Sequence[Entry]) -> None:
         """``entries`` are in the order of their ends."""
         self.end = max(entry.ended[0] for entry in entries), max(entry.ended[1] for entry in entries)
-        rewinds = _Cuts(entries, Outcome.REWOUND)
-        unblocks = _Cuts(entries, Outcome.UNBLOCKED)
+        rewinds = _Cuts(entries, EntryOutcome.REWOUND)
+        unblocks = _Cuts(entries, EntryOutcome.UNBLOCKED)
         self.is_unblocked = unblocks.after(START) != NEVER
         kept = []
         for entry in entries:
             self._aliases[entry.name] = entry.alias
             is_forgotten = entry.ended >= rewinds.after(entry.ended)
-            if is_forgotten and entry.outcome in (*FAILURES, Outcome.CANCELLED):
-                if entry.step.kind != Kind.SLEEP:  # its deadline stays; a question's deadline and a step's tries do not
+            if is_forgotten and entry.outcome in (*FAILURES, EntryOutcome.CANCELLED):
+                if (
+                    entry.step.kind != EntryKind.SLEEP
+                ):  # its deadline stays; a question's deadline and a step's tries do not
                     self._open.pop(entry.of_try, None)
-            elif entry.outcome is Outcome.OPEN:
+            elif entry.outcome is EntryOutcome.OPEN:
                 self._open[entry.of_try] = entry
             else:
                 kept.append(entry)
         for entry in kept:
             if entry.outcome in FAILURES:
                 self._failures[entry.of_try] = entry
-            elif entry.outcome is Outcome.RESULT:
+            elif entry.outcome is EntryOutcome.RESULT:
                 self._results[entry.name] = entry
         unfinished = [entry for entry in self._open.values() if self.find(entry.of_try) is None]
         events = []
@@ -183,24 +186,28 @@ class History:
     def _expect(self, entry: Entry, rewound_to: Position, unblocked_at: Position) -> list[Event]:
         """Note what the replay expects for an entry, and return its events."""
         cut = min(rewound_to, unblocked_at)
-        if entry.outcome in (Outcome.REWOUND, Outcome.UNBLOCKED):
+        if entry.outcome in (EntryOutcome.REWOUND, EntryOutcome.UNBLOCKED):
             return [Event(entry.ended, Action.RESTART, entry)] if entry.ended < cut else []
-        if entry.outcome is Outcome.CANCELLED:
-            self.cancelled_at = entry.ended
+        is_by_cancel = entry.outcome is EntryOutcome.ABANDONED and entry.data == BY_CANCEL
+        if is_by_cancel or entry.outcome is EntryOutcome.CANCELLED:
+            self.cancelled_at = min(self.cancelled_at or NEVER, entry.ended)
+        if entry.outcome is EntryOutcome.CANCELLED:
             return [Event(entry.ended, Action.CANCEL, entry)]
-        if entry.outcome is Outcome.RESULT and entry.of_try in self._failures:  # it came just too late
+        if entry.outcome is EntryOutcome.RESULT and entry.of_try in self._failures:  # it came just too late
             return []
         has_effects = entry.step.kind not in REPEATABLE
-        if has_effects and entry.outcome is Outcome.RESULT and entry.began < rewound_to:
+        if not has_effects and entry.outcome is EntryOutcome.OPEN:  # the code may have changed its duration
+            return []
+        if has_effects and entry.outcome is EntryOutcome.RESULT and entry.began < rewound_to:
             self.progress = max(self.progress, entry.began)
         if entry.began >= cut or (unblocked_at != NEVER and entry.ended >= cut):
             return []
-        if has_effects and entry.outcome is not Outcome.ABANDONED and unblocked_at == NEVER:
+        if has_effects and entry.outcome is not EntryOutcome.ABANDONED and unblocked_at == NEVER:
             self.required[entry.of_try] = entry
         events = [Event(entry.began, Action.AWAIT_BEGIN, entry)]
-        if entry.ended < cut and entry.outcome is not Outcome.OPEN:
+        if entry.ended < cut and entry.outcome is not EntryOutcome.OPEN:
             self._ordered.add(entry.of_try)
-            is_abandoned = entry.outcome is Outcome.ABANDONED
+            is_abandoned = entry.outcome is EntryOutcome.ABANDONED
             events.append(Event(entry.ended, Action.AWAIT_ABANDON if is_abandoned else Action.DELIVER, entry))
         return events
 
@@ -233,7 +240,7 @@ class History:
         """The code has got to this entry."""
         self.required.pop(entry.of_try, None)
         self._ordered.discard(entry.of_try)
-        if entry.outcome is Outcome.RESULT:
+        if entry.outcome is EntryOutcome.RESULT:
             self._results.pop(entry.name, None)
         elif entry.outcome in FAILURES:
             self._failures.pop(entry.of_try, None)
@@ -244,23 +251,23 @@ def settled_children(entries: Sequence[Entry]) -> set[str]:
     by_scope: dict[str, list[Entry]] = {}
     for entry in entries:
         by_scope.setdefault(entry.scope, []).append(entry)
-    results = [entry for entry in entries if entry.outcome is Outcome.RESULT]
+    results = [entry for entry in entries if entry.outcome is EntryOutcome.RESULT]
     finished = {entry.name for entry in results}
     settled = {
         f"{entry.label}/{entry.data.decode()}"[:MAX_LABEL_CHARS]
         for entry in results
-        if entry.step.kind == Kind.SPAWN and entry.scope.partition(" ")[0] in finished
+        if entry.step.kind == EntryKind.SPAWN and entry.scope.partition(" ")[0] in finished
     }
     for of_scope in by_scope.values():
-        errors = (entry for entry in History(of_scope).failures if entry.outcome is Outcome.ERROR)
-        settled.update(entry.label for entry in errors if entry.step.kind == Kind.CHILD)
+        errors = (entry for entry in ScopeHistory(of_scope).failures if entry.outcome is EntryOutcome.ERROR)
+        settled.update(entry.label for entry in errors if entry.step.kind == EntryKind.CHILD)
     return settled
 
 
 class _Cuts:
     """The entries of one outcome that cut a history: each applies from its ``began`` up to its ``ended``."""
 
-    def __init__(self, entries: Sequence[Entry], outcome: Outcome) -> None:
+    def __init__(self, entries: Sequence[Entry], outcome: EntryOutcome) -> None:
         cuts = [entry for entry in entries if entry.outcome is outcome]
         self._ends = [cut.ended for cut in cuts]
         self._earliest = [*accumulate((cut.began for cut in reversed(cuts)), min, initial=NEVER)][::-1]
@@ -288,14 +295,14 @@ class LegacyResults:
         self._by_key[key] = msgspec.structs.replace(
             entry, alias=alias.removeprefix("."), scope=scope, label=entry.step.name, ended=position
         )
-        if not scope and entry.step.kind == Kind.STEP:
+        if not scope and entry.step.kind == EntryKind.STEP:
             self._titles[entry.step.name] += 1
 
     def find(self, key: str) -> Entry | None:
         return self._by_key.get(key)
 
     def consume(self, entry: Entry) -> None:
-        if self._by_key.pop(entry.key, None) is not None and not entry.scope and entry.step.kind == Kind.STEP:
+        if self._by_key.pop(entry.key, None) is not None and not entry.scope and entry.step.kind == EntryKind.STEP:
             self._titles[entry.step.name] -= 1
 
     def has_step(self, title: str) -> bool:
@@ -303,4 +310,4 @@ class LegacyResults:
 
     def unreplayed(self) -> list[Entry]:
         """The steps and answers of the job's body."""
-        return [entry for entry in self._by_key.values() if not entry.scope and entry.step.kind != Kind.SLEEP]
+        return [entry for entry in self._by_key.values() if not entry.scope and entry.step.kind != EntryKind.SLEEP]

@@ -1,4 +1,4 @@
-"""``Journal``: writes the entries and the status of one job in batches, and enforces the limits of its history."""
+"""``JobJournal``: writes the entries and the status of one job in batches, and enforces the limits of its history."""
 
 from __future__ import annotations
 
@@ -9,7 +9,14 @@ from typing import Final
 
 from zmesh.errors import MessageTooLarge
 from zmesh.functions.jobs.replay.claim import Claim
-from zmesh.functions.jobs.replay.history import JOB_EVENT, Entry, LegacyResults, Outcome, decode_entry, encode_entry
+from zmesh.functions.jobs.replay.history import (
+    JOB_EVENT,
+    Entry,
+    EntryOutcome,
+    LegacyResults,
+    decode_entry,
+    encode_entry,
+)
 from zmesh.functions.jobs.replay.lifecycle import Lifecycle
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS
 from zmesh.functions.jobs.status import JobStep
@@ -42,7 +49,7 @@ class Group:
         self.is_dropped = False
 
 
-class Journal:
+class JobJournal:
     """The data of one job: what earlier attempts have stored, and what this one adds.
 
     Writes reach the store in the order in which they were added, so a crash loses only the end of a history. Those that
@@ -138,7 +145,7 @@ class Journal:
         if entry.needs_format_5:
             self._claim.require_format_5()
         record = self._claim.record
-        if record.crashes and entry.outcome is not Outcome.OPEN:
+        if record.crashes and entry.outcome is not EntryOutcome.OPEN:
             self._claim.update(crashes=0)
         if self.data_bytes - record.data_bytes > DATA_BYTES_TOLERANCE:
             self._claim.update(data_bytes=self.data_bytes)

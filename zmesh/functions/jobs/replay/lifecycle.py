@@ -15,7 +15,7 @@ from zmesh.functions.jobs.replay.clock import CLOCK
 from zmesh.functions.thread_pool import raise_as_failure
 
 
-class State(enum.Enum):
+class AttemptState(enum.Enum):
     RUNNING = enum.auto()
     CANCEL_PENDING = enum.auto()  # the job is cancelled, and the function learns that when the replay has ended
     CLEANING_UP = enum.auto()  # the function has got ``CancelledError``, and may run more steps
@@ -25,11 +25,11 @@ class State(enum.Enum):
 
 
 # In these states, nothing starts and nothing is recorded. They have no successor.
-FINAL: Final = (State.ENDED, State.BLOCKED, State.STOPPED)
+FINAL: Final = (AttemptState.ENDED, AttemptState.BLOCKED, AttemptState.STOPPED)
 SUCCESSORS: Final = {
-    State.RUNNING: (State.CANCEL_PENDING, *FINAL),
-    State.CANCEL_PENDING: (State.CLEANING_UP, *FINAL),
-    State.CLEANING_UP: FINAL,
+    AttemptState.RUNNING: (AttemptState.CANCEL_PENDING, *FINAL),
+    AttemptState.CANCEL_PENDING: (AttemptState.CLEANING_UP, *FINAL),
+    AttemptState.CLEANING_UP: FINAL,
 }
 
 
@@ -37,7 +37,7 @@ class Lifecycle:
     """The state of one attempt, and the tasks that end with it."""
 
     def __init__(self, tasks: Tasks) -> None:
-        self.state = State.RUNNING
+        self.state = AttemptState.RUNNING
         self.is_over = False  # the state is final
         self.blocked_reason = ""
         self.loop = asyncio.get_running_loop()
@@ -47,7 +47,7 @@ class Lifecycle:
         self._main: asyncio.Task[Any] | None = None  # runs the function
         self._others: dict[object, asyncio.Task[Any]] = {}  # the task of each open operation and background work
 
-    def _move_to(self, state: State) -> None:
+    def _move_to(self, state: AttemptState) -> None:
         check(state in SUCCESSORS.get(self.state, ()), "a job has changed to a state that cannot follow its last one")
         self.state = state
         self.is_over = state in FINAL
@@ -60,24 +60,24 @@ class Lifecycle:
         self._main = asyncio.current_task()
 
     def request_cancel(self) -> None:
-        self._move_to(State.CANCEL_PENDING)
+        self._move_to(AttemptState.CANCEL_PENDING)
 
     def deliver_cancel(self) -> None:
-        if self.state is State.CANCEL_PENDING:
-            self._move_to(State.CLEANING_UP)
+        if self.state is AttemptState.CANCEL_PENDING:
+            self._move_to(AttemptState.CLEANING_UP)
             self.cancel_delivered.set()
             self._cancel_main()
 
     def stop(self) -> None:
         """Unwind the function. Its handlers run, as Python has no other way to end it, but their steps do not."""
         if not self.is_over:
-            self._move_to(State.STOPPED)
+            self._move_to(AttemptState.STOPPED)
             self._cancel_main()
 
     def stop_after_cleanup(self, grace_s: float) -> None:
         """``stop``, but a function that is already unwinding is interrupted only in its operations, or if it hangs."""
-        if self.state is State.CLEANING_UP:
-            self._move_to(State.STOPPED)
+        if self.state is AttemptState.CLEANING_UP:
+            self._move_to(AttemptState.STOPPED)
             self.cancel_tasks()
             if self._main is not None and self._main in self._others.values():
                 self._cancel_main()
@@ -87,20 +87,21 @@ class Lifecycle:
     def block(self, reason: str) -> None:
         if not self.is_over:
             self.blocked_reason = reason
-            self._move_to(State.BLOCKED)
+            self._move_to(AttemptState.BLOCKED)
             self._cancel_main()
 
     def end(self) -> None:
         """The function is over. Its task goes on to store the outcome, which no earlier cancellation may interrupt."""
         if not self.is_over:
-            self._move_to(State.ENDED)
-        if self._main is not None and self.state is not State.STOPPED:
+            self._move_to(AttemptState.ENDED)
+        if self._main is not None and self.state is not AttemptState.STOPPED:
             while self._main.cancelling():  # before Python 3.13, a TaskGroup that fails leaves a cancellation too
                 self._main.uncancel()
         self._main = None
 
     def _cancel_main(self) -> None:
-        if self._main is not None:
+        """Within that task, the caller raises ``CancelledError`` itself, and a second one would hit a later write."""
+        if self._main is not None and self._main is not asyncio.current_task(self.loop):
             self._main.cancel()
 
     # -- the other tasks -----------------------------------------------------------------------------------------------

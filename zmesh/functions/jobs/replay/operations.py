@@ -16,8 +16,8 @@ from zmesh.errors import MessageTooLarge, MinorityPartition, NetworkError, PeerL
 from zmesh.functions.context import Invocation, Question
 from zmesh.functions.encoding import Mismatch, is_json
 from zmesh.functions.jobs.records import checked_size
-from zmesh.functions.jobs.replay.attempt import Attempt
-from zmesh.functions.jobs.replay.history import Kind
+from zmesh.functions.jobs.replay.attempt import JobAttempt
+from zmesh.functions.jobs.replay.history import EntryKind
 from zmesh.functions.jobs.replay.journal import MAX_DATA_BYTES
 from zmesh.functions.jobs.replay.scope import Scope, Unstorable, Work
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
@@ -40,7 +40,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 Fetch = Callable[[float | None], Awaitable[bytes]]  # waits for a job's result, with a timeout
 
 
-async def sleep_until(attempt: Attempt, wall_ms: int) -> None:
+async def sleep_until(attempt: JobAttempt, wall_ms: int) -> None:
     now_ms = attempt.runtime.wall_ms
     with attempt.waking_at(wall_ms):
         while (left_ms := wall_ms - now_ms()) > 0:  # noqa: ASYNC110  # the wall clock has no event
@@ -65,7 +65,7 @@ def thread_waiting(scope: Scope) -> Iterator[None]:
 class Outage:
     """The waits of one call for a mesh that cannot make it right now. The job's status has the reason meanwhile."""
 
-    def __init__(self, attempt: Attempt, what: str) -> None:
+    def __init__(self, attempt: JobAttempt, what: str) -> None:
         self._attempt = attempt
         self._what = what
         self._waits = 0
@@ -90,7 +90,7 @@ class Outage:
 class StepOperation(Work):
     """Runs a step in a scope of its own, and again after a failure if it has retries."""
 
-    kind = Kind.STEP
+    kind = EntryKind.STEP
 
     def __init__(self, invocation: Invocation, step: Step) -> None:
         self.title = step.name
@@ -172,7 +172,7 @@ class StepOperation(Work):
 
 
 class SleepOperation(Work):
-    kind = Kind.SLEEP
+    kind = EntryKind.SLEEP
     title = "sleep"
 
     def __init__(self, seconds: float) -> None:
@@ -204,7 +204,7 @@ class SleepOperation(Work):
 class InputOperation(Work):
     """Shows a question in the job's status, and waits for a valid answer."""
 
-    kind = Kind.INPUT
+    kind = EntryKind.INPUT
 
     def __init__(self, question: Question) -> None:
         text = question.text.encode(errors="replace")
@@ -259,7 +259,7 @@ class InputOperation(Work):
         scope.note_open(self, _encode(deadline_ms))
         return deadline_ms
 
-    async def _ask_until(self, attempt: Attempt, key: str, question_id: str, deadline_ms: int) -> tuple[bytes, Any]:
+    async def _ask_until(self, attempt: JobAttempt, key: str, question_id: str, deadline_ms: int) -> tuple[bytes, Any]:
         async def expire() -> None:
             await sleep_until(attempt, deadline_ms)
             if not timeout.expired():
@@ -280,7 +280,7 @@ class InputOperation(Work):
             text = f"nobody answered {self._question.text!r:.100} within {self._question.timeout_s:g} s"
             raise TimeoutError(text) from None
 
-    async def _ask(self, attempt: Attempt, key: str, question_id: str) -> tuple[bytes, Any]:
+    async def _ask(self, attempt: JobAttempt, key: str, question_id: str) -> tuple[bytes, Any]:
         claim = attempt.claim
         async with attempt.question_lock:
             if claim.record.question_id != question_id:  # else an earlier attempt has asked it
@@ -299,7 +299,7 @@ class InputOperation(Work):
                     attempt.clear_question()
                     attempt.journal.flush_soon()
 
-    async def _read_answer(self, attempt: Attempt, key: str, question_id: str) -> tuple[bytes, Any] | None:
+    async def _read_answer(self, attempt: JobAttempt, key: str, question_id: str) -> tuple[bytes, Any] | None:
         """A valid answer, encoded and decoded. An invalid one to the open question is deleted, with the reason."""
         claim = attempt.claim
         strong = attempt.context.store.strong
@@ -324,7 +324,7 @@ class InputOperation(Work):
 class SpawnOperation(Work):
     """Stores a child job. Its id is the same in every attempt, so trying again is safe."""
 
-    kind = Kind.SPAWN
+    kind = EntryKind.SPAWN
 
     def __init__(self, function: str, identity: bytes, spawn: Callable[[], Awaitable[tuple[str, bool]]]) -> None:
         self.title = function
@@ -355,7 +355,7 @@ class SpawnOperation(Work):
 class ChildOperation(Work):
     """Waits for the encoded result of another job."""
 
-    kind = Kind.CHILD
+    kind = EntryKind.CHILD
 
     def __init__(self, path: str, form: str, fetch: Fetch, timeout_s: float | None) -> None:
         """``path`` is "FUNCTION/ID". ``form`` distinguishes the encodings of its result."""

@@ -7,19 +7,20 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from zmesh.functions.jobs.replay.attempt import Attempt
+from zmesh.functions.jobs.replay.attempt import JobAttempt
 from zmesh.functions.jobs.replay.clock import ScopeClock
 from zmesh.functions.jobs.replay.errors import causes_of
 from zmesh.functions.jobs.replay.history import (
+    BY_CANCEL,
     LISTED,
     MAX_LABEL_CHARS,
     NEVER,
     START,
     Entry,
-    History,
-    Kind,
-    Outcome,
+    EntryKind,
+    EntryOutcome,
     Position,
+    ScopeHistory,
     Try,
 )
 from zmesh.functions.jobs.replay.journal import Write
@@ -30,10 +31,10 @@ from zmesh.messaging.protocol.frames import encodable
 SEEN_AT: Final = "__zmesh_seen_at__"  # an attribute of exceptions: by scope, the position at which the code got it
 
 
-class Operation:
+class JobOperation:
     """Something that a job waits for, and whose outcome it records."""
 
-    kind: Kind
+    kind: EntryKind
     title: str  # in ``Job.steps``
     label: str  # in messages
     identity: bytes
@@ -68,9 +69,9 @@ class Operation:
 class Recorder:
     """Knows where a scope is in its history, and turns what happens there into entries for the journal."""
 
-    def __init__(self, attempt: Attempt, parent: Recorder | None, step: Operation | None) -> None:
+    def __init__(self, attempt: JobAttempt, parent: Recorder | None, step: JobOperation | None) -> None:
         self.id = "" if step is None else step.scope_id
-        self.history = History(attempt.journal.entries_of(self.id))
+        self.history = ScopeHistory(attempt.journal.entries_of(self.id))
         self.clock = ScopeClock(attempt.lifecycle.loop)
         self.turn = 0  # the last that was delivered
         self.has_entries = self.history.end != START
@@ -80,10 +81,10 @@ class Recorder:
         self._parent = parent
         self._step = step
         self._last_turn = self.history.end[0]  # the last that was recorded
-        self._failures: list[tuple[Position, Outcome]] = []  # that the code has seen
+        self._failures: list[tuple[Position, EntryOutcome]] = []  # that the code has seen
         if self.history.cancelled_at is not None and attempt.claim.record.state is not JobState.CANCELLED:
-            rewind = self._mark(Outcome.REWOUND, self.history.cancelled_at)  # the job was retried
-            self.history = History([*self._journal.entries_of(self.id), rewind])
+            rewind = self._mark(EntryOutcome.REWOUND, self.history.cancelled_at)  # the job was retried
+            self.history = ScopeHistory([*self._journal.entries_of(self.id), rewind])
             self._journal.add(self._journal.put(rewind))
         if step is None:
             self._journal.forget(self.id)
@@ -95,7 +96,7 @@ class Recorder:
         self._last_turn += 1
         return self._last_turn
 
-    def entry(self, operation: Operation, outcome: Outcome, data: bytes) -> Entry:
+    def entry(self, operation: JobOperation, outcome: EntryOutcome, data: bytes) -> Entry:
         runtime = self._attempt.runtime
         title = encodable(operation.title[:MAX_LABEL_CHARS])
         ended_ms = operation.ended_ms or runtime.wall_ms()
@@ -110,11 +111,11 @@ class Recorder:
             self._attempt.claim.require_format_5()
         return Entry(step, data, outcome, name.text, name.tries, operation.alias, self.id, label, operation.began)
 
-    def _mark(self, outcome: Outcome, began: Position) -> Entry:
+    def _mark(self, outcome: EntryOutcome, began: Position) -> Entry:
         """An entry about the whole scope, which takes a turn of its own."""
         ended = self.next_turn(), max(self.history.end[1], self.clock.now()) + 1
         runtime = self._attempt.runtime
-        step = JobStep("", Kind.SCOPE.value, runtime.node_id, runtime.wall_ms(), runtime.wall_ms())
+        step = JobStep("", EntryKind.SCOPE.value, runtime.node_id, runtime.wall_ms(), runtime.wall_ms())
         name = f"{self.id or 'job'} turn {self._last_turn}"
         return Entry(step, b"", outcome, name, scope=self.id, began=min(began, ended), ended=ended)
 
@@ -130,22 +131,24 @@ class Recorder:
         self._parent.note_open(self._step, b"")
         return True
 
-    def note_open(self, operation: Operation, data: bytes) -> None:
+    def note_open(self, operation: JobOperation, data: bytes) -> None:
         """Queue what a running operation needs to continue in a later attempt, where it is ``operation.opened``."""
-        operation.opened = replace(self.entry(operation, Outcome.OPEN, data), ended=self.position())
+        operation.opened = replace(self.entry(operation, EntryOutcome.OPEN, data), ended=self.position())
         self._journal.add(self.put(operation.opened))
 
-    def note_abandoned(self, operation: Operation, position: Position) -> None:
-        self._journal.add_barrier(self.put(replace(self.entry(operation, Outcome.ABANDONED, b""), ended=position)))
+    def note_abandoned(self, operation: JobOperation, position: Position) -> None:
+        data = BY_CANCEL if self._attempt.claim.is_cancelled else b""
+        entry = self.entry(operation, EntryOutcome.ABANDONED, data)
+        self._journal.add_barrier(self.put(replace(entry, ended=position)))
 
-    def note_mark(self, outcome: Outcome, began: Position = NEVER) -> None:
+    def note_mark(self, outcome: EntryOutcome, began: Position = NEVER) -> None:
         """Record something about the whole scope that takes effect now."""
         mark = self._mark(outcome, began)
         self.turn = self._last_turn
         self.clock.move_to(mark.ended[1])
         self._journal.add_barrier(self.put(mark))
 
-    def note_failure(self, error: BaseException, position: Position, outcome: Outcome) -> None:
+    def note_failure(self, error: BaseException, position: Position, outcome: EntryOutcome) -> None:
         """The code gets an error, or has abandoned an operation."""
         self._failures.append((position, outcome))
         vars(error).setdefault(SEEN_AT, {}).setdefault(self.id, position)
@@ -160,5 +163,5 @@ class Recorder:
         unhandled = [position for position, _ in self._failures if position > self.history.progress]
         point = min(causes + unhandled)
         if self.has_entries:
-            self._journal.add(self.put(self._mark(Outcome.REWOUND, point)))
-        return not any(outcome is Outcome.UNSTORABLE and position >= point for position, outcome in self._failures)
+            self._journal.add(self.put(self._mark(EntryOutcome.REWOUND, point)))
+        return not any(outcome is EntryOutcome.UNSTORABLE and position >= point for position, outcome in self._failures)

@@ -10,21 +10,21 @@ from typing import Any, Final
 
 from zmesh.base.process.tasks import is_cancelled
 from zmesh.errors import MessageTooLarge
-from zmesh.functions.jobs.replay.attempt import Attempt
+from zmesh.functions.jobs.replay.attempt import JobAttempt
 from zmesh.functions.jobs.replay.clock import CLOCK
 from zmesh.functions.jobs.replay.driver import Driver
 from zmesh.functions.jobs.replay.errors import record_error, restore_error
 from zmesh.functions.jobs.replay.history import (
     LISTED,
     Entry,
-    Kind,
-    Outcome,
+    EntryKind,
+    EntryOutcome,
     Position,
     describe,
     step_key,
 )
 from zmesh.functions.jobs.replay.names import Names
-from zmesh.functions.jobs.replay.recorder import Operation, Recorder
+from zmesh.functions.jobs.replay.recorder import JobOperation, Recorder
 from zmesh.functions.thread_pool import as_failure
 
 
@@ -32,7 +32,7 @@ class Unstorable(Exception):
     """An operation has succeeded, but its result cannot be recorded. Its ``__cause__`` says why."""
 
 
-class Work(Operation):
+class Work(JobOperation):
     """An operation, with what it does."""
 
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
@@ -55,28 +55,43 @@ class Scope:
     the ``Driver`` allows that. Either way, the code gets the outcome from the driver.
     """
 
-    def __init__(self, attempt: Attempt, parent: Scope | None = None, step: Operation | None = None) -> None:
+    def __init__(self, attempt: JobAttempt, parent: Scope | None = None, step: JobOperation | None = None) -> None:
         self.attempt = attempt
         self._journal = attempt.journal
         self._lifecycle = attempt.lifecycle
         self._slot = attempt.slot
-        self._recorder: Recorder = Recorder(attempt, None if parent is None else parent._recorder, step)
+        self._parent = parent
+        self._step = step
+        self._is_closed = False
+        self._is_set_up = False
+        self.id = "" if step is None else step.scope_id
+        self._slot.hold()
+        if self._journal.entries_of(self.id):
+            self._set_up()
+
+    def _set_up(self) -> None:
+        """Most steps have no operations of their own, and so need none of this."""
+        if self._is_set_up:
+            return
+        self._is_set_up = True
+        parent = self._parent
+        step = self._step
+        self._recorder: Recorder = Recorder(self.attempt, None if parent is None else parent._recorder, step)
+        self._recorder.is_closed = self._is_closed
         self._history = self._recorder.history
-        self.id = self._recorder.id  # "" for the job's body
         if parent is None or step is None:
-            self._names = Names(attempt.claim.record.uid)
+            self._names = Names(self.attempt.claim.record.uid)
         else:  # as in format 4, so that idempotency keys and children keep their names across an upgrade
             tries = (step.legacy_name or step.name).tries
             key = self._journal.prefix + step_key(parent.id, step.alias)
             self._names = Names(f"{key} {tries}" if tries else key)
-        self._slot.hold()
-        self._driver = Driver(attempt, self._recorder)
+        self._driver = Driver(self.attempt, self._recorder)
 
     @contextmanager
     def entered(self) -> Iterator[None]:
         """Within this context, the current task and the tasks that it creates belong to this scope."""
         scope_token = SCOPE.set(self)
-        clock_token = CLOCK.set(self._recorder.clock)
+        clock_token = CLOCK.set(self._recorder.clock if self._is_set_up else None)
         try:
             yield
         finally:
@@ -86,14 +101,18 @@ class Scope:
 
     def close(self) -> None:
         """The body has ended. Operations that it has left behind continue until the job ends."""
-        if not self._recorder.is_closed:
+        if self._is_closed:
+            return
+        self._is_closed = True
+        if self._is_set_up:
             self._recorder.is_closed = True
             self._driver.close()
-            if not self._driver.open:
-                self._slot.release()
+        if not (self._is_set_up and self._driver.open):
+            self._slot.release()
 
     def next_key(self, identity: bytes) -> str:
         """The name of the next occurrence of something that is not recorded, such as an idempotency key."""
+        self._set_up()
         if self._recorder.announce():  # that pins the step's alias, on which the name depends, against a deploy
             self._journal.flush_soon(0.0)
         return self._names.take(identity).text
@@ -104,18 +123,20 @@ class Scope:
 
     def rewind(self, error: BaseException) -> bool:
         """See ``Recorder.rewind``."""
-        return self._recorder.rewind(error)
+        return not self._is_set_up or self._recorder.rewind(error)
 
     def unreplayed(self) -> list[Entry]:
-        return self._driver.unreplayed()
+        return self._driver.unreplayed() if self._is_set_up else self._journal.legacy.unreplayed()
 
     def notice_cancel(self) -> None:
+        self._set_up()
         self._driver.wake()
 
     # -- the life of an operation --------------------------------------------------------------------------------------
 
     def start(self, operation: Work) -> Coroutine[Any, Any, Any]:
         """Not a coroutine function: operations are named in the order of the calls, whenever they are awaited."""
+        self._set_up()
         operation.name = self._names.take(b"5 " + operation.identity)
         if operation.legacy_identity is not None:
             operation.legacy_name = self._names.take(operation.legacy_identity)
@@ -138,7 +159,7 @@ class Scope:
             self._end(operation)
             self._slot.release()
         entry = operation.entry
-        if entry is None or entry.outcome is Outcome.RESULT:
+        if entry is None or entry.outcome is EntryOutcome.RESULT:
             return value
         self._note_failure(operation, value, entry.ended, entry.outcome)
         raise value
@@ -146,6 +167,7 @@ class Scope:
     @asynccontextmanager
     async def waiting(self) -> AsyncIterator[None]:
         """Within this context, the code waits for something that is not recorded, and needs no slot."""
+        self._set_up()
         owner = object()
         self._slot.hold()
         self._begin(owner)
@@ -160,11 +182,11 @@ class Scope:
 
     def _begin(self, owner: object) -> None:
         others = self._driver.open
-        if not (others or self._recorder.is_closed):
+        if not (others or self._is_closed):
             self._slot.release()
-        if others and isinstance(owner, Operation):
+        if others and isinstance(owner, JobOperation):
             owner.is_alone = False
-        if len(others) == 1 and isinstance(first := next(iter(others)), Operation):  # any more have been marked
+        if len(others) == 1 and isinstance(first := next(iter(others)), JobOperation):  # any more have been marked
             first.is_alone = False
         self._driver.open[owner] = None
         self._lifecycle.track(owner)
@@ -172,7 +194,7 @@ class Scope:
     def _end(self, owner: object) -> None:
         del self._driver.open[owner]
         self._lifecycle.untrack(owner)
-        if not (self._driver.open or self._recorder.is_closed):
+        if not (self._driver.open or self._is_closed):
             self._slot.hold()
 
     async def _replay(self, operation: Work) -> tuple[bool, Any]:
@@ -180,7 +202,7 @@ class Scope:
         operation.began = self._recorder.position()
         entry = self._find(operation)
         value = None
-        if entry is not None and entry.outcome is Outcome.RESULT:
+        if entry is not None and entry.outcome is EntryOutcome.RESULT:
             entry, value = await self._restore(operation, entry)
         known = entry or operation.opened
         if known is not None:
@@ -196,7 +218,7 @@ class Scope:
         await self._driver.park(operation)
         if operation.entry is None:
             return False, None
-        if operation.entry.outcome is not Outcome.RESULT:
+        if operation.entry.outcome is not EntryOutcome.RESULT:
             value = restore_error(operation.entry.data)
         return True, value
 
@@ -214,7 +236,11 @@ class Scope:
         entry = self._journal.legacy.find(key)
         is_taken = entry is None and (self._journal.prefix + key) in self._journal.keys  # by a namesake
         operation.alias = name if is_taken else alias
-        if entry is not None and entry.step.kind == Kind.SLEEP and entry.step.ended_ms > self.attempt.runtime.wall_ms():
+        if (
+            entry is not None
+            and entry.step.kind == EntryKind.SLEEP
+            and entry.step.ended_ms > self.attempt.runtime.wall_ms()
+        ):
             operation.opened = entry
             return None
         return entry
@@ -260,7 +286,7 @@ class Scope:
         await self._driver.park(operation)
         return value
 
-    async def _outcome_of(self, operation: Work) -> tuple[Outcome, bytes, Any]:
+    async def _outcome_of(self, operation: Work) -> tuple[EntryOutcome, bytes, Any]:
         """Raises ``MessageTooLarge`` if the history has no room even for an error."""
         self._journal.check_room(0, is_new_step=False)
         try:
@@ -271,19 +297,19 @@ class Scope:
             except MessageTooLarge as error:
                 raise Unstorable from error
         except Unstorable as unstorable:
-            outcome = Outcome.UNSTORABLE
+            outcome = EntryOutcome.UNSTORABLE
             failure = unstorable.__cause__ or unstorable
         except Exception as error:  # noqa: BLE001  # it is recorded, and then raised
-            outcome = Outcome.ERROR
+            outcome = EntryOutcome.ERROR
             failure = error
         except asyncio.CancelledError as error:
             if self._lifecycle.is_over or is_cancelled():
                 raise
-            outcome = Outcome.ERROR  # it has awaited a task that somebody has cancelled
+            outcome = EntryOutcome.ERROR  # it has awaited a task that somebody has cancelled
             failure = as_failure(error)
             failure.__cause__ = error
         else:
-            return Outcome.RESULT, data, value
+            return EntryOutcome.RESULT, data, value
         self._uncount(operation)
         return outcome, record_error(failure), failure
 
@@ -304,20 +330,20 @@ class Scope:
         entry = operation.entry
         position = self._recorder.position()
         if self._driver.forget(operation):
-            if entry is not None and entry.outcome is Outcome.ABANDONED:
+            if entry is not None and entry.outcome is EntryOutcome.ABANDONED:
                 self._driver.consume(entry)
                 position = entry.ended
         elif operation.has_started:
-            if entry is not None and entry.outcome is Outcome.RESULT:
+            if entry is not None and entry.outcome is EntryOutcome.RESULT:
                 self._history.add_unordered(entry)
             else:
                 self._uncount(operation)
             self._recorder.note_abandoned(operation, position)
-        self._note_failure(operation, error, position, Outcome.ABANDONED)
+        self._note_failure(operation, error, position, EntryOutcome.ABANDONED)
 
-    def _note_failure(self, operation: Work, error: BaseException, position: Position, outcome: Outcome) -> None:
+    def _note_failure(self, operation: Work, error: BaseException, position: Position, outcome: EntryOutcome) -> None:
         self._recorder.note_failure(error, position, outcome)
-        if operation.kind is Kind.STEP:
+        if operation.kind is EntryKind.STEP:
             self._names.give_back(operation.name)
             if operation.legacy_name is not None:
                 self._names.give_back(operation.legacy_name)
