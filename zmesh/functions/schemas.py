@@ -231,12 +231,23 @@ class _Builder:
             names[name] = self._free_name(name)
             self._definitions[names[name]] = definition
         schemas = [copied(by_input[at, mode]) for at in range(len(kinds))]
-        for part in subschemas({**shared, "anyOf": schemas}):
+        parts = list(subschemas({**shared, "anyOf": schemas}))
+        for part in parts:
             for keyword in _LEFT_OUT:
                 part.pop(keyword, None)
             if (name := referenced_name(part)) in names:
                 part["$ref"] = PREFIX + names[name]
+        for part in parts:
+            self._drop_numeric_keys(part)
         return schemas
+
+    def _drop_numeric_keys(self, schema: Schema) -> None:
+        """pydantic describes the keys of a ``dict[IntEnum, ...]`` as integers, which no key in JSON is."""
+        keys = schema.get("propertyNames")
+        if isinstance(keys, dict):
+            keys = self._definitions.get(referenced_name(keys) or "", keys)
+            if not all(isinstance(each, str) for each in keys.get("enum", [keys.get("const", "")])):
+                del schema["propertyNames"]
 
     def finished(self, root: Schema, written_out: list[Schema] | None = None) -> Schema:
         """The whole schema. The root, or each schema in ``written_out``, is no bare reference."""

@@ -155,6 +155,12 @@ def test_model_is_described_as_it_is_read_and_as_it_is_written():
     assert list(written["properties"]) == ["out"]
 
 
+def test_keys_of_a_model_are_described_only_if_they_are_strings():
+    model = pydantic.create_model("Stock", a=(dict[enum.IntEnum("Level", "LOW"), int], ...), b=(dict[Size, int], ...))
+    by_level, by_size = signature_for(model).describe().result["properties"].values()
+    assert ("propertyNames" in by_level, by_size["propertyNames"]["enum"]) == (False, ["small", "large"])
+
+
 def test_result_with_the_metadata_of_pydantic_is_described_as_it_is_written():
     def result_of(annotation, value):
         signature = signature_for(annotation)
