@@ -341,9 +341,9 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def _poll(self, wait_ms: int) -> None:
         """Receive one message of each socket, so that the call that waits for it continues before more are read."""
         if self._more_to_read:
-            for name in list(self._more_to_read):
-                if not self._read_all(name):
-                    self._more_to_read.pop(name, None)
+            for unfinished in list(self._more_to_read):
+                if not self._read_all(unfinished):
+                    self._more_to_read.pop(unfinished, None)
             return
         for socket, _ in self._poller.poll(wait_ms):
             name = self._names.get(socket)  # None if the previous message made the machine reopen it
