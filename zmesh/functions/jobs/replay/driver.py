@@ -18,9 +18,9 @@ from zmesh.functions.jobs.replay.history import (
     REPEATABLE,
     Action,
     Entry,
-    EntryKind,
     EntryOutcome,
     Event,
+    OperationKind,
     Position,
     Try,
     describe,
@@ -109,7 +109,7 @@ class Driver:
         return self._lifecycle.state is AttemptState.CANCEL_PENDING or self._has_legacy_namesake(operation)
 
     def _has_legacy_namesake(self, operation: JobOperation) -> bool:
-        if self._recorder.id or operation.kind is not EntryKind.STEP or self._history.is_unblocked:
+        if self._recorder.id or operation.kind is not OperationKind.STEP or self._history.is_unblocked:
             return False
         return self._journal.legacy.has_step(operation.title[:MAX_LABEL_CHARS])
 
@@ -251,8 +251,8 @@ class Driver:
                 operations.append(operation)
                 writes += [self._recorder.put(operation.entry), *operation.writes]
                 is_repeatable = entry.outcome is EntryOutcome.RESULT and operation.kind not in (
-                    EntryKind.STEP,
-                    EntryKind.INPUT,
+                    OperationKind.STEP,
+                    OperationKind.INPUT,
                 )
                 can_wait = can_wait and is_repeatable and operation.is_alone
         if can_wait and not self._journal.is_behind:
@@ -392,13 +392,13 @@ class Driver:
     def _adopt_sleep(self, entry: Entry) -> bool:
         """A sleep that has ended stays so if the code now gives it another duration."""
         if (
-            entry.step.kind != EntryKind.SLEEP
+            entry.step.kind != OperationKind.SLEEP
             or entry.outcome is not EntryOutcome.RESULT
             or entry.of_try in self._begun
         ):
             return False
         for operation in self._held:
-            if operation.kind is EntryKind.SLEEP and operation.opened is None:
+            if operation.kind is OperationKind.SLEEP and operation.opened is None:
                 del self._held[operation]
                 self._begun.add(entry.of_try)
                 self.match(operation, entry)
@@ -494,7 +494,7 @@ def _divergence(new: JobOperation | None, unreplayed: list[Entry]) -> str:
     recorded = min(namesakes or unreplayed, key=lambda entry: (entry.began, entry.ended))
     expected = describe(recorded.step.kind, recorded.label)
     found = "nothing" if new is None else describe(new.kind, new.label[:MAX_LABEL_CHARS])
-    if new is not None and recorded.label in (new.label, new.title) and new.kind is not EntryKind.INPUT:
+    if new is not None and recorded.label in (new.label, new.title) and new.kind is not OperationKind.INPUT:
         expected += " with other arguments"
     return encodable(
         f"the code has diverged from the job's history: it starts {found}, but the history has {expected}, which it "

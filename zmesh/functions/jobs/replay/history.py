@@ -25,7 +25,7 @@ NEVER: Final[Position] = 2**62, 0
 Try = tuple[str, int]  # the name of an operation, and its number of earlier tries
 
 
-class EntryKind(enum.StrEnum):
+class OperationKind(enum.StrEnum):
     """What an entry is about."""
 
     STEP = "step"
@@ -36,8 +36,8 @@ class EntryKind(enum.StrEnum):
     SCOPE = "scope"  # the whole scope
 
 
-LISTED: Final = (EntryKind.STEP, EntryKind.INPUT, EntryKind.SLEEP)  # by ``Job.steps``
-REPEATABLE: Final = (EntryKind.SLEEP, EntryKind.CHILD)  # to repeat or omit one has no effect outside the job
+LISTED: Final = (OperationKind.STEP, OperationKind.INPUT, OperationKind.SLEEP)  # by ``Job.steps``
+REPEATABLE: Final = (OperationKind.SLEEP, OperationKind.CHILD)  # to repeat or omit one has no effect outside the job
 
 
 class EntryOutcome(enum.IntEnum):
@@ -72,7 +72,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     @property
     def is_listed(self) -> bool:
         """Whether it is stored where earlier versions look for it. They store a sleep when it begins."""
-        if self.step.kind == EntryKind.SLEEP:
+        if self.step.kind == OperationKind.SLEEP:
             return self.outcome <= EntryOutcome.OPEN
         return self.outcome is EntryOutcome.RESULT and self.step.kind in LISTED
 
@@ -104,10 +104,14 @@ def step_key(scope: str, alias: str) -> str:
 
 def describe(kind: str, label: str) -> str:
     """An operation, as a message names it."""
-    if kind == EntryKind.INPUT:
+    if kind == OperationKind.INPUT:
         return f"the question {label!r}"
-    nouns = {EntryKind.SLEEP: "the sleep of", EntryKind.SPAWN: "the spawn of", EntryKind.CHILD: "the wait for job"}
-    return f"{nouns.get(EntryKind(kind), 'the step')} {label}"
+    nouns = {
+        OperationKind.SLEEP: "the sleep of",
+        OperationKind.SPAWN: "the spawn of",
+        OperationKind.CHILD: "the wait for job",
+    }
+    return f"{nouns.get(OperationKind(kind), 'the step')} {label}"
 
 
 class Action(enum.IntEnum):
@@ -165,7 +169,7 @@ class ScopeHistory:
             is_forgotten = entry.ended >= rewinds.after(entry.ended)
             if is_forgotten and entry.outcome in (*FAILURES, EntryOutcome.CANCELLED):
                 if (
-                    entry.step.kind != EntryKind.SLEEP
+                    entry.step.kind != OperationKind.SLEEP
                 ):  # its deadline stays; a question's deadline and a step's tries do not
                     self._open.pop(entry.of_try, None)
             elif entry.outcome is EntryOutcome.OPEN:
@@ -256,11 +260,11 @@ def settled_children(entries: Sequence[Entry]) -> set[str]:
     settled = {
         f"{entry.label}/{entry.data.decode()}"[:MAX_LABEL_CHARS]
         for entry in results
-        if entry.step.kind == EntryKind.SPAWN and entry.scope.partition(" ")[0] in finished
+        if entry.step.kind == OperationKind.SPAWN and entry.scope.partition(" ")[0] in finished
     }
     for of_scope in by_scope.values():
         errors = (entry for entry in ScopeHistory(of_scope).failures if entry.outcome is EntryOutcome.ERROR)
-        settled.update(entry.label for entry in errors if entry.step.kind == EntryKind.CHILD)
+        settled.update(entry.label for entry in errors if entry.step.kind == OperationKind.CHILD)
     return settled
 
 
@@ -295,14 +299,14 @@ class LegacyResults:
         self._by_key[key] = msgspec.structs.replace(
             entry, alias=alias.removeprefix("."), scope=scope, label=entry.step.name, ended=position
         )
-        if not scope and entry.step.kind == EntryKind.STEP:
+        if not scope and entry.step.kind == OperationKind.STEP:
             self._titles[entry.step.name] += 1
 
     def find(self, key: str) -> Entry | None:
         return self._by_key.get(key)
 
     def consume(self, entry: Entry) -> None:
-        if self._by_key.pop(entry.key, None) is not None and not entry.scope and entry.step.kind == EntryKind.STEP:
+        if self._by_key.pop(entry.key, None) is not None and not entry.scope and entry.step.kind == OperationKind.STEP:
             self._titles[entry.step.name] -= 1
 
     def has_step(self, title: str) -> bool:
@@ -310,4 +314,4 @@ class LegacyResults:
 
     def unreplayed(self) -> list[Entry]:
         """The steps and answers of the job's body."""
-        return [entry for entry in self._by_key.values() if not entry.scope and entry.step.kind != EntryKind.SLEEP]
+        return [entry for entry in self._by_key.values() if not entry.scope and entry.step.kind != OperationKind.SLEEP]

@@ -17,7 +17,7 @@ from zmesh.functions.context import Invocation, Question
 from zmesh.functions.encoding import Mismatch, is_json
 from zmesh.functions.jobs.records import checked_size
 from zmesh.functions.jobs.replay.attempt import JobAttempt
-from zmesh.functions.jobs.replay.history import EntryKind
+from zmesh.functions.jobs.replay.history import OperationKind
 from zmesh.functions.jobs.replay.journal import MAX_DATA_BYTES
 from zmesh.functions.jobs.replay.scope import Scope, Unstorable, Work
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
@@ -90,7 +90,7 @@ class Outage:
 class StepOperation(Work):
     """Runs a step in a scope of its own, and again after a failure if it has retries."""
 
-    kind = EntryKind.STEP
+    kind = OperationKind.STEP
 
     def __init__(self, invocation: Invocation, step: Step) -> None:
         self.title = step.name
@@ -172,7 +172,7 @@ class StepOperation(Work):
 
 
 class SleepOperation(Work):
-    kind = EntryKind.SLEEP
+    kind = OperationKind.SLEEP
     title = "sleep"
 
     def __init__(self, seconds: float) -> None:
@@ -204,7 +204,7 @@ class SleepOperation(Work):
 class InputOperation(Work):
     """Shows a question in the job's status, and waits for a valid answer."""
 
-    kind = EntryKind.INPUT
+    kind = OperationKind.INPUT
 
     def __init__(self, question: Question) -> None:
         text = question.text.encode(errors="replace")
@@ -324,7 +324,7 @@ class InputOperation(Work):
 class SpawnOperation(Work):
     """Stores a child job. Its id is the same in every attempt, so trying again is safe."""
 
-    kind = EntryKind.SPAWN
+    kind = OperationKind.SPAWN
 
     def __init__(self, function: str, identity: bytes, spawn: Callable[[], Awaitable[tuple[str, bool]]]) -> None:
         self.title = function
@@ -355,7 +355,7 @@ class SpawnOperation(Work):
 class ChildOperation(Work):
     """Waits for the encoded result of another job."""
 
-    kind = EntryKind.CHILD
+    kind = OperationKind.CHILD
 
     def __init__(self, path: str, form: str, fetch: Fetch, timeout_s: float | None) -> None:
         """``path`` is "FUNCTION/ID". ``form`` distinguishes the encodings of its result."""

@@ -17,8 +17,8 @@ from zmesh.functions.jobs.replay.history import (
     NEVER,
     START,
     Entry,
-    EntryKind,
     EntryOutcome,
+    OperationKind,
     Position,
     ScopeHistory,
     Try,
@@ -34,7 +34,7 @@ SEEN_AT: Final = "__zmesh_seen_at__"  # an attribute of exceptions: by scope, th
 class JobOperation:
     """Something that a job waits for, and whose outcome it records."""
 
-    kind: EntryKind
+    kind: OperationKind
     title: str  # in ``Job.steps``
     label: str  # in messages
     identity: bytes
@@ -115,7 +115,7 @@ class Recorder:
         """An entry about the whole scope, which takes a turn of its own."""
         ended = self.next_turn(), max(self.history.end[1], self.clock.now()) + 1
         runtime = self._attempt.runtime
-        step = JobStep("", EntryKind.SCOPE.value, runtime.node_id, runtime.wall_ms(), runtime.wall_ms())
+        step = JobStep("", OperationKind.SCOPE.value, runtime.node_id, runtime.wall_ms(), runtime.wall_ms())
         name = f"{self.id or 'job'} turn {self._last_turn}"
         return Entry(step, b"", outcome, name, scope=self.id, began=min(began, ended), ended=ended)
 

@@ -17,8 +17,8 @@ from zmesh.functions.jobs.replay.errors import record_error, restore_error
 from zmesh.functions.jobs.replay.history import (
     LISTED,
     Entry,
-    EntryKind,
     EntryOutcome,
+    OperationKind,
     Position,
     describe,
     step_key,
@@ -238,7 +238,7 @@ class Scope:
         operation.alias = name if is_taken else alias
         if (
             entry is not None
-            and entry.step.kind == EntryKind.SLEEP
+            and entry.step.kind == OperationKind.SLEEP
             and entry.step.ended_ms > self.attempt.runtime.wall_ms()
         ):
             operation.opened = entry
@@ -343,7 +343,7 @@ class Scope:
 
     def _note_failure(self, operation: Work, error: BaseException, position: Position, outcome: EntryOutcome) -> None:
         self._recorder.note_failure(error, position, outcome)
-        if operation.kind is EntryKind.STEP:
+        if operation.kind is OperationKind.STEP:
             self._names.give_back(operation.name)
             if operation.legacy_name is not None:
                 self._names.give_back(operation.legacy_name)
