@@ -153,12 +153,14 @@ class RelayingProcess(MembershipProcess):
         others = [
             each.contact for name, each in self.machine.view.members.items() if name not in (node_id, self.node_id)
         ]
+        connected = [name for name in self.partners() if name not in silent and self.reaches(name)]
 
         def rank(contact: Contact) -> tuple[bool, ...]:
             name = contact.node_id
-            return name in silent, name in self.mesh.declining, bool(relays_of(contact))
+            return name in silent, name not in connected, name in self.mesh.declining, bool(relays_of(contact))
 
-        return sorted([each for each in others if each.node_id not in self.routes] or others, key=rank)
+        direct = [each for each in others if each.node_id not in self.routes]
+        return sorted(direct if any(each.node_id in connected for each in direct) else others, key=rank)
 
     # -- routes --------------------------------------------------------------------------------------------------------
 

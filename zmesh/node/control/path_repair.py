@@ -87,7 +87,7 @@ class PathRepair:
         return self._handshakes.is_answering(node_id) or self._links.is_shaking_hands(node_id)
 
     def intermediaries(self, node_id: str) -> Sequence[Contact]:
-        """The other servers, without those behind relays if possible: they could not be the relay that is needed."""
+        """The other servers, connected ones first. Those behind relays count only if no direct connection works."""
         own = self._membership.record
         target = self.member(node_id)
         silent = set(self._membership.machine.suspects())
@@ -96,7 +96,7 @@ class PathRepair:
         def rank(record: NodeRecord) -> tuple[bool, ...]:
             return (
                 record.node_id in silent,
-                self._links.route_of(record.node_id) is None,
+                self._links.connected_route(record.node_id) is None,
                 record.machine == own.machine,
                 record.relay_part != RelayPart.OFFERS,
                 record.node_id not in relays,
@@ -111,7 +111,8 @@ class PathRepair:
             and record.relay_part != RelayPart.UNKNOWN
         ]
         direct = [record for record in records if record.node_id not in self._links.relayed]
-        return [contact_of(record) for record in sorted(direct or records, key=rank)]
+        is_connected = any(each.node_id not in silent and self._links.connected_route(each.node_id) for each in direct)
+        return [contact_of(record) for record in sorted(direct if is_connected else records, key=rank)]
 
     # -- as the caller -------------------------------------------------------------------------------------------------
 
