@@ -318,3 +318,19 @@ async def test_call_by_name_and_answer_keep_the_class(desk):
         await job.answer(answer)
     other = {"a": {"type": "Holder", "ENTRY": {"cents": 5}}, "b": []}
     assert await job.result() == repr([DEBIT, other, DEBIT, Strict(cents=1)])
+
+
+def test_class_is_kept_below_a_union_that_names_none():
+    first = pydantic.create_model("First", entry=(Credit | Debit, ...), size=(int, ...))
+    second = pydantic.create_model("Second", entry=(Credit | Debit, ...), name=(str, ...))
+    holder = pydantic.create_model("Holder", item=(first | second, ...))
+    value = holder(item=second(entry=DEBIT, name="a"))
+    assert sent(holder, value) == value
+
+
+def test_at_most_32_classes_are_named():
+    cls = Animal
+    for number in range(40):
+        cls = type(f"Breed{number}", (cls,), {})
+    payload = signature_for(Animal).write_result(cls("rex"), as_json=False)
+    assert len(msgpack.unpackb(payload)["$zmesh_class"]) == 32
