@@ -134,6 +134,8 @@ class Certificate:
 
 
 def _key(public: bytes | str) -> bytes:
+    if not isinstance(public, bytes | str):
+        raise UsageError(f"a public key must be bytes or str, not {type(public).__name__}: pass certificate.public")
     key = public.encode() if isinstance(public, str) else public
     if len(key) != Z85_CHARACTERS:
         raise UsageError(f"{public!r} is not a public key: expected {Z85_CHARACTERS} Z85 characters, as in a .key file")

@@ -48,7 +48,7 @@ from zmesh.patterns.machine import (
     setting,
     until_free,
 )
-from zmesh.patterns.machine.handlers import check_blocking, check_handler, is_failure, name_of
+from zmesh.patterns.machine.handlers import BLOCKING_FAILURES, check_blocking, check_handler, is_failure, name_of
 
 TIMEOUT_S: Final = 2.5
 TRIES: Final = 3
@@ -178,7 +178,7 @@ class _TransferServer(Listener[ChunkRequest]):
 
     def _fail(self, request: ChunkRequest, read: object, error: BaseException, raise_errors: bool) -> None:
         """Tell the client at once that there is no chunk for it, and why. Raises what must end ``serve``."""
-        if not is_failure(error) or not self._driver.is_open:
+        if not self._driver.is_open:
             raise error
         if isinstance(error, Refused):
             self._driver.act(self._machine.refuse, request, str(error))
@@ -209,7 +209,7 @@ class TransferServer(_TransferServer, StoppableHandle[ChunkRequest]):
                 try:
                     chunk = read(request.name, request.number)
                     self._reply(request, chunk)
-                except Exception as error:  # noqa: BLE001  # ``_fail`` logs or raises it
+                except BLOCKING_FAILURES as error:
                     check_blocking(read, chunk)
                     self._fail(request, read, error, raise_errors)
 
@@ -226,7 +226,9 @@ class AsyncTransferServer(_TransferServer, AsyncHandle[ChunkRequest]):
             if self._machine.is_wanted(request):
                 try:
                     self._reply(request, await awaited(read(request.name, request.number)))
-                except BaseException as error:  # noqa: BLE001  # ``_fail`` logs or raises it
+                except BaseException as error:
+                    if not is_failure(error):
+                        raise
                     self._fail(request, read, error, raise_errors)
 
 

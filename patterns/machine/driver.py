@@ -42,6 +42,7 @@ UNDELIVERABLE: Final = (int(zmq.EAGAIN), int(zmq.EHOSTUNREACH))
 MESSAGES_PER_BATCH: Final = 1000  # read from one socket before other sockets and deadlines get their turn
 MAX_RECEIVE_ALL_S: Final = 1.0  # enough for a full backlog of small messages
 LOG_AGAIN_S: Final = 60.0  # strangers must not fill the log
+RECENT_S: Final = 60.0  # an older event is unlikely to be the cause of a timeout
 SAMPLE_INTERVAL_S: Final = 0.2  # between two checks for messages in transit, and for faults of connections
 MIN_SAMPLE_INTERVAL_S: Final = 0.05  # a deadline causes a check of its own, unless the last one is more recent
 CLOSED: Final = "this client or server was closed while the call was in progress"
@@ -75,6 +76,7 @@ class Driver(ABC, Generic[Item]):
         self._is_sampled = False  # whether any of them is
         self._sampled_at = 0.0
         self._too_long = 0  # messages with a frame beyond that, since the log's last line about them
+        self._last_too_long: tuple[float, str] | None = None  # when one was dropped, and why, for the next timeout
         self._log_at = -math.inf
         self._log_overflow_at = -math.inf
         self._last_ticket = 0
@@ -333,6 +335,11 @@ class Driver(ABC, Generic[Item]):
         faults = dict.fromkeys(fault for each in self._sockets.values() for fault in each.faults())
         if faults:
             error.args = (f"{error}. Last connection error: {'; '.join(faults)}",)
+        if self._last_too_long is not None:
+            dropped_at, reason = self._last_too_long
+            self._last_too_long = None
+            if self._now() < dropped_at + RECENT_S:
+                error.args = (f"{error}. A recent message, perhaps the answer, was dropped: {reason}",)
 
     def _report_overflow(self, name: str, overflow: BacklogOverflow) -> None:
         now = self._now()
@@ -351,6 +358,7 @@ class Driver(ABC, Generic[Item]):
     def _report_too_long(self, name: str, error: MessageTooLarge) -> None:
         self._too_long += 1
         now = self._now()
+        self._last_too_long = (now, str(error))
         if now < self._log_at:
             return
         dropped = "a message was" if self._too_long == 1 else f"{self._too_long} messages were"

@@ -23,6 +23,8 @@ logger = logging.getLogger("zmesh.patterns")
 ACCEPTS_ERRORS: Final = b"zmesh1:"  # begins a frame of the return address of a client that understands an ErrorReply
 ERROR_MARKER: Final = b"\xffzmesh-error\xff"
 MAX_ERROR_BYTES: Final = 4096  # of an exception's text, as in the mesh
+# Nothing cancels a blocking ``serve``, so a ``CancelledError`` comes from an event loop that the handler has run.
+BLOCKING_FAILURES: Final = (Exception, asyncio.CancelledError)
 
 
 class ErrorReply(NamedTuple):
@@ -100,7 +102,7 @@ class RequestHandler:
         try:
             result = self._handle(request, *arguments)
             return self._codec.encode_body(result)
-        except Exception as error:
+        except BLOCKING_FAILURES as error:
             check_blocking(self._handle, result)
             if self._raise_errors:
                 raise

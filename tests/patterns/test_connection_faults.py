@@ -227,3 +227,19 @@ def test_events_are_matched_to_the_endpoints_of_a_socket() -> None:
     addresses = ["tcp://10.0.0.1:1", "tcp://[::ffff:10.0.0.2]:1", "tcp://[fd00::1]:1", "tcp://10.0.0.3:2"]
     assert [status_of(statuses, address) for address in addresses] == statuses
     assert status_of(statuses, "tcp://10.0.0.4:1") is None
+
+
+def test_a_timeout_says_that_the_answer_was_too_long() -> None:
+    with zmq.Context() as context, raw_socket(zmq.ROUTER, bind="inproc://server", context=context) as server:
+        options = {int(zmq.ROUTING_ID): b"client"}
+        with patterns.LazyPirateClient(
+            "inproc://server", timeout_s=0.05, tries=1, max_frame_bytes=100, options=options, context=context
+        ) as client:
+            server.set(zmq.ROUTER_MANDATORY, 1)
+            server.poll(0)  # accepts the connection
+            server.send_multipart([b"client", bytes(4), b"", bytes(101)])
+            with pytest.raises(RequestTimeout, match="was dropped: a frame of 101 bytes exceeds max_frame_bytes=100"):
+                client.request(b"x")
+            with pytest.raises(RequestTimeout) as later:
+                client.request(b"x")
+            assert "dropped" not in str(later.value)

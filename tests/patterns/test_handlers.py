@@ -45,6 +45,10 @@ def raising(error: BaseException) -> Any:
 # -- the handler -------------------------------------------------------------------------------------------------------
 
 
+def test_a_cancelled_event_loop_in_a_blocking_handler_fails_only_its_request() -> None:
+    assert reply_of(raising(asyncio.CancelledError())) == (MARKER, b"CancelledError", b"")
+
+
 def test_the_frames_of_an_error_reply(caplog: pytest.LogCaptureFixture) -> None:
     assert reply_of(fragile, b"bad") == (MARKER, b"ValueError", b"planted")
     assert "the handler fragile failed" in caplog.text

@@ -177,3 +177,8 @@ def test_a_message_has_its_clients_name() -> None:
         client.connect(endpoint_of(server))
         client.send(b"hello")
         assert server.recv(copy=False).get("User-Id") == "Ann"
+
+
+def test_a_certificate_in_place_of_its_public_key_names_the_remedy() -> None:
+    with pytest.raises(UsageError, match=r"not Certificate: pass certificate\.public$"):
+        ANN.client_options(SERVER)  # type: ignore[arg-type]
