@@ -230,12 +230,13 @@ class JobStore(ABC):
             writes.append(parent.link(self.function, job_id))
         writes += keys.open_writes(job_id, record)
         while True:
+            has_room = self.backlog.has_room(record.size_class)  # a later grant would count jobs that the check has not
             if record.owner:  # for each grant, or simultaneous requests of one owner would all pass
                 await self._check_quota(record.owner, None if revision else job_id)
             otherwise = tuple(reads)
             if not self.backlog.has_grants:  # the first spawn always fails its condition, and lists the function
                 otherwise += (Put(keys.directory_entry, b""),)
-            txn = Txn((*conditions, self.backlog.has_room(record.size_class)), tuple(writes), otherwise)
+            txn = Txn((*conditions, has_room), tuple(writes), otherwise)
             done = await self.strong.transact(txn, self.timeout_s)
             if done.succeeded:
                 self.record_revision(done.revision)
@@ -251,9 +252,12 @@ class JobStore(ABC):
         """Raise ``BacklogFull`` if an owner may add no job. A spawn has a ``new_id``, and adds none if it is taken."""
 
     async def count_free_bytes(self) -> int:
-        """The free bytes of the backlog."""
+        """The free bytes of the backlog. The next query of ``JobIndex`` sees all jobs that were counted."""
         done = await self.strong.read((Range(self.keys.counts),), self.timeout_s)
-        self.backlog.update(page_at(done, 0).items)
+        counters = page_at(done, 0).items
+        self.backlog.update(counters)
+        for counter in counters:  # each is written together with a status
+            self.record_revision(counter.mod_revision)
         return self.backlog.free_bytes
 
     # -- reading -------------------------------------------------------------------------------------------------------
