@@ -202,3 +202,11 @@ def test_a_password_may_contain_a_question_mark():
 def test_an_option_that_would_have_no_effect_is_an_error(address, message):
     with pytest.raises(ConfigurationError, match=message):
         parse_discovery_address(address)
+
+
+@pytest.mark.parametrize("scheme", ["consuls", "etcds"])
+@in_loop
+async def test_an_unreachable_server_is_reported_in_plain_words(scheme):
+    async with Member("a", f"{scheme}://127.0.0.1:{free_port()}") as a:
+        await until(lambda: "Connection refused" in a.state, "the state names the cause")
+        assert "SSLContext" not in a.state

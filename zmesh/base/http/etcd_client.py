@@ -18,7 +18,7 @@ import msgspec
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.config import EtcdAddress
-from zmesh.base.http.session import MAX_SHOWN, OK, HttpSession, ssl_error_behind
+from zmesh.base.http.session import MAX_SHOWN, OK, HttpSession, reason_of, ssl_error_behind
 from zmesh.base.process.loop import LoopThread, outcome
 from zmesh.base.process.portability import keep_alive
 from zmesh.errors import (
@@ -491,14 +491,14 @@ def refusal_of(endpoint: str, failure: EtcdFailure) -> Exception:
 def _connection_failure(endpoint: str, error: Exception) -> MemberUnavailable:
     if ssl_error_behind(error) is not None:
         advice = "use etcd:// if etcd runs without TLS, or add ?cert=FILE&key=FILE if it requires a client certificate"
-        return MemberUnusable(Refused(f"the TLS handshake with {endpoint} failed ({error}): {advice}"))
+        return MemberUnusable(Refused(f"the TLS handshake with {endpoint} failed ({reason_of(error)}): {advice}"))
     if isinstance(error, aiohttp.ServerDisconnectedError) or isinstance(error.__cause__, ConnectionResetError):
         advice = "use etcds:// if it uses TLS, and etcd:// if not"
         if endpoint.startswith("https:"):  # a reset can overtake the TLS alert that explains it
             advice += "; it may also have rejected the client certificate"
         return MemberUnavailable(f"{endpoint} closed the connection: {advice}")
     return MemberUnavailable(
-        f"{endpoint} does not answer" if isinstance(error, TimeoutError) else f"{endpoint}: {error}"
+        f"{endpoint} does not answer" if isinstance(error, TimeoutError) else f"{endpoint}: {reason_of(error)}"
     )
 
 

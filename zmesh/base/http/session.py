@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import socket
@@ -84,6 +85,15 @@ class HttpSession:
         """Close all connections."""
         if self._session is not None:
             await self._session.close()
+
+
+def reason_of(error: BaseException) -> str:
+    """The text of an error of ``request``, without the details of aiohttp's objects."""
+    if not isinstance(error, aiohttp.ClientConnectorError):
+        return str(error)
+    cause = error.os_error
+    is_from_system = cause.errno in errno.errorcode and not isinstance(cause, ssl.SSLError)
+    return os.strerror(cause.errno) if cause.errno and is_from_system else str(cause) or type(cause).__name__
 
 
 def ssl_error_behind(error: BaseException | None) -> ssl.SSLError | None:

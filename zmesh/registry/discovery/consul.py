@@ -16,7 +16,7 @@ import aiohttp
 import msgspec
 
 from zmesh.base.config import ConsulAddress
-from zmesh.base.http.session import MAX_SHOWN, OK, HttpSession
+from zmesh.base.http.session import MAX_SHOWN, OK, HttpSession, reason_of
 from zmesh.errors import NetworkError, PeerError, Refused
 from zmesh.registry.discovery.addresses import Announcement, instance_label
 from zmesh.registry.discovery.catalogs import ANSWER_S, LEASE_S, Listing
@@ -133,7 +133,8 @@ class ConsulCatalog:
         except TimeoutError:
             raise PeerError(f"{self._url} is not responding") from None
         except (aiohttp.ClientError, OSError) as error:
-            unreachable = PeerError(f"cannot reach {self._url} ({error}): check that a Consul agent is running there")
+            advice = "check that a Consul agent is running there"
+            unreachable = PeerError(f"cannot reach {self._url} ({reason_of(error)}): {advice}")
             raise self._session.tls_refusal(self._url, error) or unreachable from None
         if response.status != OK:
             raise failure_of(self._url, response.status, data)
