@@ -27,6 +27,7 @@ from zmq.utils import garbage
 from perf.harness.servers import release_ports
 from tests.run import only_computes
 from tests.selection import select, selected_names
+from zmesh.base.process.forks import direct_descriptors, locked_descriptors
 
 pytest_plugins = [
     "tests.support.directories",
@@ -155,6 +156,7 @@ class _OpenResources:
         self.threads = set(threading.enumerate())
         self.children = _children()
         self.contexts = {context for context in _contexts if not context.closed}
+        self.registered = direct_descriptors | locked_descriptors  # a forked child loses whatever has these numbers
 
     def opened_since(self, before: _OpenResources) -> list[str]:
         return [
@@ -162,6 +164,7 @@ class _OpenResources:
             *(f"child process {pid}" for pid in sorted(self.children - before.children)),
             *(f"{context!r} not terminated" for context in self.contexts - before.contexts),
             *(f"file descriptor {number} -> {target}" for number, target in sorted(self.files - before.files)),
+            *(f"descriptor {number} in zmesh.base.process.forks" for number in self.registered - before.registered),
         ]
 
 

@@ -14,12 +14,13 @@ from perf.harness.servers import free_port, node_port
 from tests.support.real_meshes import PATIENCE_S, in_loop
 from zmesh import AgentNetwork, NetworkConfig
 from zmesh.base.process import network_interfaces, port_conflicts
+from zmesh.base.process.forks import direct_descriptors
 from zmesh.base.process.network_interfaces import mdns_host_names
 from zmesh.base.process.port_conflicts import create_listener, has_hidden_conflict
 from zmesh.base.process.portability import socket_path
 from zmesh.base.process.private_sockets import bind_privately, is_unresponsive
 from zmesh.errors import AddressInUse
-from zmesh.gateway.server import _listen
+from zmesh.gateway.server import ServerSettings, serving
 from zmesh.patterns.gap_detection import NumberedPublisher
 from zmesh.tools.framework.command_socket import command_socket_path, describe_unresponsive_node
 from zmesh.transport.tls import listen_beside
@@ -54,20 +55,34 @@ def test_linux_needs_no_probe():
         assert not has_hidden_conflict(*listener.getsockname())
 
 
+@pytest.fixture
+def other():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield listener
+
+
 @in_loop
-async def test_no_listener_binds_a_port_that_accepts_connections(monkeypatch, tmp_path):
+async def test_no_listener_binds_a_port_that_accepts_connections(monkeypatch, tmp_path, other):
     """Linux refuses the ``bind`` that macOS allows, so the other program is simulated."""
     port = node_port()
     monkeypatch.setattr(port_conflicts, "sys", type("sys", (), {"platform": "darwin"}))
-    monkeypatch.setattr(port_conflicts, "_accepts", lambda address, probed: probed in (port + 1, port + 9))
+    create_connection = socket.create_connection
+
+    def connect(address, timeout):
+        return create_connection(other.getsockname() if address[1] in (port + 1, port + 9) else address, timeout)
+
+    monkeypatch.setattr(socket, "create_connection", connect)
     with pytest.raises(AddressInUse, match=str(port + 1)):
         async with AgentNetwork(NetworkConfig(home=tmp_path, listen=f"tcp://127.0.0.1:{port}", mdns=False)):
             pass
-    with pytest.raises(AddressInUse):
-        _listen("127.0.0.1", port + 1)
+    async with AgentNetwork(NetworkConfig(home=tmp_path, listen="tcp://127.0.0.1:0", mdns=False)) as network:
+        with pytest.raises(AddressInUse):
+            async with serving(network, ServerSettings(port=port + 1)):
+                pass
     with pytest.raises(AddressInUse):
         NumberedPublisher(f"tcp://127.0.0.1:{port + 1}")
     with listen_beside("127.0.0.1", port, 10) as listener:
+        direct_descriptors.remove(listener.fileno())
         assert listener.getsockname()[1] == port + 8
 
 
