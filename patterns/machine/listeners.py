@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import zmq
 
-from zmesh.base.process.portability import open_descriptors
+from zmesh.base.process.portability import open_descriptors, socket_at
 from zmesh.errors import AddressInUse, ConfigurationError
 
 IPC: Final = "ipc://"
@@ -165,8 +165,7 @@ def _duplicate(descriptor: int) -> socket.socket:
         raise OSError("not a socket")
     duplicate = os.dup(descriptor)
     try:
-        # With SOCK_NONBLOCK, Python leaves the mode of the connection alone even if it has a default timeout.
-        return socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=duplicate)
+        return socket_at(duplicate)
     except OSError:
         os.close(duplicate)
         raise

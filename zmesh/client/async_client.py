@@ -144,7 +144,7 @@ class BaseClientRemote(BaseRemote):
         request = self._stub.spawn_request(job_id, await self._pack(args, kwargs))
         return await spawn_job(self._dispatcher, self._stub, request)
 
-    def _job(self, job_id: str, *, is_new: bool = False) -> Job[Any]:
+    def _job_handle(self, job_id: str, *, is_new: bool = False) -> Job[Any]:
         load("zmesh.client.async_jobs")
         from zmesh.client.async_jobs import AsyncClientJob
 

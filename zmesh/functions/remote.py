@@ -334,7 +334,7 @@ class BaseRemote(RemoteFunction):
             job_id, is_new = await job.spawn(self.name, job_id, payload, self._identity(args, kwargs), self._store_job)
         else:
             job_id, is_new = await self._store_job(job_id, payload)
-        return self._job(job_id, is_new=is_new)
+        return self._job_handle(job_id, is_new=is_new)
 
     def _identity(self, args: Positional, kwargs: dict[str, Any]) -> bytes:
         """That of a spawn within a job, as if it were a step."""
@@ -356,7 +356,7 @@ class BaseRemote(RemoteFunction):
         jobs = self._functions.jobs  # again: the network may have left or rejoined during the check
         return await jobs._enqueue(self.name, payload, job_id)
 
-    def _job(self, job_id: str, *, is_new: bool = False) -> Job[Any]:
+    def _job_handle(self, job_id: str, *, is_new: bool = False) -> Job[Any]:
         load("zmesh.functions.jobs.handle")  # imports it faster, and safely against a fork
         from zmesh.functions.jobs.handle import Job
 
@@ -404,11 +404,11 @@ class Remote(BaseRemote, Generic[P, R]):
 
     async def spawn_as(self, job_id: str, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
         """Like ``spawn``, with an id of your own. If a job with this id exists, return it, whatever its arguments."""
-        return await self._spawn(self._job(job_id).id, args, kwargs)
+        return await self._spawn(self._job_handle(job_id).id, args, kwargs)
 
     def job(self, job_id: str) -> Job[R]:
         """Return a handle to the job with this id, without checking that it exists. Raises ``UsageError``."""
-        return self._job(job_id)
+        return self._job_handle(job_id)
 
 
 @exported_from("zmesh")

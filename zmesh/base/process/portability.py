@@ -479,6 +479,11 @@ def open_descriptors() -> list[int]:
     return found
 
 
+def socket_at(descriptor: int) -> socket.socket:
+    """A socket object that owns this descriptor. Where Python can, it keeps the mode in spite of a default timeout."""
+    return socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=descriptor)
+
+
 def is_output_of_container(status: os.stat_result) -> bool:
     """Whether this file is the standard output of a container's first process."""
     try:

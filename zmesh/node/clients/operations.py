@@ -85,7 +85,7 @@ class Operations:
         return await (self._of_jobs(request) if request.op.startswith("jobs.") else self._of_job(request))
 
     async def _job_result(self, request: Request) -> bytes:
-        job = self._job(request)
+        job = self._job_handle(request)
         timeout_s = request.arguments.get("timeout_s")
         if request.arguments.get("as_json"):
             return b"\n" + await job.result_json(timeout_s)  # no MessagePack continues after this byte
@@ -94,22 +94,24 @@ class Operations:
     async def _of_job(self, request: Request) -> object:
         match request.op:
             case Op.JOB_STATUS:
-                return await self._job(request).status()
+                return await self._job_handle(request).status()
             case Op.JOB_STEPS:
-                return await self._job(request).steps()
+                return await self._job_handle(request).steps()
             case Op.JOB_ARGUMENTS:
-                return await self._job(request).arguments_json()
+                return await self._job_handle(request).arguments_json()
             case Op.JOB_ANSWER:
                 is_early = bool(request.arguments.get("early"))
-                await self._job(request)._answer(request.payload, request.arguments.get("question_id"), early=is_early)
+                await self._job_handle(request)._answer(
+                    request.payload, request.arguments.get("question_id"), early=is_early
+                )
             case Op.JOB_CHILDREN:
-                return await self._job(request).children()
+                return await self._job_handle(request).children()
             case Op.JOB_UNBLOCK:
-                await self._job(request).unblock()
+                await self._job_handle(request).unblock()
             case Op.JOB_CANCEL:
-                return await self._job(request).cancel(children=bool(request.arguments.get("children")))
+                return await self._job_handle(request).cancel(children=bool(request.arguments.get("children")))
             case Op.JOB_RETRY:
-                await self._job(request).retry()
+                await self._job_handle(request).retry()
         return None
 
     async def _of_jobs(self, request: Request) -> object:
@@ -141,12 +143,12 @@ class Operations:
         return await catalog.describe(request.function)
 
     async def _statuses(self, request: Request) -> AsyncGenerator[bytes]:
-        async with aclosing(self._job(request).watch()) as statuses:
+        async with aclosing(self._job_handle(request).watch()) as statuses:
             async for status in statuses:
                 yield encode(status)
 
-    def _job(self, request: Request) -> Job[Any]:
-        return self._remote(request, None)._job(request.job_id or "")
+    def _job_handle(self, request: Request) -> Job[Any]:
+        return self._remote(request, None)._job_handle(request.job_id or "")
 
     def _remote(self, request: Request, on_progress: OnProgress | None) -> BaseRemote:
         key = request.function, request.is_stream, request.options
