@@ -207,6 +207,6 @@ def test_an_option_that_would_have_no_effect_is_an_error(address, message):
 @pytest.mark.parametrize("scheme", ["consuls", "etcds"])
 @in_loop
 async def test_an_unreachable_server_is_reported_in_plain_words(scheme):
-    async with Member("a", f"{scheme}://127.0.0.1:{free_port()}") as a:
+    async with Member("a", f"{scheme}://127.0.0.1:{free_port()}", least_wait_s=0) as a:
         await until(lambda: "Connection refused" in a.state, "the state names the cause")
         assert "SSLContext" not in a.state
