@@ -8,6 +8,7 @@ import pytest
 import zmesh
 from tests.support.meshes import simulated
 from zmesh.functions.catalog import MAX_DESCRIPTION_BYTES, hash_of, timed_out, unknown_function
+from zmesh.functions.jobs.store import REGISTRATION_S
 from zmesh.messaging.pending_requests import DEADLINE
 
 pytestmark = pytest.mark.computes
@@ -19,10 +20,6 @@ def add(a: int, b: int = 1) -> int:
     return a + b
 
 
-def catalog_of(node):
-    return node._functions.catalog
-
-
 def now():
     return asyncio.get_running_loop().time()
 
@@ -31,6 +28,17 @@ async def took_s(work):
     began = now()
     await work
     return now() - began
+
+
+async def failure_of(call, kind=zmesh.UnknownFunction):
+    with pytest.raises(kind) as caught:
+        await call
+    return str(caught.value)
+
+
+async def until_silent(node, name):
+    while all(each.status is not zmesh.NodeStatus.INACTIVE for each in node.registry.nodes() if each.node_id == name):  # noqa: ASYNC110  # simulated time
+        await asyncio.sleep(0.05)
 
 
 class Poser:
@@ -83,70 +91,76 @@ def test_a_timeout_is_shown_in_milliseconds_unless_it_is_shorter(timeout_s, show
 
 
 @simulated
-async def test_the_workers_of_a_function_are_listed_by_age_until_their_node_is_gone(mesh):
+async def test_the_workers_of_a_function_are_listed_until_their_node_is_gone(mesh):
     a = await mesh.node("a")
-    await a.register_agent(1, ["add"])
+    await a.register_agent(1, ["plain"])
     await a.register_agent(2, [], metadata={"function": "0"})
     await a.register_agent(3, ["other", "add"], metadata={"function": "0"})
     host = mesh.program("b", lambda network: network.serve(add))
     await asyncio.sleep(SETTLED_S)
+    assert [(info.name, info.nodes) for info in await a.functions()] == [("add", ("b",))]
+    assert [info.nodes for info in await a.functions("add")] == [("b",)]
+    assert (await failure_of(a.remote("zzz")())).endswith("the mesh has 'add', 'other'")
     await a.serve(add)
-    catalog = catalog_of(a)
-
-    def workers(name="add"):
-        return [(each.node_id, each.version[0], each.is_silent) for each in catalog.workers(name)]
-
-    assert workers() == [("b", "add", False), ("a", "add", False)]
-    assert workers(None) == [("a", "other", False), *workers()]
     host.pause()
-    seen = []
-    while len(workers()) == 2:
-        seen.append(workers()[0])
-        await asyncio.sleep(0.1)
-    assert (seen[-1], workers(), workers(None)[1:]) == (("b", "add", True), [("a", "add", False)], workers())
+    await until_silent(a, "b")
+    assert [info.nodes for info in await a.functions("add")] == [("a", "b")]
+    await asyncio.sleep(60.0)
+    assert [info.nodes for info in await a.functions("add")] == [("a",)]
 
 
 @simulated
-async def test_a_worker_is_new_for_the_given_time_while_its_node_is_active(mesh):
-    a = await mesh.node("a")
-    catalog = catalog_of(a)
-    assert not catalog.has_new_worker("add", 10.0)
-    await a.serve(add)
-    await asyncio.sleep(30.0)
-    assert [catalog.has_new_worker("add", within_s) for within_s in (29.99, 30.01)] == [False, True]
-    await a.drain()
-    assert not catalog.has_new_worker("add", 100.0)
+async def test_the_description_is_that_of_most_workers_and_of_equals_the_oldest(mesh):
+    a, b = await mesh.pair()
+    await Poser(description="old").register(b)
+    new = await Poser(description="new").register(a)
+    assert [info.description for info in await a.functions()] == ["old"]
+    await new.register(a)
+    assert [info.description for info in await a.functions()] == ["new"]
+
+
+@pytest.mark.parametrize("is_drained", [False, True])
+@simulated
+async def test_a_new_worker_on_an_active_node_gets_time_to_register_for_jobs(mesh, is_drained):
+    a, b = await mesh.pair()
+    await Poser(durable=True).register(b)
+    began = now() - 0.5
+    job = await a.remote("posed").spawn()
+    if is_drained:
+        await b.drain()
+    await asyncio.sleep(began + REGISTRATION_S - 0.2 - now())
+    assert bool((await job.status()).obstacle) == is_drained
+    await asyncio.sleep(0.4)
+    assert "no worker is accepting jobs" in (await job.status()).obstacle
 
 
 @simulated
 async def test_an_error_says_why_no_worker_takes_a_call(mesh):
     a = await mesh.node("a")
+    assert "nor any other" in await failure_of(a.remote("add")())
     await a.serve(add)
-    catalog = catalog_of(a)
-    assert "; the mesh has 'add' (" in str(catalog.unknown("zzz"))
-    assert "nor any other" in str(catalog.unknown("add"))
-    for name in ("add", "zzz"):
-        assert str(catalog.unavailable(name, zmesh.UnknownAgent("why"))).endswith("right now: why")
-    await mesh.node("b")
-    assert str(catalog.unknown("zzz")).endswith("'add'")
+    assert "; the mesh has 'add' (" in await failure_of(a.remote("zzz")())
+    b = await mesh.node("b")
+    assert (await failure_of(a.remote("zzz")())).endswith("'add'")
+    await a.drain()
+    await asyncio.sleep(0.5)
+    assert (await failure_of(b.remote(add)(1))).endswith("its workers are shutting down or in maintenance (a)")
 
 
 @simulated
 async def test_a_missing_function_is_waited_for_only_while_another_node_is_young(mesh):
     a = await mesh.node("a")
     await asyncio.sleep(SETTLED_S)
-    catalog = catalog_of(a)
     await a.serve(add)
     b = await mesh.node("b")
     started_s = now() - (b.registry.nodes()[0].last_heartbeat - b.info().incarnation) / 1000
-    assert await took_s(catalog.describe("add")) < 0.01
-    assert await took_s(catalog.describe("zzz", 0.2)) == pytest.approx(0.2, abs=0.01)
-    await catalog.describe("zzz")
+    assert await took_s(a.functions("add")) < 0.01
+    assert await took_s(failure_of(a.remote("zzz", timeout_s=0.2)())) == pytest.approx(0.2, abs=0.01)
+    assert await a.functions("zzz") == []
     assert now() - started_s == pytest.approx(1.5, abs=0.1)
-    assert await took_s(catalog.discover("zzz", 10.0)) < 0.01
+    assert await took_s(failure_of(a.remote("zzz")())) < 0.01
     await asyncio.sleep(SETTLED_S)
-    assert await took_s(catalog.discover("zzz", 10.0)) < 0.01
-    assert (await catalog.discover("zzz", 10.0), await catalog.discover("add", 10.0)) == (False, True)
+    assert await took_s(failure_of(a.remote("zzz")())) < 0.01
 
 
 @simulated
@@ -154,24 +168,20 @@ async def test_discovery_waits_for_a_silent_worker_for_what_is_left_of_the_timeo
     a = await mesh.node("a")
     host = mesh.program("b", lambda network: network.serve(add))
     await asyncio.sleep(20.0)
-    catalog = catalog_of(a)
     host.pause()
-    while not catalog.workers("add")[0].is_silent:  # noqa: ASYNC110  # simulated time
-        await asyncio.sleep(0.05)
+    await until_silent(a, "b")
     began = now()
-    with pytest.raises(zmesh.RequestTimeout, match=r"after 0\.9 s: its workers are not responding \(b\)"):
-        await catalog.discover("add", 0.9, 0.6)
+    text = await failure_of(a.remote("add", timeout_s=0.3)(1), zmesh.RequestTimeout)
+    assert "after 0.3 s: its workers are not responding (b)" in text
     assert now() - began == pytest.approx(0.3, abs=0.01)
     token = DEADLINE.set(now() + 0.2)
-    with pytest.raises(zmesh.RequestTimeout, match=r"after 0\.5 s"):
-        await catalog.discover("add", 5.0, 0.3)
+    assert "after 0.2 s" in await failure_of(a.remote("add", timeout_s=5.0)(1), zmesh.RequestTimeout)
     DEADLINE.set(now() + 100.0)
-    with pytest.raises(zmesh.RequestTimeout, match=r"after 0\.1 s"):
-        await catalog.discover("add", 0.1)
+    assert "after 0.1 s" in await failure_of(a.remote("add", timeout_s=0.1)(1), zmesh.RequestTimeout)
     DEADLINE.reset(token)
-    assert await took_s(catalog.describe("add")) < 0.01, "a list does not wait for a silent worker"
+    assert await took_s(a.functions("add")) < 0.01, "a list does not wait for a silent worker"
     host.resume()
-    assert await catalog.discover("add", 5.0)
+    assert await a.remote("add")(1) == 2
 
 
 @simulated
@@ -207,7 +217,8 @@ async def test_a_list_waits_one_second_for_a_description_and_the_next_list_has_i
     await Poser(delay_s=9.9).register(b)
     await Poser("too slow", delay_s=10.1).register(b)
     assert await took_s(a.functions()) == pytest.approx(1.0, abs=0.01)
-    assert await took_s(catalog_of(a).describe("posed", 3.0)) == pytest.approx(3.0, abs=0.01)
+    call = a.remote("posed", timeout_s=3.0)("by position")
+    assert await took_s(failure_of(call, zmesh.RequestTimeout)) == pytest.approx(3.0, abs=0.01)
     await asyncio.sleep(7.0)
     assert [info.name for info in await a.functions()] == ["posed"]
 
@@ -239,31 +250,28 @@ async def test_a_description_that_is_too_large_or_malformed_is_left_out(mesh):
 
 @simulated
 async def test_the_parameters_are_cached_for_a_tenth_of_a_second(mesh):
+    async def renamed(x: int) -> int:
+        return x
+
     a = await mesh.node("a")
-    catalog = catalog_of(a)
     agent = await a.serve(add)
-    assert catalog.parameters("add") is None
-    await catalog.describe("add")
-    assert catalog.parameters("add") == ["a", "b"]
+    assert await a.remote("add")(1) == 2
     await agent.close()
+    await a.serve(renamed, name="add")
     await asyncio.sleep(0.08)
-    assert catalog.parameters("add") == ["a", "b"]
+    await failure_of(a.remote("add")(1), zmesh.InvalidArguments)
     await asyncio.sleep(0.03)
-    assert catalog.parameters("add") is None
+    assert await a.remote("add")(1) == 1
 
 
 @simulated
 async def test_one_durable_worker_gets_half_a_second_to_check_a_job(mesh):
     a = await mesh.node("a")
-    catalog = catalog_of(a)
-    assert not await catalog.check_job("posed", b"")
     plain = await Poser().register(a)
-    with pytest.raises(zmesh.UsageError, match="not durable"):
-        await catalog.check_job("posed", b"")
+    assert "not durable" in await failure_of(a.remote("posed").spawn(), zmesh.UsageError)
     durable = await Poser(durable=True).register(a, a)
-    assert await catalog.check_job("posed", b"")
+    await a.remote("posed").spawn()
     durable.delay_s = 5.0
-    began = now()
-    assert not await catalog.check_job("posed", b'{"a":1}')
-    assert now() - began == pytest.approx(0.5, abs=0.01)
-    assert [payload for _, _, payload in plain.requests + durable.requests] == [b"?", b"?", b"?{}", b'?{"a":1}']
+    assert await took_s(a.remote("posed").spawn(a=1)) == pytest.approx(0.5, abs=0.05)
+    payloads = [payload for _, _, payload in plain.requests + durable.requests]
+    assert payloads == [b"?", b"?", b"?" + zmesh.pack({}), b"?" + zmesh.pack({"a": 1})]

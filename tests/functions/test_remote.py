@@ -12,7 +12,6 @@ import pytest
 
 import zmesh
 from tests.support.meshes import simulated
-from zmesh.functions.server import DEFAULT_THREADS
 from zmesh.functions.service import is_serving_here
 from zmesh.node.remote_factory import RemoteFactory
 
@@ -368,34 +367,21 @@ async def test_a_stream_that_is_awaited_ends_at_the_size_of_a_message(mesh, max_
     assert (error.error_type, len(made)) == ("MessageTooLarge", count)
 
 
-@simulated
-async def test_a_function_has_32_threads_unless_it_sets_its_concurrency_and_its_steps_have_32_more(mesh):
-    a = await mesh.node("a")
-    await a.serve(nap)
-    await a.serve(ticks, concurrency=3)
-    limits = [(server.threads._limit, server.step_threads._limit) for server in a._functions._servers]
-    assert (DEFAULT_THREADS, limits) == (32, [(32, 32), (3, 35)])
-
-
 # -- the service -------------------------------------------------------------------------------------------------------
 
 
 @simulated
-async def test_a_node_serves_until_it_leaves_and_forgets_closed_functions(mesh, caplog):
+async def test_a_node_serves_until_it_leaves(mesh, caplog):
     a = await mesh.node("a")
     assert not is_serving_here()
     first = await a.serve(nap)
     await a.serve(nap)
     assert (is_serving_here(), [each for each in caplog.records if each.levelno >= logging.WARNING]) == (True, [])
-    closed, *_ = a._functions._servers
     await first.close()
     await a.serve(ticks)
-    servers = list(a._functions._servers)
-    assert ([server.name for server in servers], closed.threads._is_closed) == (["nap", "ticks"], True)
     assert [agent.weight for agent in a.registry.agents()] == [1, 1]
     await a.leave_network()
     assert not is_serving_here()
-    assert all(server.threads._is_closed and server.step_threads._is_closed for server in servers)
 
 
 @simulated
@@ -445,18 +431,6 @@ async def test_namesakes_are_refused_if_both_are_durable_functions_and_otherwise
     else:
         await a.serve(second)
         assert re.findall(r"would get the (\w+) of the other", caplog.text) == ([outcome] if outcome else [])
-
-
-@simulated
-async def test_an_async_generator_needs_no_thread(mesh):
-    class Ticker:
-        async def __call__(self) -> AsyncIterator[bool]:
-            yield True
-
-    a = await mesh.node("a")
-    await a.serve(ticks)
-    await a.serve(Ticker(), name="ticker")
-    assert [server._is_plain for server in a._functions._servers] == [False, False]
 
 
 @simulated

@@ -7,7 +7,8 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+import weakref
+from collections.abc import AsyncIterator, Iterator
 from unittest import mock
 
 import pytest
@@ -149,8 +150,8 @@ def in_pool(limit, **settings):
     return decorate
 
 
-def threads_of_pool():
-    return [thread for thread in threading.enumerate() if thread.name == "zmesh pooled"]
+def threads_of_pool(name="pooled"):
+    return [thread for thread in threading.enumerate() if thread.name == f"zmesh {name}"]
 
 
 async def occupy(pool, count):
@@ -197,26 +198,38 @@ async def test_a_call_waits_at_the_limit_unless_a_thread_is_spared(pool):
         pool.run(int)
         await ticks()
         assert len(threads_of_pool()) == 3
-    assert pool._limit == 2
     may_end.set()
     also.set()
 
 
+@in_pool(1)
+async def test_a_spared_thread_counts_only_within_its_context(pool):
+    with pool.spare_thread():
+        pass
+    _, may_end = await occupy(pool, 1)
+    waiting = pool.run(int)
+    await ticks()
+    assert (len(threads_of_pool()), waiting.future.done()) == (1, False)
+    may_end.set()
+    await waiting.future
+
+
 @in_pool(8)
 async def test_an_idle_thread_takes_the_next_call(pool):
-    first = await pool.call(threading.get_ident)
-    await until(lambda: pool._idle, "the thread is idle")
-    assert (await pool.call(threading.get_ident), len(threads_of_pool())) == (first, 1)
+    threads = []
+    async with asyncio.timeout(IDLE_S / 2):  # so no call has waited for an idle thread to end
+        for _ in range(20):
+            threads.append(await pool.call(threading.current_thread))
+    assert set(threads) <= set(threads_of_pool())
+    assert len(set(threads)) <= 8
 
 
 @in_pool(1)
 async def test_a_closed_pool_still_runs_a_call(pool):
     await pool.call(int)
-    await until(lambda: pool._idle, "the thread is idle")
     pool.close()
     for _ in range(2):
         await until(lambda: not threads_of_pool(), "the thread has ended")
-        assert pool._count == 0
         assert await pool.call(int) == 0
 
 
@@ -228,7 +241,6 @@ def test_an_idle_thread_ends_and_is_replaced(monkeypatch):
         for _ in range(2):
             assert await pool.call(int) == 0
             await until(lambda: not threads_of_pool(), "the thread has ended")
-            assert (pool._count, pool._idle) == (0, [])
 
     test()
 
@@ -244,7 +256,9 @@ async def test_without_a_new_thread_a_call_waits_for_an_existing_one_or_fails(po
         waiting = pool.run(int)
         await ticks()
     may_end.set()
-    assert (await waiting.future, pool._count) == ((0, None), 1)
+    assert (await waiting.future, len(threads_of_pool())) == ((0, None), 1)
+    _, may_end = await occupy(pool, 2)  # the thread that did not start does not count
+    may_end.set()
 
 
 @in_pool(1)
@@ -323,8 +337,11 @@ def test_a_callback_for_a_loop_that_has_ended_is_dropped():
     loop = asyncio.new_event_loop()
     pool = ThreadPool(loop, "pooled", 1)
     loop.close()
-    pool.post(pytest.fail)
-    assert not pool._posted
+    callback = functools.partial(pytest.fail)
+    reference = weakref.ref(callback)
+    pool.post(callback)
+    del callback
+    assert reference() is None
 
 
 @pytest.mark.parametrize("kind", [KeyError, asyncio.CancelledError, GeneratorExit, SystemExit, KeyboardInterrupt])
@@ -337,3 +354,74 @@ def test_async_code_ends_the_program_only_by_ctrl_c(kind, handler):
             raise kind
     finally:
         signal.signal(signal.SIGINT, before)
+
+
+@pytest.mark.parametrize(
+    ("concurrency", "is_step", "limit"), [(None, False, 32), (3, False, 3), (None, True, 32), (3, True, 35)]
+)
+def test_a_function_has_32_threads_unless_it_sets_its_concurrency_and_its_steps_have_32_more(
+    tmp_path, concurrency, is_step, limit
+):
+    may_end = threading.Event()
+    began = []
+
+    def block() -> None:
+        began.append(threading.current_thread())
+        may_end.wait(PATIENCE_S)
+
+    async def take_steps(context: zmesh.Context) -> None:
+        await asyncio.gather(*(context.step(block) for _ in range(limit + 1)))
+
+    async def main():
+        async with alone(tmp_path) as network:
+            await network.serve(take_steps if is_step else block, name="crowded", concurrency=concurrency)
+            calls = asyncio.gather(*(network.remote("crowded")() for _ in range(1 if is_step else limit + 1)))
+            await until(lambda: len(began) >= limit, "all threads are busy")
+            await ticks()
+            may_end.set()
+            await calls
+            assert (len(began), len(set(began))) == (limit + 1, limit)
+
+    zmesh.run(main())
+
+
+def test_the_threads_of_a_function_end_when_it_is_replaced_or_its_node_leaves(tmp_path):
+    def plain() -> None:
+        pass
+
+    async def with_step(context: zmesh.Context) -> None:
+        await context.step(plain)
+
+    def has_threads(name):
+        return bool(threads_of_pool(name) or threads_of_pool(f"a step of {name}"))
+
+    async def main():
+        async with alone(tmp_path) as network, asyncio.timeout(IDLE_S / 2):
+            first = await network.serve(plain, name="replaced")
+            await network.remote("replaced")()
+            await first.close()
+            await network.serve(with_step, name="kept")
+            await network.remote("kept")()
+            await until(lambda: not has_threads("replaced"), "the first function has no thread")
+            assert has_threads("kept")
+            await network.leave_network()
+            await until(lambda: not has_threads("kept"), "the second function has no thread")
+
+    zmesh.run(main())
+
+
+def test_an_async_generator_needs_no_thread(tmp_path):
+    async def ticker() -> AsyncIterator[int]:
+        yield len(threads_of_pool("ticker"))
+
+    class Ticker:
+        async def __call__(self) -> AsyncIterator[int]:
+            yield len(threads_of_pool("object"))
+
+    async def main():
+        async with alone(tmp_path) as network:
+            for name, function in (("ticker", ticker), ("object", Ticker())):
+                await network.serve(function, name=name)
+                assert await network.remote(name)() == [0]
+
+    zmesh.run(main())

@@ -131,8 +131,9 @@ async def test_a_worker_writes_the_arguments_of_a_job_by_their_types(mesh):
     job = await caller.remote(sign_in).spawn(Login(userName="anna", password="hunter2"))
     assert await job.arguments_json() == b'{"login":{"userName":"anna","password":"**********"}}'
     await agent.close()
-    await worker.serve(shown, name="sign_in")  # another version, which refuses them
+    other = await worker.serve(shown, name="sign_in")  # another version, which refuses them
     await asyncio.sleep(1.0)
     assert json.loads(await job.arguments_json())["login"]["user_name"] == "anna"
-    await worker.leave_network()
-    assert await caller._functions.catalog.arguments_json("sign_in", b"\x80") is None
+    await other.close()
+    await asyncio.sleep(1.0)
+    assert json.loads(await job.arguments_json())["login"]["user_name"] == "anna"
