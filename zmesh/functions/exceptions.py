@@ -61,7 +61,7 @@ def own_error(failure: HandlerFailed, listed: Classes) -> Exception:
 def _matching(listed: Classes, names: list[tuple[str, str]]) -> Iterator[type[Exception]]:
     known = list(listed)
     for kind in known:
-        known += [each for each in kind.__subclasses__() if each not in known and not _is_substitute(each)]
+        known += [each for each in kind.__subclasses__() if each not in known and not is_substitute(each)]
     for module, name in names:  # the module only decides between namesakes: a stub or a script has another one
         named = [kind for kind in known if kind.__name__ == name and not issubclass(kind, StopIteration)]
         yield from sorted(named, key=lambda kind: kind.__module__ != module)[:1]
@@ -73,7 +73,7 @@ def with_text(kind: type[Exception], build: Callable[[type[Exception]], Exceptio
     if text_of(error).startswith(text):  # a long text arrives cut
         return error
     # Its text needs a value that could not be serialized.
-    substitute = next(filter(_is_substitute, kind.__subclasses__()), None) or type(
+    substitute = next(filter(is_substitute, kind.__subclasses__()), None) or type(
         kind.__name__, (kind,), {"__str__": _remote_text, "__module__": kind.__module__}
     )
     error = build(substitute)
@@ -85,13 +85,15 @@ def _remote_text(error: Any) -> str:
     return str(error._told_text)
 
 
-def _is_substitute(kind: type) -> bool:
+def is_substitute(kind: type) -> bool:
     return vars(kind).get("__str__") is _remote_text
 
 
 def blank(kind: type[Exception], args: tuple[Any, ...]) -> Exception:
     """An instance without attributes. Raises ``TypeError`` for a class that only its constructor can make."""
-    built_in: Any = next(each for each in kind.__mro__ if each.__module__ == "builtins")
+    built_in: Any = kind
+    while built_in.__module__ != "builtins":
+        built_in = built_in.__base__  # of several bases, the one that decides the layout
     error: Exception = built_in.__new__(kind)
     object.__setattr__(error, "args", args)
     return error
@@ -113,7 +115,7 @@ def _filled(kind: type[Exception], details: Details, text: str) -> Exception:
     return error
 
 
-def attribute_hints(kind: type[Exception]) -> dict[str, Any]:
+def attribute_hints(kind: type[BaseException]) -> dict[str, Any]:
     """The types of attributes, by the annotations of the class or of its constructor."""
     hints: dict[str, Any] = {}
     for annotated in (kind.__init__, kind):

@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import inspect
 import logging
-import sys
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from copy import deepcopy
 from functools import cached_property, partial
-from pathlib import PurePath
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -21,7 +19,8 @@ from zmesh.base.backoff import Backoff
 from zmesh.errors import UsageError
 from zmesh.functions.encoding import Mismatch, Reader, reader_of, write, write_in_order
 from zmesh.functions.signatures import ContextParameter, Signature, declared_signature, result_reader
-from zmesh.functions.values.canonical import canonical
+from zmesh.functions.values.canonical import canonical, qualified_name
+from zmesh.functions.values.wire import write_in_utc
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function
 
 logger = logging.getLogger("zmesh.jobs")
@@ -36,36 +35,28 @@ class RemoteFunction:
     _signature: Signature | None
 
 
-class Defaults(NamedTuple):
-    """The canonical forms of a function's defaults."""
+class Parameters(NamedTuple):
+    """What it takes to recognize one call of a function, however it is written."""
 
-    by_position: tuple[bytes | None, ...] = ()
-    by_name: dict[str, bytes] = {}  # noqa: RUF012  # never changed
+    positional: tuple[str, ...] = ()  # their names
+    defaults: dict[str, bytes] = {}  # noqa: RUF012  # canonical forms; never changed
 
     @classmethod
-    def of(cls, parameters: Collection[inspect.Parameter]) -> Defaults:
-        by_name = {}
+    def of(cls, parameters: Collection[inspect.Parameter]) -> Parameters:
+        defaults = {}
         for each in parameters:
             with suppress(Mismatch):
                 if each.default is not each.empty:
-                    by_name[each.name] = canonical(each.default)
-        positional = [each for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
-        return cls(tuple(by_name.get(each.name) for each in positional), by_name)
+                    defaults[each.name] = canonical(each.default)
+        names = [each.name for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
+        return cls(tuple(names), defaults)
 
-    def omit(self, args: list[Any], kwargs: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-        """The same call without the arguments that only repeat a default. Raises ``Mismatch``."""
-        if not self.by_name:
-            return args, kwargs
-        count = len(args)
-        while 0 < count <= len(self.by_position) and _is_form_of(self.by_position[count - 1], args[count - 1]):
-            count -= 1
-        return args[:count], {
-            name: each for name, each in kwargs.items() if not _is_form_of(self.by_name.get(name), each)
-        }
-
-
-def _is_form_of(form: bytes | None, value: object) -> bool:
-    return form is not None and form == canonical(value)
+    def bind(self, call: partial[Any]) -> list[tuple[str, bytes]]:
+        """The canonical arguments by name, without a context and those that repeat a default. Raises ``Mismatch``."""
+        numbers = [f"*{number}" for number in range(len(call.args) - len(self.positional))]  # for ``*args``
+        arguments = [*zip([*self.positional, *numbers], call.args, strict=False), *call.keywords.items()]
+        forms = [(name, canonical(each)) for name, each in arguments if not isinstance(each, ContextParameter)]
+        return sorted((name, form) for name, form in forms if form != self.defaults.get(name))
 
 
 class _Function(NamedTuple):
@@ -74,7 +65,7 @@ class _Function(NamedTuple):
     label: str
     reader: Reader
     is_plain: bool
-    defaults: Defaults
+    parameters: Parameters
 
 
 # By whether it is bound, since a method then has one parameter less.
@@ -88,25 +79,11 @@ def _inspect(work: Any, name: str) -> _Function:
     if known is None:
         reader = result_reader(work, f"the step {name}")
         known = _Function(
-            qualified_name(work), reader, not is_coroutine_function(work), Defaults.of(_parameters_of(work))
+            qualified_name(work), reader, not is_coroutine_function(work), Parameters.of(_parameters_of(work))
         )
         if inspect.isfunction(function):
             cache[function] = known
     return known
-
-
-def qualified_name(work: Any) -> str:
-    """As in ``mail.Client.send``. A script has the name that it would have as a module."""
-    if inspect.ismethod(work):  # two classes may inherit it from one
-        owner = work.__self__
-        return f"{qualified_name(owner if isinstance(owner, type) else type(owner))}.{work.__name__}"
-    named = work if hasattr(work, "__qualname__") else type(work)
-    name: str = named.__qualname__.rpartition("<locals>.")[2]  # the function around it may be renamed freely
-    module = getattr(named, "__module__", None)
-    if module in ("__main__", "__mp_main__"):
-        script = sys.modules[module]
-        module = getattr(script.__spec__, "name", None) or PurePath(getattr(script, "__file__", "")).stem
-    return f"{module}.{name}" if module else name
 
 
 class Step:
@@ -134,7 +111,7 @@ class Step:
             self.label = f"remote({work.name})"
             self.is_plain = False
             self._reader = reader_of(Any) if work._signature is None else work._signature.result
-            self._defaults = _defaults_of_remote(work._signature)
+            self._parameters = _parameters_of_remote(work._signature)
         else:
             self.name = getattr(work, "__name__", type(work).__name__)
             if self.name == "<lambda>" and step_id is None:
@@ -142,7 +119,7 @@ class Step:
                     "a step cannot be a lambda, because on replay it is identified by its function's name and its "
                     "arguments: write step(search, topic) instead of step(lambda: search(topic))"
                 )
-            label, self._reader, self.is_plain, self._defaults = _inspect(work, self.name)
+            label, self._reader, self.is_plain, self._parameters = _inspect(work, self.name)
             self.label = qualified_name(work) if inspect.ismethod(work) else label  # that depends on the instance
         if step_id is not None:
             self.name = step_id
@@ -165,7 +142,15 @@ class Step:
             ) from None
 
     def _identity_of(self, call: partial[Any]) -> bytes:
-        return b"step " + canonical((self.label, *self._defaults.omit(*_without_context(call))))
+        return b"step " + write_in_utc((self.label, self._parameters.bind(call)))
+
+    @property
+    def spelling(self) -> bytes | None:
+        """The call as it is written. Unlike ``identity``, it does not depend on defaults or on names of parameters."""
+        with suppress(Mismatch):
+            if self.id is None:
+                return canonical((self.label, *_without_context(self.call)), keeps_defaults=True)
+        return None
 
     @property
     def legacy_identity(self) -> bytes | None:
@@ -195,7 +180,8 @@ class Step:
 
     def _copied(self, value: Any) -> Any:
         with suppress(Mismatch, TypeError, RecursionError):
-            if not isinstance(value, IMMUTABLE):
+            is_code = inspect.isroutine(value) or isinstance(value, partial)  # a copy would have another ``self``
+            if not (is_code or isinstance(value, IMMUTABLE)):
                 if self.id is not None:  # it may take something like a client, which is no data and must not be copied
                     write(value)
                 return deepcopy(value)
@@ -233,15 +219,15 @@ class Step:
 
 
 _WARNED: Final[set[str]] = set()  # the steps of which ``warn_if_changed`` has warned
-_REMOTE_DEFAULTS: Final = WeakKeyDictionary[Signature, Defaults]()
+_REMOTE_PARAMETERS: Final = WeakKeyDictionary[Signature, Parameters]()
 
 
-def _defaults_of_remote(signature: Signature | None) -> Defaults:
+def _parameters_of_remote(signature: Signature | None) -> Parameters:
     if signature is None:
-        return Defaults()
-    if signature not in _REMOTE_DEFAULTS:
-        _REMOTE_DEFAULTS[signature] = Defaults.of(signature.parameters)
-    return _REMOTE_DEFAULTS[signature]
+        return Parameters()
+    if signature not in _REMOTE_PARAMETERS:
+        _REMOTE_PARAMETERS[signature] = Parameters.of(signature.parameters)
+    return _REMOTE_PARAMETERS[signature]
 
 
 def _parameters_of(function: Callable[..., Any]) -> Collection[inspect.Parameter]:

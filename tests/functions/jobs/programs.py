@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import datetime
 import random
 import zlib
-from collections import Counter
+from collections import Counter, namedtuple
 from itertools import count
 
 import zmesh
 
 TIMER_S = 0.7  # of the sleeps and timeouts that expire
-LEAVES = ("step", "step", "step", "failing", "retried", "input", "sleep", "child", "identified")
+LEAVES = ("step", "step", "step", "failing", "retried", "input", "sleep", "child", "identified", "default")
 BRANCHES = ("sequence", "loop", "gather", "completed", "race", "group", "timeout", "wait_for", "reminder", "nested")
 
 
@@ -46,6 +47,7 @@ class Declined(Exception):
     def __init__(self, label):
         super().__init__(f"declined {label}")
         self.label = label
+        self.node = Node("declined", label)
 
 
 class World:
@@ -87,14 +89,19 @@ def functions_of(worlds, version):  # noqa: C901  # each version needs definitio
     fields = [("seed", int), ("label", str), ("before", int)]
     fields += [("is_gift", bool, False), ("notes", list, dataclasses.field(default_factory=list))] * is_new
     order_class = dataclasses.make_dataclass("Order", fields)
+    route_class = namedtuple("Route", ["zone", "stops"][:version], defaults=[0] * is_new)  # noqa: PYI024  # it varies
+    long_timeout_s = 3600 * version
 
-    async def act(order, is_urgent=False) -> str:
+    async def act(order, route=None, priority=version, is_urgent=False) -> str:
         await worlds[order.seed].act(order.label)
         return order.label
 
     async def renamed_act(seed: int, label: str) -> str:
         await worlds[seed].act(label)
         return label
+
+    async def ship(seed: int, label: str, priority: int = version) -> str:
+        return await renamed_act(seed, label)
 
     async def fail(order) -> None:
         await act(order)
@@ -140,8 +147,16 @@ def functions_of(worlds, version):  # noqa: C901  # each version needs definitio
             self.world.seen.add(label)
 
         async def step(self, _node, label):
-            options = {"is_urgent": False} if is_new else {}
-            self.saw(await self.context.step(act, self.order(label), **options))
+            order = self.order(label)
+            route = route_class(datetime.UTC)
+            if is_new:
+                self.saw(await self.context.step(act, route=route, order=order, is_urgent=False))
+            else:
+                self.saw(await self.context.step(act, order, route))
+
+        async def default(self, _node, label):
+            """It passes what is the default in only one version."""
+            self.saw(await self.context.step(ship, self.seed, label, 1))
 
         async def identified(self, _node, label):
             call = (renamed_act, self.seed, label) if is_new else (act, self.order(label))
@@ -151,7 +166,7 @@ def functions_of(worlds, version):  # noqa: C901  # each version needs definitio
             try:
                 await self.context.step(fail, self.order(label))
             except Declined as error:
-                self.saw(error.label)
+                self.saw(error.node.label)
 
         async def retried(self, _node, label):
             order = self.order(label)
@@ -165,7 +180,8 @@ def functions_of(worlds, version):  # noqa: C901  # each version needs definitio
             self.saw(await self.context.input(f"{label} in version {version}?", id=label))
 
         async def child(self, _node, label):
-            job = await self.context.network.remote(child).spawn(self.seed, label)
+            spawn = self.context.network.remote(child).spawn
+            job = await (spawn(label=label, seed=self.seed) if is_new else spawn(self.seed, label))
             self.saw(await job.result())
 
         async def timer(self, label, wait):
@@ -223,12 +239,12 @@ def functions_of(worlds, version):  # noqa: C901  # each version needs definitio
                 async with asyncio.timeout(TIMER_S):
                     await self.context.step(act, self.order(f"{label} never"))
 
-            async with asyncio.timeout(3600):
+            async with asyncio.timeout(long_timeout_s):
                 await self.node(node.parts[0], f"{label}/")
             await self.timer(label, expire)
 
         async def wait_for(self, node, label):
-            await asyncio.wait_for(self.node(node.parts[0], f"{label}/"), 3600)
+            await asyncio.wait_for(self.node(node.parts[0], f"{label}/"), long_timeout_s)
             await self.timer(label, lambda: asyncio.wait_for(self.context.sleep(3600), TIMER_S))
 
         async def reminder(self, node, label):

@@ -8,7 +8,7 @@ from functools import cache, partial
 
 import pytest
 
-from tests.functions.jobs.programs import Node, World, functions_of
+from tests.functions.jobs.programs import BRANCHES, LEAVES, Node, World, functions_of
 from tests.functions.jobs.test_resuming import nodes_of, serve, spawn
 from tests.support.directed import directed
 from zmesh import JobState
@@ -110,6 +110,13 @@ def uninterrupted():
         return await trial.outcomes()
 
     return in_simulator(run)
+
+
+def test_the_programs_have_every_kind_of_node():
+    nodes = [World(seed).program for seed in range(len(SEEDS))]
+    for node in nodes:
+        nodes += node.parts
+    assert {node.kind for node in nodes} == {*LEAVES, *BRANCHES}
 
 
 def test_a_job_that_is_restarted_at_every_point_has_the_same_result_and_effects():

@@ -1,9 +1,15 @@
 """The rules of docs/reference/replay.md, one at a time, in the simulator."""
 
 import asyncio
+import contextlib
 import dataclasses
+import datetime
 import itertools
+import pathlib
+import random
 import threading
+import time
+import uuid
 from collections import Counter
 
 import pytest
@@ -170,6 +176,87 @@ async def test_a_sleep_that_has_ended_is_not_repeated_with_another_duration(rig)
     assert (await rig.finish(), rig.effects) == ("yes", ["woke"])
 
 
+@pytest.mark.parametrize("is_recorded", [True, False])
+@on_rig
+async def test_a_loop_that_polls_a_task_repeats_no_step(rig, is_recorded):
+    counts = []
+
+    async def job(context: zmesh.Context) -> str:
+        task = asyncio.ensure_future(context.step(rig.take, 1, "paid"))
+        polls = 0
+        while not task.done():
+            await (context.sleep(0.13) if is_recorded else asyncio.sleep(0.013 * (1 + len(counts))))
+            polls += 1
+        counts.append(polls)
+        await context.step(rig.tell, f"{polls} polls")
+        return await context.input("Filed?")
+
+    await rig.start(job)
+    await rig.until(JobState.ASKING)
+    await rig.restart()
+    await asyncio.sleep(5.0)
+    assert (await rig.do("status")).state is (JobState.ASKING if is_recorded else JobState.BLOCKED)
+    assert rig.effects == ["paid", f"{counts[0]} polls"]
+
+
+@on_rig
+async def test_functions_of_the_standard_library_are_steps(rig):
+    calls = [(datetime.datetime.now, datetime.UTC), (uuid.uuid4,), (random.random,), (time.time,)]
+    calls += [(pathlib.Path.absolute, pathlib.Path("a")), (repr, JobState.DONE), (callable, print), (repr, Rig)]
+    seen = []
+
+    async def run_on_loop(function, *arguments):
+        return function(*arguments)
+
+    async def job(context: zmesh.Context) -> str:
+        seen.append([await context.step(*call) for call in calls] + [await context.step(run_on_loop, uuid.uuid4)])
+        return await context.input("Filed?")
+
+    await rig.start(job)
+    await rig.until(JobState.ASKING)
+    await rig.restart()
+    assert (await rig.finish(), seen[0]) == ("yes", seen[1])
+    assert list(map(type, seen[1][:5])) == [datetime.datetime, uuid.UUID, float, float, pathlib.PosixPath]
+
+
+@dataclasses.dataclass(frozen=True)
+class User:
+    """Its hash changes with ``salt``, as that of a string does from process to process."""
+
+    number: int
+    salt = 1
+
+    def __hash__(self):
+        return self.number * User.salt
+
+
+@pytest.mark.parametrize("source", ["step", "argument", "local"])
+@on_rig
+async def test_a_loop_over_a_set_continues_in_its_order_unless_the_job_has_built_the_set(rig, source):
+    users = [User(number) for number in range(4)]
+
+    def load() -> dict[str, set[User]]:
+        return {"users": set(users)}
+
+    async def job(context: zmesh.Context, given: frozenset[User]) -> None:
+        loaded = await context.step(load)
+        for user in {"step": loaded["users"], "argument": given, "local": set(users)}[source]:
+            await context.step(rig.tell, str(user.number))
+            if user.number == 1:
+                await context.input("Go on?")
+
+    User.salt = 1
+    await rig.start(job, frozenset(users))
+    await rig.until(JobState.ASKING)
+    User.salt = 7
+    await rig.restart()
+    if source == "local":
+        assert "sort sets" in (await rig.until(JobState.BLOCKED)).obstacle
+    else:
+        await rig.finish()
+    assert "".join(rig.effects) == ("01" if source == "local" else "0123")
+
+
 # -- changes of code ---------------------------------------------------------------------------------------------------
 
 
@@ -266,6 +353,76 @@ async def test_a_renamed_step_that_was_interrupted_does_not_repeat_its_own_steps
     await rig.restart(version(renamed))
     assert ".renamed, but the history has the step" in (await rig.until(JobState.BLOCKED)).obstacle
     assert rig.effects == ["inner"]
+
+
+@on_rig
+async def test_a_call_is_recognized_after_its_defaults_and_the_names_of_its_parameters_have_changed(rig):
+    def version(default, parameter):
+        order = dataclasses.make_dataclass("Order", [("size", int, default)])
+
+        def ship(box, count=default):
+            rig.tell(f"{box} {count}")
+
+        def ship_renamed(parcel, count=default):
+            ship(parcel, count)
+
+        ship_renamed.__qualname__ = ship.__qualname__
+
+        async def job(context: zmesh.Context) -> str:
+            for call in ("a", 1), ("a", 2), ("b",), (order(1),), (order(2),):
+                await context.step({"box": ship, "parcel": ship_renamed}[parameter if call[0] == "a" else "box"], *call)
+            return await context.input("Filed?")
+
+        return job
+
+    await rig.start(version(1, "box"))
+    await rig.until(JobState.ASKING)
+    await rig.restart(version(2, "parcel"))
+    assert (await rig.finish(), len(rig.effects)) == ("yes", 5)
+
+
+@on_rig
+async def test_a_spawn_is_recognized_after_the_default_that_it_passes_has_changed(rig):
+    def version(default):
+        @zmesh.function(durable=True)
+        async def child(count: int = default) -> None:
+            rig.tell("child")
+
+        async def job(context: zmesh.Context) -> str:
+            await context.network.remote(child).spawn(1)
+            return await context.input("Filed?")
+
+        return job, child
+
+    job, child = version(1)
+    await rig.start(job)
+    await serve(rig.worker, child)
+    await asyncio.sleep(7.0)
+    await rig.restart(version(2)[0])
+    assert (await rig.finish(), rig.effects) == ("yes", ["child"])
+
+
+@pytest.mark.parametrize(
+    ("before_s", "after_s", "state"),
+    [(9, 5, JobState.ASKING), (1, 0.5, JobState.ASKING), (9, 1, JobState.BLOCKED), (1, 9, JobState.BLOCKED)],
+)
+@on_rig
+async def test_a_changed_timeout_blocks_only_the_jobs_for_which_it_decides_otherwise(rig, before_s, after_s, state):
+    def version(timeout_s):
+        async def job(context: zmesh.Context) -> str:
+            try:
+                await asyncio.wait_for(context.step(rig.take, 2, "paid"), timeout_s)
+            except TimeoutError:
+                await context.step(rig.tell, "declined")
+            return await context.input("Filed?")
+
+        return job
+
+    await rig.start(version(before_s))
+    await rig.until(JobState.ASKING)
+    await rig.restart(version(after_s))
+    await asyncio.sleep(20.0)
+    assert ((await rig.do("status")).state, rig.effects) == (state, ["paid" if before_s > 2 else "declined"])
 
 
 numbers = itertools.count()
@@ -432,8 +589,9 @@ class Locked(Exception):
         self.lock = threading.Lock()
 
 
+@pytest.mark.parametrize("is_swallowed", [False, True])
 @on_rig
-async def test_a_replay_that_needs_a_lost_attribute_is_blocked_and_then_repeats_the_step(rig):
+async def test_a_replay_that_needs_a_lost_attribute_is_blocked_and_then_repeats_the_step(rig, is_swallowed):
     def fail() -> None:
         rig.tell("failed")
         raise Locked
@@ -442,7 +600,8 @@ async def test_a_replay_that_needs_a_lost_attribute_is_blocked_and_then_repeats_
         try:
             await context.step(fail)
         except Locked as error:
-            error.lock.locked()
+            with contextlib.suppress(Exception if is_swallowed else ()):
+                error.lock.locked()
         return await context.input("Filed?")
 
     await rig.start(job)
@@ -450,7 +609,29 @@ async def test_a_replay_that_needs_a_lost_attribute_is_blocked_and_then_repeats_
     await rig.restart()
     assert "needs the attribute 'lock' of a Locked" in (await rig.until(JobState.BLOCKED)).obstacle
     await rig.do("unblock")
-    assert (await rig.finish(), rig.effects) == ("yes", ["failed"] * 2)
+    assert (await rig.finish(), rig.effects) == ("yes", ["failed"] * (1 if is_swallowed else 2))
+
+
+@on_rig
+async def test_a_replay_that_lacks_the_class_of_an_error_is_blocked_and_then_repeats_the_step(rig):
+    def fail() -> None:
+        kind = type("Generated", (OSError,), {})
+        kind.__qualname__ = "Forgotten"
+        raise kind(rig.tell("failed"))
+
+    async def job(context: zmesh.Context) -> str:
+        with contextlib.suppress(OSError):
+            await context.step(fail)
+        await context.step(rig.tell, "handled")
+        return await context.input("Filed?")
+
+    await rig.start(job)
+    await rig.until(JobState.ASKING)
+    await rig.restart()
+    assert "Forgotten of its exception is not loaded" in (await rig.until(JobState.BLOCKED)).obstacle
+    await rig.do("unblock")
+    await asyncio.sleep(8.0)
+    assert (await rig.finish(), rig.effects) == ("yes", ["failed", "handled", "failed"])
 
 
 class Panic(BaseException):

@@ -2,8 +2,11 @@
 
 import dataclasses
 import datetime
+import gc
 import sys
 import threading
+import traceback
+import urllib.error
 from functools import partial
 
 import msgspec
@@ -11,12 +14,13 @@ import pydantic
 import pytest
 
 from zmesh.functions.jobs.replay.arguments import fix_arguments
-from zmesh.functions.jobs.replay.errors import missed_part, record_error, restore_error
+from zmesh.functions.jobs.replay.errors import UnrecordedValue, record_error, restore_error
 from zmesh.functions.jobs.replay.history import Entry, LegacyResults
 from zmesh.functions.jobs.replay.names import Names
 from zmesh.functions.jobs.status import JobStep
 from zmesh.functions.signatures import Signature
-from zmesh.functions.steps import Step, qualified_name
+from zmesh.functions.steps import Step
+from zmesh.functions.values.canonical import qualified_name
 
 
 def identity(work, *args, **kwargs):
@@ -43,6 +47,21 @@ def test_an_argument_that_repeats_its_default_does_not_count():
     assert len({identity(send, *call) for call in calls} | {identity(send, "u", is_urgent=True)}) == 6
 
 
+def test_an_argument_is_the_same_by_position_and_by_keyword():
+    def post(text, /, *more, **options): ...
+
+    assert identity(send, "u", 4) == identity(send, "u", retries=4) == identity(send, retries=4, user="u")
+    assert identity(send, "u", 4) != identity(send, 4, "u")
+    assert identity(post, 1, 2, a=3, b=4) == identity(post, 1, 2, b=4, a=3)
+    calls = [((1, 2, 3), {}), ((1, 3, 2), {}), ((1, 2), {}), ((1,), {"text": 2}), ((2,), {"text": 2}), ((1,), {})]
+    assert len({identity(post, *args, **kwargs) for args, kwargs in calls}) == len(calls)
+
+
+def test_a_method_that_is_an_argument_keeps_its_instance():
+    sender = Sender()
+    assert Step(print, (sender.send,), {}).call_with_copies().args[0].__self__ is sender
+
+
 def test_a_step_is_named_by_its_module_and_class(monkeypatch):
     def local(): ...
 
@@ -65,8 +84,8 @@ def test_the_stored_names_never_change():
     step = Step(print, ([1, "a"],), {"sep": "-"})
     found = [names.take(each).text for each in (step.identity, step.identity, step.legacy_identity)]
     assert found == [
-        "4cf95b920fc2ef7ba58f65f414bf9d46",
-        "1b2ee839d1402a602e7cdd5173884464",
+        "ff2f476a20ee14e9ae84326147ce6a36",
+        "346a36c0701f9a8b96af65920a2091bc",
         "9285233dc1c1dc011de7f92ff881f7c7",
     ]
 
@@ -84,55 +103,169 @@ class Age(pydantic.BaseModel):
     years: int
 
 
-def replayed(error):
-    return restore_error(record_error(error))
+@dataclasses.dataclass
+class Reason:
+    code: tuple
 
 
-def test_an_error_keeps_its_class_text_attributes_and_cause():
+def replayed(error, step=None, missed=None):
+    return restore_error(record_error(error), step, ([] if missed is None else missed).append)
+
+
+def raised_by(step):
+    with pytest.raises(Exception) as raised:  # noqa: PT011  # the caller checks it
+        step()
+    return raised.value
+
+
+def test_an_error_keeps_its_class_text_attributes_notes_and_cause():
     error = Declined(datetime.date(2030, 1, 2), threading.Lock())
     error.__cause__ = FileNotFoundError(2, "gone", "a.txt")
-    error.small = bytes(16_000)
-    error.large = bytes(17_000)
-    again = replayed(error)
+    error.add_note("card 7")
+    vars(error).update(small=bytes(16_000), reasons=[Reason((1,))], age=Age(years=3), inner=TimeoutError("late"))
+    missed = []
+    again = replayed(error, missed=missed)
     assert isinstance(again, Declined)
-    assert (str(again), again.when, again.small) == ("declined while False", error.when, error.small)
+    assert (str(again), repr(again.inner), again.__notes__) == (str(error), "TimeoutError('late')", ["card 7"])
+    assert (again.when, again.small, again.reasons, again.age) == (error.when, error.small, error.reasons, error.age)
     assert (type(again.__cause__), again.__cause__.errno, str(again.__cause__)) == (
         FileNotFoundError,
         2,
         str(error.__cause__),
     )
-    for name, missed in ("lock", True), ("large", True), ("misspelt", False):
-        with pytest.raises(AttributeError) as raised:
-            getattr(again, name)
-        assert bool(missed_part(raised.value)) is missed
-    assert not missed_part(again)
+    assert (hasattr(again, "misspelt"), missed) == (False, [])
 
 
-def test_groups_validation_errors_and_local_classes_are_caught_again():
-    class Local(KeyError):
-        pass
+@pytest.mark.parametrize(
+    "use",
+    [bool, len, list, hash, vars, lambda x: x == 1, lambda x: isinstance(x, dict), lambda x: f"{x:3}"],
+)
+@pytest.mark.parametrize(
+    "value", [threading.Lock(), bytes(17_000), type("Safe", (str,), {})("a")], ids=["lock", "large", "subclass"]
+)
+def test_a_part_of_an_error_that_was_not_recorded_can_only_be_printed(value, use):
+    error = ValueError(1, value)
+    error.part = value
+    missed = []
+    again = replayed(replayed(error), missed=missed)
+    assert (again.args[0], f"{again.part}", repr(again.part), missed) == (1, str(value)[:4096], repr(value)[:4096], [])
+    for part in again.part, again.args[1]:
+        with pytest.raises(UnrecordedValue) as raised:
+            use(part)
+        assert raised.value.__cause__ is again
+    assert missed == ["the attribute 'part' of a ValueError", "an argument of a ValueError"]
 
-    with pytest.raises(pydantic.ValidationError) as invalid:
-        Age(years="many")
-    group = replayed(ExceptionGroup("both", [Local((1, 2)), invalid.value]))
-    local, validation = group.exceptions
-    assert (group.message, type(local), local.args) == ("both", Local, ((1, 2),))
-    assert type(validation) is pydantic.ValidationError
-    assert [(each["type"], each["loc"], each["input"]) for each in validation.errors()] == [
-        ("int_parsing", ("years",), "many")
-    ]
+
+def test_an_error_that_delegates_to_a_lost_value_can_be_logged_and_inspected():
+    missed = []
+    again = replayed(error := urllib.error.HTTPError("url", 404, "gone", {}, None), missed=missed)
+    error.close()
+    assert traceback.format_exception(again) == ["urllib.error.HTTPError: HTTP Error 404: gone\n"]
+    assert (type(again), again.code, hasattr(again, "misspelt"), missed) == (type(error), 404, False, [])
+    with pytest.raises(UnrecordedValue):
+        again.read()
 
 
-def test_a_class_that_is_not_loaded_is_replaced_by_its_base():
-    data = record_error(type("Gone1", (TimeoutError,), {})("late")).replace(b"Gone1", b"Gone2")
-    assert repr(restore_error(data)) == "TimeoutError('late')"
+def test_groups_and_validation_errors_are_caught_again():
+    class Adult(pydantic.BaseModel):
+        years: int = pydantic.Field(ge=18)
+        name: str
+
+        @pydantic.field_validator("name")
+        @classmethod
+        def refuse(cls, _name):
+            raise ValueError("taken")
+
+    invalid = raised_by(lambda: Adult(years=3, name="a"))
+    group = replayed(ExceptionGroup("both", [KeyError((1, 2)), invalid]))
+    key, validation = group.exceptions
+    assert (group.message, type(key), key.args) == ("both", KeyError, ((1, 2),))
+    assert (type(validation), str(validation)) == (pydantic.ValidationError, str(invalid))
+    assert repr(validation.errors()) == repr(invalid.errors())
+
+
+def test_each_job_gets_its_own_local_class():
+    def job():
+        class Local(KeyError):
+            pass
+
+        def step():
+            raise Local
+
+        return Local, step
+
+    jobs = [job(), job(), job()]
+    assert [type(replayed(raised_by(step), step)) for _, step in jobs] == [local for local, _ in jobs]
+    with pytest.raises(TypeError, match="Local of its exception is not loaded"):
+        replayed(jobs[0][0]())
+
+
+def test_a_class_that_a_step_defines_keeps_its_name_bases_and_properties():
+    def step():
+        class Private(ValueError, TimeoutError):
+            code = 4
+
+            @property
+            def double(self):
+                return 2 * self.code
+
+        raise Private("late")
+
+    data = record_error(raised_by(step))
+    gc.collect()
+    again = restore_error(data, step, print)
+    assert (repr(again), again.code, again.double) == ("Private('late')", 4, 8)
+    assert type(again).__bases__ == (ValueError, TimeoutError)
+
+
+def fetch_lazily():
+    from lazy_shop import errors  # the test makes this package
+
+    raise errors.HTTPError(404)
+
+
+def test_only_a_module_that_the_step_imports_is_imported_for_its_error(tmp_path, monkeypatch):
+    def step():
+        fetch_lazily()
+
+    def forget_package():
+        for name in "lazy_shop", "lazy_shop.errors":
+            sys.modules.pop(name, None)
+        gc.collect()
+
+    (tmp_path / "lazy_shop").mkdir()
+    (tmp_path / "lazy_shop/errors.py").write_text("class HTTPError(OSError): ...")
+    monkeypatch.syspath_prepend(tmp_path)
+    data = record_error(raised_by(step))
+    forget_package()
+    with pytest.raises(TypeError, match=r"the class lazy_shop\.errors\.HTTPError of its exception is not loaded"):
+        restore_error(data, send, print)
+    assert "lazy_shop" not in sys.modules
+    again = restore_error(data, step, print)
+    assert type(again) is sys.modules["lazy_shop.errors"].HTTPError is not urllib.error.HTTPError
+    forget_package()
+
+
+def test_a_class_is_found_after_it_has_moved_within_its_package():
+    moved = type("Moved1", (Exception,), {"__module__": "shop.new"})
+    data = record_error(moved()).replace(b"shop.new", b"shop.old")
+    assert type(restore_error(data, None, print)) is moved
+
+
+def test_a_cause_whose_class_is_not_loaded_keeps_its_name_and_base():
+    error = ValueError()
+    error.__cause__ = type("Gone1", (TimeoutError,), {})("late")
+    cause = restore_error(record_error(error).replace(b"Gone1", b"Gone2"), None, print).__cause__
+    assert (repr(cause), isinstance(cause, TimeoutError)) == ("Gone2('late')", True)
 
 
 def test_a_huge_error_keeps_only_its_class_and_the_start_of_its_text():
     error = ValueError("x" * 5000)
     vars(error).update({f"part{number}": bytes(16_000) for number in range(20)})
     again = replayed(error)
-    assert (type(again), len(str(again)), hasattr(again, "part0")) == (ValueError, 4096, False)
+    assert (isinstance(again, ValueError), len(str(again))) == (True, 4096)
+    with pytest.raises(UnrecordedValue):
+        len(again.part0)
 
 
 class Patch(pydantic.BaseModel):

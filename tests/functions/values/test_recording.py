@@ -8,8 +8,10 @@ import enum
 import fractions
 import ipaddress
 import pathlib
+import re
 import uuid
 import zoneinfo
+from functools import partial
 from typing import Annotated, Any, NamedTuple
 
 import attrs
@@ -233,9 +235,33 @@ def test_new_field_with_a_constant_default_keeps_the_canonical_form(flavor):
         assert canonical(version(flavor, added={"default_factory": factory})(number=1)) != before
 
 
+def test_named_tuple_follows_a_new_field_with_a_default(monkeypatch):
+    before = canonical(Span(1))
+    data = reader_of(Any).record(Span(1))
+    longer = collections.namedtuple("Span", "start stop", defaults=[0])  # noqa: PYI024  # it replaces the class
+    monkeypatch.setitem(globals(), "Span", longer)
+    assert canonical(longer(1)) == before != canonical(longer(1, 2))
+    assert reader_of(Any).restore(data) == longer(1, 0)
+    monkeypatch.setitem(globals(), "Span", collections.namedtuple("Span", "start stop"))  # noqa: PYI024  # likewise
+    with pytest.raises(Mismatch, match="stop"):
+        reader_of(Any).restore(data)
+
+
+def test_time_zones_functions_and_classes_are_identified_by_their_names():
+    def values():
+        zones = [datetime.UTC, datetime.timezone(datetime.timedelta(hours=1))]
+        zones += map(zoneinfo.ZoneInfo.no_cache, sorted(zoneinfo.available_timezones())[:2])
+        code = [print, len, recorded, Dog, Animal, Colour, list[int], list[str], partial(max, 1), partial(max, 2)]
+        texts = [re.compile("a"), re.compile("a", re.IGNORECASE), 1j, fractions.Fraction(1, 3), pathlib.Path("b")]
+        return [*zones, *code, *texts, ipaddress.ip_address("::1"), Counted(0).__post_init__, "builtins.print"]
+
+    forms = list(map(canonical, values()))
+    assert (forms, len(set(forms))) == (list(map(canonical, values())), len(forms))
+
+
 def test_value_without_a_canonical_form_is_refused():
     circle = []
     circle.append(circle)
-    for value, said in ((circle, "contains itself"), ([print], "cannot be serialized")):
+    for value, said in ((circle, "contains itself"), ([object()], "cannot be serialized"), (lambda: 1, "a lambda")):
         with pytest.raises(Mismatch, match=said):
             canonical(value)

@@ -20,7 +20,7 @@ from zmesh.functions.exceptions import expected_error
 from zmesh.functions.jobs.records import JOB_CHILD, JobRecord, declined, page_at, without_error, without_worker_fields
 from zmesh.functions.jobs.replay.arguments import JOB_DEFAULTS, fix_arguments
 from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, JobAttempt, WorkerContext
-from zmesh.functions.jobs.replay.errors import missed_part
+from zmesh.functions.jobs.replay.errors import UnrecordedValue
 from zmesh.functions.jobs.replay.history import MAX_LABEL_CHARS, settled_children
 from zmesh.functions.jobs.replay.lifecycle import AttemptState, ContainedTasks
 from zmesh.functions.jobs.replay.names import child_identity
@@ -298,14 +298,7 @@ class Execution(JobInvocation):
         error = raised
         while isinstance(error, BaseExceptionGroup) and not isinstance(error, server.raises):
             error = error.exceptions[0]  # the text of a TaskGroup's error names no cause
-        missed = missed_part(error)
-        if missed and not self._attempt.may_diverge:
-            reason = (
-                f"the replay needs {missed}, which could not be recorded. Catch that error inside its step, or unblock "
-                "the job to run the failed step again"
-            )
-            await self._claim.requeue(declined(self.record, encodable(reason), is_blocked=True))
-            return
+        missed = isinstance(error, UnrecordedValue)  # the job was unblocked, so the failed step runs again
         may_retry = self._root is None or self._root.rewind(raised)
         writes = self._journal.take_batch()
         record = replace(without_worker_fields(self.record), crashes=0, data_bytes=self._journal.data_bytes)
@@ -461,11 +454,13 @@ class Execution(JobInvocation):
         self, function: str, job_id: str | None, payload: bytes, identity: bytes, store_job: StoreJob
     ) -> tuple[str, bool]:
         scope = self._scope()
+        spelling = None
         if job_id is None:
-            job_id = scope.next_key(child_identity(function, payload))
+            spelling = child_identity(function, payload)
+            job_id = scope.next_key(spelling)
         else:
             identity = f"id {function}/{job_id}".encode()
-        operation = SpawnOperation(function, identity, partial(store_job, job_id, payload))
+        operation = SpawnOperation(function, identity, spelling, partial(store_job, job_id, payload))
         child: tuple[str, bool] = await scope.start(operation)
         return child
 

@@ -16,5 +16,6 @@ are ``Reader`` and ``Writer`` in ``zmesh.functions.encoding``, which leave a val
 - ``arrays``: numpy's arrays.
 - ``snapshots``: the self-describing form in which a job records a value.
 - ``canonical``: the bytes that identify the arguments of a step.
+- ``set_order``: keeps the iteration order of a job's sets across processes.
 - ``references``: ``$ref`` and ``$defs`` in JSON schemas.
 """

@@ -5,11 +5,17 @@ The keys of recorded steps are hashes of these bytes, so the form must never cha
 
 from __future__ import annotations
 
+import datetime
 import enum
+import inspect
+import re
 import sys
+import typing
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, ValuesView
 from collections.abc import Set as AbstractSet
+from functools import partial
+from pathlib import PurePath
 from typing import Any, Final
 
 import msgspec
@@ -24,26 +30,42 @@ _SET: Final = 16
 _MAP: Final = 17
 _INSTANCE: Final = 18
 _INTEGER: Final = 19
+_NAMED: Final = 20
+_TEXT_MODULES: Final = ("fractions", "ipaddress")  # of classes whose ``str`` has their whole value
 _CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, deque)
 _encode: Final = wire.write_in_utc
 
 
-def canonical(value: object) -> bytes:
+def canonical(value: object, *, keeps_defaults: bool = False) -> bytes:
     """Bytes that are the same for equal values in any process. Raises ``Mismatch``.
 
     The order of sets and dicts does not count, nor does the difference between a list and a tuple, or between 1 and
     1.0. An instance is the name of its class and the fields that differ from their defaults, so a new field with a
-    default changes nothing.
+    default changes nothing. With ``keeps_defaults``, it is all its fields, so a changed default changes nothing.
     """
     try:
-        return _encode(_form(value))
+        return _encode(_form(value, keeps_defaults))
     except RecursionError:
         raise Mismatch("", "the value is nested too deeply, or contains itself") from None
     except wire.UNWRITABLE as error:
         raise Mismatch("", str(error)) from None
 
 
-def _form(value: Any) -> Any:
+def qualified_name(work: Any) -> str:
+    """As in ``mail.Client.send``. A script has the name that it would have as a module."""
+    if inspect.ismethod(work):  # two classes may inherit it from one
+        owner = work.__self__
+        return f"{qualified_name(owner if isinstance(owner, type) else type(owner))}.{work.__name__}"
+    named = work if hasattr(work, "__qualname__") else type(work)
+    name: str = named.__qualname__.rpartition("<locals>.")[2]  # the function around it may be renamed freely
+    module = getattr(named, "__module__", None)
+    if module in ("__main__", "__mp_main__"):
+        script = sys.modules[module]
+        module = getattr(script.__spec__, "name", None) or PurePath(getattr(script, "__file__", "")).stem
+    return f"{module}.{name}" if module else name
+
+
+def _form(value: Any, keeps_defaults: bool = False) -> Any:
     cls = type(value)
     if cls is float and value.is_integer():
         return _form(int(value))
@@ -51,21 +73,59 @@ def _form(value: Any) -> Any:
         return msgspec.msgpack.Ext(_INTEGER, hex(value).encode())
     if cls in wire.ATOMS:
         return value
+    if cls is list or cls is tuple:
+        return [_form(each, keeps_defaults) for each in value]
     if isinstance(value, enum.Enum):
-        return _form(value.value)
+        return _form(value.value, keeps_defaults)
     if isinstance(value, Mapping):
-        return _unordered(_MAP, map(_form, value.items()))
+        return _unordered(_MAP, (_form(each, keeps_defaults) for each in value.items()))
     if isinstance(value, AbstractSet):
-        return _unordered(_SET, map(_form, value))
-    if isinstance(value, list | tuple | deque | range | ValuesView):
-        return list(map(_form, value))
-    fields = fields_of(value)
-    if fields is None:
-        return value if not is_field_info(value) else _form(wire.plain(value))
-    defaults = dict(_defaults(cls))
-    forms = {name: _form(part) for name, part in fields.items()}
+        return _unordered(_SET, (_form(each, keeps_defaults) for each in value))
+    fields = value._asdict() if _is_named_tuple(cls) else fields_of(value)
+    if fields is not None:
+        return _instance_form(cls, fields, keeps_defaults)
+    return _other_form(value, keeps_defaults)
+
+
+def _instance_form(cls: type, fields: dict[str, Any], keeps_defaults: bool) -> msgspec.msgpack.Ext:
+    defaults = {} if keeps_defaults else dict(_defaults(cls))
+    forms = {name: _form(part, keeps_defaults) for name, part in fields.items()}
     changed = [[name, form] for name, form in forms.items() if not _is_default(form, defaults.get(name))]
     return msgspec.msgpack.Ext(_INSTANCE, _encode([cls.__name__.partition("[")[0], _unordered(_MAP, iter(changed))]))
+
+
+def _other_form(value: Any, keeps_defaults: bool) -> Any:
+    if isinstance(value, list | tuple | deque | range | ValuesView):
+        return _form(list(value), keeps_defaults)
+    if is_field_info(value):
+        return _form(wire.plain(value), keeps_defaults)
+    name = _name_of(value)
+    return value if name is None else msgspec.msgpack.Ext(_NAMED, _encode(_form(name, keeps_defaults)))
+
+
+def _name_of(value: Any) -> tuple[Any, ...] | None:
+    """What identifies a value that a call could not send. A step's arguments are never decoded, so that is enough."""
+    if isinstance(value, datetime.tzinfo):
+        zone = getattr(value, "key", None) or getattr(value, "zone", None)  # of zoneinfo, or of pytz
+        offset = value.utcoffset(None)
+        return ("zone", zone or offset) if zone or offset is not None else None
+    if isinstance(value, re.Pattern):
+        return "pattern", value.pattern, value.flags
+    if isinstance(value, partial):
+        return "partial", value.func, value.args, value.keywords
+    if typing.get_origin(value) is not None:
+        return "generic", typing.get_origin(value), typing.get_args(value)
+    if isinstance(value, type) or inspect.isroutine(value):
+        if getattr(value, "__name__", "") == "<lambda>":
+            raise TypeError("a lambda has no name: define a function with `def`")
+        return "code", qualified_name(value)
+    if isinstance(value, complex) or type(value).__module__ in _TEXT_MODULES:
+        return type(value).__name__, str(value)
+    return None
+
+
+def _is_named_tuple(cls: type) -> bool:
+    return issubclass(cls, tuple) and hasattr(cls, "_field_defaults")
 
 
 def _unordered(code: int, forms: Iterator[Any]) -> msgspec.msgpack.Ext:
@@ -101,6 +161,8 @@ def _declared_defaults(cls: Any) -> Iterator[tuple[str, Any, Any]]:
     elif issubclass(cls, msgspec.Struct):
         pairs = zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False)
         yield from ((name, default, None) for name, default in pairs)
+    elif _is_named_tuple(cls):
+        yield from ((name, cls._field_defaults.get(name, none), None) for name in cls._fields)
     elif hasattr(cls, "__attrs_attrs__"):
         nothing = sys.modules["attr"].NOTHING
         yield from (
@@ -119,7 +181,9 @@ def _is_constant(factory: Any) -> bool:
         return True
     if isinstance(factory, type):  # a class with fields, such as nested options
         has_fields = hasattr(factory, "__dataclass_fields__") or hasattr(factory, "__attrs_attrs__")
-        if not (has_fields or issubclass(factory, msgspec.Struct) or wire.is_model(factory)):
+        if not (
+            has_fields or issubclass(factory, msgspec.Struct) or _is_named_tuple(factory) or wire.is_model(factory)
+        ):
             return False
         return len(list(_defaults(factory))) == len(list(_declared_defaults(factory)))
     code = getattr(factory, "__code__", None)  # such as ``lambda: ["new"]``

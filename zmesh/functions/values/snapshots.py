@@ -2,7 +2,8 @@
 
 A snapshot is MessagePack extension 3. Within it, each value other than a plain scalar is an array that starts with the
 name of its form. Restoring one imports no class: it builds the annotation's classes and their subclasses, enums and
-named tuples that are already loaded, and the types in this module (docs/spec/15-jobs.md).
+named tuples that are already loaded, and the types in this module (docs/spec/15-jobs.md). The parts of an exception
+have *exact* snapshots, which also build the loaded classes with fields that no annotation names.
 """
 
 from __future__ import annotations
@@ -47,7 +48,9 @@ _FACTORIES: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, set, di
 class Snapshots:
     """Writes and reads the snapshots of one type. Its methods raise ``Mismatch``."""
 
-    def __init__(self, kind: Type) -> None:
+    def __init__(self, kind: Type, *, is_exact: bool = False) -> None:
+        """With ``is_exact``, a value whose class would not be restored is refused."""
+        self._is_exact = is_exact
         types = all_types(kind)
         self._records = [each for each in types if isinstance(each, Record) and each.flavor is not Flavor.TYPED_DICT]
         self._classes = tuple(each.cls for each in self._records)
@@ -113,14 +116,14 @@ class Snapshots:
         if cls is collections.defaultdict and value.default_factory in _FACTORIES.values():
             return ["defaultdict", value.default_factory.__name__, *self._pairs(value)]
         is_named_tuple = isinstance(value, tuple) and hasattr(cls, "_fields")
-        if isinstance(value, self._classes):
+        if isinstance(value, self._classes) or (self._is_exact and _has_fields(cls)):
             fields = value._asdict() if is_named_tuple else fields_of(value) or {}
             given = sorted(getattr(value, "model_fields_set", ()) if wire.is_model(cls) else ())
             return ["instance", *self._reference(cls), {name: self._form(fields[name]) for name in fields}, given]
         if isinstance(value, enum.Enum) and self._can_find(cls):
             return ["enum", cls.__module__, cls.__qualname__, self._form(value.value)]
         if is_named_tuple and self._can_find(cls):
-            return ["namedtuple", cls.__module__, cls.__qualname__, *map(self._form, value)]
+            return ["namedtuple", cls.__module__, cls.__qualname__, *self._pairs(value._asdict())]
         for known in self._opaque:
             if known is cls or (isinstance(known, type) and known in cls.__mro__):
                 return ["pydantic", known.__name__, wire.write(value)]
@@ -128,6 +131,8 @@ class Snapshots:
 
     def _lookalike(self, value: Any) -> Any:
         """What stands for a value whose class is not restored, as it does in a call: an instance becomes a dict."""
+        if self._is_exact:
+            raise TypeError(f"a `{type(value).__name__}` cannot be restored with its class")
         if isinstance(value, tuple | list | set | frozenset | dict):
             return next(cls for cls in (tuple, list, set, frozenset, dict) if isinstance(value, cls))(value)
         if isinstance(value, msgspec.Struct | msgspec.Raw | enum.Enum | datetime.date | datetime.time | uuid.UUID):
@@ -196,11 +201,16 @@ class Snapshots:
                 return collections.defaultdict(_FACTORIES[factory], self._dict(pairs))
             case ["enum", module, qualified_name, value]:
                 return self._class(module, qualified_name, enum.Enum)(self._value(value))
-            case ["namedtuple", module, qualified_name, *items]:
-                return self._class(module, qualified_name, tuple)._make(map(self._value, items))
+            case ["namedtuple", module, qualified_name, *pairs]:
+                cls = self._class(module, qualified_name, tuple)
+                values = cls._field_defaults | self._dict(pairs)
+                return cls._make(values[field] for field in cls._fields)
             case ["instance", module, qualified_name, fields, given]:
                 values = {name: self._value(part) for name, part in fields.items()}
-                return self._instance(self._class(module, qualified_name, self._classes), values, given)
+                cls = self._find(module, qualified_name)
+                if not (self._is_exact and _has_fields(cls)):
+                    cls = self._class(module, qualified_name, self._classes)
+                return self._instance(cls, values, given)
             case ["pydantic", class_name, data]:
                 (annotation,) = (self._opaque[cls] for cls in self._opaque if cls.__name__ == class_name)
                 decoded = wire.Decoded(data, is_json=False)
@@ -231,6 +241,12 @@ class Snapshots:
                 instance, name, value
             )
         return instance
+
+
+def _has_fields(cls: Any) -> bool:
+    if hasattr(cls, "__dataclass_fields__") or hasattr(cls, "__attrs_attrs__"):
+        return True
+    return isinstance(cls, type) and (issubclass(cls, msgspec.Struct) or wire.is_model(cls))
 
 
 def _moment(cls: Any) -> Callable[[str, str | None, int], Any]:

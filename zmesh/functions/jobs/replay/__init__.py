@@ -21,4 +21,5 @@ starts before the replay has ended. docs/design/19-jobs.md gives the reasons.
 - ``names``: the names of operations, idempotency keys and child jobs.
 - ``arguments``: keeps the defaults of a job's arguments as they were at its first start.
 - ``errors``: stores an exception, and rebuilds it.
+- ``classes``: finds the class of a recorded exception.
 """

@@ -1,7 +1,7 @@
 """Keeps a job's arguments as they were at its first start.
 
 The store has what the caller sent. Defaults are filled in when that is decoded, and may differ each time: a factory
-draws a new id, or a deploy changes a default. So the worker stores what decoding has added.
+draws a new id, or a deploy changes a default. So the worker stores what decoding has added, and the order of sets.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from zmesh.errors import InvalidArguments
 from zmesh.functions.encoding import UNREADABLE, Mismatch, is_json, reader_of, write
 from zmesh.functions.jobs.records import MAX_VALUE_BYTES
 from zmesh.functions.signatures import Signature
+from zmesh.functions.values.set_order import record_set_orders, restore_set_orders
 
 JOB_DEFAULTS: Final = "defaults"  # below a job's data: a ``FilledDefaults``
 SCALARS: Final = (str, bytes, int, float, bool, type(None))  # they have no parts that could be defaults
@@ -27,6 +28,7 @@ class FilledDefaults(msgspec.Struct, array_like=True):
     omitted: dict[str, bytes] = {}  # the values of the parameters that the caller has left out
     whole: bytes = b""  # all arguments, if any other has got more than was sent
     completed: list[str] = []  # the names of those
+    set_orders: bytes = b""
 
 
 class Arguments(NamedTuple):
@@ -39,9 +41,14 @@ def fix_arguments(signature: Signature, payload: bytes, stored: bytes | None) ->
     """``stored`` is the value of ``JOB_DEFAULTS``. Raises ``InvalidArguments``."""
     known = FilledDefaults() if stored is None else msgspec.msgpack.decode(stored, type=FilledDefaults)
     values = _decode(signature, payload, known)
-    if _packed(values) == payload:
+    if known.set_orders:
+        values = restore_set_orders(values, known.set_orders)
+    set_orders = known.set_orders or record_set_orders(values)
+    is_complete = _packed(values) == payload
+    if is_complete and not set_orders:
         return Arguments(values)
-    completion = _completion(signature, payload, values)
+    completion = FilledDefaults() if is_complete else _completion(signature, payload, values)
+    completion.set_orders = set_orders
     data = msgspec.msgpack.encode(completion)
     if completion == known or len(data) > MAX_VALUE_BYTES:
         return Arguments(values)

@@ -1,51 +1,126 @@
-"""Stores the exception of an operation, and rebuilds it on replay so that the same handlers catch it.
+"""Stores the exception of an operation, and rebuilds it on replay so that the job handles it as it did before.
 
-Nothing is imported, and no constructor runs. A class that this process has not loaded cannot be named by any handler,
-so its nearest base class takes its place.
+No constructor runs. Each argument and attribute comes back with its class, or else as a ``Placeholder``, which blocks
+the job if its code uses it. An exception whose own class cannot be found is not rebuilt, which blocks the job too.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import msgspec
 
+from zmesh.base.lazy import load_small
 from zmesh.base.process.tracebacks import text_of
 from zmesh.functions.encoding import Mismatch, reader_of
-from zmesh.functions.exceptions import MAX_CLASSES, attribute_hints, attributes_of, blank, with_text
+from zmesh.functions.exceptions import MAX_CLASSES, attribute_hints, attributes_of, blank, is_substitute, with_text
+from zmesh.functions.jobs.replay.classes import ClassName, find_class, is_local, is_private_to, stand_in
 from zmesh.messaging.protocol.frames import encodable
 
+if TYPE_CHECKING:
+    from zmesh.functions.values.snapshots import Snapshots
+
 MAX_TEXT_CHARS: Final = 4096
-MAX_VALUE_BYTES: Final = 16 * 1024  # of the arguments, or of one attribute
+MAX_VALUE_BYTES: Final = 16 * 1024  # of one argument or attribute
 MAX_ERROR_BYTES: Final = 256 * 1024  # of an error with all its parts
-MAX_DEPTH: Final = 4  # of causes and groups
-LOST: Final = "__zmesh_lost__"  # an attribute of a rebuilt exception: what it lacks, compared with the original
-CLASS: Final = "its class"
+MAX_DEPTH: Final = 4  # of causes, groups, and attributes that are exceptions
+MAX_ARGS: Final = 64  # an error with more has only its text
+MAX_NAMES: Final = 256  # of the attributes of a value that cannot be recorded
+
+# The special methods that reveal something about a value. Python looks them up on the class.
+_OPERATORS: Final = ("add", "sub", "mul", "truediv", "floordiv", "mod", "and", "or")
+_USES: Final = (
+    *("bool", "len", "iter", "contains", "getitem", "call", "enter", "hash", "eq", "ne", "lt", "le", "gt", "ge"),
+    *("int", "float", "index", "bytes", "fspath"),
+    *_OPERATORS,
+    *(f"r{name}" for name in _OPERATORS),
+)
+
+
+class RecordedPart(msgspec.Struct, array_like=True):
+    """An argument or an attribute of an exception."""
+
+    snapshot: bytes | None = None
+    error: RecordedError | None = None  # if it is an exception itself
+    texts: tuple[str, str] | None = None  # its ``str`` and ``repr``, if it is neither
+    names: list[str] | None = None  # of all its attributes, if it is neither and they are known
 
 
 class RecordedError(msgspec.Struct, array_like=True):
-    classes: list[tuple[str, str]]  # module and qualified name, from its own class up
+    classes: list[ClassName]  # from its own class up
     text: str
-    args: bytes | None = None
-    attributes: dict[str, bytes | None] = {}  # None for one that cannot be serialized
+    args: list[RecordedPart] = []
+    attributes: dict[str, RecordedPart] = {}
     members: list[RecordedError] = []  # of an ``ExceptionGroup``
     cause: RecordedError | None = None
+    problems: list[
+        tuple[str, str, list[str | int], RecordedPart, dict[str, RecordedPart] | None]
+    ] = []  # of a ``ValidationError``
+
+
+class UnrecordedValue(TypeError):
+    """A job has used a ``Placeholder``."""
+
+
+class Placeholder:
+    """Takes the place of a value that could not be recorded, such as an HTTP response. It can only be printed."""
+
+    __slots__ = ("_on_use", "_part")
+
+    def __init__(self, part: RecordedPart, on_use: Callable[[], NoReturn]) -> None:
+        self._part = part
+        self._on_use = on_use
+
+    def __getattribute__(self, name: str) -> NoReturn:
+        """``isinstance`` gets here too. So does a traceback, if its exception delegates to this value."""
+        names = _part_of(self).names
+        if name.startswith("__"):
+            is_missing = name not in ("__class__", "__dict__")
+        else:
+            is_missing = names is not None and name not in names
+        if is_missing:
+            raise AttributeError(name)
+        _use(self)
+
+    def __str__(self) -> str:
+        return (_part_of(self).texts or _use(self))[0]
+
+    def __repr__(self) -> str:
+        return (_part_of(self).texts or ("", "<not recorded>"))[1]
+
+    def __format__(self, spec: str) -> str:
+        return _use(self) if spec else str(self)
+
+
+def _use(placeholder: Placeholder, *_args: object, **_kwargs: object) -> NoReturn:
+    on_use: Callable[[], NoReturn] = object.__getattribute__(placeholder, "_on_use")
+    on_use()
+
+
+for _name in _USES:
+    setattr(Placeholder, f"__{_name}__", _use)
 
 
 def record_error(error: BaseException) -> bytes:
-    data = msgspec.msgpack.encode(_recorded(error, MAX_DEPTH))
+    recorded = _recorded(error, MAX_DEPTH)
+    data = msgspec.msgpack.encode(recorded)
     if len(data) > MAX_ERROR_BYTES:
-        brief = _recorded(error, 0)
-        data = msgspec.msgpack.encode(RecordedError(brief.classes, brief.text, None, dict.fromkeys(brief.attributes)))
+        args = [RecordedPart() for _ in recorded.args]
+        attributes = {name: RecordedPart() for name in recorded.attributes}
+        data = msgspec.msgpack.encode(RecordedError(recorded.classes, recorded.text, args, attributes))
     return data
 
 
-def restore_error(data: bytes) -> Exception:
-    return _restored(msgspec.msgpack.decode(data, type=RecordedError))
+def restore_error(data: bytes, function: object, on_missing: Callable[[str], None]) -> Exception:
+    """``function`` is that of the step. ``on_missing`` is told which placeholder the job uses, if it does.
+
+    Raises ``TypeError`` if the exception cannot have its class.
+    """
+    return _Rebuilder(function, on_missing).rebuild(msgspec.msgpack.decode(data, type=RecordedError))
 
 
 def causes_of(error: BaseException) -> Iterator[BaseException]:
@@ -62,92 +137,72 @@ def causes_of(error: BaseException) -> Iterator[BaseException]:
                 pending += cause.exceptions
 
 
-def missed_part(error: BaseException) -> str:
-    """If a job has raised only because a rebuilt exception is incomplete: what that lacks. Otherwise ""."""
-    if isinstance(error, AttributeError) and isinstance(error.obj, BaseException):
-        is_lost = error.name in vars(error.obj).get(LOST, ())
-        return f"the attribute {error.name!r} of a {type(error.obj).__name__}" if is_lost else ""
-    return f"the class of the error {text_of(error)!r:.100}" if CLASS in vars(error).get(LOST, ()) else ""
+# -- recording ---------------------------------------------------------------------------------------------------------
 
 
 def _recorded(error: BaseException, depth: int) -> RecordedError:
-    ancestry = [kind for kind in type(error).__mro__ if issubclass(kind, Exception)]
+    ancestry = [kind for kind in type(error).__mro__ if issubclass(kind, Exception) and not is_substitute(kind)]
     classes = [(kind.__module__, kind.__qualname__) for kind in ancestry[:MAX_CLASSES]]
-    recorded = RecordedError(classes, encodable(text_of(error)[:MAX_TEXT_CHARS]), _packed(error.args))
-    recorded.attributes = {name: _packed(value) for name, value in attributes_of(error)}
+    recorded = RecordedError(classes, encodable(text_of(error)[:MAX_TEXT_CHARS]))
+    hints = attribute_hints(type(error))
+    recorded.attributes = {name: _part(value, depth, hints.get(name, Any)) for name, value in _state_of(error)}
+    args = error.args if len(error.args) <= MAX_ARGS else (recorded.text,)
     if isinstance(error, _validation_error_class()):
-        problems = [[each["type"], each["msg"], each["loc"], _packed(each["input"])] for each in error.errors()]
-        recorded.args = _packed((error.title, problems))
-    if depth and isinstance(error, ExceptionGroup):
-        recorded.args = _packed((error.message,))
-        recorded.members = [_recorded(member, depth - 1) for member in error.exceptions]
+        args = (error.title,)
+        for each in error.errors():
+            context = {name: _part(value, depth) for name, value in each["ctx"].items()} if "ctx" in each else None
+            recorded.problems.append((each["type"], each["msg"], each["loc"], _part(each["input"], depth), context))
+    if isinstance(error, ExceptionGroup):
+        args = (error.message,)
+        recorded.attributes.pop("exceptions", None)
+        recorded.members = [_recorded(member, depth - 1) for member in error.exceptions] if depth else []
+    recorded.args = [_part(each, depth) for each in args]
     if depth and isinstance(error.__cause__, Exception):
         recorded.cause = _recorded(error.__cause__, depth - 1)
     return recorded
 
 
-def _restored(recorded: RecordedError) -> Exception:
-    lost = set()
-    error = Exception(recorded.text)
-    for kind in filter(None, map(_loaded_class, recorded.classes)):
-        try:
-            error = _instance(kind, recorded)
-            break
-        except (TypeError, ValueError, LookupError, Mismatch):  # only the class's own constructor can make it
-            lost.add(CLASS)
-    lost.update(name for name in recorded.attributes if not hasattr(error, name))
-    if recorded.cause is not None:
-        object.__setattr__(error, "__cause__", _restored(recorded.cause))
-    vars(error)[LOST] = lost
-    return error
+def _state_of(error: BaseException) -> Iterator[tuple[str, object]]:
+    """Its attributes and notes. Also those of a class that is defined in a function, since a replay may lack it."""
+    for kind in type(error).__mro__:
+        for name in vars(kind) if is_local((kind.__module__, kind.__qualname__)) else ():
+            with suppress(Exception):  # a property may raise anything
+                if not name.startswith("_"):
+                    yield f".{name}", getattr(error, name)
+    yield from attributes_of(error)
+    if "__notes__" in vars(error):
+        yield "__notes__", error.__notes__
 
 
-def _instance(kind: Any, recorded: RecordedError) -> Exception:
-    args = (recorded.text,) if recorded.args is None else tuple(_unpacked(recorded.args))
-    error: Exception
-    if issubclass(kind, ExceptionGroup):
-        error = ExceptionGroup.__new__(kind, args[0], [_restored(member) for member in recorded.members])
-    elif kind is _validation_error_class():
-        error = _validation_error(*args)
-    else:
-        error = with_text(kind, partial(_filled, args=args, attributes=recorded.attributes), recorded.text)
-    return error
-
-
-def _filled(kind: type[Exception], args: tuple[Any, ...], attributes: dict[str, bytes | None]) -> Exception:
-    error = blank(kind, args)
-    hints = attribute_hints(kind)
-    for name, packed in attributes.items():
-        with suppress(Mismatch, AttributeError, TypeError, ValueError):
-            if packed is not None:
-                object.__setattr__(error, name, _attribute(packed, hints.get(name, Any)))
-    return error
-
-
-def _attribute(packed: bytes, hint: Any) -> Any:
-    """Only an annotation gives a dataclass back."""
+def _part(value: object, depth: int, hint: Any = Any) -> RecordedPart:
+    if type(value) is Placeholder:  # a step has let a replayed exception escape
+        return _part_of(value)
+    if isinstance(value, Exception) and depth:
+        return RecordedPart(error=_recorded(value, depth - 1))
     with suppress(Mismatch):
-        return reader_of(hint).restore(packed)
-    return _unpacked(packed)
+        snapshot = _snapshots(hint).write(value)
+        if len(snapshot) <= MAX_VALUE_BYTES:
+            return RecordedPart(snapshot)
+    with suppress(Exception):  # its own methods may raise anything
+        texts = encodable(str(value)[:MAX_TEXT_CHARS]), encodable(repr(value)[:MAX_TEXT_CHARS])
+        names = [encodable(name) for name in dir(value) if not name.startswith("__")]
+        is_complete = len(names) <= MAX_NAMES and not hasattr(type(value), "__getattr__")
+        return RecordedPart(texts=texts, names=names if is_complete else None)
+    return RecordedPart()
 
 
-def _loaded_class(name: tuple[str, str]) -> type[Exception] | None:
-    module, qualified_name = name
-    found: Any = sys.modules.get(module)
-    for part in qualified_name.split("."):
-        found = getattr(found, "__dict__", {}).get(part)
-    if isinstance(found, type) and issubclass(found, Exception):
-        return found
-    # It is defined in a function, or has moved to another module. Of several namesakes, the latest is the one in use.
-    short_name = qualified_name.rpartition(".")[2]
-    classes = [Exception]
-    for kind in classes:
-        classes += type.__subclasses__(kind)
-    namesakes = [kind for kind in classes if kind.__name__ == short_name]
-    exact = [kind for kind in namesakes if (kind.__module__, kind.__qualname__) == name]
-    if exact:
-        return exact[-1]
-    return namesakes[0] if len(set(namesakes)) == 1 else None
+def _part_of(placeholder: Placeholder) -> RecordedPart:
+    part: RecordedPart = object.__getattribute__(placeholder, "_part")
+    return part
+
+
+def _snapshots(hint: Any) -> Snapshots:
+    """An annotation makes it possible to find a class that is defined in a function."""
+    kind = reader_of(Any).type
+    with suppress(Mismatch):
+        kind = reader_of(hint).type
+    snapshots: Snapshots = load_small("zmesh.functions.values.snapshots").Snapshots(kind, is_exact=True)
+    return snapshots
 
 
 def _validation_error_class() -> Any:
@@ -155,23 +210,98 @@ def _validation_error_class() -> Any:
     return getattr(sys.modules.get("pydantic_core"), "ValidationError", type(None))
 
 
-def _validation_error(title: str, problems: list[Any]) -> Exception:
-    core = sys.modules["pydantic_core"]
-    lines = [
-        {"type": core.PydanticCustomError(kind, text), "loc": tuple(path), "input": value and _unpacked(value)}
-        for kind, text, path, value in problems
-    ]
-    error: Exception = core.ValidationError.from_exception_data(title, lines)
-    return error
+# -- rebuilding --------------------------------------------------------------------------------------------------------
 
 
-def _packed(value: object) -> bytes | None:
-    with suppress(Mismatch):
-        data = reader_of(Any).record(value)
-        if len(data) <= MAX_VALUE_BYTES:
-            return data
-    return None
+class _Rebuilder:
+    """Rebuilds one exception, with its members and causes."""
 
+    def __init__(self, function: object, on_missing: Callable[[str], None]) -> None:
+        self._function = function
+        self._on_missing = on_missing
+        self._error: Exception | None = None  # once it is complete. Until then, it is not the job that uses its parts
 
-def _unpacked(data: bytes) -> Any:
-    return reader_of(Any).restore(data)
+    def rebuild(self, recorded: RecordedError) -> Exception:
+        self._error = self._exception(recorded)
+        return self._error
+
+    def _exception(self, recorded: RecordedError, *, is_cause: bool = False) -> Exception:
+        name = ".".join(recorded.classes[0])
+        kind = find_class(recorded.classes[0], self._function)
+        has_class = kind is not None
+        if kind is None:
+            kind = self._stand_in(recorded.classes, is_cause)
+        try:
+            error = self._instance(kind, recorded, has_class)
+        except (TypeError, ValueError, LookupError):
+            if not is_cause:
+                raise TypeError(f"its {name} cannot be rebuilt (catch that error inside the step)") from None
+            error = stand_in(recorded.classes[0], (Exception,))(recorded.text)
+        if recorded.cause is not None:
+            object.__setattr__(error, "__cause__", self._exception(recorded.cause, is_cause=True))
+        return error
+
+    def _stand_in(self, classes: list[ClassName], is_cause: bool) -> type[Exception]:
+        """Only for a class that no handler can match: one that is private to the step, or that of a cause."""
+        bases: list[type[Exception]] = []
+        for name in classes:
+            kind = find_class(name, self._function)
+            if kind is None and not (is_cause or is_private_to(name, self._function)):
+                raise TypeError(
+                    f"the class {'.'.join(name)} of its exception is not loaded (define or import that class at the "
+                    "top of the job's module)"
+                )
+            if kind is not None and not any(issubclass(base, kind) for base in bases):
+                bases.append(kind)
+        with suppress(TypeError):  # a class of an extension module may allow no subclasses
+            return stand_in(classes[0], tuple(bases))
+        return stand_in(classes[0], (Exception,))
+
+    def _instance(self, kind: Any, recorded: RecordedError, has_class: bool) -> Exception:
+        args = tuple(self._value(part, f"an argument of a {kind.__name__}") for part in recorded.args)
+        if kind is _validation_error_class():
+            return self._validation_error(args[0], recorded)
+        if issubclass(kind, ExceptionGroup):
+            group = ExceptionGroup.__new__(kind, args[0], [self._exception(member) for member in recorded.members])
+            return self._fill(group, recorded, has_class)
+        return with_text(kind, lambda each: self._fill(blank(each, args), recorded, has_class), recorded.text)
+
+    def _fill(self, error: Exception, recorded: RecordedError, has_class: bool) -> Exception:
+        hints = attribute_hints(type(error))
+        for key, part in recorded.attributes.items():
+            name = key.removeprefix(".")  # a dot marks an attribute of the class
+            if name == key or not has_class:
+                value = self._value(part, f"the attribute {name!r} of a {type(error).__name__}", hints.get(name, Any))
+                with suppress(AttributeError, TypeError, ValueError):  # it is read-only
+                    object.__setattr__(error, name, value)
+        return error
+
+    def _value(self, part: RecordedPart, what: str, hint: Any = Any) -> Any:
+        with suppress(Mismatch, TypeError):  # its class is not loaded
+            if part.error is not None:
+                return self._exception(part.error)
+            if part.snapshot is not None:
+                return _snapshots(hint).read(part.snapshot)
+        return Placeholder(part, partial(self._use, what))
+
+    def _use(self, what: str) -> NoReturn:
+        if self._error is not None:
+            self._on_missing(what)
+        raise UnrecordedValue(f"{what} could not be recorded") from self._error
+
+    def _validation_error(self, title: str, recorded: RecordedError) -> Exception:
+        core = sys.modules["pydantic_core"]
+        lines = []
+        for kind, text, path, value, context in recorded.problems:
+            line = {"type": kind, "loc": tuple(path), "input": self._value(value, "the input of a ValidationError")}
+            if context is not None:
+                line["ctx"] = {
+                    name: self._value(part, "the ctx of a ValidationError") for name, part in context.items()
+                }
+            try:
+                is_known = core.ValidationError.from_exception_data(title, [line]).errors()[0]["msg"] == text
+            except (KeyError, TypeError, ValueError):
+                is_known = False
+            lines.append(line if is_known else line | {"type": core.PydanticCustomError(kind, text, line.get("ctx"))})
+        error: Exception = core.ValidationError.from_exception_data(title, lines)
+        return error

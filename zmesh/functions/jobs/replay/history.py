@@ -68,6 +68,9 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     label: str = ""  # for people: the qualified name of its function
     began: Position = START
     ended: Position = START
+    spelling: bytes = b""  # the digest of its call as that was written
+    digest: bytes = b""  # of its identity, if it has a spelling
+    set_orders: bytes = b""  # of the sets in its result
 
     @property
     def is_listed(self) -> bool:
@@ -148,6 +151,7 @@ class ScopeHistory:
         self.progress = START  # when the latest step, question or spawn began that has succeeded
         self.cancelled_at: Position | None = None  # unless a retry has followed
         self.is_unblocked = False  # an operator has accepted a divergence
+        self.digests: dict[bytes, bytes] = {}  # of the identities of the recorded calls, by their spelling
         self._results: dict[str, Entry] = {}  # by name
         self._failures: dict[Try, Entry] = {}
         self._open: dict[Try, Entry] = {}
@@ -166,6 +170,8 @@ class ScopeHistory:
         kept = []
         for entry in entries:
             self._aliases[entry.name] = entry.alias
+            if entry.spelling:
+                self.digests[entry.spelling] = entry.digest
             is_forgotten = entry.ended >= rewinds.after(entry.ended)
             if is_forgotten and entry.outcome in (*FAILURES, EntryOutcome.CANCELLED):
                 if (

@@ -37,8 +37,13 @@ class Names:
         self._occurrences: dict[bytes, int] = {}  # by digest
         self._unused: dict[bytes, deque[Name]] = {}  # by digest: the next try of each step that has no result
 
+    def digest_of(self, identity: bytes) -> bytes:
+        return hashlib.blake2b(identity, digest_size=16, key=self._key).digest()
+
     def take(self, identity: bytes) -> Name:
-        digest = hashlib.blake2b(identity, digest_size=16, key=self._key).digest()
+        return self.take_digest(self.digest_of(identity))
+
+    def take_digest(self, digest: bytes) -> Name:
         unused = self._unused.get(digest)
         if unused:
             return unused.popleft()

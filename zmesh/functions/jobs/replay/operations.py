@@ -97,6 +97,8 @@ class StepOperation(Work):
         self.label = step.label
         self.identity = step.identity
         self.legacy_identity = step.legacy_identity
+        self.spelling = step.spelling
+        self.function = step.call.func
         self._invocation = invocation
         self._step = step
         step.copy_arguments()
@@ -326,7 +328,10 @@ class SpawnOperation(Work):
 
     kind = OperationKind.SPAWN
 
-    def __init__(self, function: str, identity: bytes, spawn: Callable[[], Awaitable[tuple[str, bool]]]) -> None:
+    def __init__(
+        self, function: str, identity: bytes, spelling: bytes | None, spawn: Callable[[], Awaitable[tuple[str, bool]]]
+    ) -> None:
+        self.spelling = spelling
         self.title = function
         self.label = function
         self.identity = b"spawn " + identity

@@ -39,12 +39,15 @@ class JobOperation:
     label: str  # in messages
     identity: bytes
     legacy_identity: bytes | None = None  # under which workers of earlier versions look for it
+    spelling: bytes | None = None  # a call that is written like a recorded one keeps the identity of that
 
     # The scope sets the rest.
     has_started = False  # in this attempt
     name: Name
     legacy_name: Name | None = None
+    spelling_digest = b""
     alias = ""
+    set_orders = b""  # of its result
     began = START
     began_ms = 0
     entry: Entry | None = None  # its outcome
@@ -109,7 +112,20 @@ class Recorder:
             self._attempt.claim.require_format_5()
         if not operation.is_alone:  # workers of earlier versions do not replay the order
             self._attempt.claim.require_format_5()
-        return Entry(step, data, outcome, name.text, name.tries, operation.alias, self.id, label, operation.began)
+        return Entry(
+            step,
+            data,
+            outcome,
+            name.text,
+            name.tries,
+            operation.alias,
+            self.id,
+            label,
+            operation.began,
+            spelling=operation.spelling_digest,
+            digest=name.digest if operation.spelling_digest else b"",
+            set_orders=operation.set_orders if outcome is EntryOutcome.RESULT else b"",
+        )
 
     def _mark(self, outcome: EntryOutcome, began: Position) -> Entry:
         """An entry about the whole scope, which takes a turn of its own."""

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Final
 
 from zmesh.base.process.tasks import is_cancelled
@@ -26,6 +27,8 @@ from zmesh.functions.jobs.replay.history import (
 from zmesh.functions.jobs.replay.names import Names
 from zmesh.functions.jobs.replay.recorder import JobOperation, Recorder
 from zmesh.functions.thread_pool import as_failure
+from zmesh.functions.values.set_order import record_set_orders, restore_set_orders
+from zmesh.messaging.protocol.frames import encodable
 
 
 class Unstorable(Exception):
@@ -34,6 +37,8 @@ class Unstorable(Exception):
 
 class Work(JobOperation):
     """An operation, with what it does."""
+
+    function: Callable[..., Any] | None = None  # the user's code that it runs
 
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
         """Returns the result, encoded and as the code gets it."""
@@ -137,7 +142,10 @@ class Scope:
     def start(self, operation: Work) -> Coroutine[Any, Any, Any]:
         """Not a coroutine function: operations are named in the order of the calls, whenever they are awaited."""
         self._set_up()
-        operation.name = self._names.take(b"5 " + operation.identity)
+        if operation.spelling is not None:
+            operation.spelling_digest = self._names.digest_of(operation.spelling)
+        digest = self._history.digests.get(operation.spelling_digest)
+        operation.name = self._names.take_digest(digest or self._names.digest_of(b"5 " + operation.identity))
         if operation.legacy_identity is not None:
             operation.legacy_name = self._names.take(operation.legacy_identity)
         return self._run(operation)
@@ -202,7 +210,7 @@ class Scope:
         operation.began = self._recorder.position()
         entry = self._find(operation)
         value = None
-        if entry is not None and entry.outcome is EntryOutcome.RESULT:
+        if entry is not None and entry.outcome is not EntryOutcome.ABANDONED:
             entry, value = await self._restore(operation, entry)
         known = entry or operation.opened
         if known is not None:
@@ -218,8 +226,6 @@ class Scope:
         await self._driver.park(operation)
         if operation.entry is None:
             return False, None
-        if operation.entry.outcome is not EntryOutcome.RESULT:
-            value = restore_error(operation.entry.data)
         return True, value
 
     def _find(self, operation: Work) -> Entry | None:
@@ -248,7 +254,9 @@ class Scope:
     async def _restore(self, operation: Work, entry: Entry) -> tuple[Entry | None, Any]:
         token = CLOCK.set(None)
         try:
-            return entry, await operation.restore(entry.data)
+            if entry.outcome is EntryOutcome.RESULT:
+                return entry, restore_set_orders(await operation.restore(entry.data), entry.set_orders)
+            return entry, restore_error(entry.data, operation.function, partial(self._block_for, operation))
         except TypeError as error:
             if not self.attempt.may_diverge:
                 self._lifecycle.block(
@@ -260,6 +268,20 @@ class Scope:
             CLOCK.reset(token)
         self._driver.consume(entry)
         return None, None
+
+    def _block_for(self, operation: Work, missing: str) -> None:
+        """The code has used a part of a replayed exception that could not be recorded. Any thread may call this."""
+        if self.attempt.may_diverge or self._lifecycle.is_over:
+            return
+        reason = encodable(
+            f"the replay needs {missing}, which could not be recorded for {describe(operation.kind, operation.label)}. "
+            "Catch that error inside its step, or unblock the job to run the failed step again"
+        )
+        with suppress(RuntimeError):  # this thread has no event loop
+            if asyncio.get_running_loop() is self._lifecycle.loop:
+                self._lifecycle.block(reason)
+                return
+        self._lifecycle.loop.call_soon_threadsafe(self._lifecycle.block, reason)
 
     async def _perform(self, operation: Work) -> Any:
         """Run an operation, and wait until its outcome is stored. Returns its result or its error."""
@@ -292,6 +314,7 @@ class Scope:
         try:
             self._count(operation)
             data, value = await operation.perform(self)
+            operation.set_orders = record_set_orders(value)
             try:
                 self._journal.check_room(len(data), is_new_step=False)
             except MessageTooLarge as error:

@@ -1,0 +1,128 @@
+"""Keeps the iteration order of the sets in a job's arguments and in the results of its operations.
+
+Python orders a set by its members' hashes, and those of strings differ in each process. So the order that the job
+first saw is recorded. A replay in which a set has another order gets a subclass that iterates in the recorded one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from zmesh.functions.values.canonical import canonical
+from zmesh.functions.values.mismatch import Mismatch
+from zmesh.functions.values.wire import ATOMS, fields_of
+
+MAX_MEMBERS: Final = 10_000  # of the ordered sets of one value: a loop cannot record more steps than that
+MAX_ORDERS_BYTES: Final = 64 * 1024  # they are stored beside a value that may be as large as the store allows
+
+Order = tuple[bytes, list[int]]  # a digest of a set, and the ranks of its members among their canonical forms
+
+
+class _InRecordedOrder:
+    """Members that were added later come last."""
+
+    ranks: dict[Any, int]
+
+    def __iter__(self) -> Iterator[Any]:
+        members = super().__iter__()  # type: ignore[misc]  # of the set class beside this one
+        return iter(sorted(members, key=lambda member: self.ranks.get(member, len(self.ranks))))
+
+
+class ReplayedSet(_InRecordedOrder, set[Any]):
+    def pop(self) -> Any:
+        if not self:
+            return super().pop()
+        first = next(iter(self))
+        self.remove(first)
+        return first
+
+    def __repr__(self) -> str:
+        return "{" + ", ".join(map(repr, self)) + "}" if self else "set()"
+
+
+class ReplayedFrozenSet(_InRecordedOrder, frozenset[Any]):
+    def __repr__(self) -> str:
+        return "frozenset({" + ", ".join(map(repr, self)) + "})"
+
+
+def record_set_orders(value: object) -> bytes:
+    """Returns no bytes if the value has no set whose order depends on the process."""
+    if type(value) in ATOMS:
+        return b""
+    orders: list[Order] = []
+    room = MAX_MEMBERS
+
+    def note(members: Any) -> Any:
+        nonlocal room
+        if len(members) <= room:
+            room -= len(members)
+            digest, ranked = _ranked(members)
+            ranks = {member: rank for rank, member in enumerate(ranked)}
+            orders.append((digest, [ranks[member] for member in members]))
+        return members
+
+    with suppress(Mismatch, RecursionError):
+        _with_sets(value, note)
+    data = msgspec.msgpack.encode(orders) if orders else b""
+    return data if len(data) <= MAX_ORDERS_BYTES else b""
+
+
+def restore_set_orders(value: Any, data: bytes) -> Any:
+    """The value with its sets in their recorded orders. Its mutable parts are changed in place."""
+    if not data:
+        return value
+    orders = defaultdict[bytes, deque[list[int]]](deque)  # equal sets may have had different orders
+    for digest, ranks in msgspec.msgpack.decode(data, type=list[Order]):
+        orders[digest].append(ranks)
+
+    def reorder(members: Any) -> Any:
+        digest, ranked = _ranked(members)
+        recorded = [ranked[rank] for rank in orders[digest].popleft()] if orders[digest] else list(members)
+        if recorded == list(members):
+            return members
+        replayed = ReplayedSet(members) if type(members) is set else ReplayedFrozenSet(members)
+        replayed.ranks = {member: rank for rank, member in enumerate(recorded)}
+        return replayed
+
+    with suppress(Mismatch, RecursionError):
+        return _with_sets(value, reorder)
+    return value
+
+
+def _ranked(members: Any) -> tuple[bytes, list[Any]]:
+    """A digest of a set, and its members in an order that is the same in any process."""
+    forms = {member: canonical(member) for member in members}
+    digest = hashlib.blake2b(b"".join(sorted(forms.values())), digest_size=8).digest()
+    return digest, sorted(members, key=forms.__getitem__)
+
+
+def _with_sets(value: Any, convert: Callable[[Any], Any]) -> Any:
+    """Convert each set that may have another order in another process. Numbers have the same hashes everywhere."""
+    if type(value) in (set, frozenset):
+        is_stable = len(value) < 2 or all(type(member) in (int, float) for member in value)
+        return value if is_stable else convert(value)
+    if type(value) is list and ATOMS.issuperset(map(type, value)):
+        return value
+    parts: Any = enumerate(value) if isinstance(value, list | tuple | deque) else None
+    if parts is None:
+        parts = (value if isinstance(value, dict) else fields_of(value) or {}).items()
+    changed = {}
+    for key, part in parts:
+        if type(part) not in ATOMS and (converted := _with_sets(part, convert)) is not part:
+            changed[key] = converted
+    if changed and isinstance(value, tuple):
+        return tuple.__new__(type(value), [changed.get(index, part) for index, part in enumerate(value)])
+    for key, part in changed.items():
+        if isinstance(value, list | deque | dict):
+            value[key] = part
+        elif isinstance(value, msgspec.Struct):
+            msgspec.structs.force_setattr(value, key, part)
+        else:
+            object.__setattr__(value, key, part)
+    return value
