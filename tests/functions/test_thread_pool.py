@@ -1,6 +1,7 @@
 """Plain functions in real threads."""
 
 import asyncio
+import contextlib
 import contextvars
 import functools
 import signal
@@ -17,7 +18,7 @@ import zmesh
 from tests.support.real_meshes import until
 from zmesh.base.incidents import IncidentLog
 from zmesh.functions import thread_pool
-from zmesh.functions.thread_pool import IDLE_S, PinnedThread, ThreadPool, check_cancelled, contained
+from zmesh.functions.thread_pool import IDLE_S, PinnedThread, ThreadPool, check_cancelled, raise_as_failure
 
 PATIENCE_S = 20.0
 
@@ -350,8 +351,8 @@ def test_async_code_ends_the_program_only_by_ctrl_c(kind, handler):
     is_failure = kind is SystemExit or (kind is KeyboardInterrupt and handler is signal.SIG_IGN)
     before = signal.signal(signal.SIGINT, handler)
     try:
-        with pytest.raises(RuntimeError if is_failure else kind), contained():
-            raise kind
+        with pytest.raises(RuntimeError) if is_failure else contextlib.nullcontext():
+            raise_as_failure(kind())
     finally:
         signal.signal(signal.SIGINT, before)
 

@@ -13,7 +13,7 @@ from zmesh.errors import NetworkError, UsageError
 from zmesh.functions.encoding import Reader
 from zmesh.functions.exceptions import Classes
 from zmesh.functions.steps import RETRY_BACKOFF, Step
-from zmesh.functions.thread_pool import ThreadPool, contained
+from zmesh.functions.thread_pool import ThreadPool, raise_as_failure
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.protocol.frames import encode_progress
 from zmesh.messaging.routes.router import has_room
@@ -86,8 +86,11 @@ class Invocation:
 
     async def perform(self, step: Step, call: Callable[[], Any]) -> Any:
         """Make one try of a step."""
-        with contained():
+        try:
             return await (self._step_threads.call(call, self.thread_began()) if step.is_plain else call())
+        except BaseException as error:
+            raise_as_failure(error)
+            raise
 
 
 class JobInvocation(Invocation):

@@ -125,6 +125,10 @@ class Writer:
             raise Mismatch("", "the value is nested too deeply, or contains itself") from None
         return data
 
+    def has_untyped_json(self, value: object) -> bool:
+        """Whether it is certain that the type has no influence on the JSON of this value."""
+        return type(value) in (type(None), bool, int, str) and not (self._has_serializers or self._has_overlaps)
+
     def may_name_classes(self) -> bool:
         """Whether an instance might arrive as another class unless its class is named."""
         return bool(self._classes) and (self._has_overlaps or any(map(type.__subclasses__, self._classes)))

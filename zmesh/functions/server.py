@@ -21,7 +21,7 @@ from zmesh.functions.decorator import FunctionOptions, check_durable_name
 from zmesh.functions.encoding import Mismatch, is_json, write
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.signatures import Signature
-from zmesh.functions.thread_pool import PinnedThread, ThreadPool, contained, outcome_of, raise_as_failure
+from zmesh.functions.thread_pool import PinnedThread, ThreadPool, outcome_of, raise_as_failure
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function, is_resumable, resumable
 from zmesh.messaging.outbox import ReceivedMessage
@@ -165,8 +165,11 @@ class FunctionServer:
             call = partial(self._function, self._context(execution), **arguments)
         else:
             call = partial(self._function, **arguments)
-        with contained():
+        try:
             return await (self.threads.call(call, execution.thread_began()) if self._is_plain else call())
+        except BaseException as error:
+            raise_as_failure(error)
+            raise
 
     def close(self) -> None:
         """Threads end when their calls do."""

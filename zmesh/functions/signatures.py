@@ -242,6 +242,10 @@ class Signature:
             raise TypeError(f"the result of {self.name}: {error}") from None
         return data
 
+    def has_untyped_json(self, result: object) -> bool:
+        """See ``Writer.has_untyped_json``."""
+        return self._result_writer.has_untyped_json(result)
+
     def describe(self) -> FunctionInfo:
         from zmesh.functions import schemas  # callers do not need it
 

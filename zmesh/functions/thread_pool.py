@@ -71,16 +71,6 @@ def _may_be_ctrl_c() -> bool:
     return is_default and threading.current_thread() is threading.main_thread()
 
 
-@contextmanager
-def contained() -> Iterator[None]:
-    """Apply ``raise_as_failure`` to what the code in this context raises."""
-    try:
-        yield
-    except BaseException as error:
-        raise_as_failure(error)
-        raise
-
-
 class ThreadCall:
     """One call in a thread. ``future`` gets ``(result, error)``: a future would refuse ``StopIteration``."""
 

@@ -318,17 +318,19 @@ class Tracing:
         with TraceScope(_context_of(headers)):
             yield
 
-    @contextmanager
-    def work(self, name: str, headers: Mapping[str, str] | None = None, **attributes: str) -> Iterator[None]:
+    def work(
+        self, name: str, headers: Mapping[str, str] | None = None, **attributes: str
+    ) -> AbstractContextManager[None]:
         """Put work that is no message in a span, or at least in its trace. May be called while tracing is off.
 
         The span continues the trace of ``headers``: a new one if they are empty, the current one if they are None.
         """
         if headers:
             self.follow()
-        if not self.is_on:
-            yield
-            return
+        return self._traced_work(name, headers, attributes) if self.is_on else NO_SCOPE
+
+    @contextmanager
+    def _traced_work(self, name: str, headers: Mapping[str, str] | None, attributes: dict[str, str]) -> Iterator[None]:
         where = _current_context() if headers is None else _context_of(headers)
         span = None
         if self._tracer is not None:

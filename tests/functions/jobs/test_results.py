@@ -4,6 +4,7 @@ import asyncio
 import json
 import random
 import zlib
+from typing import Annotated
 
 import msgspec
 import pydantic
@@ -38,12 +39,20 @@ def stored(value):
 
 
 @pytest.mark.parametrize(
-    "value", [7, "tea", {"a": [1.5, None]}, bytes(400_000)], ids=lambda value: type(value).__name__
+    "value", [7, "tea", True, None, {"a": [1.5, None]}, bytes(400_000)], ids=lambda value: type(value).__name__
 )
 def test_the_json_of_a_plain_value_is_not_stored(value):
     result = stored(value)
     assert result.json is None
     assert json_of(result) == msgspec.json.encode(value)
+
+
+def test_the_json_of_a_number_with_a_serializer_is_stored():
+    def result():
+        return 255
+
+    result.__annotations__["return"] = Annotated[int, pydantic.PlainSerializer(hex, when_used="json")]
+    assert json_of(encode_result(Signature(result), 255)) == b'"0xff"'
 
 
 @pytest.mark.parametrize(
@@ -77,8 +86,8 @@ def test_the_error_of_a_serializer_is_stored_in_brief():
                 raise KeyError("x" * 10_000)
             return super().write_result(value, as_json)
 
-    result = encode_result(Failing(lambda: 7), 7)
-    assert (result.packed, len(result.json)) == (b"\x07", 1 + 4096)
+    result = encode_result(Failing(lambda: [7]), [7])
+    assert (result.packed, len(result.json)) == (b"\x91\x07", 1 + 4096)
     with pytest.raises(zmesh.HandlerFailed) as caught:
         json_of(result)
     assert (caught.value.error_type, caught.value.error_text[:3]) == ("KeyError", "'xx")

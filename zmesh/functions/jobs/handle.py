@@ -114,15 +114,15 @@ class Job(Generic[R]):
         """Wait for the end of the job. Returns its encoded result, or raises its error."""
         return await self._wait("packed", self._packed, timeout_s)
 
-    async def _wait(
+    def _wait(
         self, form: str, fetch: Callable[[float | None], Awaitable[bytes]], timeout_s: float | None
-    ) -> bytes:
+    ) -> Awaitable[bytes]:
         """Within another job, the wait becomes part of that job's history."""
         check_timeout(timeout_s)
         scope = current_scope()
         if scope is None:
-            return await fetch(timeout_s)
-        return await scope.execution.wait_for_job(f"{self.function}/{self.id}", form, fetch, timeout_s)
+            return fetch(timeout_s)
+        return scope.execution.wait_for_job(f"{self.function}/{self.id}", form, fetch, timeout_s)
 
     async def _packed(self, timeout_s: float | None) -> bytes:
         _, packed = await self._finished(timeout_s)

@@ -293,7 +293,8 @@ def page_at(done: TxnDone, index: int) -> ReadResult:
 
 def item_at(done: TxnDone, index: int) -> KeyValue | None:
     """The result of the ``Get`` at this position of a transaction; None if its key does not exist."""
-    return next(iter(page_at(done, index).items), None)
+    items = page_at(done, index).items
+    return items[0] if items else None
 
 
 # Pickles of the release 24b7f1a7 name this module.

@@ -34,6 +34,8 @@ class StoredResult(NamedTuple):
 def encode_result(signature: Signature, value: object) -> StoredResult:
     """Raises ``TypeError`` and ``MessageTooLarge``, but not for the JSON: Python programs can still read the result."""
     packed = checked_size(signature.write_result(value, as_json=False), f"the result of {signature.name}")
+    if signature.has_untyped_json(value):
+        return StoredResult(packed, None)
     try:
         json = signature.write_result(value, as_json=True)
     except Exception as error:  # noqa: BLE001  # a model's own serializer can raise anything

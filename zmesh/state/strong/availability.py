@@ -107,8 +107,10 @@ class QuorumMonitor:
     @property
     def is_to_be_created(self) -> bool:
         """Whether this node knows of no store, and a node is up that may create it."""
+        if self.known:
+            return False
         parts = [record.strong for record in self._registry.records_up()]
-        return not self.known and StrongPart.FOUNDER in parts and StrongPart.MEMBER not in parts
+        return StrongPart.FOUNDER in parts and StrongPart.MEMBER not in parts
 
     @property
     def is_starting(self) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from heapq import heapify, heappop, heappush
@@ -60,8 +59,8 @@ class JobAttempt:
         self.busy_replays = 0  # scopes whose replay is advancing
         self.question_lock = asyncio.Lock()  # a job asks one question at a time
         self.answer_wakeup = asyncio.Event()  # an answer may have arrived
-        self._wakeups_ms: Counter[int] = Counter()  # of all open sleeps
-        self._wakeup_heap: list[int] = []  # the same, and some that have ended
+        self._wakeups_ms: dict[int, int] = {}  # how many open sleeps end at each time
+        self._wakeup_heap: list[int] = []  # the same times, and some that have ended
         self._obstacles: dict[object, str] = {}
 
     def close(self) -> None:
@@ -76,7 +75,7 @@ class JobAttempt:
     @contextmanager
     def waking_at(self, wall_ms: int) -> Iterator[None]:
         """Within this context, the status says when the job wakes up."""
-        self._wakeups_ms[wall_ms] += 1
+        self._wakeups_ms[wall_ms] = self._wakeups_ms.get(wall_ms, 0) + 1
         heappush(self._wakeup_heap, wall_ms)
         self.journal.flush_soon()
         try:

@@ -34,7 +34,7 @@ class JobSlot:
 
     @property
     def is_needed(self) -> bool:
-        return self.has_busy_threads or (self._holders > 0 and not self._is_closed)
+        return (self._holders > 0 and not self._is_closed) or self.has_busy_threads
 
     @property
     def has_busy_threads(self) -> bool:
@@ -45,7 +45,8 @@ class JobSlot:
 
     def release(self) -> None:
         self._holders -= 1
-        self._leave_if_idle()
+        if not self._holders:
+            self._leave_if_idle()
 
     def thread_began(self) -> Callable[[], None]:
         self._threads += 1

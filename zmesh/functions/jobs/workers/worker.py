@@ -308,7 +308,7 @@ class Worker:
         """Tell an execution of a write to its job's open key that came after its claim."""
         if entry.mod_revision <= execution.revision:
             return
-        record = read_record(entry.value)
+        record = read_record(entry.value) if entry.version else None
         if record is None or not is_same_claim(record, execution.record):
             if not execution.is_stopped:
                 self._note_interruption(execution.job_id)
