@@ -402,6 +402,21 @@ async def test_a_spawn_is_recognized_after_the_default_that_it_passes_has_change
     assert (await rig.finish(), rig.effects) == ("yes", ["child"])
 
 
+@on_rig
+async def test_calls_that_look_alike_but_have_different_identities_keep_their_own_outcomes(rig):
+    def describe(context) -> str:
+        return rig.tell(type(context).__name__)
+
+    async def job(context: zmesh.Context) -> str:
+        names = [await context.step(describe, each) for each in (context, None)]
+        return " ".join([*names, await context.input("Filed?")])
+
+    await rig.start(job)
+    await rig.until(JobState.ASKING)
+    await rig.restart()
+    assert (await rig.finish(), rig.effects) == ("Context NoneType yes", ["Context", "NoneType"])
+
+
 @pytest.mark.parametrize(
     ("before_s", "after_s", "state"),
     [(9, 5, JobState.ASKING), (1, 0.5, JobState.ASKING), (9, 1, JobState.BLOCKED), (1, 9, JobState.BLOCKED)],

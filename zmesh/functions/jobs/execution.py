@@ -456,8 +456,8 @@ class Execution(JobInvocation):
         scope = self._scope()
         spelling = None
         if job_id is None:
-            spelling = child_identity(function, payload)
-            job_id = scope.next_key(spelling)
+            spelling = f"spawn {function} ".encode() + payload
+            job_id = scope.next_key(child_identity(function, payload))
         else:
             identity = f"id {function}/{job_id}".encode()
         operation = SpawnOperation(function, identity, spelling, partial(store_job, job_id, payload))

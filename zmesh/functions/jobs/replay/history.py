@@ -151,7 +151,7 @@ class ScopeHistory:
         self.progress = START  # when the latest step, question or spawn began that has succeeded
         self.cancelled_at: Position | None = None  # unless a retry has followed
         self.is_unblocked = False  # an operator has accepted a divergence
-        self.digests: dict[bytes, bytes] = {}  # of the identities of the recorded calls, by their spelling
+        self._digests: dict[bytes, set[bytes]] = {}  # of the identities of the recorded calls, by their spelling
         self._results: dict[str, Entry] = {}  # by name
         self._failures: dict[Try, Entry] = {}
         self._open: dict[Try, Entry] = {}
@@ -171,7 +171,7 @@ class ScopeHistory:
         for entry in entries:
             self._aliases[entry.name] = entry.alias
             if entry.spelling:
-                self.digests[entry.spelling] = entry.digest
+                self._digests.setdefault(entry.spelling, set()).add(entry.digest)
             is_forgotten = entry.ended >= rewinds.after(entry.ended)
             if is_forgotten and entry.outcome in (*FAILURES, EntryOutcome.CANCELLED):
                 if (
@@ -227,6 +227,11 @@ class ScopeHistory:
 
     def find_open(self, of_try: Try) -> Entry | None:
         return self._open.get(of_try)
+
+    def digest_for(self, spelling: bytes, digest: bytes) -> bytes:
+        """The digest of a call's identity: the one that it was recorded with, if the code has given it another."""
+        recorded = self._digests.get(spelling)
+        return digest if recorded is None or digest in recorded else min(recorded)
 
     def alias_of(self, name: str) -> str | None:
         return self._aliases.get(name)

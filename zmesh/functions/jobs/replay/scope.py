@@ -142,10 +142,11 @@ class Scope:
     def start(self, operation: Work) -> Coroutine[Any, Any, Any]:
         """Not a coroutine function: operations are named in the order of the calls, whenever they are awaited."""
         self._set_up()
+        digest = self._names.digest_of(b"5 " + operation.identity)
         if operation.spelling is not None:
             operation.spelling_digest = self._names.digest_of(operation.spelling)
-        digest = self._history.digests.get(operation.spelling_digest)
-        operation.name = self._names.take_digest(digest or self._names.digest_of(b"5 " + operation.identity))
+            digest = self._history.digest_for(operation.spelling_digest, digest)
+        operation.name = self._names.take_digest(digest)
         if operation.legacy_identity is not None:
             operation.legacy_name = self._names.take(operation.legacy_identity)
         return self._run(operation)
