@@ -447,3 +447,20 @@ async def test_under_a_policy_a_function_calls_from_its_own_agent_even_if_its_no
     await a.remote("inner")()
     await a.remote(outer)()
     assert [sender == 7 for sender in senders] == [False, True]
+
+
+@simulated
+async def test_a_job_does_not_repeat_a_stream_whose_worker_is_lost_before_its_first_item(mesh):
+    @zmesh.function(durable=True)
+    async def read(context: zmesh.Context) -> str:
+        error = await failure_of(listed(context.network.remote(ticks)(1, 5.0)))
+        return type(error).__name__
+
+    a = await mesh.node("a")
+    host = mesh.program("b", lambda network: network.serve(ticks))
+    await a.serve(read)
+    await asyncio.sleep(5.0)
+    job = await a.remote(read).spawn()
+    await asyncio.sleep(1.0)
+    host.pause()
+    assert await job.result(100.0) in ("PeerLost", "RequestTimeout")

@@ -242,3 +242,12 @@ def test_schema_and_decoder_agree_on_random_signatures(seed):
             assert validator.is_valid(value) == (refusal is None), (value, schema, refusal)
             verdicts.append(refusal is None)
     assert 0.2 < sum(verdicts) / len(verdicts) < 0.8
+
+
+def test_a_description_that_is_too_large_keeps_ten_thousand_characters_of_its_text():
+    def verbose() -> None:
+        pass
+
+    verbose.__doc__ = "x" * 1_000_001
+    text, _, note = Signature(verbose).describe().description.partition("\n\n")
+    assert (len(text), note) == (10_000, "Its schemas are too large to be shown in full.")

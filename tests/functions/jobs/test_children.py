@@ -195,3 +195,25 @@ async def test_a_child_is_kept_beyond_the_limits_until_its_parent_is_done(mesh):
     await waiting.answer(True)
     await waiting.result()
     assert child.id not in await crowd_out()
+
+
+@simulated
+async def test_a_parent_that_is_retried_while_it_asks_retries_its_failed_child(mesh):
+    work = Import(0)
+
+    @zmesh.function(durable=True)
+    async def supervise(context: zmesh.Context) -> int:
+        child = await context.network.remote(work.load).spawn(0)
+        await context.input("Continue?", bool)
+        return await child.result()
+
+    node = await serving(mesh, work.load, supervise)
+    parent = await node.remote(supervise).spawn()
+    await settled(node, asking=1, failed=1)
+    await parent.cancel()
+    await asyncio.sleep(1.0)
+    work.broken.clear()
+    await parent.retry()
+    await settled(node, asking=1, done=1)
+    await parent.answer(True)
+    assert (await parent.result(), work.loads) == (0, {0: 2})

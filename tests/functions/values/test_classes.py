@@ -334,3 +334,19 @@ def test_at_most_32_classes_are_named():
         cls = type(f"Breed{number}", (cls,), {})
     payload = signature_for(Animal).write_result(cls("rex"), as_json=False)
     assert len(msgpack.unpackb(payload)["$zmesh_class"]) == 32
+
+
+@dataclasses.dataclass
+class Boxed(Generic[T]):
+    item: T
+
+
+@dataclasses.dataclass
+class Reboxed(Boxed[int], Generic[T]):
+    item: T
+
+
+def test_type_variable_of_a_field_is_that_of_the_last_class_that_declares_it():
+    assert zmesh.unpack(zmesh.pack(Reboxed("a")), Reboxed[str]) == Reboxed("a")
+    with pytest.raises(zmesh.UsageError, match="expected"):
+        zmesh.unpack(zmesh.pack({"item": 1}), Reboxed[str])

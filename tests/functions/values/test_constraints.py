@@ -252,3 +252,14 @@ def test_annotated_types_and_unions_of_classes_need_no_pydantic():
     """
     printed = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
     assert printed == "b: expected `int` > 0, got 0 False\n"
+
+
+@pytest.mark.parametrize(("text", "is_multiple"), [("-6", True), ("-7", False), ("6", True), ("7", False)])
+def test_decimal_of_either_sign_is_checked_for_being_a_multiple(text, is_multiple):
+    annotation = Annotated[decimal.Decimal, pydantic.Field(multiple_of=3)]
+    value = decimal.Decimal(text)
+    if is_multiple:
+        assert zmesh.unpack(zmesh.pack(value), annotation) == value
+    else:
+        with pytest.raises(zmesh.UsageError, match="multiple"):
+            zmesh.unpack(zmesh.pack(value), annotation)

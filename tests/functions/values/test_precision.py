@@ -227,3 +227,18 @@ def test_array_is_converted_if_nothing_changes(scalar, value, expected):
 def test_array_in_a_model_has_its_dtype():
     assert sent(Price, Price(pixels=np.array([True]))).pixels.dtype == "u1"
     assert refusal(sent, Price, Price(pixels=np.ones(1))) == ".pixels: expected an array of uint8, got one of float64"
+
+
+@pytest.mark.parametrize("size", [1, 31, 32, 255, 256, 65_535, 65_536])
+@pytest.mark.parametrize("fill", [lambda size: b"\xc6" * size, lambda size: "x" * (size - 1) + "\x00" + "\u00a5"])
+def test_offset_is_found_directly_after_a_string_of_any_length(fill, size):
+    moment = datetime.datetime.fromisoformat("2026-03-01T12:00:00+02:00")
+    _, _, arrived = zmesh.unpack(zmesh.pack([bytes(20_000), fill(size), moment]))
+    assert arrived.isoformat() == moment.isoformat()
+
+
+@pytest.mark.parametrize("size", [0, 11, 13])
+def test_extension_of_another_size_is_no_local_time(size):
+    moment = datetime.datetime.fromisoformat("2026-03-01T12:00:00+02:00")
+    other = msgspec.msgpack.Ext(-126, bytes(size))
+    assert zmesh.unpack(zmesh.pack([moment, other])) == [moment, other]

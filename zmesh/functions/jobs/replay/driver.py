@@ -273,7 +273,7 @@ class Driver:
 
     def _release_held(self) -> bool:
         """Let the held operations run that need not wait any longer. Returns whether there was one."""
-        if self._history.required:
+        if self._history.required or not self._held:
             return False
         released = [operation for operation in self._held if not self.must_hold(operation)]
         self._release(released)
