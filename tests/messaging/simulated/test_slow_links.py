@@ -134,6 +134,16 @@ async def test_a_transfer_uses_the_bandwidth_of_a_slow_path(mesh, bulk):
     assert await mesh.until(lambda: pair.moved_bytes >= 2 * MB, 30) < 1.1 * 2 * MB / TWO_MBIT
 
 
+@pytest.mark.parametrize("size", [1_000, 100_000, 500_000])
+@directed
+async def test_published_messages_cross_a_slow_path_only_once(mesh, size):
+    pair = await Pair(mesh).start()
+    await pair.robot.call(pair.agent.publish, "bulk.0", b"")  # the server then subscribes to the topic by its name
+    await asyncio.sleep(1)
+    pair.robot.call(pair.publish, size)
+    assert await mesh.until(lambda: pair.moved_bytes >= 2 * MB, 30) < 1.1 * 2 * MB / TWO_MBIT
+
+
 @pytest.mark.parametrize("size", [10_000, 200_000, 20 * MB])
 @pytest.mark.parametrize("round_trip_s", [0.1, 0.4])
 @directed

@@ -46,6 +46,10 @@ __all__ = [
 
 LAG_LIMIT_S: Final = 5.0
 TAIL_WAIT: Final = Backoff(0.2, 2.0)  # of silence, after which a subscriber is sent the topic's position
+# That signal makes a subscriber ask for everything it lacks, so frames that are only slow to arrive would cross their
+# path twice. The first one therefore also waits as long as the held frames take at this rate, up to this limit.
+SLOW_PATH_BYTES_PER_S: Final = 64_000
+MAX_TRANSIT_S: Final = 3.0  # a lost frame must be repaired well within ``LAG_LIMIT_S``
 # half of the publish socket's high-water mark, so that the socket has not dropped a held frame
 MAX_HELD_FRAMES: Final = 512
 
@@ -290,7 +294,7 @@ class TopicPublisher:
             if not subscriber.lagging and now >= subscriber.progress_at + self._lag_s:
                 subscriber.lagging = True
                 effects.append(SubscriberLagging(node_id))
-            if now >= subscriber.tail_at:
+            if now >= self._tail_due(subscriber):
                 subscriber.tail_wait_s = TAIL_WAIT.longer(subscriber.tail_wait_s)
                 subscriber.tail_at = now + subscriber.tail_wait_s
                 if subscriber.is_by_pattern:
@@ -303,7 +307,14 @@ class TopicPublisher:
     def next_deadline(self) -> float | None:
         waiting = [s for s in self.subscribers.values() if s.position < self.next_record]
         lag_ends = (s.progress_at + self._lag_s for s in waiting if not s.lagging)
-        return min((*(s.tail_at for s in waiting), *lag_ends), default=None)
+        return min((*map(self._tail_due, waiting), *lag_ends), default=None)
+
+    def _tail_due(self, subscriber: _Subscriber) -> float:
+        """When to remind a subscriber: not while its frames may still be crossing a slow path."""
+        if not subscriber.is_listening:
+            return subscriber.tail_at
+        transit_s = min(self.held_bytes / SLOW_PATH_BYTES_PER_S, MAX_TRANSIT_S)
+        return max(subscriber.tail_at, subscriber.progress_at + transit_s)
 
     def send_directly(self, data: bytes | LargeFrame) -> tuple[PublisherEffect, ...]:
         unreached = [node_id for node_id, s in self.subscribers.items() if not s.is_listening]
