@@ -82,6 +82,16 @@ def test_a_member_that_is_heard_in_time_is_checked_only_if_it_acknowledges_nothi
     assert caller.times(CheckPath) == [10]
 
 
+def test_a_new_relay_ends_the_backoff_of_a_search():
+    caller = Caller("server")
+    caller.suspect()
+    caller.wait(17)
+    assert caller.search.next_deadline() > 20
+    caller.search.relay_added(caller.now)
+    caller.wait(0)
+    assert caller.times(SendReport)[-1] == 17
+
+
 def test_a_silent_member_that_can_be_dialled_is_checked_rarely_and_never_told():
     caller = Caller("server")
     caller.failure = ""

@@ -14,6 +14,8 @@ from tests.support.namespaces import MachineFactory
 from tests.support.residents import Resident, Residents, both_ways, nothing_is_lost, soon
 from tests.support.routers import Internet
 from tests.tools.programs import PATIENCE_S, command, environment
+from zmesh.base.records import RelayAddress
+from zmesh.node.control.nat_traversal import explain_relay_failure
 
 
 @pytest.fixture
@@ -32,6 +34,12 @@ def run(node: Resident, *words: str) -> subprocess.CompletedProcess[str]:
 
 def without_path(node: Resident) -> set[str]:
     return {source for kind, source, _ in node("problems") if kind == "no_path"}
+
+
+def test_a_firewall_is_blamed_only_if_the_node_of_the_relay_is_connected() -> None:
+    relay = RelayAddress("server", 8, 0)
+    assert "open port 7658 in the firewall" in explain_relay_failure(relay, "refused", 7650)
+    assert "the relay server is down" in explain_relay_failure(relay, "refused", None)
 
 
 def test_laptops_on_a_guest_wifi_talk_through_a_server(internet: Internet, mesh: Residents) -> None:

@@ -59,6 +59,18 @@ class _Question(Struct):
     report: PathReport | None = None
 
 
+def explain_relay_failure(relay: RelayAddress, failure: str, first_port: int | None) -> str:
+    """Why there is no tunnel to a relay. ``first_port`` is that of its node; None if that is not connected either."""
+    if first_port is None:
+        return (
+            f"the relay {relay.relay} is down or unreachable: start that node again, or another one that both can reach"
+        )
+    return (
+        f"the relay on {relay.relay} is unusable ({failure}): open port {first_port + relay.offset} in the firewall of "
+        "the relay's machine"
+    )
+
+
 class NatTraversal:
     """Makes sure that peers have a path to this node.
 
@@ -329,7 +341,6 @@ class NatTraversal:
         node_id = unreached.node_id
         answer = unreached.answer
         first = self._membership.record.introduction_port
-        route = self._links.route_of(unreached.relay.relay) if unreached.relay is not None else None
         open_ports = (
             f"make ports {first} to {first + PORTS_PER_NODE - 1} of this machine reachable from it, with --advertise "
             "HOST:PORT if they are forwarded"
@@ -348,13 +359,10 @@ class NatTraversal:
             )
             if len(self._membership.view) == 1:
                 reason += ". To join through an up-to-date node, pass its address to --bootstrap"
-        elif unreached.relay is not None and route is not None:
-            relay = unreached.relay.relay
-            port = route.port - 1 + unreached.relay.offset
-            reason = (
-                f"{node_id} cannot connect back to this node ({answer.failure}), and the relay on {relay} is unusable "
-                f"({unreached.failure}): open port {port} in the firewall of the relay's machine"
-            )
+        elif unreached.relay is not None:
+            route = self._links.connected_route(unreached.relay.relay)
+            cause = explain_relay_failure(unreached.relay, unreached.failure, None if route is None else route.port - 1)
+            reason = f"{node_id} cannot connect back to this node ({answer.failure}), and {cause}"
         else:
             reason = (
                 f"{node_id} cannot connect back to this node ({answer.failure}), and there is no relay that both can "

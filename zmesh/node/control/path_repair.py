@@ -71,6 +71,7 @@ class PathRepair:
         self._timeout_scale = context.settings.timeout_scale
         self._search = PathSearch(self, self._timeout_scale)
         self._complaints: dict[str, _Complaint] = {}
+        self._known_relays: set[tuple[str, int]] | None = None  # with incarnations, while a member is unreachable
 
     # -- ``Connectivity`` ----------------------------------------------------------------------------------------------
 
@@ -225,6 +226,7 @@ class PathRepair:
         machine = self._membership.machine
         for contact in machine.silent_for(SILENT_S * self._timeout_scale + machine.interval_s):
             self.suspect(contact.node_id, Symptom.SILENT)
+        self._try_new_relays()
         reasons = {node_id: self._explain_complaint(node_id, failure) for node_id, failure in self._complaining()}
         for contact, failure in self._search.unreachable():
             reasons[contact.node_id] = self._explain(contact, failure)
@@ -236,6 +238,17 @@ class PathRepair:
                 self._incidents.end(IncidentKind.NO_PATH, source=node_id)
         for node_id, reason in reasons.items():
             self._incidents.begin(IncidentKind.NO_PATH, source=node_id, reason=reason)
+
+    def _try_new_relays(self) -> None:
+        """``NO_PATH`` advises to start a relay, which should then be used at once."""
+        if not self._search.unreachable():
+            self._known_relays = None
+            return
+        records = self._membership.records()
+        relays = {(each.node_id, each.incarnation) for each in records if each.relay_part == RelayPart.OFFERS}
+        if self._known_relays is not None and not relays <= self._known_relays:
+            self._search.relay_added(self._clock())
+        self._known_relays = relays
 
     def _complaining(self) -> list[tuple[str, str]]:
         """The members that have reported a lasting failure, and have not been heard since; each with its failure."""

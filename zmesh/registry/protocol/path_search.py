@@ -159,6 +159,12 @@ class PathSearch:
         elif is_relayed:
             self._rest(now, search)
 
+    def relay_added(self, now: float) -> None:
+        """Process a new member that offers to relay: searches that are backing off begin their next round now."""
+        for search in self._searches.values():
+            if search.failure and search.step is _Step.WAITING:
+                search.due = min(search.due, now)
+
     def forget(self, node_id: str) -> None:
         """End the search for a member whose process has ended."""
         self._searches.pop(node_id, None)
