@@ -35,6 +35,9 @@ if TYPE_CHECKING:
 
 CONNECT_TIMEOUT_S: Final = 3.0
 ANSWER_TIMEOUT_S: Final = 5.0
+DISCOVERY_TIMEOUT_S: Final = 7.0  # longer than a request to a discovery service may take
+DISCOVERY_POLL_S: Final = 0.05
+UNANSWERED: Final = "asking"  # the state of a discovery method before its first response
 ASKED_AT_ONCE: Final = 100  # nodes
 PROBED_AT_ONCE: Final = 16  # machines, with four connections each
 NAMED_NODES: Final = 8
@@ -156,7 +159,7 @@ async def doctor(context: CommandContext, addresses: Sequence[str] = ()) -> Repo
 
 
 async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIterator[Finding]:
-    store, dialled = await asyncio.gather(strong_store(network), dialling(network))
+    store, dialled, discovered = await asyncio.gather(strong_store(network), dialling(network), discovery(network))
     found = members(network)
     probed: list[Finding] = []
     for first in range(0, len(found), PROBED_AT_ONCE):
@@ -164,7 +167,7 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
     for finding in (
         *merge_lost_voters(probed, store, _lost_voters(network)),
         *dialled,
-        *discovery_findings(network),
+        *discovered,
         *local_findings(str(network.config.home)),
     ):
         yield finding
@@ -452,9 +455,18 @@ async def jobs(network: AgentNetwork) -> list[Finding]:
     return stuck or [Finding(True, f"unfinished jobs: {total:,}; a worker is available for all of them")]
 
 
-def discovery_findings(network: AgentNetwork) -> list[Finding]:
-    """Check each discovery method of this node."""
-    return [Finding("failed" not in state, f"{method}: {state}") for method, state in network.info().discovery.items()]
+async def discovery(network: AgentNetwork) -> list[Finding]:
+    """Check each discovery method of this node. A node that has just started must first get their responses."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(DISCOVERY_TIMEOUT_S):
+            while UNANSWERED in network.info().discovery.values():  # noqa: ASYNC110  # the states have no event
+                await asyncio.sleep(DISCOVERY_POLL_S)
+    return [
+        Finding(None, f"{method} has not responded yet")
+        if state == UNANSWERED
+        else Finding("failed" not in state, f"{method}: {state}")
+        for method, state in network.info().discovery.items()
+    ]
 
 
 def _one_way_problems(network: AgentNetwork) -> list[Incident]:

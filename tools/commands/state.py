@@ -31,7 +31,9 @@ def _value_text(value: Any) -> str:
 
 KEY = Argument("key", "the key", "KEY")
 PREFIX = Argument("prefix", "only keys with this prefix", "PREFIX", options={"nargs": "?", "default": ""})
-STRONG = Argument("--strong", "use the strongly consistent Raft store", options=SWITCH | {"dest": "is_strong"})
+STRONG = Argument(
+    "--strong", "use the strongly consistent store: Raft, or etcd", options=SWITCH | {"dest": "is_strong"}
+)
 
 
 def _state_of(context: CommandContext) -> ClientState:
@@ -49,10 +51,11 @@ async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
     else:
         found = await state.contents(key)
     if not found:
+        store = "the Raft store" if context.network.config.strong is None else "the etcd store"
         where = (
-            "looked in the Raft store"
+            f"looked in {store}"
             if is_strong
-            else "looked in the eventually consistent store; use --strong for the Raft store"
+            else f"looked in the eventually consistent store; use --strong for {store}"
         )
         raise NoSuchKey(f"the key {key!r} does not exist ({where})")
     if not is_strong and "versioned" in found:

@@ -66,6 +66,14 @@ def test_the_source_of_an_incident_is_named_once(reason: str) -> None:
     assert incident_finding(silent).text.partition(", ")[2] == "tcp://127.0.0.1:7650: no answer"
 
 
+def test_a_discovery_service_that_never_responds_is_not_reported_as_working(tmp_path: Path) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"etcd://127.0.0.1:{silent.getsockname()[1]}"
+        with node_here(tmp_path, "--discover", url, more=DEFAULT_TIMES):
+            found = findings(run_via_node("doctor", "--json", home=tmp_path).stdout)
+    assert [is_well for text, (is_well, _) in found.items() if text.startswith(url)] in ([False], [None])
+
+
 def about(kind: str, name: str, event: Event) -> bool:
     return event["event"] == kind and event["node"]["node_id"] == name
 

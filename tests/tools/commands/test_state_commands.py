@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import zmesh
+from tests.support.etcds import Etcd, need_etcd
 from tests.tools.programs import NodeHere, Program, command, config_of, node_here, run_here, run_via_node
 from zmesh.base.sqlite.journal import Journal
 from zmesh.messaging.durable.tables import MESSAGES_FILE
@@ -40,6 +41,14 @@ def zmesh_run(home: Path) -> Run:
         return ended.returncode, ended.stdout, ended.stderr.decode()
 
     return runs
+
+
+@pytest.mark.system
+def test_a_missing_key_names_etcd_if_that_is_the_store(tmp_path: Path) -> None:
+    need_etcd()
+    with Etcd(tmp_path / "etcd") as etcd, node_here(tmp_path / "home", "--strong", etcd.address):
+        ended = run_via_node("state", "get", "--strong", "boss", home=tmp_path / "home")
+    assert ended.stderr == b"zmesh: the key 'boss' does not exist (looked in the etcd store)\n"
 
 
 def events(ended: tuple[int, bytes, str]) -> list[dict[str, Any]]:

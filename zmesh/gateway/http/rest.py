@@ -491,7 +491,7 @@ def _message_fields(message: AgentMessage) -> dict[str, object]:
 
 
 class StrongParams(QueryParams, frozen=True):
-    strong: Annotated[bool, Meta(description="use the strongly consistent Raft store")] = False
+    strong: Annotated[bool, Meta(description="use the strongly consistent store: Raft, or etcd")] = False
 
 
 class ListParams(StrongParams, frozen=True):
@@ -570,7 +570,11 @@ async def value(request: Request, params: StrongParams) -> Response:
     if not found:
         raise KeyNotFound(
             f"the key {key!r} does not exist"
-            + ("" if params.strong else " in the eventually consistent store: for the Raft store, add ?strong=true")
+            + (
+                ""
+                if params.strong
+                else " in the eventually consistent store: for the strongly consistent one, add ?strong=true"
+            )
         )
     return (
         payload_response(request, found[0], headers)
@@ -586,7 +590,7 @@ def _condition(request: Request, params: StrongParams) -> int | None:
     if wanted is None and unwanted is None:
         return None
     if not params.strong:
-        raise UsageError("conditional writes are only supported in the Raft store: add ?strong=true")
+        raise UsageError("conditional writes are only supported for strongly consistent keys: add ?strong=true")
     if unwanted == "*":
         return 0
     if wanted is None:
