@@ -127,7 +127,7 @@ def durable(function):
         return function()
 
     job.__annotations__ = function.__annotations__
-    return zmesh.function(job, name=f"{function.__name__}_durable", durable=True)
+    return zmesh.function(job, name=f"{function.__name__}_as_job", durable=True)
 
 
 @at_desk
@@ -137,10 +137,10 @@ async def test_a_result_has_the_same_json_on_every_protocol_whether_called_or_sp
         name = function.__name__
         await desk.network.serve(function)
         worker = await desk.network.serve(durable(function))
-        job_id = (await user.http("POST", f"/v1/jobs/{name}_durable"))["id"]
-        await desk.network.jobs.get(f"{name}_durable", job_id).result()
+        job_id = (await user.http("POST", f"/v1/jobs/{name}_as_job"))["id"]
+        await desk.network.jobs.get(f"{name}_as_job", job_id).result()
         await worker.close()  # no node has the function any more
-        for results in (await user.results_of_call(name), await user.results_of_job(f"{name}_durable", job_id)):
+        for results in (await user.results_of_call(name), await user.results_of_job(f"{name}_as_job", job_id)):
             assert results == dict.fromkeys(results, expected), name
 
 

@@ -30,7 +30,7 @@ SIMULATOR = re.compile(
     re.M,
 )
 PRIVATE = re.compile(r"_(?!replace$|fields$)[a-zA-Z]\w*")  # those two are public names of named tuples
-PRIVATE_NAMES_IN_TESTS = 11  # lower it when there are fewer, and never raise it
+PRIVATE_NAMES_IN_TESTS = 10  # lower it when there are fewer, and never raise it
 # Files that start tasks without ``Tasks``, and how many. Somebody awaits each of these, and so gets its failure.
 AWAITED_TASKS = {
     "zmesh/client/portal.py": 1,

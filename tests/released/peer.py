@@ -33,7 +33,7 @@ class Peer:
                 yield word
 
         await self.network.serve(sign, name=f"{self.name}_sign")
-        await self.network.serve(job, name=f"{self.name}_durable")
+        await self.network.serve(job, name=f"{self.name}_as_job")
         await self.network.register_agent(None, [f"{self.name}_words"], handler=words)
         self.agent = await self.network.register_agent(None, [f"{self.name}_inbox"], handler=self.inbox.put_nowait)
         await self.agent.join_group(f"{self.name}_news")
@@ -48,7 +48,7 @@ class Peer:
         await self.agent.send(inbox, b"plain")
         await (await self.agent.send(inbox, b"durable", durable=True, sealed=True)).handled(TIMEOUT_S)
         await (await self.agent.publish(f"{self.other}_news", b"published", durable=True)).handled(TIMEOUT_S)
-        job = await network.remote(f"{self.other}_durable").spawn(text="job")
+        job = await network.remote(f"{self.other}_as_job").spawn(text="job")
         stream = self.agent.stream(zmesh.Capability(f"{self.other}_words"), b"", timeout_s=TIMEOUT_S)
         async with network.coordinator.lock("shared"):
             strong = await network.state.strong(self.other, timeout_s=TIMEOUT_S).get()
