@@ -153,6 +153,14 @@ CREDIT = Credit(cents=5)
         (float | int | uuid.UUID | str, 1),
         (list[Literal[Shade.DARK, "light"]], [Shade.DARK, "light"]),
         (Amount, Amount(value=decimal.Decimal("1.5"))),
+        (str | pathlib.Path, pathlib.Path("a")),
+        (dict[str, str | uuid.UUID], {"a": uuid.UUID(int=1)}),
+        (Colour | str, Colour.RED),
+        (list[int] | set[int], {1}),
+        (list[str] | list[Colour], [Colour.RED]),
+        (dict[str, int] | dict[Colour, int], {Colour.RED: 1}),
+        (set[str] | set[pathlib.Path], {pathlib.Path("a")}),
+        (source := pydantic.create_model("Source", path=(str | pathlib.Path, ...)), source(path=pathlib.Path("a"))),
     ],
 )
 def test_value_keeps_its_class(annotation, value):
@@ -170,12 +178,6 @@ def test_value_keeps_its_class(annotation, value):
         (Page[Credit], Page[Credit](item=type("Bonus", (Credit,), {})(cents=1)), ".item: expected `Credit`, got its"),
         (pydantic.BaseModel, CREDIT, "expected `BaseModel`, got its subclass 'Credit'"),
         (Pair, Couple(1), "a `Couple` would arrive as its base class `Pair`"),
-        (dict[str, str | uuid.UUID], {"a": uuid.UUID(int=1)}, "['a']: a `UUID` would arrive as a `str`, because"),
-        (Colour | str, Colour.RED, "a `Colour` would arrive as a `str`"),
-        (list[int] | set[int], {1}, "a `set` would arrive as a `list`"),
-        (list[str] | list[Colour], [Colour.RED], "a `list` would arrive with other contents"),
-        (dict[str, int] | dict[Colour, int], {Colour.RED: 1}, "a `dict` would arrive with other contents"),
-        (set[str] | set[pathlib.Path], {pathlib.Path("a")}, "a `set` would arrive with other contents"),
         (Credit | (other := pydantic.create_model("Credit", cents=(int, ...))), other(cents=1), "would arrive as a"),
     ],
 )
@@ -191,6 +193,14 @@ def test_subclass_as_a_result_fails_only_for_a_caller_that_would_lose_it():
     assert zmesh.unpack(payload) == {"name": "rex", "tricks": 2}
     assert zmesh.unpack(payload, dict[str, str | int]) == {"name": "rex", "tricks": 2}
     assert signature.write_result(Dog("rex", 2), as_json=True) == b'{"name":"rex","tricks":2}'
+
+
+def test_reader_without_the_union_gets_the_value_without_its_tag():
+    payload = signature_for(str | pathlib.Path).write_result(pathlib.Path("a"), as_json=False)
+    assert msgpack.unpackb(payload) == {"$zmesh_class": "Path", "$zmesh_value": "a"}
+    assert zmesh.unpack(payload) == "a"
+    assert zmesh.unpack(payload, pathlib.Path) == pathlib.Path("a")
+    assert zmesh.unpack(payload, str | int) == "a"
 
 
 def test_annotation_converts_what_is_no_instance_of_it():

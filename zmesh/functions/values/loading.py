@@ -41,7 +41,7 @@ from zmesh.functions.values.graph import (
 )
 from zmesh.functions.values.mismatch import MISSING, UNKNOWN, Mismatch, Step, name_of, not_among, shown
 from zmesh.functions.values.resolver import resolve
-from zmesh.functions.values.unions import candidates_for, check_class_name, is_whole, wrong_shape
+from zmesh.functions.values.unions import candidates_for, check_class_name, is_whole, member_name, wrong_shape
 from zmesh.functions.values.wire import CLASS_KEY
 
 CACHED_TYPES: Final = 512
@@ -134,6 +134,8 @@ class Loader:
         return loaded
 
     def _load(self, kind: Type, value: Any) -> Any:
+        if self._names_classes and not isinstance(kind.core, Alternatives):
+            value = wire.untagged(value)  # the sender's version of the type has a union here
         # A recursive type gets no shortcut: after an error, each level would convert all that is below it again.
         is_quick = self._is_plain and not self._checks_floats and graph.RECURSIVE not in kind.traits
         if is_quick and isinstance(kind, Container | Dictionary | Record) and kind.is_for_msgspec:
@@ -283,6 +285,12 @@ class Loader:
 
     def choose(self, union: Alternatives, value: Any) -> tuple[Type, Any]:
         """The member of a union that data stands for, and the value."""
+        if wire.is_tagged(value):
+            name = value[CLASS_KEY]
+            value = wire.untagged(value)
+            for member in union.leaves:
+                if member_name(member) == name:
+                    return member, self._load(member, value)
         candidates = candidates_for(union, value, is_json=self._is_json)
         if len(candidates) == 1:
             return candidates[0], self._load(candidates[0], value)
@@ -329,6 +337,8 @@ class Loader:
         if self._is_plain and not (by_alias or self._checks_floats) and kind.traits.isdisjoint(_PREPARED_TRAITS):
             return value
         core = kind.core
+        if not isinstance(core, Alternatives):
+            value = wire.untagged(value)
 
         def prepare(part_type: Type, part: Any) -> Any:
             return self._prepare(part_type, part, by_alias)

@@ -1,7 +1,7 @@
 """What is checked, and which classes are named, before a typed value is encoded.
 
 An encoding does not say which class a value had. Wherever the annotation would let the receiver build another class,
-the sender adds the name of the class, or refuses the value if its encoding has no room for a name.
+the sender adds the name of the class, or refuses the value if not even a name would keep its class.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ from zmesh.functions.values.graph import (
 )
 from zmesh.functions.values.loading import Loader
 from zmesh.functions.values.mismatch import Mismatch, name_of
-from zmesh.functions.values.wire import CLASS_KEY, fields_of
+from zmesh.functions.values.unions import member_name
+from zmesh.functions.values.wire import CLASS_KEY, VALUE_KEY, fields_of
 
 MAX_CLASS_NAMES: Final = 32  # of an instance and its base classes
 _COLLECTIONS: Final = (list, tuple, set, frozenset)
@@ -188,7 +189,13 @@ def _in_union(union: Alternatives, value: Any) -> Any:
             return converted
     elif isinstance(core, Scalar) and type(value) in (type(None), bool, int, float, str, bytes):
         return converted  # a member that takes plain data as it is comes first
-    _check_arrival(union, value, converted)
+    try:
+        _check_arrival(union, value, converted)
+    except Mismatch:
+        if union.is_discriminated:
+            raise
+        converted = {CLASS_KEY: member_name(member), VALUE_KEY: converted}
+        _check_arrival(union, value, converted)
     return converted
 
 

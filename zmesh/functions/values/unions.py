@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import decimal
+import re
 from pathlib import PurePath
-from typing import Any
+from typing import Any, Final
 
 from zmesh.functions.values.arrays import EXACT_FLOAT_LIMIT, is_packed_array
 from zmesh.functions.values.graph import (
@@ -20,8 +21,10 @@ from zmesh.functions.values.graph import (
     Type,
     Wrapper,
 )
-from zmesh.functions.values.mismatch import MISSING, Mismatch, not_among, shown
+from zmesh.functions.values.mismatch import MISSING, Mismatch, name_of, not_among, shown
 from zmesh.functions.values.wire import CLASS_KEY
+
+_QUALIFIER: Final = re.compile(r"(?:\w+|<locals>)\.(?=[\w<])")
 
 
 def candidates_for(union: Alternatives, value: Any, *, is_json: bool) -> list[Type]:
@@ -41,6 +44,11 @@ def candidates_for(union: Alternatives, value: Any, *, is_json: bool) -> list[Ty
     if not members:
         raise wrong_shape(" | ".join(dict.fromkeys(_shape_name(member.core) for member in union.leaves)), value)
     return members
+
+
+def member_name(member: Type) -> str:
+    """The name of a member in a tag, such as ``set[Path]``. It has no modules, since a stub may have its own."""
+    return _QUALIFIER.sub("", name_of(member.core.annotation))
 
 
 def is_whole(value: object) -> bool:

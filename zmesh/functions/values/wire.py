@@ -1,7 +1,8 @@
 """Any value as MessagePack or JSON, and payloads as plain data (docs/spec/14-functions.md, section 3).
 
 Two things travel in a form that any MessagePack reader accepts, and that only zmesh reads in full: the UTC offset of a
-datetime, in the nanoseconds of its timestamp, and the class of an instance, as an extra key of its map.
+datetime, in the nanoseconds of its timestamp, and the class of an instance, as an extra key of its map. A value
+that is not a map is put into one, but only if it would otherwise arrive as another member of its union.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ Payload = bytes | bytearray | memoryview
 
 UNWRITABLE: Final = (msgspec.EncodeError, RecursionError, ValueError, TypeError, OverflowError)
 CLASS_KEY: Final = "$zmesh_class"
+VALUE_KEY: Final = "$zmesh_value"  # beside CLASS_KEY, in a map that only names the member of a union
 NAMES_CLASSES: Final = "x-names-classes"  # in a schema: a sender that lacks the types should name its classes
 CLASS_MARK: Final = CLASS_KEY.encode()
 # A timestamp with an offset has the header of "ext 32", which no encoder chooses for 12 bytes.
@@ -408,6 +410,17 @@ class _ForeignArray:
         self.data: memoryview = value["data"].view
 
 
+def is_tagged(value: Any) -> bool:
+    """Whether decoded data is a map that holds a value, and names its member of a union."""
+    return type(value) is dict and VALUE_KEY in value and CLASS_KEY in value
+
+
+def untagged(value: Any) -> Any:
+    while is_tagged(value):
+        value = value[VALUE_KEY]
+    return value
+
+
 def untyped(value: Any, *, for_json: bool = False) -> Any:
     """A copy of decoded data as a program gets it: with arrays and floats, and without the names of classes."""
     root = [value]
@@ -415,6 +428,8 @@ def untyped(value: Any, *, for_json: bool = False) -> Any:
     while pending:  # not recursive, so that any depth that was decoded works
         current = pending.pop()
         for key, part in current.items() if type(current) is dict else enumerate(current):
+            if type(part) is dict and VALUE_KEY in part:
+                current[key] = part = untagged(part)
             cls = type(part)
             if cls is decimal.Decimal:
                 current[key] = as_float(part)
