@@ -276,7 +276,8 @@ def type_name(schema: object, outer: tuple[int, ...] = ()) -> str:
         return "Any"
     if id(schema) in outer or len(outer) > NAMED_LEVELS:
         return "..."
-    return " | ".join(_member_name(each, (*outer, id(schema))) for each in alternatives(linked(schema)))
+    names = (_member_name(each, (*outer, id(schema))) for each in alternatives(linked(schema)))
+    return " | ".join(dict.fromkeys(names))
 
 
 def _member_name(schema: Schema, outer: tuple[int, ...]) -> str:
