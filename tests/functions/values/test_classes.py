@@ -360,3 +360,18 @@ def test_type_variable_of_a_field_is_that_of_the_last_class_that_declares_it():
     assert zmesh.unpack(zmesh.pack(Reboxed("a")), Reboxed[str]) == Reboxed("a")
     with pytest.raises(zmesh.UsageError, match="expected"):
         zmesh.unpack(zmesh.pack({"item": 1}), Reboxed[str])
+
+
+class FirstOfTwo(TypedDict, Generic[T]):
+    first: T
+
+
+class MixedPair(FirstOfTwo[int], Generic[T]):
+    second: T
+
+
+def test_typed_dict_and_its_base_have_their_own_type_variables():
+    value = {"first": 1, "second": "b"}
+    assert zmesh.unpack(zmesh.pack(value), MixedPair[str]) == value
+    with pytest.raises(zmesh.UsageError, match="first: expected `int`"):
+        zmesh.unpack(zmesh.pack(value | {"first": "a"}), MixedPair[str])

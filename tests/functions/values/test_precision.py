@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 import zmesh
 from tests.support.typed_values import exactly, from_json, refusal, sent, signature_for
 from zmesh.functions.encoding import as_json
+from zmesh.functions.values.arrays import is_exact_as_float
 
 pytestmark = pytest.mark.computes
 
@@ -242,3 +243,9 @@ def test_extension_of_another_size_is_no_local_time(size):
     moment = datetime.datetime.fromisoformat("2026-03-01T12:00:00+02:00")
     other = msgspec.msgpack.Ext(-126, bytes(size))
     assert zmesh.unpack(zmesh.pack([moment, other])) == [moment, other]
+
+
+def test_integer_in_json_beyond_the_range_of_a_float_is_refused():
+    with pytest.raises(zmesh.UsageError):
+        zmesh.unpack(b"1" + b"0" * 400, float)
+    assert not is_exact_as_float(10**400, is_json=True)

@@ -302,6 +302,8 @@ class _Resolver:
         arguments = dict(_type_arguments(record.annotation, {}))
         if not any(arguments.values()):
             return hints
+        if record.flavor is Flavor.TYPED_DICT and any(arguments[base] for base in arguments if base is not cls):
+            record.traits.add(graph.NOT_FOR_MSGSPEC)  # it confuses the type variables of a class and its bases
         bases = list(reversed(arguments)) if record.flavor is not Flavor.TYPED_DICT else list(arguments)
         owners = {name: base for base in bases for name in getattr(base, "__annotations__", ())}
         return {name: _substituted(hint, arguments[owners.get(name, cls)]) for name, hint in hints.items()}
