@@ -16,8 +16,10 @@ import pytest
 
 import zmesh
 from tests.functions.jobs.test_resuming import nodes_of, serve, spawn, until
+from tests.functions.jobs.test_store import Stored
 from tests.support.directed import directed
 from zmesh import JobState
+from zmesh.functions.jobs.records import JobKeys
 
 pytestmark = pytest.mark.computes
 
@@ -871,6 +873,40 @@ async def test_the_next_worker_continues_the_cleanup_of_a_cancelled_job(rig, is_
     assert rig.effects == ["rented", (True, True), "stopped", (True, True), "returned"]
     await rig.do("retry")
     assert await rig.finish() == "yes"
+
+
+@on_rig
+async def test_a_cleanup_that_keeps_crashing_its_worker_is_given_up(rig):
+    async def job(context: zmesh.Context) -> None:
+        try:
+            await context.input("Enough?")
+        finally:
+            rig.effects.append("cleanup")
+            await asyncio.sleep(1000)
+
+    await rig.start(job, settings={"durable_attempts": 3, "grace_period_s": 500.0})
+    await rig.until(JobState.ASKING)
+    await rig.do("cancel")
+    for _ in range(6):
+        await asyncio.sleep(10.0)
+        await rig.restart()
+    assert rig.effects == ["cleanup"] * 4
+
+
+@pytest.mark.parametrize(("step_id", "is_hidden"), [(None, False), ("first", True)])
+@on_rig
+async def test_a_job_is_hidden_from_earlier_workers_only_if_they_could_not_replay_it(rig, step_id, is_hidden):
+    async def job(context: zmesh.Context) -> str:
+        await context.step_with(id=step_id)(rig.tell, "first")
+        await context.sleep(1)
+        return await context.input("Enough?")
+
+    async def stored_record():
+        return await Stored(rig.store.network).record(JobKeys("job").status + rig.job.id)
+
+    await rig.start(job)
+    await rig.until(JobState.ASKING)
+    assert (await rig.store.call(stored_record)).is_hidden == is_hidden
 
 
 @on_rig
