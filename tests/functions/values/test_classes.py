@@ -379,4 +379,4 @@ def test_typed_dict_and_its_base_have_their_own_type_variables():
 
 @pytest.mark.parametrize("annotation", [Credit, Credit | None, Credit | int])
 def test_the_only_class_of_a_union_may_have_been_renamed(annotation):
-    assert zmesh.unpack(zmesh.pack({"$zmesh_class": "Deposit", "cents": 5}), annotation) == Credit(5)
+    assert zmesh.unpack(zmesh.pack({"$zmesh_class": "Deposit", "cents": 5}), annotation) == Credit(cents=5)
