@@ -380,3 +380,14 @@ def test_typed_dict_and_its_base_have_their_own_type_variables():
 @pytest.mark.parametrize("annotation", [Credit, Credit | None, Credit | int])
 def test_the_only_class_of_a_union_may_have_been_renamed(annotation):
     assert zmesh.unpack(zmesh.pack({"$zmesh_class": "Deposit", "cents": 5}), annotation) == Credit(cents=5)
+
+
+def test_a_constant_may_be_omitted_if_it_has_a_default_or_the_class_has_none():
+    class Refund(pydantic.BaseModel):
+        kind: Literal["refund"] = "refund"
+
+    class Fee(pydantic.BaseModel):
+        kind: Literal["fee"] = "fee"
+
+    assert zmesh.unpack(zmesh.pack({}), Refund | Fee) == Refund()
+    assert zmesh.unpack(zmesh.pack({"kind": "tip", "cents": 5}), Refund | Fee | Credit) == Credit(cents=5)

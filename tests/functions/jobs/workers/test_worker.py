@@ -256,3 +256,13 @@ async def test_a_job_that_does_not_end_is_requeued_after_the_grace_period(mesh, 
     if way == "drain":
         worker.set_maintenance(False)
         assert (await until(job, JobState.RUNNING)).starts == 2
+
+
+@pytest.mark.parametrize("worker", ["a 1 1", "z 1 1"])
+@simulated
+async def test_a_job_whose_worker_is_not_registered_is_taken_at_once(mesh, worker):
+    stored = Stored(await serving(mesh, wait_for_ever))
+    await asyncio.sleep(1.0)
+    job = await stored_job(stored, state=JobState.RUNNING, worker=worker, starts=1)
+    await asyncio.sleep(0.5)
+    assert (await job.status()).starts == 2
