@@ -23,7 +23,6 @@ from tests.support.real_meshes import in_loop
 from tests.transport.ends import PATIENCE_S, StoppedClock, until
 from zmesh.base.config import PORTS_PER_NODE
 from zmesh.base.limits import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES
-from zmesh.base.process.forks import listening_ports
 from zmesh.errors import AddressInUse, ConfigurationError
 from zmesh.security import Identity
 from zmesh.transport.interfaces import PeerAddress, SharedPlaneState
@@ -108,7 +107,6 @@ def test_the_first_free_block_is_found(
     first = bind_port_block(context, identity, "127.0.0.1", None)
     second = bind_port_block(context, identity, "127.0.0.1", None)
     assert (first.base_port, second.base_port) == (default_port, default_port + 10)
-    assert listening_ports >= set(range(default_port, default_port + PORTS_PER_NODE)), "a forked child closes them"
     for offset, bound in enumerate((first.introduction, first.control, first.data, first.publish)):
         assert bound.getsockopt(zmq.LAST_ENDPOINT) == f"tcp://127.0.0.1:{first.base_port + offset}".encode()
         assert bound.getsockopt(zmq.CURVE_SERVER) == 1

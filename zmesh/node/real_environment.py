@@ -25,7 +25,6 @@ from msgspec import Struct
 from zmesh.base.config import (
     DEFAULT_PORT,
     LAST_PORT,
-    PORTS_PER_NODE,
     NetworkConfig,
     parse_advertised,
     parse_listen,
@@ -34,7 +33,7 @@ from zmesh.base.config import (
 from zmesh.base.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.base.limits import MAX_PART_BYTES
 from zmesh.base.model import now_ms
-from zmesh.base.process.forks import direct_descriptors, is_worker, listening_ports, peer_endpoints
+from zmesh.base.process.forks import direct_descriptors, is_worker
 from zmesh.base.process.loop import outcome
 from zmesh.base.process.memory import keep_freed_memory
 from zmesh.base.process.open_files import is_caused_by_file_limit, raise_file_limit
@@ -146,7 +145,6 @@ class OpenZmqEnvironment:
         self._listen_host, port = _listen_address(config)
         self.control = self._make_control(notify)
         self._bound = self._bind(port)
-        self._opened.callback(self._forget_ports)
         self._opened.callback(self._bound.close)
         self._listening, self._why_unmapped = self._own_addresses(port)
         self.local_address = self._listening.local_address
@@ -332,7 +330,6 @@ class OpenZmqEnvironment:
         await in_thread(self._context.term)
         if self.control.relays.is_running:
             await in_thread(self.control.relays.stop)
-        self._forget_ports()
 
     def abort(self) -> None:
         """ZeroMQ would wait for ever for a socket that is still open, so this closes them all first."""
@@ -348,11 +345,6 @@ class OpenZmqEnvironment:
             asyncio.get_running_loop().remove_reader(self._tls_socket.fileno())
             direct_descriptors.discard(self._tls_socket.fileno())
             self._tls_socket.close()
-
-    def _forget_ports(self) -> None:
-        listening_ports.difference_update(range(self._bound.base_port, self._bound.base_port + PORTS_PER_NODE))
-        if not listening_ports:
-            peer_endpoints.clear()
 
 
 def _listen_address(config: NetworkConfig) -> tuple[str, int | None]:

@@ -758,7 +758,7 @@ def bind_port_block(
         sockets = _create(context, identity, host, base, (data_options or {}, publish_options or {}))
         taken = _try_bind(sockets, host)
         if taken is None:
-            listening_ports.update(range(base, base + PORTS_PER_NODE))
+            listening_ports.setdefault(context, set()).update(range(base, base + PORTS_PER_NODE))
             return sockets
         sockets.close()
         if port is not None and port != 0:
@@ -779,7 +779,7 @@ def connect(socket: zmq.Socket[bytes], address: str, path: NetworkPath = DIRECT)
         options = (zmq.TCP_KEEPALIVE_IDLE, zmq.TCP_KEEPALIVE_INTVL, zmq.TCP_KEEPALIVE_CNT)
         for option, value in zip(options, BEHIND_NAT_KEEPALIVE, strict=True):
             socket.setsockopt(option, value)
-    peer_endpoints.add(re.sub("%[^]]*", "", address))
+    peer_endpoints.setdefault(socket, set()).add(re.sub("%[^]]*", "", address))
     socket.connect(address)
     return address
 

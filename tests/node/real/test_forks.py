@@ -17,9 +17,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import zmq
 
+from perf.harness.servers import node_port
+from tests.node.control.mesh import Mesh
 from tests.support.real_meshes import PATIENCE_S, config, in_loop, until
 from zmesh import AgentNetwork, Capability, PeerLost, Timings, UsageError
+from zmesh.transport.zeromq import bind_port_block, connect, endpoint
 
 FORK = multiprocessing.get_context("fork")
 NODE = """
@@ -60,6 +64,11 @@ def worker() -> Iterator[int]:
         process.kill()
         process.join()
         process.close()
+
+
+def kept_by_a_child(*sockets: socket.socket) -> list[bool]:
+    with worker() as pid:
+        return [os.readlink(f"/proc/{pid}/fd/{each.fileno()}").startswith("socket:") for each in sockets]
 
 
 def _start(*arguments: str) -> subprocess.Popen[str]:
@@ -116,14 +125,29 @@ async def test_a_child_keeps_the_sockets_of_its_program(home: Path) -> None:
     """Only the node's are closed: a worker may serve a port that its parent listens on."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         async with AgentNetwork(config(home, "work")):
-            process = FORK.Process(target=_answer, args=(server,))
-            process.start()
-            reader, writer = await asyncio.open_connection(*server.getsockname())
-            assert await reader.read() == b"hello"
-            writer.close()
-            await writer.wait_closed()
-            await asyncio.to_thread(process.join)
-            process.close()
+            assert kept_by_a_child(server) == [True]
+
+
+@in_loop
+async def test_a_child_keeps_a_udp_socket_with_the_port_number_of_its_node(home: Path) -> None:
+    async with AgentNetwork(config(home, "work")) as network:
+        with socket.socket(type=socket.SOCK_DGRAM) as datagrams:
+            datagrams.bind(("127.0.0.1", network.registry.nodes()[0].port))
+            assert kept_by_a_child(datagrams) == [True]
+
+
+def test_a_child_keeps_sockets_at_addresses_that_zeromq_no_longer_uses(tmp_path: Path) -> None:
+    identity = Mesh(tmp_path, "lab").identity("work")
+    with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
+        with zmq.Context() as former:
+            bound = bind_port_block(former, identity, "127.0.0.1", node_port())
+            bound.close()
+        address = "127.0.0.1", bound.base_port
+        connect(dealer, endpoint(*address))
+        with socket.create_server(address) as server, socket.create_connection(address) as client:
+            assert kept_by_a_child(server, client) == [True, False], "the client looks like the dealer's connection"
+            dealer.close(0)
+            assert kept_by_a_child(server, client) == [True, True]
 
 
 @in_loop
@@ -155,12 +179,6 @@ def _try(
         told.send(str(error))
     else:
         told.send("it was sent")
-
-
-def _answer(server: socket.socket) -> None:
-    connection, _ = server.accept()
-    connection.sendall(b"hello")
-    connection.close()
 
 
 @pytest.mark.slow

@@ -18,17 +18,32 @@ import socket
 import stat
 import sys
 import threading
-from typing import Protocol
-from weakref import WeakSet
+from collections.abc import Mapping
+from typing import Protocol, TypeVar
+from weakref import WeakKeyDictionary, WeakSet
 
 from zmesh.base.process.portability import is_forked, open_descriptors
 
 MDNS_PORT = 5353
 
+Address = TypeVar("Address", int, str)
+
+
+class Closable(Protocol):
+    """A context or socket of ZeroMQ."""
+
+    @property
+    def closed(self) -> bool:
+        """Whether it has been closed."""
+
+
 locked_descriptors: set[int] = set()  # of lock files
 direct_descriptors: set[int] = set()  # of Unix sockets and TLS connections to other nodes
-listening_ports: set[int] = set()
-peer_endpoints: set[str] = set()  # "tcp://HOST:PORT" that the node has connected to, without an IPv6 zone
+# ZeroMQ does not reveal its descriptors, so they are found by their addresses. An entry only counts while its key is
+# open: after that, the address may belong to a socket of the program. Ports belong to a context, because a closed
+# socket listens until ZeroMQ's thread gets to it.
+listening_ports: WeakKeyDictionary[Closable, set[int]] = WeakKeyDictionary()
+peer_endpoints: WeakKeyDictionary[Closable, set[str]] = WeakKeyDictionary()  # "tcp://HOST:PORT", without an IPv6 zone
 handled_signals: set[signal.Signals] = set()  # by the event loop
 _held = threading.local()
 
@@ -72,22 +87,24 @@ def _reset_node_state() -> None:
         for number in handled_signals:
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
         handled_signals.clear()
-    if not (locked_descriptors or direct_descriptors or listening_ports or peer_endpoints):
+    ports = _in_use(listening_ports)
+    endpoints = _in_use(peer_endpoints)
+    if not (locked_descriptors or direct_descriptors or ports or endpoints):
         return
+    connections = {descriptor for descriptor in open_descriptors() if _is_of_node(descriptor, ports, endpoints)}
     nothing = os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC)
-    for descriptor in locked_descriptors | direct_descriptors | _connections():
+    for descriptor in locked_descriptors | direct_descriptors | connections:
         os.dup2(nothing, descriptor, inheritable=False)
     os.close(nothing)
     for kept in (locked_descriptors, direct_descriptors, listening_ports, peer_endpoints):
         kept.clear()
 
 
-def _connections() -> set[int]:
-    """The descriptors of the node's sockets, found by their addresses, because ZeroMQ does not reveal them."""
-    return set(filter(_is_of_node, open_descriptors()))
+def _in_use(addresses: Mapping[Closable, set[Address]]) -> set[Address]:
+    return {address for owner, owned in addresses.items() if not owner.closed for address in owned}
 
 
-def _is_of_node(descriptor: int) -> bool:
+def _is_of_node(descriptor: int, ports: set[int], endpoints: set[str]) -> bool:
     try:
         if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
             return False
@@ -97,9 +114,10 @@ def _is_of_node(descriptor: int) -> bool:
     try:
         if found.family not in (socket.AF_INET, socket.AF_INET6):
             return False
-        if found.getsockname()[1] in (MDNS_PORT, *listening_ports):  # accepted connections have the listening port too
-            return True
-        return _endpoint(*found.getpeername()) in peer_endpoints
+        port = found.getsockname()[1]  # accepted connections have the listening port too
+        if found.type != socket.SOCK_STREAM:
+            return bool(port == MDNS_PORT)
+        return port in ports or _endpoint(*found.getpeername()) in endpoints
     except OSError:  # it is not connected
         return False
     finally:
