@@ -31,7 +31,7 @@ def test_a_function_is_returned_unchanged_with_the_default_options():
     assert (is_decorated(work), function_options_of(work)) == (False, None)
     assert zmesh.function(work) is work
     assert is_decorated(work)
-    assert function_options_of(work) == FunctionOptions() == (None, None, (), False, 0)
+    assert function_options_of(work) == FunctionOptions(None, None, (), False, 0)
     assert (zmesh.function.__module__, zmesh.lifespan.__module__) == ("zmesh", "zmesh")
 
 

@@ -121,6 +121,8 @@ class IncidentKind(enum.StrEnum):
     JOBS_BLOCKED = "jobs_blocked"  # the code of a job has diverged from its history, so it waits for an operator
     JOBS_UNDECODABLE = "jobs_undecodable"  # no worker's code accepts the arguments of a job, so it waits
     QUEUE_STALLED = "queue_stalled"  # jobs are queued behind others that make no progress
+    SCHEDULE_OVERDUE = "schedule_overdue"  # a scheduled run waits for the previous run, or for room in the queue
+    CONCURRENCY_KEY_STALLED = "concurrency_key_stalled"  # jobs have waited long for the key that another job holds
     JOB_STEPS_UNUSED = "job_steps_unused"  # a job has resumed without some recorded steps, so work may be done twice
     KEYED_FAILED = "keyed_failed"  # the factory, handler or ``stop()`` of a keyed agent has raised an error
     KEYED_HUNG = "keyed_hung"  # the handler or the ``stop()`` of a keyed agent did not end in time

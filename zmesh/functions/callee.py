@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Sequence
+from datetime import datetime
 from types import MethodType
 from typing import Any, Final, NamedTuple, TypedDict
 from weakref import WeakKeyDictionary
@@ -16,6 +17,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import InvalidArguments, UsageError
 from zmesh.functions.decorator import FunctionOptions, function_options_of, is_unbound
 from zmesh.functions.encoding import read_untyped
+from zmesh.functions.jobs.options import JOB_ONLY_OPTIONS, checked_job_options
 from zmesh.functions.signatures import FunctionInfo, Signature, pack_named
 from zmesh.functions.values.sending import has_instances, write_with_class_names
 from zmesh.functions.values.wire import NAMES_CLASSES
@@ -29,7 +31,10 @@ _SIGNATURES: Final = WeakKeyDictionary[Callable[..., Any], dict[tuple[bool, str 
 
 @exported_from("zmesh")
 class CallOptions(TypedDict, total=False):
-    """The keyword arguments of ``AgentNetwork.remote``. They apply to every call through the returned proxy."""
+    """The keyword arguments of ``AgentNetwork.remote``. They apply to every call or job of the returned proxy.
+
+    ``priority`` is for both, the last three are for jobs, and the others are for calls.
+    """
 
     to: int | Capability | None
     """The agent to call, or how to choose one: ``Capability("chat", Choice.STICKY, key=user)``."""
@@ -41,7 +46,7 @@ class CallOptions(TypedDict, total=False):
     """Fail after this long without progress. Without ``timeout_s`` a call may then last as long as it needs."""
 
     priority: MessagePriority
-    """Calls with a higher priority go first wherever calls wait."""
+    """Calls and jobs with a higher priority go first wherever they wait."""
 
     idempotent: bool
     """The function may run twice: if its worker is lost, another one gets the call."""
@@ -57,6 +62,15 @@ class CallOptions(TypedDict, total=False):
 
     resume: bool
     """Continue a stream on another worker if its own is lost. The function must be ``zmesh.resumable``."""
+
+    delay_s: float | None
+    """Start a job no earlier than this many seconds after it was spawned."""
+
+    start_at: datetime | None
+    """Start a job no earlier than this time, which must have a time zone."""
+
+    time_limit_s: float | None
+    """Fail an attempt of a job after this many seconds. It replaces the function's own ``time_limit_s``."""
 
 
 class Callee(NamedTuple):
@@ -133,4 +147,6 @@ def checked_call_options(given: CallOptions) -> dict[str, Any]:
     check_hedge(options.get("idempotent", False), options.get("hedge_after_s"))
     check_progress(options.get("on_progress"))
     check_ahead(options.get("ahead", 1))
+    if any(name in options for name in JOB_ONLY_OPTIONS):
+        checked_job_options(options)
     return options

@@ -33,6 +33,15 @@ class FunctionOptions(NamedTuple):
     raises: tuple[type[Exception], ...] = ()
     durable: bool = False
     retries: int = 0
+    time_limit_s: float | None = None
+    schedule: str | None = None
+    timezone: str | None = None
+    rate_limit: str | None = None
+    concurrency_key: str | tuple[str, ...] | None = None
+    concurrency_per_key: int | None = None
+
+
+JOB_OPTIONS: Final = FunctionOptions._fields[FunctionOptions._fields.index("retries") :]  # they need ``durable``
 
 
 @overload
@@ -45,6 +54,12 @@ def function(
     raises: Raises = (),
     durable: bool = False,
     retries: int = 0,
+    time_limit_s: float | None = None,
+    schedule: str | None = None,
+    timezone: str | None = None,
+    rate_limit: str | None = None,
+    concurrency_key: str | tuple[str, ...] | None = None,
+    concurrency_per_key: int | None = None,
 ) -> Callable[[Marked], Marked]: ...
 @exported_from("zmesh")
 def function(
@@ -56,6 +71,12 @@ def function(
     raises: Raises = (),
     durable: bool = False,
     retries: int = 0,
+    time_limit_s: float | None = None,
+    schedule: str | None = None,
+    timezone: str | None = None,
+    rate_limit: str | None = None,
+    concurrency_key: str | tuple[str, ...] | None = None,
+    concurrency_per_key: int | None = None,
 ) -> Any:
     """Declare a function or a method that other processes can call. The function itself is returned unchanged.
 
@@ -72,10 +93,30 @@ def function(
     - ``durable``: allows the function to be spawned as a job.
     - ``retries``: how often a job is retried after an exception that is not in ``raises``. Retries use exponential
     backoff from 1 s to 5 minutes.
+    - ``time_limit_s``: how long one attempt of a job may take, unless the job has a limit of its own.
+    - ``schedule``: a cron expression such as ``"30 2 * * *"``. Each occurrence starts one job in the whole mesh.
+    - ``timezone``: the IANA time zone of the schedule. The default is UTC.
+    - ``rate_limit``: how often jobs may start in the whole mesh, such as ``"60/minute"``.
+    - ``concurrency_key``: a parameter such as ``"customer"``, a field such as ``"order.customer"``, or a tuple of them.
+    Jobs with the same values run one at a time in the whole mesh.
+    - ``concurrency_per_key``: how many jobs with the same key may run at a time, instead of one.
 
-    Raises ``UsageError`` if an option is invalid.
+    Raises ``UsageError`` if an option is invalid. Schedules and limits are checked when the function is served.
     """
-    options = checked_function_options(name, concurrency, raises, durable, retries)
+    options = FunctionOptions(
+        name=name,
+        concurrency=concurrency,
+        raises=_checked_raises(raises),
+        durable=durable,
+        retries=retries,
+        time_limit_s=time_limit_s,
+        schedule=schedule,
+        timezone=timezone,
+        rate_limit=rate_limit,
+        concurrency_key=concurrency_key,
+        concurrency_per_key=concurrency_per_key,
+    )
+    check_function_options(options)
 
     def mark(target: Any) -> Any:
         inner = target.__func__ if isinstance(target, staticmethod | classmethod) else target
@@ -127,24 +168,30 @@ def is_lifespan(value: object) -> bool:
     return type(value) is FunctionType and hasattr(value, LIFESPAN_ATTRIBUTE)
 
 
-def checked_function_options(
-    name: str | None, concurrency: int | None, raises: Raises, durable: bool, retries: int
-) -> FunctionOptions:
+def check_function_options(options: FunctionOptions) -> None:
     """Raises ``UsageError``."""
+    name = options.name
+    concurrency = options.concurrency
+    durable = options.durable
+    retries = options.retries
     if name is not None and (type(name) is not str or not name):
         raise UsageError(f"name={name!r:.100} must be a non-empty string")
     if concurrency is not None and (type(concurrency) is not int or not 1 <= concurrency <= MAX_CONCURRENCY):
         raise UsageError(f"concurrency={concurrency!r:.100} must be an integer from 1 to {MAX_CONCURRENCY:,}")
-    classes: tuple[Any, ...] = tuple(raises) if isinstance(raises, Iterable) else (raises,)
-    if not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
-        raise UsageError(f"raises={raises!r:.100} must be a tuple of exception classes, such as (KeyError, ValueError)")
     if durable not in (True, False) or type(retries) is not int or retries < 0:
         raise UsageError(
             f"durable={durable!r:.60} must be True or False, and retries={retries!r:.60} must be a non-negative integer"
         )
-    if retries and not durable:
-        raise UsageError("retries only applies to jobs: add durable=True, and start the function with spawn")
-    return FunctionOptions(name, concurrency, classes, durable, retries)
+    for option in JOB_OPTIONS:
+        if not durable and getattr(options, option) != FunctionOptions._field_defaults[option]:
+            raise UsageError(f"{option} only applies to jobs: add durable=True, and start the function with spawn")
+
+
+def _checked_raises(raises: Raises) -> tuple[type[Exception], ...]:
+    classes: tuple[Any, ...] = tuple(raises) if isinstance(raises, Iterable) else (raises,)
+    if not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
+        raise UsageError(f"raises={raises!r:.100} must be a tuple of exception classes, such as (KeyError, ValueError)")
+    return classes
 
 
 def check_durable_name(name: object) -> str:

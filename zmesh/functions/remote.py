@@ -42,6 +42,7 @@ from zmesh.functions.context import RUNNING_JOB
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.encoding import is_json, read_untyped
 from zmesh.functions.exceptions import own_error
+from zmesh.functions.jobs.options import JobOptions, call_refusal, spawn_options
 from zmesh.functions.server import SERVING
 from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import FunctionInfo
@@ -85,6 +86,8 @@ class BaseRemote(RemoteFunction):
         self.name = callee.name  # the function's name
         self._functions = functions
         self._callee = callee
+        self._given = given
+        self._call_refusal = call_refusal(self.name, given)
         self._raises = callee.marks.raises
         self._read: Callable[[bytes], Any] = callee.read
         self._signature = callee.signature
@@ -142,6 +145,8 @@ class BaseRemote(RemoteFunction):
 
     async def _answer(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
         """Make one call."""
+        if self._call_refusal:
+            raise UsageError(self._call_refusal)
         if self._signature is None or isinstance(args, bytes):
             payload = await self._pack(args, kwargs)
         else:  # the hot path: ``_pack`` inlined, which saves two calls
@@ -180,6 +185,8 @@ class BaseRemote(RemoteFunction):
             RUNNING_JOB.reset(token)
 
     async def _items(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> AsyncGenerator[Any]:
+        if self._call_refusal:
+            raise UsageError(self._call_refusal)
         payload = await self._pack(args, kwargs)
         options = self._stream_options
         agent = self._functions.caller()
@@ -294,6 +301,8 @@ class BaseRemote(RemoteFunction):
             await _cancel_and_wait([feeder, *unread])
 
     async def _all(self, args: Positional, kwargs: dict[str, Any]) -> dict[str, Any]:
+        if self._call_refusal:
+            raise UsageError(self._call_refusal)
         await self._functions.node().initial_sync.wait_until_complete()
         catalog = self._functions.catalog
         if not catalog.workers(self.name):
@@ -323,17 +332,13 @@ class BaseRemote(RemoteFunction):
     async def _spawn(self, job_id: str | None, args: Positional, kwargs: dict[str, Any]) -> Job[Any]:
         """Validate the arguments, and store the job. If the caller has the durable function, no worker is needed."""
         check_durable_name(self.name)
-        if self._to != Capability(self.name, Choice.LEAST_OUTSTANDING):
-            raise UsageError(
-                "to= cannot be used with jobs, because a job runs on any free worker: omit it, or serve the function "
-                "under another name"
-            )
+        store_job = partial(self._store_job, spawn_options(self.name, self._given))
         payload = await self._pack(args, kwargs)
         job = RUNNING_JOB.get()
         if job is not None and job.is_running_here:
-            job_id, is_new = await job.spawn(self.name, job_id, payload, self._identity(args, kwargs), self._store_job)
+            job_id, is_new = await job.spawn(self.name, job_id, payload, self._identity(args, kwargs), store_job)
         else:
-            job_id, is_new = await self._store_job(job_id, payload)
+            job_id, is_new = await store_job(job_id, payload)
         return self._job_handle(job_id, is_new=is_new)
 
     def _identity(self, args: Positional, kwargs: dict[str, Any]) -> bytes:
@@ -342,7 +347,7 @@ class BaseRemote(RemoteFunction):
             return Step(self, (args if is_json(args) else read_untyped(args),), {}).identity
         return Step(self, args, kwargs).identity
 
-    async def _store_job(self, job_id: str | None, payload: bytes) -> tuple[str, bool]:
+    async def _store_job(self, options: JobOptions, job_id: str | None, payload: bytes) -> tuple[str, bool]:
         """Returns the job's id, and whether it is new."""
         jobs = self._functions.jobs
         try:
@@ -354,7 +359,7 @@ class BaseRemote(RemoteFunction):
             error.is_of_call = True
             raise
         jobs = self._functions.jobs  # again: the network may have left or rejoined during the check
-        return await jobs._enqueue(self.name, payload, job_id)
+        return await jobs._enqueue(self.name, payload, job_id, options)
 
     def _job_handle(self, job_id: str, *, is_new: bool = False) -> Job[Any]:
         load("zmesh.functions.jobs.handle")  # imports it faster, and safely against a fork
@@ -396,7 +401,9 @@ class Remote(BaseRemote, Generic[P, R]):
     async def spawn(self, /, *args: P.args, **kwargs: P.kwargs) -> Job[R]:
         """Start a job of a durable function. Returns once the job is stored, so this process may then exit.
 
-        If a job spawns other jobs, a replay returns the same child jobs. The options of ``remote`` do not apply.
+        If a job spawns other jobs, a replay returns the same child jobs. Of the options of ``remote``, ``priority``,
+        ``delay_s``, ``start_at`` and ``time_limit_s`` apply.
+
         Raises ``InvalidArguments``, ``MessageTooLarge``, ``BacklogFull``, ``UnknownFunction``, ``Refused``, and
         ``MinorityPartition``, after which the job may exist or not.
         """

@@ -14,7 +14,7 @@ from weakref import WeakSet
 from zmesh.base.lazy import load
 from zmesh.errors import UsageError
 from zmesh.functions.catalog import DESCRIPTION_HASH_KEY, Catalog
-from zmesh.functions.decorator import FunctionOptions, checked_function_options, function_options_of, is_unbound
+from zmesh.functions.decorator import FunctionOptions, check_function_options, function_options_of, is_unbound
 from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import SERVING, FunctionServer, MakeContext
 from zmesh.messaging.agent import Agent
@@ -118,16 +118,15 @@ class FunctionService:
         if is_unbound(function):
             raise UsageError(f"{function.__qualname__} needs an instance: write serve(instance.{function.__name__})")
         options = function_options_of(function) or FunctionOptions()
-        options = checked_function_options(
-            options.name if name is None else name,
-            options.concurrency if concurrency is None else concurrency,
-            options.raises,
-            options.durable,
-            options.retries,
+        options = options._replace(
+            name=options.name if name is None else name,
+            concurrency=options.concurrency if concurrency is None else concurrency,
         )
+        check_function_options(options)
         server = FunctionServer(function, options, node.plane.runtime, self._context, self._network)
         if server.name in ("", "<lambda>", "__call__"):
             raise UsageError(f"{function!r:.100} has no name that callers could use: write serve(function, name=...)")
+        settings = self.jobs._checked_settings(options, server) if server.is_durable else None
         if options.name is None:
             self._check_namesakes(server, function)
         namesakes = node.registry.agents(capability=server.name)
@@ -151,8 +150,8 @@ class FunctionService:
             del self._origins[closed]
         self._servers[server] = agent
         self._origins[server] = _origin_of(function)
-        if server.is_durable:
-            self.jobs._serve(server, agent.agent_id)
+        if settings is not None:
+            self.jobs._serve(server, settings, agent.agent_id)
         vars(_in_thread).setdefault("serving", WeakSet()).add(self)
         return agent
 

@@ -100,6 +100,7 @@ class Signature:
             "Arguments", fields, module=ARGUMENTS_MODULE, kw_only=True, forbid_unknown_fields=True
         )
         arguments = self._resolved_arguments({name: hint for name, hint, _ in fields})
+        self._arguments_type = arguments
         self._arguments = Reader(arguments)
         self._arguments_writer = Writer(arguments.as_typed_dict())
         self._write_arguments = self._arguments_writer.quickly
@@ -139,6 +140,13 @@ class Signature:
             for name, hint in hints.items():
                 _resolved(hint, self._names, self.name, f"parameter {name}")
             raise UsageError(f"{self.name}: its parameters cannot be serialized: {error}") from None
+
+    def fields_at(self, path: Sequence[str]) -> list[str]:
+        """The fields of the value at a path within the arguments. For the empty path, they are the parameters."""
+        fields = _fields_of(self._arguments_type)
+        for name in path:
+            fields = [inner for field in fields if field.name == name for inner in _fields_of(field.type)]
+        return list(dict.fromkeys(field.name for field in fields))
 
     # -- the caller's side ---------------------------------------------------------------------------------------------
 
@@ -334,6 +342,13 @@ def pack_named(function: str, arguments: Mapping[str, Any], encode: Callable[[An
 def _refusal(function: str, path: str, problem: str) -> InvalidArguments:
     """``InvalidArguments.path`` reads this form."""
     return InvalidArguments(f"{function}: argument `{path}`: {problem}" if path else f"{function}: {problem}")
+
+
+def _fields_of(resolved: graph.Type) -> list[graph.RecordField]:
+    core = resolved.core
+    if isinstance(core, graph.Alternatives):
+        return [field for member in core.members for field in _fields_of(member)]
+    return core.fields if isinstance(core, graph.Record) else []
 
 
 def _layers(function: Any) -> Iterator[Any]:

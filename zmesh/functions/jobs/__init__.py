@@ -14,11 +14,13 @@ The caller's side:
 - ``service``: ``Jobs``, which is ``network.jobs``: spawn, find, list and count.
 - ``handle``: ``Job``, the handle of one job: status, result, answer, cancel, retry.
 - ``store``: ``JobStore``, the transactions behind both, and the watch that waiting callers share.
+- ``options``: the priority, start time and time limit of one job.
 - ``backlog``: the limit on the total size of a function's unfinished jobs.
 - ``index``: a local copy of all statuses, for lists and counts.
 
 The worker's side:
 
+- ``settings``: the schedule and the limits of a function.
 - ``workers``: claims jobs, and hands them over when the node is drained.
 - ``execution``: one attempt to run a job, from its claim to its outcome.
 - ``replay``: the parts of an attempt: its history, its steps and waits, and their replay.
@@ -27,6 +29,7 @@ Both sides:
 
 - ``status``: the public types of a job: its state, status and steps.
 - ``records``: the keys and values in the strong store.
+- ``cron``: when a schedule is due, and its stored state.
 - ``results``: the stored result of a job, with the JSON that a call would give.
 - ``children``: the jobs that a job has spawned, which are retried and cancelled with it.
 - ``timeline``: the latest steps of a job, without their results.

@@ -14,9 +14,10 @@ from typing import Final, Protocol, TypeVar
 
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import BacklogFull, Refused, UnknownJob
+from zmesh.functions.jobs.options import JobOptions
 from zmesh.functions.jobs.records import JobRecord
 from zmesh.functions.jobs.status import JobState, JobStatus
-from zmesh.functions.jobs.store import JobStore, Parent, ParentFenced
+from zmesh.functions.jobs.store import GuardFailed, JobStore, Parent
 
 logger = logging.getLogger("zmesh.jobs")
 FENCED_PAUSE_S: Final = 0.1  # until the parent's worker has learned why the claim has changed
@@ -43,7 +44,13 @@ class RunningJob(Protocol):
 
 
 async def spawn_child(
-    store: JobStore, job: RunningJob, job_id: str, arguments: bytes, owner: str, tags: Mapping[str, str]
+    store: JobStore,
+    job: RunningJob,
+    job_id: str,
+    arguments: bytes,
+    owner: str,
+    tags: Mapping[str, str],
+    options: JobOptions,
 ) -> bool:
     """Spawn a child, or find it again. Returns whether it is new. Raises as ``JobStore.spawn`` does."""
 
@@ -51,8 +58,8 @@ async def spawn_child(
         parent = _parent_of(job)
         job.add_data_key(parent.link(store.function, job_id).key)
         try:
-            _, is_new = await store.spawn(job_id, arguments, owner, tags, parent)
-        except ParentFenced:  # the job is about to be stopped, or its claim has just got a new revision
+            _, is_new = await store.spawn(job_id, arguments, owner, tags, parent, options)
+        except GuardFailed:  # the job is about to be stopped, or its claim has just got a new revision
             await asyncio.sleep(FENCED_PAUSE_S)
         else:
             return is_new
@@ -78,7 +85,7 @@ async def retry_children(store_of: StoreOf, job: RunningJob, links: Links) -> No
         except (UnknownJob, BacklogFull, Refused) as error:
             logger.warning("job %r cannot retry its child %r of %s: %s", job.job_id, job_id, function, error)
 
-    with suppress(ParentFenced):  # the job was cancelled, or has moved
+    with suppress(GuardFailed):  # the job was cancelled, or has moved
         await _for_each(try_to_retry, links)
 
 

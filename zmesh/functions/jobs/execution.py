@@ -104,6 +104,7 @@ class Execution(JobInvocation):
         self._caller = record.caller
         self._root: Scope | None = None  # from the start of the function
         self._slot.hold()  # until then
+        self._storing_timeout: asyncio.Task[None] | None = None
         if record.state is JobState.CANCELLED:
             self.cancel(revision)
 
@@ -169,6 +170,8 @@ class Execution(JobInvocation):
 
     async def run(self, data: Sequence[KeyValue]) -> None:
         """Run the function, and store its outcome. Raises the store's errors, such as ``Refused``."""
+        limit_s = self.record.time_limit_s or self._context.settings.time_limit_s
+        timer = self._lifecycle.loop.call_later(limit_s, self._time_out, limit_s) if limit_s else None
         try:
             self._lifecycle.start()
             try:
@@ -178,8 +181,10 @@ class Execution(JobInvocation):
                     self._lifecycle.stop()  # unless the cancellation comes from there, the worker is being closed
                 outcome = error
             self._lifecycle.end()
-            await self._store_outcome(outcome)
+            await (self._storing_timeout or self._store_outcome(outcome))
         finally:
+            if timer is not None:
+                timer.cancel()
             self.close()
         if self._claim.store_error is not None:
             raise self._claim.store_error
@@ -333,6 +338,14 @@ class Execution(JobInvocation):
             self._store.retention.record_end(done, size)
             self._runtime.ended_jobs[record.state] += 1
         return done
+
+    def _time_out(self, limit_s: float) -> None:
+        """Stop the function as if the job had moved. Another task stores the failure, in case the function hangs."""
+        if self._lifecycle.state is AttemptState.RUNNING:
+            self.stop()
+            error = TimeLimitExceeded(f"the attempt did not finish within its time limit of {limit_s:g} s")
+            storing = self._claim.stop_on_error(self._store_failure(error))
+            self._storing_timeout = self._context.tasks.spawn(storing, "job time limit")
 
     # -- cancelling ----------------------------------------------------------------------------------------------------
 
@@ -488,6 +501,10 @@ class Execution(JobInvocation):
 
 class _Undecodable(Exception):
     """This worker's code cannot read the job's arguments. A worker with other code may."""
+
+
+class TimeLimitExceeded(Exception):
+    """The ``error_type`` of an attempt that has exceeded its time limit. The name of this class is stored."""
 
 
 class NodesLost(Exception):

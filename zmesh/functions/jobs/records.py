@@ -65,6 +65,7 @@ class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     parent_generation: int = 0  # that of its parent, when the parent spawned it or last retried it
     worker_format: int = 0  # ``JOB_FORMAT`` of the worker that claimed it last; earlier versions drop this field
     is_cancelled_with_parent: bool = False
+    concurrency_key: str = ""  # the hash of the key that the job holds, from its first claim until it ends
 
     @property
     def generation(self) -> int:
@@ -201,11 +202,17 @@ class JobKeys:
     def __init__(self, function: str) -> None:
         root = f"{JOBS}{function}/"
         self.directory_entry = DIRECTORY + function
-        self.live = f"{root}live/"  # what workers watch: the next four
+        self.live = f"{root}live/"  # what workers watch: the following keys, up to ``status``
         self.open = f"{self.live}job/"  # by id: an unfinished job. Its revision fences all writes of its worker
         self.worker = f"{self.live}worker/"  # by name, under its lease: see ``write_worker``
         self.answered = f"{self.live}bell"  # its value is the id of the job that was answered last
         self.interval = f"{self.live}interval"  # how long healthy jobs have gone without showing progress
+        self.schedule = f"{self.live}schedule"  # a ``ScheduleState``
+        self.scheduler = f"{self.schedule}/"  # by name, under its lease: a worker that has a schedule
+        self.permit = f"{self.live}permit/"  # by number: see ``RateLimiter``
+        # See ``KeyLimiter``. Gates sort before holds and jobs, so a read in pages sees no gate without its claims.
+        self.gate = f"{self.live}gate/"
+        self.hold = f"{self.live}hold/"
         self.status = f"{root}status/"  # by id
         self.result = f"{root}result/"  # by id, so that one read gets it with the status
         self.timeline = f"{root}timeline/"  # by uid, once the steps are deleted

@@ -7,27 +7,39 @@ import builtins
 import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
+from datetime import datetime
 from heapq import merge
 from itertools import islice
 from math import inf
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from zmesh.base.model import MessagePriority
 from zmesh.base.public import exported_from
 from zmesh.coordinator.coordination import processes_of
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import InvalidArguments, Refused, UnknownJob, UsageError
 from zmesh.functions.catalog import Catalog
-from zmesh.functions.decorator import check_durable_name
+from zmesh.functions.decorator import FunctionOptions, check_durable_name
 from zmesh.functions.encoding import Mismatch, is_json, read_untyped, reader_of
 from zmesh.functions.jobs.children import spawn_child
 from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.handle import Job
 from zmesh.functions.jobs.index import IndexedJobStore
+from zmesh.functions.jobs.options import NO_OPTIONS, JobOptions, checked_job_options
 from zmesh.functions.jobs.records import DIRECTORY, JobKeys, checked_size, page_at, read_record
 from zmesh.functions.jobs.replay.names import child_identity
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S
-from zmesh.functions.jobs.status import ID_SUFFIX_CHARS, JobCounts, JobState, JobStatus, checked_id, id_suffix
+from zmesh.functions.jobs.settings import JobSettings, checked_settings
+from zmesh.functions.jobs.status import (
+    ID_SUFFIX_CHARS,
+    JobCounts,
+    JobSchedule,
+    JobState,
+    JobStatus,
+    checked_id,
+    id_suffix,
+)
 from zmesh.functions.jobs.store import JobStore
 from zmesh.functions.jobs.workers.supervisor import WorkerSupervisor
 from zmesh.functions.node_interface import NodeParts
@@ -64,11 +76,15 @@ class Jobs:
         self._newest_stores = deque[JobStore](maxlen=MAX_STORES)
         self._supervisor: WorkerSupervisor | None = None
 
-    def _serve(self, server: FunctionServer, agent_id: int) -> None:
+    def _checked_settings(self, options: FunctionOptions, server: FunctionServer) -> JobSettings:
+        """Raises ``UsageError``, so call this before the function is announced."""
+        return checked_settings(options, server.signature)
+
+    def _serve(self, server: FunctionServer, settings: JobSettings, agent_id: int) -> None:
         """Start to run the jobs of a function that this node serves."""
         if self._supervisor is None:
             self._supervisor = WorkerSupervisor(self._node, self._synced_store)
-        self._supervisor.add(server, agent_id, self._store(server.name))
+        self._supervisor.add(server, settings, agent_id, self._store(server.name))
 
     async def spawn(
         self,
@@ -78,13 +94,20 @@ class Jobs:
         job_id: str | None = None,
         owner: str = "",
         tags: Mapping[str, str] | None = None,
+        priority: MessagePriority | None = None,
+        delay_s: float | None = None,
+        start_at: datetime | None = None,
+        time_limit_s: float | None = None,
     ) -> Job[Any]:
         """``Remote.spawn`` with arguments that are a JSON object or a MessagePack map; with ``job_id``, ``spawn_as``.
 
         ``owner`` and ``tags`` are stored in its status, for programs that spawn jobs for others. An owner may fill
-        only as much of the backlog as stays free.
+        only as much of the backlog as stays free. The other options are those of ``CallOptions``.
         """
         check_durable_name(function)
+        options = checked_job_options(
+            {"priority": priority, "delay_s": delay_s, "start_at": start_at, "time_limit_s": time_limit_s}
+        )
         tags = dict(tags or {})
         texts = [owner, *tags, *tags.values()]
         if not all(isinstance(each, str) for each in texts) or not isinstance(arguments, bytes):
@@ -94,35 +117,49 @@ class Jobs:
                 f"a job's owner can have at most {MAX_OWNER_CHARS} characters, and its tags {MAX_TAG_CHARS:,}"
             )
         if current_scope() is None:
-            return await self._spawn(function, arguments, job_id, owner, tags)
+            return await self._spawn(function, arguments, job_id, owner, tags, options)
         job_id = choose_job_id(function, arguments, job_id)  # a job must not fail because the store is unavailable
-        return await retry_until_available(self._spawn, function, arguments, job_id, owner, tags)
+        return await retry_until_available(self._spawn, function, arguments, job_id, owner, tags, options)
 
     async def _spawn(
-        self, function: str, arguments: bytes, job_id: str | None, owner: str, tags: Mapping[str, str]
+        self,
+        function: str,
+        arguments: bytes,
+        job_id: str | None,
+        owner: str,
+        tags: Mapping[str, str],
+        options: JobOptions,
     ) -> Job[Any]:
         await self._check_with_worker(function, arguments)
         job_id = choose_job_id(function, arguments, job_id)
         store = await self._current_store_of(function)
-        job_id, is_new = await self._store_job(store, job_id, arguments, owner, tags)
+        job_id, is_new = await self._store_job(store, job_id, arguments, owner, tags, options)
         return Job(self._current_store_of, function, job_id, read_untyped, is_new=is_new)
 
-    async def _enqueue(self, function: str, arguments: bytes, job_id: str | None) -> tuple[str, bool]:
+    async def _enqueue(
+        self, function: str, arguments: bytes, job_id: str | None, options: JobOptions = NO_OPTIONS
+    ) -> tuple[str, bool]:
         """Store a job of ``Remote.spawn``, which has checked the arguments. Returns its id, and whether it is new."""
         job_id = choose_job_id(function, arguments, job_id)
         store = await self._synced_store(function)
-        return await self._store_job(store, job_id, arguments, owner="", tags={})
+        return await self._store_job(store, job_id, arguments, owner="", tags={}, options=options)
 
     async def _store_job(
-        self, store: JobStore, job_id: str | None, arguments: bytes, owner: str, tags: Mapping[str, str]
+        self,
+        store: JobStore,
+        job_id: str | None,
+        arguments: bytes,
+        owner: str,
+        tags: Mapping[str, str],
+        options: JobOptions,
     ) -> tuple[str, bool]:
         """Within a job of this node, the new job is its child. A job of another node may belong to another mesh."""
         scope = current_scope()
         if scope is not None and job_id is not None and self._supervisor is not None:
             parent = scope.execution
             if self._supervisor.runs(parent.function, parent.job_id):
-                return job_id, await spawn_child(store, parent, job_id, arguments, owner, tags)
-        return await store.spawn(job_id, arguments, owner, tags)
+                return job_id, await spawn_child(store, parent, job_id, arguments, owner, tags, options)
+        return await store.spawn(job_id, arguments, owner, tags, options=options)
 
     async def _check_with_worker(self, function: str, arguments: bytes) -> None:
         """Have a worker validate the arguments. If there is none now, the function must have had one before."""
@@ -219,6 +256,16 @@ class Jobs:
             except Refused:  # the store has a newer policy
                 continue
         return found
+
+    async def schedules(self) -> builtins.list[JobSchedule]:
+        """The cron schedules of all functions, with their last and next runs."""
+        found = []
+        for function in await self._function_names():
+            try:
+                found.append(await self._store(function).schedule())
+            except Refused:  # the store has a newer policy
+                continue
+        return [schedule for schedule in found if schedule is not None]
 
     async def _function_names(self, only: str | None = None) -> builtins.list[str]:
         """The functions that have ever had a job or a worker, and that this node may see. Creates no strong store."""

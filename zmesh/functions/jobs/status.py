@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
+from zmesh.base.model import MessagePriority
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 
@@ -23,7 +24,7 @@ ID_SUFFIX_CHARS: Final = 4
 class JobState(enum.StrEnum):
     """The state of a job."""
 
-    QUEUED = "queued"  # it waits for a worker, or for the end of the backoff before a retry
+    QUEUED = "queued"  # it waits for a worker, its start time, a limit, or the backoff before a retry
     RUNNING = "running"  # a worker has claimed it; it may be in ``Context.sleep``
     ASKING = "asking"  # it waits in ``Context.input`` for an answer
     DONE = "done"  # its function has returned
@@ -55,7 +56,7 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     question_id: str = ""  # distinguishes that question from the job's others
     schema: dict[str, Any] | None = None  # the JSON schema of the answer
     complaint: str = ""  # the validation error of the last answer to that question
-    wakes_ms: int = 0  # when the job's sleep or its backoff before a retry ends; otherwise 0
+    wakes_ms: int = 0  # when the job's delay, its sleep or its backoff before a retry ends; otherwise 0
     error_type: str = ""  # the class of the exception that failed the job, or that caused the current retry
     error_text: str = ""  # the message of that exception
     obstacle: str = ""  # why the job cannot continue, and what to do; otherwise ""
@@ -63,6 +64,9 @@ class JobStatus(Struct, frozen=True, kw_only=True):
     cursor: str = ""  # for ``Jobs.list(before=...)``, which continues after this job
     parent: str = ""  # "FUNCTION/ID" of the job that spawned this one; otherwise ""
     question_number: int = 0  # how often the job has asked for input, including again after an invalid answer
+    priority: MessagePriority = MessagePriority.NORMAL  # queued jobs with a higher priority start first
+    start_ms: int = 0  # the start time that it was spawned with, or its time in a schedule; otherwise 0
+    time_limit_s: float | None = None  # the time limit that it was spawned with
 
     @property
     def has_ended(self) -> bool:
@@ -97,6 +101,21 @@ class JobCounts(Struct, frozen=True, kw_only=True):
     oldest_queued_ms: int = 0  # when the oldest queued job was spawned; 0 if there is none
     blocked: int = 0  # jobs whose code has diverged from their history
     stuck: int = 0  # the unfinished jobs that cannot continue, for the reason in ``obstacle`` or for another
+
+
+@exported_from("zmesh")
+class JobSchedule(Struct, frozen=True, kw_only=True):
+    """The cron schedule of a function, with its last and next runs. Times are in ms since the epoch."""
+
+    function: str  # the function's name
+    cron: str  # the cron expression
+    timezone: str  # the name of its time zone
+    next_ms: int = 0  # when the next run is due; in the past if it is overdue, and 0 if this node cannot tell
+    last_ms: int = 0  # when the last run was due; 0 if there was none
+    last_job_id: str = ""  # the job of that run
+    last_state: JobState | None = None  # the state of that job, for as long as it is kept
+    skipped: int = 0  # runs that were left out, because they could not start before the next one was due
+    obstacle: str = ""  # why the next run cannot start, and what to do; otherwise ""
 
 
 def id_suffix(function: str) -> str:

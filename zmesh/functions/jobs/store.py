@@ -23,10 +23,13 @@ from zmesh.errors import (
     NetworkError,
     NotJoined,
     UnknownJob,
+    UsageError,
     WrongJobState,
 )
 from zmesh.functions.catalog import Catalog
 from zmesh.functions.jobs.backlog import JobBacklog
+from zmesh.functions.jobs.cron import Cron, ScheduleState, describe_overlap
+from zmesh.functions.jobs.options import NO_OPTIONS, JobOptions
 from zmesh.functions.jobs.records import (
     JOB_CHILD,
     JOB_FORMAT,
@@ -46,7 +49,7 @@ from zmesh.functions.jobs.records import (
 )
 from zmesh.functions.jobs.retention import MAX_RETAINED_JOBS, JobRetention
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
-from zmesh.functions.jobs.status import ID_SUFFIX_CHARS, JobState, JobStatus, JobStep, id_suffix
+from zmesh.functions.jobs.status import ID_SUFFIX_CHARS, JobSchedule, JobState, JobStatus, JobStep, id_suffix
 from zmesh.functions.jobs.timeline import JOB_RECENT, TIMELINE_STEPS, latest_steps
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
@@ -116,8 +119,8 @@ class Parent(NamedTuple):
         return replace(child, parent=self.name, parent_uid=self.record.uid, parent_generation=self.record.generation)
 
 
-class ParentFenced(Exception):
-    """A job could not spawn or retry a child, because the revision of its claim is out of date."""
+class GuardFailed(Exception):
+    """A job was not queued, because its parent's claim or the state of its schedule has changed."""
 
 
 class _StatusWaiter:
@@ -178,22 +181,38 @@ class JobStore(ABC):
     # -- spawning ------------------------------------------------------------------------------------------------------
 
     async def spawn(
-        self, job_id: str | None, arguments: bytes, owner: str, tags: Mapping[str, str], parent: Parent | None = None
+        self,
+        job_id: str | None,
+        arguments: bytes,
+        owner: str,
+        tags: Mapping[str, str],
+        parent: Parent | None = None,
+        options: JobOptions = NO_OPTIONS,
     ) -> tuple[str, bool]:
         """Store a job, unless there is one with this id. Returns the id, and whether the job is new.
 
-        Raises ``ParentFenced``.
+        Raises ``GuardFailed``.
         """
         with self.runtime.tracing.work(f"spawn {self.function}"):
-            record = self._new_record(arguments, owner, tags)
+            record = self._new_record(arguments, owner, tags, options)
             job_id = job_id or record.uid
             return job_id, await self._insert(job_id, record, arguments, parent)
 
-    def _new_record(self, arguments: bytes, owner: str, tags: Mapping[str, str]) -> JobRecord:
+    async def spawn_scheduled(self, job_id: str, due_ms: int, guards: Sequence[Compare], write: Put) -> bool:
+        """Store a job without arguments, together with a write. Returns False if a guard fails, or the id is taken."""
+        arguments = msgspec.msgpack.encode({})
+        record = replace(self._new_record(arguments, "", {}, NO_OPTIONS), start_ms=due_ms, trace={})
+        try:
+            return await self._admit(job_id, record, 0, (self._put_arguments(record, arguments), write), None, guards)
+        except GuardFailed:
+            return False
+
+    def _new_record(self, arguments: bytes, owner: str, tags: Mapping[str, str], options: JobOptions) -> JobRecord:
         _, new_id = message_sources.get()
         uid = new_id()[:-ID_SUFFIX_CHARS] + id_suffix(self.function)
         now_ms = self.runtime.wall_ms()
         tag_chars = sum(len(name) + len(text) for name, text in tags.items())
+        start_ms = options.start_ms(now_ms)
         return JobRecord(
             uid=uid,
             size_class=size_class_of(len(arguments) + tag_chars * 2),  # the record is stored under two keys
@@ -204,31 +223,48 @@ class JobStore(ABC):
             changed_ms=now_ms,
             data_bytes=len(arguments),
             trace=self.runtime.tracing.headers() or {},
+            priority=options.priority,
+            start_ms=start_ms,
+            wakes_ms=start_ms,
+            time_limit_s=options.time_limit_s,
+            format=JOB_FORMAT if options.time_limit_s else 0,  # earlier versions would ignore the limit
         )
+
+    def _put_arguments(self, record: JobRecord, arguments: bytes) -> Put:
+        return Put(self.keys.data(record) + JOB_ARGUMENTS, from_caller(self.runtime.node_id, arguments))
 
     async def _insert(self, job_id: str, record: JobRecord, arguments: bytes, parent: Parent | None) -> bool:
         """Returns False if the id is taken. Raises ``BacklogFull``."""
-        put_arguments = Put(self.keys.data(record) + JOB_ARGUMENTS, from_caller(self.runtime.node_id, arguments))
         try:
-            return await self._admit(job_id, record, 0, put_arguments, parent)
+            return await self._admit(job_id, record, 0, (self._put_arguments(record, arguments),), parent)
         except MinorityPartition as error:
             raise MinorityPartition(f"cannot submit job {job_id!r} of {self.function}: {error}") from None
 
     async def _admit(
-        self, job_id: str, record: JobRecord, revision: int, write: Operation, parent: Parent | None
+        self,
+        job_id: str,
+        record: JobRecord,
+        revision: int,
+        other_writes: Sequence[Operation],
+        parent: Parent | None,
+        guards: Sequence[Compare] = (),
     ) -> bool:
-        """Add a job to the backlog, unless its status has changed since ``revision``. Raises ``BacklogFull``."""
+        """Add a job to the backlog, unless its status has changed since ``revision``.
+
+        Each guard is an ``unchanged`` condition. Raises ``BacklogFull``, ``GuardFailed``.
+        """
         keys = self.keys
         status_key = keys.status + job_id
-        conditions = [unchanged(status_key, revision)]
-        reads: list[Operation] = [Get(status_key), Range(keys.counts)]
-        writes = [Put(keys.count("in", record.size_class), b""), write]
+        writes = [Put(keys.count("in", record.size_class), b""), *other_writes]
         if parent is not None:  # the fence keeps a cancelled parent from spawning a child that nobody cancels
             record = parent.adopted(record)
-            conditions.append(parent.fence)
-            reads.append(Get(parent.fence.key))
+            guards = (*guards, parent.fence)
             writes.append(parent.link(self.function, job_id))
         writes += keys.open_writes(job_id, record)
+        conditions = [unchanged(status_key, revision), *guards]
+        reads: list[Operation] = [Get(status_key), Range(keys.counts)]
+        for guard in guards:
+            reads.append(Get(guard.key))
         while True:
             has_room = self.backlog.has_room(record.size_class)  # a later grant would count jobs that the check has not
             if record.owner:  # for each grant, or simultaneous requests of one owner would all pass
@@ -243,8 +279,9 @@ class JobStore(ABC):
                 return True
             if _revision_at(done, 0) != revision:
                 return False
-            if parent is not None and _revision_at(done, 2) != parent.revision:
-                raise ParentFenced
+            for index, guard in enumerate(guards, start=2):
+                if guard != unchanged(guard.key, _revision_at(done, index)):
+                    raise GuardFailed
             self.backlog.grant(record.size_class, page_at(done, 1).items)
 
     @abstractmethod
@@ -338,6 +375,32 @@ class JobStore(ABC):
         elif self.blocked_reason and record.state is JobState.RUNNING:
             fields["state"] = JobState.QUEUED
         return JobStatus(**fields)
+
+    async def schedule(self) -> JobSchedule | None:
+        """See ``Jobs.schedules``."""
+        state = ScheduleState.decode(await self.value(self.keys.schedule) or b"")
+        if state is None:
+            return None
+        last = None
+        with suppress(UnknownJob):  # this reads the workers too
+            last = self.status_of(*await self.read(state.last_job_id))
+        now_ms = self.runtime.wall_ms()
+        next_ms = 0
+        with suppress(UsageError):  # this machine does not know the time zone
+            next_ms = state.next_ms(Cron(state.cron, state.timezone), now_ms)
+        is_overlapping = last is not None and not last.has_ended and 0 < next_ms <= now_ms
+        overlap = describe_overlap(self.function, state.last_job_id) if is_overlapping else ""
+        return JobSchedule(
+            function=self.function,
+            cron=state.cron,
+            timezone=state.timezone,
+            next_ms=next_ms,
+            last_ms=state.last_ms,
+            last_job_id=state.last_job_id,
+            last_state=None if last is None else last.state,
+            skipped=state.skipped,
+            obstacle=self.blocked_reason or overlap,
+        )
 
     async def value(self, key: str) -> bytes | None:
         entry = await self.strong.value(key, self.timeout_s)
@@ -623,8 +686,10 @@ class JobStore(ABC):
             earlier_retries=record.generation + 1,
             declined_by=(),
             is_cancelled_with_parent=False,
+            concurrency_key="",
+            wakes_ms=0 if record.starts else record.start_ms,
         )
-        return await self._admit(job_id, queued, status.mod_revision, Delete(self.keys.end_key(record)), parent)
+        return await self._admit(job_id, queued, status.mod_revision, (Delete(self.keys.end_key(record)),), parent)
 
     async def unblock(self, job_id: str) -> None:
         """See ``Job.unblock``."""

@@ -15,6 +15,7 @@ from zmesh.functions.jobs.replay.journal import JobJournal
 from zmesh.functions.jobs.replay.lifecycle import Lifecycle
 from zmesh.functions.jobs.replay.slot import JobSlot
 from zmesh.functions.jobs.retry import StalledWrites
+from zmesh.functions.jobs.settings import JobSettings
 from zmesh.functions.jobs.store import JobStore
 from zmesh.functions.server import FunctionServer
 from zmesh.messaging.protocol.frames import encodable
@@ -33,6 +34,7 @@ class WorkerContext(NamedTuple):
     stalled_writes: StalledWrites
     max_crashes: int  # of a job's node, after which the job fails
     grace_s: float  # for the cleanup of a cancelled job
+    settings: JobSettings = JobSettings()
 
 
 class JobAttempt:

@@ -21,7 +21,7 @@ class AttemptState(enum.Enum):
     CLEANING_UP = enum.auto()  # the function has got ``CancelledError``, and may run more steps
     ENDED = enum.auto()  # the function has returned or raised
     BLOCKED = enum.auto()  # this code cannot continue the history
-    STOPPED = enum.auto()  # the job moves to another worker, or has run out of time for its cleanup
+    STOPPED = enum.auto()  # the job moves to another worker, or has run out of time
 
 
 # In these states, nothing starts and nothing is recorded. They have no successor.

@@ -3,5 +3,9 @@
 - ``supervisor``: starts a worker for each durable function, and stops them when the node is drained.
 - ``worker``: registers itself, tracks which jobs are free, and claims them.
 - ``ready_queue``: the order in which a worker claims free jobs.
+- ``delay_queue``: the jobs that wait for their start time.
+- ``key_limiter``: the mesh-wide limit on jobs with the same concurrency key.
+- ``rate_limiter``: the mesh-wide limit on how often jobs start.
+- ``scheduler``: spawns the jobs of a cron schedule.
 - ``watchdog``: detects a queue that makes no progress, and reports it and the jobs that no worker can run.
 """

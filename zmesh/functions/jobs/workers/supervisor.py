@@ -16,6 +16,7 @@ from zmesh.errors import NetworkError, NotJoined, PeerLost
 from zmesh.functions.jobs.children import StoreOf
 from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, WorkerContext
 from zmesh.functions.jobs.retry import StalledWrites
+from zmesh.functions.jobs.settings import JobSettings
 from zmesh.functions.jobs.store import JobStore
 from zmesh.functions.jobs.workers.worker import SharedByWorkers, Worker, incident_source
 from zmesh.functions.node_interface import NodeParts
@@ -57,13 +58,13 @@ class WorkerSupervisor:
         self._runtime.access.on_policy.append(self.nodes_changed)
         self._is_draining = add_drainable(node.coordination, self)
 
-    def add(self, server: FunctionServer, agent_id: int, store: JobStore) -> None:
+    def add(self, server: FunctionServer, settings: JobSettings, agent_id: int, store: JobStore) -> None:
         """Run jobs of a function until its agent is closed."""
         slots = server.slots or Slots(DEFAULT_THREADS, self._runtime.clock)
         max_crashes = self._node.config.durable_attempts
         grace_s = self._node.config.grace_period_s
         self._contexts[agent_id] = WorkerContext(
-            store, server, slots, self._tasks, self._stalled_writes, max_crashes, grace_s
+            store, server, slots, self._tasks, self._stalled_writes, max_crashes, grace_s, settings
         )
         with without_deadline():
             if not self._is_watching_agents:

@@ -32,14 +32,19 @@ from zmesh.functions.jobs.records import (
 from zmesh.functions.jobs.replay.attempt import WorkerContext
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.status import JobState
+from zmesh.functions.jobs.workers.delay_queue import DelayQueue
+from zmesh.functions.jobs.workers.key_limiter import KeyLimiter
+from zmesh.functions.jobs.workers.rate_limiter import RateLimiter
 from zmesh.functions.jobs.workers.ready_queue import STEAL_AFTER_S, ReadyQueue
+from zmesh.functions.jobs.workers.scheduler import Scheduler
 from zmesh.functions.jobs.workers.watchdog import QueueWatchdog, WorkerActivity
-from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Put, Range, Txn
+from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Operation, Put, Range, Txn
 
 LEASE_S: Final = 60.0  # for how long an event loop may be blocked; others revoke the lease of a dead worker at once
 UNKNOWN_NODE_GRACE_S: Final = 5.0  # until a worker counts as dead whose node this node has never heard of
 POISON_CRASHES: Final = 2  # after so many crashes, a job does not share its node with another poison candidate
 MAX_ISOLATION_S: Final = 30.0  # for how long one poison candidate keeps the next one waiting
+SLOW_CLAIM_S: Final = 0.5  # during a longer claim, the other workers may have presumed this one dead
 PRUNE_INTERVAL_S: Final = 3600.0
 LOAD_BATCH: Final = 5000  # jobs that are loaded without yielding to the event loop
 
@@ -96,7 +101,22 @@ class Worker:
         self._open_jobs: dict[str, KeyValue] = {}  # by id
         self._jobs_by_worker: dict[str, dict[str, None]] = {}
         self._worker_by_job: dict[str, str] = {}
+        self._other_keys: dict[str, None] = {}  # that exist, and belong to neither a worker nor a job
+        self._loaded = asyncio.Event()  # clear while only a part of the keys is applied
+        self._has_loaded = False  # at least once
+
+        # The path of a free job: its delay, its concurrency key, the ready queue, and the rate limit.
+        settings = context.settings
+        self._delayed = DelayQueue(self._runtime.wall_ms, self._enqueue_if_free)
         self._ready = ReadyQueue(self._loop.time)
+        self._wakeup = self._ready.wakeup  # of the claim loop
+        self._key_limiter: KeyLimiter | None = None
+        if settings.key_limit is not None:
+            self._key_limiter = KeyLimiter(name, self._store, context.server.signature, settings.key_limit, self._ready)
+        self._rate_limiter: RateLimiter | None = None
+        if settings.rate_limit is not None:
+            self._rate_limiter = RateLimiter(name, self._store, settings.rate_limit, self._workers, self._wakeup)
+        self._scheduler = Scheduler(name, self._store, settings.cron, self._open_jobs)
 
         # The jobs of this worker, by id.
         self._job_tasks: dict[str, asyncio.Task[None]] = {}  # from the start of the claim
@@ -107,7 +127,6 @@ class Worker:
         self._watchdog = QueueWatchdog(name, context.store)
         self._claimed_at = 0.0  # when the latest claim began
 
-        self._wakeup = asyncio.Event()  # of the claim loop
         self._store_error = self._loop.create_future()  # gets the first error of a job's task as its result
         self._lease = 0
         self._lease_lost = asyncio.Event()
@@ -127,6 +146,8 @@ class Worker:
             watch_forever(self._strong, self._keys.live, self._load, self._apply),
             self._claim_loop(),
             self._watchdog_loop(),
+            self._scheduler.run(self._loaded),
+            *(limiter.run() for limiter in (self._key_limiter, self._rate_limiter) if limiter is not None),
         )
         tasks = [asyncio.ensure_future(loop) for loop in loops]
         try:
@@ -173,6 +194,7 @@ class Worker:
         self._is_leaving = True
         self._has_left = True
         self._watchdog.close()
+        self._delayed.close()
         for execution in self._executions.values():
             execution.stop()
         for task in self._job_tasks.values():
@@ -200,6 +222,7 @@ class Worker:
                 writes = (
                     Put(self._keys.worker + self._name, write_worker(""), self._lease),
                     Put(self._keys.directory_entry, b""),
+                    *self._scheduler.registration(self._lease),
                 )
                 await retry_until_available(strong.transact, Txn((), writes), STORE_TIMEOUT_S)
                 self._runtime.incidents.end(IncidentKind.JOBS_WAITING, source=incident_source(self._store.function))
@@ -249,6 +272,8 @@ class Worker:
         else:
             for job_id in reversed(list(self._jobs_by_worker.get(name, ()))):  # each goes to the front
                 self._enqueue_if_free(job_id)
+        if self._rate_limiter is not None and not entry.version:
+            self._rate_limiter.note_departure(name)
         self._watchdog.update_worker(name, entry)
         earlier_workers = [other for other in self._workers if other < self._name]
         self._ready.set_position(len(earlier_workers), len(self._workers))
@@ -260,13 +285,18 @@ class Worker:
         entries, revision = await self._strong.items(self._keys.live, self._store.timeout_s)
         known_keys = [self._keys.worker + name for name in self._workers]
         known_keys += [entry.key for entry in self._open_jobs.values()]
+        known_keys += self._other_keys
         present_keys = {entry.key for entry in entries}
         deletions = [KeyValue(key, b"", 0, revision, 0, 0) for key in known_keys if key not in present_keys]
+        self._loaded.clear()
         self._apply(deletions)
-        entries.sort(key=lambda entry: (entry.key.startswith(self._keys.open), entry.create_revision))  # workers first
+        entries.sort(key=lambda entry: (not entry.key.startswith(self._keys.worker), entry.create_revision))
         for first in range(0, len(entries), LOAD_BATCH):
             self._apply(entries[first : first + LOAD_BATCH])
             await asyncio.sleep(0)
+        self._has_loaded = True
+        self._loaded.set()
+        self._wakeup.set()
         for job_id, execution in list(self._executions.items()):
             execution.answer_wakeup.set()
             if job_id not in self._open_jobs and execution.revision <= revision:
@@ -283,13 +313,31 @@ class Worker:
                 has_worker_changes = True
             elif entry.key == keys.interval:
                 self._watchdog.update_interval(entry)
-            else:  # ``keys.answered``
+            elif entry.key == keys.answered:
                 execution = self._executions.get(entry.value.decode(errors="replace"))
                 if execution is not None:
                     execution.answer_wakeup.set()
                     self._watchdog.note_answer()
+            else:
+                self._apply_other(entry)
         if has_worker_changes:
             self.prune_dead_workers()
+
+    def _apply_other(self, entry: KeyValue) -> None:
+        """Pass on a key of the schedule or of a limit."""
+        keys = self._keys
+        if entry.version:
+            self._other_keys[entry.key] = None
+        else:
+            self._other_keys.pop(entry.key, None)
+        if entry.key.startswith(keys.schedule):
+            self._scheduler.update(entry)
+        elif self._rate_limiter is not None and entry.key.startswith(keys.permit):
+            self._rate_limiter.update(entry, is_initial=not self._has_loaded)
+        elif self._key_limiter is not None and entry.key.startswith(keys.gate):
+            self._key_limiter.update_gate(entry)
+        elif self._key_limiter is not None and entry.key.startswith(keys.hold):
+            self._key_limiter.update_hold(entry)
 
     def _apply_job(self, job_id: str, entry: KeyValue) -> None:
         known = self._open_jobs.get(job_id)
@@ -302,6 +350,7 @@ class Worker:
             self._open_jobs[job_id] = entry
         else:
             self._open_jobs.pop(job_id, None)
+            self._scheduler.note_end(job_id)
         self._enqueue_if_free(job_id)
 
     def _check_claim(self, execution: Execution, entry: KeyValue) -> None:
@@ -321,16 +370,19 @@ class Worker:
         self._interrupted.add(job_id)
         self._watchdog.note_interruption()
 
-    def _enqueue_if_free(self, job_id: str, *, is_dropped: bool = False) -> None:
+    def _enqueue_if_free(self, job_id: str, *, is_dropped: bool = False, at_front: bool = False) -> None:
         """Record which worker has a job, and put the job into the ready queue if none has.
 
         ``is_dropped`` means that this worker's execution has ended without releasing its claim in the store.
         """
         self._ready.discard(job_id)
+        self._delayed.discard(job_id)
         self._forget_claim(job_id)
         entry = self._open_jobs.get(job_id)
         record = None if entry is None else read_record(entry.value)
         self._watchdog.update_job(job_id, record)
+        if self._key_limiter is not None:
+            self._key_limiter.update_job(job_id, record)
         if entry is None or record is None:
             return
         if record.worker:
@@ -342,19 +394,21 @@ class Worker:
                 return
         elif record.is_declined and self._name in record.declined_by:
             return
-        elif record.wakes_ms:
-            backoff_ms = record.wakes_ms - self._runtime.wall_ms()
-            if backoff_ms > 0:
-                delay_s = min(backoff_ms / 1000 + 0.001, LEASE_S)
-                self._loop.call_later(delay_s, self._enqueue_if_unchanged, job_id, entry)
-                return
-        if job_id not in self._job_tasks:
-            self._ready.add(job_id, at_front=record.starts > 0)  # a job that has started once goes before new ones
-            self._wakeup.set()
+        elif record.wakes_ms and record.wakes_ms > self._runtime.wall_ms():
+            self._delayed.add(job_id, record.wakes_ms, entry.create_revision)
+            return
+        if job_id in self._job_tasks:
+            return
+        at_front = at_front or record.starts > 0  # a job that has started once goes before new ones
+        if self._key_limiter is None:
+            self._ready.add(job_id, at_front=at_front, priority=record.priority)
+        else:
+            self._key_limiter.offer(job_id, entry.create_revision, record, at_front=at_front)
 
     def _enqueue_if_unchanged(self, job_id: str, entry: KeyValue) -> None:
+        """Return a job whose claim has failed to its position in the queue."""
         if self._open_jobs.get(job_id) is entry and not self._is_leaving:
-            self._enqueue_if_free(job_id)
+            self._enqueue_if_free(job_id, at_front=True)
 
     def _forget_claim(self, job_id: str) -> None:
         worker = self._worker_by_job.pop(job_id, None)
@@ -384,9 +438,12 @@ class Worker:
 
     def _claim_delay_s(self) -> float | None:
         """How long until a job can be claimed: 0 for now, None for not before the next wakeup."""
-        if self._is_leaving or self._name not in self._workers or not self._ready or not self._is_healthy():
+        if self._is_leaving or self._name not in self._workers or not self._has_ready_job() or not self._is_healthy():
             return None
-        return self._ready.delay_s()
+        return self._ready.delay_s() if self._loaded.is_set() else None
+
+    def _has_ready_job(self) -> bool:
+        return bool(self._ready) and (self._rate_limiter is None or self._rate_limiter.has_permit)
 
     def _start_job(self, job_id: str) -> None:
         """Claim and run a job in a task of its own. The job now owns the slot that the claim loop has taken."""
@@ -399,7 +456,12 @@ class Worker:
             return
         self._shared.attempts[self._store.function, job_id] = self._loop.create_future()
         self._claimed_at = self._loop.time()
-        claim = _Claim(self._open_jobs[job_id])
+        claim = _Claim(self._open_jobs[job_id], self._workers[self._name].lease)
+        if self._rate_limiter is not None:
+            claim.limits.append(self._rate_limiter.acquire(job_id))
+        if self._key_limiter is not None:
+            claim.concurrency_key, limit = self._key_limiter.acquire(job_id, claim.entry.mod_revision, claim.lease)
+            claim.limits.append(limit)
         task = self._context.tasks.spawn(self._claim_and_run(job_id, claim), "job")
         self._job_tasks[job_id] = task
         task.add_done_callback(partial(self._on_job_task_done, job_id, claim))
@@ -410,12 +472,16 @@ class Worker:
 
     def _end_attempt(self, job_id: str, _task: object = None) -> None:
         self._shared.attempts.pop((self._store.function, job_id)).set_result(None)
+        if self._key_limiter is not None:
+            self._key_limiter.release(job_id)
 
     def _on_job_task_done(self, job_id: str, claim: _Claim, _task: object) -> None:
         del self._job_tasks[job_id]
         execution = self._executions.pop(job_id, None)
         entry = self._open_jobs.get(job_id)
         claim.release_isolation()
+        if self._rate_limiter is not None:
+            self._rate_limiter.release(job_id)
         if execution is not None:
             execution.close()
         elif claim.has_slot:
@@ -444,25 +510,43 @@ class Worker:
                 await retry_until_available(self._strong.transact, txn, STORE_TIMEOUT_S)
                 return
             record = await self._claimed_record(job_id, claim)
+            if claim.concurrency_key:
+                record = replace(record, concurrency_key=claim.concurrency_key)
+            claim.confirmed_at = self._loop.time()
             data = await self._write_claim(job_id, claim, record)
             if data is not None:
-                await self._run(self._executions[job_id], data)
+                await self._run(self._executions[job_id], claim, data)
+        except LeaseGone:  # that of a hold
+            claim.is_held_elsewhere = True
         except NetworkError as error:  # a refusal, or a full etcd
             if not self._store_error.done():
                 self._store_error.set_result(error)
 
-    async def _run(self, execution: Execution, data: Sequence[KeyValue]) -> None:
+    async def _run(self, execution: Execution, claim: _Claim, data: Sequence[KeyValue]) -> None:
         record = execution.record
         if record.generation and record.state is not JobState.CANCELLED:
             handled = execution.handled_children(data)
             unhandled = (entry for entry in data if entry.key not in handled)
             links = children_in(unhandled, self._keys.data(record) + JOB_CHILD)
             await retry_children(self._shared.store_of, execution, links)
-            if execution.is_stopped:
-                return
+        if (claim.limits and not await self._holds_limits(claim)) or execution.is_stopped:
+            return
+        if self._rate_limiter is not None:
+            self._rate_limiter.release(execution.job_id)
         await execution.run(data)
         if not (execution.job_id in self._interrupted or self._is_leaving):
             self._watchdog.note_end(execution.progressed_at)
+
+    async def _holds_limits(self, claim: _Claim) -> bool:
+        """Whether the worker is still registered as it was for the claim. If not, others may be using its limits."""
+        allowed_s = SLOW_CLAIM_S
+        while self._loop.time() - claim.confirmed_at > allowed_s:
+            claim.confirmed_at = self._loop.time()
+            own = await retry_until_available(self._strong.value, self._keys.worker + self._name, STORE_TIMEOUT_S)
+            if own is None or own.lease != claim.lease:
+                return False
+            allowed_s += SLOW_CLAIM_S  # or no job would start over a slow link
+        return True
 
     async def _claimed_record(self, job_id: str, claim: _Claim) -> JobRecord:
         """The record that assigns a job to this worker. A job of a dead worker continues from its last status."""
@@ -515,7 +599,11 @@ class Worker:
         put_open = writes[0]
         data_prefix = keys.data(record)
         is_cleanup = record.state is JobState.CANCELLED  # its status is final
-        txn = Txn(tuple(conditions), (Range(data_prefix), *(writes[:1] if is_cleanup else writes)), (Get(entry.key),))
+        operations: list[Operation] = [Range(data_prefix), *(writes[:1] if is_cleanup else writes)]
+        for limit in claim.limits:
+            conditions += limit.compares
+            operations += limit.then
+        txn = Txn(tuple(conditions), tuple(operations), (Get(entry.key),))
         write = partial(self._strong.transact, txn, STORE_TIMEOUT_S)
         try:
             done = await write()
@@ -559,7 +647,7 @@ class Worker:
         active = [execution for execution in executions if execution.needs_slot]
         running = [execution.job_id for execution in active if execution.has_slot]
         is_deferring = any(map(self._is_free, self._deferred | self._interrupted))
-        has_waiting_jobs = bool(self._ready) or len(running) < len(active) or is_deferring
+        has_waiting_jobs = self._has_ready_job() or len(running) < len(active) or is_deferring
         return WorkerActivity(
             progressed_at=max([self._claimed_at, *(execution.progressed_at for execution in executions)]),
             is_busy=bool(active),
@@ -572,16 +660,30 @@ class Worker:
 class _Claim:
     """A worker's hold on one job, from the decision to claim it until its task has ended."""
 
-    __slots__ = ("entry", "has_slot", "is_held_elsewhere", "isolation", "record")
+    __slots__ = (
+        "concurrency_key",
+        "confirmed_at",
+        "entry",
+        "has_slot",
+        "is_held_elsewhere",
+        "isolation",
+        "lease",
+        "limits",
+        "record",
+    )
 
-    def __init__(self, entry: KeyValue) -> None:
+    def __init__(self, entry: KeyValue, lease: int) -> None:
         record = read_record(entry.value)
         if record is None:
             raise LookupError(entry.key)  # unreachable: only valid records are queued
         self.entry = entry  # the job's open key: as it was queued, and then as it was claimed
         self.record = record  # as it was queued
         self.has_slot = True  # meaningless once an execution owns the slot
-        self.is_held_elsewhere = False  # the previous worker has registered again, and the watch is behind
+        self.is_held_elsewhere = False  # the job or a limit was not as free as the watch had shown
+        self.lease = lease  # of the worker's registration
+        self.limits: list[Txn] = []  # what the function's limits add to the claim's transaction
+        self.concurrency_key = ""
+        self.confirmed_at = 0.0  # when the worker sent the last request that has shown it to be registered
         self.isolation: tuple[asyncio.Lock, asyncio.TimerHandle] | None = None  # of a poison candidate
 
     def release_isolation(self) -> None:

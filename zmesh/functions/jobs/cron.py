@@ -1,0 +1,167 @@
+"""Cron schedules: when they are due, and the stored state that starts each occurrence only once. No I/O."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, tzinfo
+from difflib import get_close_matches
+from typing import Final
+from zoneinfo import ZoneInfo, available_timezones
+
+import msgspec
+from cronsim import CronSim, CronSimError
+from msgspec import Struct
+from msgspec.structs import replace
+
+from zmesh.errors import UsageError
+
+DAY_MS: Final = 24 * 3600 * 1000
+NEVER_MS: Final = 1 << 53
+MAX_SPANS: Final = 32  # each outage or clock step adds one
+MAX_COUNTED_SKIPS: Final = 1000  # of one gap: counting blocks the event loop
+_ALIASES: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+_FORMAT: Final = "write 'MINUTE HOUR DAY MONTH WEEKDAY', such as '30 2 * * MON-FRI', or an alias such as '@daily'"
+
+
+class Cron:
+    """A cron expression in a time zone. Times are in ms since the epoch. Raises ``UsageError``."""
+
+    def __init__(self, expression: object, timezone: object) -> None:
+        if not isinstance(expression, str):
+            raise UsageError(f"schedule={expression!r:.100} must be a string: {_FORMAT}")
+        self.expression = " ".join(expression.split())
+        self._zone = _zone_of(timezone)
+        self.timezone = str(self._zone)
+        self._fields = _ALIASES.get(self.expression.lower(), self.expression)
+        try:
+            first_ms = self.next_after(DAY_MS)
+        except CronSimError as error:
+            reason = str(error).lower()
+            raise UsageError(f"schedule={expression!r:.100} is not a cron expression ({reason}): {_FORMAT}") from None
+        if first_ms == NEVER_MS:
+            raise UsageError(f"schedule={expression!r:.100} matches no date: check its day, month and weekday")
+
+    def next_after(self, time_ms: int) -> int:
+        """The first occurrence after a time, or ``NEVER_MS``."""
+        for occurrence in CronSim(self._fields, datetime.fromtimestamp(time_ms // 1000, self._zone)):
+            occurrence_ms = int(occurrence.timestamp()) * 1000
+            if occurrence_ms > time_ms:  # in a repeated hour, cronsim may first return a time of the earlier pass
+                return occurrence_ms
+        return NEVER_MS
+
+    def latest(self, now_ms: int) -> int:
+        """The last occurrence that is not after a time; 0 if there is none.
+
+        This is a binary search over ``next_after``, because cronsim's reverse iteration gives other times around a
+        change of daylight saving time.
+        """
+        lookback_ms = 1000
+        while (found_ms := self.next_after(now_ms - lookback_ms)) > now_ms:
+            if lookback_ms > now_ms:
+                return 0
+            lookback_ms *= 4
+        upper_ms = now_ms
+        while self.next_after(found_ms) <= now_ms:
+            middle_ms = (found_ms + upper_ms) // 2
+            candidate_ms = self.next_after(middle_ms)
+            if candidate_ms <= now_ms:
+                found_ms = candidate_ms
+            else:
+                upper_ms = middle_ms
+        return found_ms
+
+    def count_between(self, after_ms: int, before_ms: int) -> int:
+        """The occurrences strictly between two times, up to ``MAX_COUNTED_SKIPS``."""
+        for count in range(MAX_COUNTED_SKIPS):
+            after_ms = self.next_after(after_ms)
+            if after_ms >= before_ms:
+                return count
+        return MAX_COUNTED_SKIPS
+
+
+def _zone_of(name: object) -> tzinfo:
+    text = str(name).strip()
+    if name is None or text.upper() == "UTC":
+        return UTC
+    try:
+        if text != "localtime":  # it differs between machines
+            return ZoneInfo(text)
+    except (KeyError, ValueError, OSError):
+        pass
+    known = {each.lower(): each for each in sorted(available_timezones() - {"localtime"})}
+    if not known:
+        raise UsageError(f"timezone={name!r:.100} needs the time zone database: run 'pip install tzdata'")
+    similar = get_close_matches(text[:100].lower(), known, n=1)
+    example = known[similar[0]] if similar else "Europe/Berlin"
+    raise UsageError(f"timezone={name!r:.100} is not a time zone: use an IANA name such as {example!r}")
+
+
+class ScheduleState(Struct, frozen=True, omit_defaults=True):
+    """What the store knows of a function's schedule. The names of the fields are a stored format.
+
+    ``spans`` has the sorted, inclusive time ranges in which no occurrence may start any more. A single "last run"
+    would not do: a clock that was a year ahead for a moment would then stop the schedule for a year.
+    """
+
+    cron: str
+    timezone: str
+    spans: tuple[tuple[int, int], ...]
+    last_ms: int = 0  # the occurrence that was started last
+    skipped: int = 0
+
+    @classmethod
+    def new(cls, cron: Cron, now_ms: int, last_ms: int) -> ScheduleState:
+        """A schedule begins with its next occurrence, even if the next scheduler's clock is a day behind."""
+        return cls(cron.expression, cron.timezone, ((cron.latest(now_ms - DAY_MS), now_ms),), last_ms)
+
+    @classmethod
+    def decode(cls, value: bytes) -> ScheduleState | None:
+        try:
+            return msgspec.msgpack.decode(value, type=cls)
+        except (msgspec.MsgspecError, ValueError):
+            return None
+
+    @property
+    def last_job_id(self) -> str:
+        return job_id_of(self.last_ms) if self.last_ms else ""
+
+    def is_for(self, cron: Cron) -> bool:
+        return (self.cron, self.timezone) == (cron.expression, cron.timezone)
+
+    def next_ms(self, cron: Cron, now_ms: int) -> int:
+        """The occurrence to start next. It is due if it is not after ``now_ms``."""
+        occurrence_ms = cron.latest(now_ms) or cron.next_after(now_ms)
+        for first_ms, last_ms in self.spans:
+            if first_ms <= occurrence_ms <= last_ms:
+                occurrence_ms = cron.next_after(last_ms)
+        return occurrence_ms
+
+    def started(self, cron: Cron, occurrence_ms: int) -> ScheduleState:
+        """The state after the start of an occurrence that ``next_ms`` has returned."""
+        earlier = [span for span in self.spans if span[1] < occurrence_ms]
+        later = self.spans[len(earlier) :]
+        skipped = cron.count_between(earlier[-1][1], occurrence_ms) if earlier else 0
+        first_ms = earlier.pop()[0] if earlier and not skipped else occurrence_ms
+        spans = [*earlier, (first_ms, occurrence_ms), *later]
+        if len(spans) > MAX_SPANS:
+            at = 0 if earlier else len(spans) - 2  # never close the gap that the schedule is now running in
+            spans[at : at + 2] = [(spans[at][0], spans[at + 1][1])]
+        return replace(self, spans=tuple(spans), last_ms=occurrence_ms, skipped=self.skipped + skipped)
+
+
+def job_id_of(occurrence_ms: int) -> str:
+    return f"cron-{datetime.fromtimestamp(occurrence_ms // 1000, UTC):%Y%m%dT%H%M%SZ}"
+
+
+def describe_overlap(function: str, job_id: str) -> str:
+    return (
+        f"a scheduled run of {function} is overdue, because the previous run, job {job_id!r}, has not finished: "
+        "cancel that job if it hangs, and consider a time_limit_s"
+    )

@@ -1,0 +1,117 @@
+"""``JobOptions``: the priority, start time and time limit that a caller gives to one job.
+
+Attached clients import this module, so it must stay free of asyncio and of the strong store.
+"""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from collections.abc import Mapping
+from datetime import datetime
+from math import ceil
+from typing import Any, Final, NamedTuple
+
+from zmesh.base.model import Capability, Choice, MessagePriority, is_number
+from zmesh.errors import UsageError
+from zmesh.messaging.validation import check_seconds
+
+JOB_ONLY_OPTIONS: Final = ("delay_s", "start_at", "time_limit_s")
+MAX_SECONDS: Final = 10 * 365 * 24 * 3600  # a larger number is most likely a timestamp
+# What to use for a job instead. ``idempotent`` is missing, because every job moves on when its worker is lost.
+_CALL_ONLY_OPTIONS: Final = {
+    "timeout_s": "use time_limit_s= to limit the job, or result(timeout_s=) to limit the wait for it",
+    "idle_timeout_s": "use time_limit_s= to limit the job",
+    "on_progress": "use job.watch()",
+    "hedge_after_s": "spawn through a remote without it",
+    "ahead": "spawn through a remote without it",
+    "resume": "spawn through a remote without it",
+}
+
+
+class JobOptions(NamedTuple):
+    """See ``CallOptions``."""
+
+    priority: MessagePriority = MessagePriority.NORMAL
+    delay_s: float | None = None
+    start_at: datetime | None = None
+    time_limit_s: float | None = None
+
+    def start_ms(self, now_ms: int) -> int:
+        """The job's start time; 0 if it has none."""
+        if self.start_at is not None:
+            return max(0, ceil(self.start_at.timestamp() * 1000))
+        return now_ms + ceil(self.delay_s * 1000) if self.delay_s else 0
+
+
+NO_OPTIONS: Final = JobOptions()
+
+
+def checked_job_options(given: Mapping[str, Any]) -> JobOptions:
+    """Pick the options of a job from those of a remote. Raises ``UsageError``."""
+    priority, delay_s, start_at, time_limit_s = map(given.get, JobOptions._fields)
+    if priority is not None and type(priority) is not MessagePriority:
+        raise UsageError(f"priority={priority!r:.60} must be a zmesh.MessagePriority, such as MessagePriority.HIGH")
+    if delay_s is not None and not (is_number(delay_s) and 0 <= delay_s <= MAX_SECONDS):
+        raise UsageError(
+            f"delay_s={delay_s!r:.60} must be a number of seconds from 0 to 10 years; for a point in time, use start_at"
+        )
+    if start_at is not None and not (isinstance(start_at, datetime) and start_at.utcoffset() is not None):
+        raise UsageError(
+            f"start_at={start_at!r:.100} must be a datetime with a time zone, such as datetime(2030, 1, 1, tzinfo=UTC)"
+        )
+    if delay_s is not None and start_at is not None:
+        raise UsageError("delay_s and start_at both set the job's start time: pass only one of them")
+    return JobOptions(
+        MessagePriority.NORMAL if priority is None else priority,
+        None if delay_s is None else float(delay_s),
+        start_at,
+        checked_time_limit(time_limit_s),
+    )
+
+
+def checked_time_limit(time_limit_s: float | None) -> float | None:
+    """Raises ``UsageError``."""
+    check_seconds(time_limit_s=time_limit_s)
+    if time_limit_s is not None and time_limit_s > MAX_SECONDS:
+        raise UsageError(f"time_limit_s={time_limit_s!r:.60} is more than 10 years: pass a duration in seconds")
+    return None if time_limit_s is None else float(time_limit_s)
+
+
+def spawn_options(function: str, given: Mapping[str, Any]) -> JobOptions:
+    """The options for ``spawn`` through a remote that has these options. Raises ``UsageError``.
+
+    Released versions let one remote with call options both call and spawn, so that combination only gets a warning.
+    """
+    if not given:
+        return NO_OPTIONS
+    if given.get("to") not in (None, Capability(function, Choice.LEAST_OUTSTANDING)):
+        raise UsageError(
+            "to= cannot be used with jobs, because a job runs on any free worker: omit it, or serve the function "
+            "under another name"
+        )
+    for name, remedy in _CALL_ONLY_OPTIONS.items():
+        if name in given:
+            problem = f"{name}= applies to calls of {function}, but not to its jobs: {remedy}"
+            if call_refusal(function, given):
+                raise UsageError(problem)
+            warnings.warn(problem, FutureWarning, stacklevel=_user_stack_level())
+    return checked_job_options(given)
+
+
+def call_refusal(function: str, given: Mapping[str, Any]) -> str:
+    """Why a remote with these options can only spawn; otherwise ""."""
+    for name in JOB_ONLY_OPTIONS:
+        if name in given:
+            return f"{name}= applies only to jobs: start {function} with spawn(), or omit the option"
+    return ""
+
+
+def _user_stack_level() -> int:
+    """The ``stacklevel`` that attributes a warning to the first caller outside zmesh."""
+    level = 1
+    frame = sys._getframe(1)
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("zmesh."):
+        frame = frame.f_back
+        level += 1
+    return level

@@ -1,0 +1,121 @@
+"""``JobSettings``: the schedule and the limits of a durable function, parsed and checked when it is served."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from zmesh.errors import UsageError
+from zmesh.functions.decorator import FunctionOptions
+from zmesh.functions.jobs.cron import Cron
+from zmesh.functions.jobs.options import checked_time_limit
+from zmesh.functions.signatures import Signature
+from zmesh.functions.values.canonical import canonical
+
+MAX_RATE_PER_S: Final = 1000  # each start of a second has a key in the store
+MAX_PER_KEY: Final = 1000  # the work for each change of a key's jobs grows with its limit
+_RATE: Final = re.compile(r"([1-9][0-9]{0,8}) *(?:/| per ) *([1-9][0-9]{0,3})? *([a-z]+)")
+_UNIT_NAMES: Final = {
+    1: ("s", "sec", "second", "seconds"),
+    60: ("m", "min", "minute", "minutes"),
+    3600: ("h", "hour", "hours"),
+    86400: ("d", "day", "days"),
+}
+_SECONDS_BY_UNIT: Final = {name: seconds for seconds, names in _UNIT_NAMES.items() for name in names}
+
+
+class RateLimit(NamedTuple):
+    """At most ``starts`` attempts start in any window of ``period_s``."""
+
+    starts: int
+    period_s: int
+
+    @classmethod
+    def parse(cls, text: object) -> RateLimit:
+        """Raises ``UsageError``."""
+        match = _RATE.fullmatch(text.strip().lower()) if isinstance(text, str) else None
+        if match is None or match[3] not in _SECONDS_BY_UNIT:
+            raise UsageError(
+                f"rate_limit={text!r:.100} must be a positive whole number per second, minute, hour or day, such as "
+                "'60/minute' or '5/10s'"
+            )
+        limit = cls(int(match[1]), int(match[2] or 1) * _SECONDS_BY_UNIT[match[3]])
+        if limit.starts > MAX_RATE_PER_S * limit.period_s:
+            raise UsageError(f"rate_limit={text!r:.100} is above {MAX_RATE_PER_S:,} per second: lower it, or omit it")
+        return limit
+
+
+class KeyLimit(NamedTuple):
+    """At most ``jobs`` jobs with the same values at ``paths`` in their arguments are in progress."""
+
+    paths: tuple[tuple[str, ...], ...]  # a parameter, followed by the names of fields
+    jobs: int
+
+    def key_of(self, arguments: Mapping[str, Any]) -> str:
+        """A hash, since a key may be long or secret. Raises ``Mismatch``."""
+        values = []
+        for path in self.paths:
+            value: Any = arguments
+            for name in path:
+                value = value.get(name) if isinstance(value, Mapping) else getattr(value, name, None)
+            values.append(value)
+        return hashlib.blake2b(canonical(values), digest_size=12).hexdigest()
+
+
+class JobSettings(NamedTuple):
+    """See ``@zmesh.function``."""
+
+    cron: Cron | None = None
+    rate_limit: RateLimit | None = None
+    key_limit: KeyLimit | None = None
+    time_limit_s: float | None = None
+
+
+def checked_settings(options: FunctionOptions, signature: Signature) -> JobSettings:
+    """Raises ``UsageError``."""
+    try:
+        return JobSettings(
+            _checked_cron(options, signature),
+            None if options.rate_limit is None else RateLimit.parse(options.rate_limit),
+            _checked_key_limit(options, signature),
+            checked_time_limit(options.time_limit_s),
+        )
+    except UsageError as error:
+        raise UsageError(f"{signature.name}: {error}") from None
+
+
+def _checked_cron(options: FunctionOptions, signature: Signature) -> Cron | None:
+    if options.schedule is None:
+        if options.timezone is not None:
+            raise UsageError("timezone applies only to a schedule: add schedule=, or omit it")
+        return None
+    cron = Cron(options.schedule, options.timezone)
+    for parameter in signature.parameters:
+        if parameter.default is parameter.empty:
+            raise UsageError(f"a schedule passes no arguments: give the parameter {parameter.name} a default")
+    return cron
+
+
+def _checked_key_limit(options: FunctionOptions, signature: Signature) -> KeyLimit | None:
+    key: object = options.concurrency_key
+    jobs = options.concurrency_per_key
+    if key is None:
+        if jobs is not None:
+            raise UsageError("concurrency_per_key needs a concurrency_key: name a parameter, or pass () for all jobs")
+        return None
+    if jobs is not None and (type(jobs) is not int or not 1 <= jobs <= MAX_PER_KEY):
+        raise UsageError(f"concurrency_per_key={jobs!r:.60} must be an integer from 1 to {MAX_PER_KEY:,}")
+    names = key if isinstance(key, tuple | list) else (key,)
+    if not all(isinstance(name, str) for name in names):
+        raise UsageError(f"concurrency_key={key!r:.100} must be the name of a parameter, or a tuple of such names")
+    paths = tuple(tuple(name.split(".")) for name in names)
+    for path in paths:
+        for depth, name in enumerate(path):
+            choices = signature.fields_at(path[:depth])
+            if name not in choices:
+                owner = f"{'.'.join(path[:depth])} has no field" if depth else "the function has no parameter"
+                remedy = f"use one of {', '.join(choices)}" if choices else "pass the key as a parameter"
+                raise UsageError(f"concurrency_key={key!r:.100}, but {owner} {name!r:.100}: {remedy}")
+    return KeyLimit(paths, jobs or 1)

@@ -1,0 +1,64 @@
+"""``DelayQueue``: the jobs that wait for their start time, or for the end of a retry's backoff."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from heapq import heapify, heappop, heappush
+from typing import Final
+
+MAX_TIMER_S: Final = 60.0  # timers do not follow the wall clock when that is set, or when the machine is suspended
+DUE_BATCH: Final = 5000  # jobs that are released without yielding to the event loop
+
+
+def timer_s(remaining_ms: int) -> float:
+    """How long to sleep before the wall clock is compared with a time again."""
+    return min(max(remaining_ms, 0) / 1000 + 0.001, MAX_TIMER_S)
+
+
+class DelayQueue:
+    """A heap of jobs by wall-clock time, with one timer for the earliest."""
+
+    def __init__(self, wall_ms: Callable[[], int], on_due: Callable[[str], None]) -> None:
+        self._wall_ms = wall_ms
+        self._on_due = on_due
+        self._entries: dict[str, tuple[int, int, str]] = {}  # by id
+        self._heap: list[tuple[int, int, str]] = []  # the same entries, and some that were discarded
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add(self, job_id: str, due_ms: int, revision: int) -> None:
+        """Jobs with the same time become due in the order of their revisions."""
+        entry = due_ms, revision, job_id
+        self._entries[job_id] = entry
+        heappush(self._heap, entry)
+        if self._heap[0] is entry:
+            self._set_timer()
+
+    def discard(self, job_id: str) -> None:
+        if self._entries.pop(job_id, None) is not None and len(self._heap) > 2 * len(self._entries):
+            self._heap = list(self._entries.values())
+            heapify(self._heap)
+
+    def close(self) -> None:
+        self._entries.clear()
+        self._heap.clear()
+        self._set_timer()
+
+    def _set_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._heap:
+            delay_s = timer_s(self._heap[0][0] - self._wall_ms())
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._release_due)
+
+    def _release_due(self) -> None:
+        now_ms = self._wall_ms()
+        for _ in range(DUE_BATCH):
+            if not self._heap or self._heap[0][0] > now_ms:
+                break
+            entry = heappop(self._heap)
+            job_id = entry[-1]
+            if self._entries.get(job_id) is entry:
+                del self._entries[job_id]
+                self._on_due(job_id)
+        self._set_timer()

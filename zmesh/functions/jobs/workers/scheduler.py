@@ -1,0 +1,135 @@
+"""``Scheduler``: spawns a job for each occurrence of a function's cron schedule."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Container
+from contextlib import suppress
+from typing import Final, NoReturn
+
+import msgspec
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.errors import BacklogFull, MinorityPartition
+from zmesh.functions.jobs.cron import Cron, ScheduleState, describe_overlap
+from zmesh.functions.jobs.records import absent, unchanged
+from zmesh.functions.jobs.store import JobStore
+from zmesh.functions.jobs.workers.delay_queue import timer_s
+from zmesh.state.protocol.kv_store import Delete, KeyValue, Put, Txn
+
+logger = logging.getLogger("zmesh.jobs")
+RETRY_S: Final = 1.0  # after a write, unless the watch reports a change first
+
+
+class Scheduler:
+    """One worker's part in its function's schedule.
+
+    Each worker whose code has a schedule registers as a candidate, and the newest candidate spawns the jobs. So a
+    rolling deploy changes the schedule once, and only one clock decides what is due. Safety does not depend on that
+    election: one transaction spawns the job and records its occurrence, if the stored state is unchanged. When no
+    candidate is left, the other workers delete the state.
+
+    The worker passes on what its watch delivers.
+    """
+
+    def __init__(self, worker: str, store: JobStore, cron: Cron | None, open_jobs: Container[str]) -> None:
+        self._own_key = store.keys.scheduler + worker
+        self._store = store
+        self._runtime = store.runtime
+        self._cron = cron
+        self._open_jobs = open_jobs
+        self._candidates: dict[str, int] = {}  # the revision of each registration, by its key
+        self._state: ScheduleState | None = None
+        self._revision = 0  # of the state; 0 if there is none
+        self._last_job_id = ""
+        self._wakeup = asyncio.Event()
+
+    def registration(self, lease: int) -> tuple[Put, ...]:
+        """The writes that go with the worker's registration."""
+        return () if self._cron is None else (Put(self._own_key, b"", lease),)
+
+    def update(self, entry: KeyValue) -> None:
+        """The state or a candidate has changed."""
+        if entry.key == self._store.keys.schedule:
+            self._revision = entry.mod_revision if entry.version else 0
+            self._state = ScheduleState.decode(entry.value) if entry.version else None
+            self._last_job_id = "" if self._state is None else self._state.last_job_id
+        elif entry.version:
+            self._candidates[entry.key] = entry.create_revision
+        else:
+            self._candidates.pop(entry.key, None)
+        self._wakeup.set()
+
+    def note_end(self, job_id: str) -> None:
+        if job_id == self._last_job_id:
+            self._wakeup.set()
+
+    async def run(self, loaded: asyncio.Event) -> NoReturn:
+        """Raises ``Refused``, and ``PeerLost`` when the node leaves."""
+        try:
+            while True:
+                await loaded.wait()
+                self._wakeup.clear()
+                delay_s: float | None = RETRY_S
+                try:
+                    delay_s = await self._advance()
+                except MinorityPartition:  # an unavailable store has an incident of its own
+                    pass
+                except BacklogFull as error:
+                    self._report(f"a scheduled run is overdue: {error}")
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(delay_s):
+                        await self._wakeup.wait()
+        finally:
+            self._report("")
+
+    async def _advance(self) -> float | None:
+        """Do what is due. Returns how long to sleep; None for until something changes."""
+        cron = self._cron
+        state = self._state
+        if cron is None and self._revision and not self._candidates:
+            await self._write(Delete(self._store.keys.schedule))
+            return RETRY_S
+        if cron is None or self._candidates.get(self._own_key) != max(self._candidates.values(), default=0):
+            self._report("")
+            return None
+        now_ms = self._runtime.wall_ms()
+        if state is None or not state.is_for(cron):
+            await self._write(self._put(ScheduleState.new(cron, now_ms, 0 if state is None else state.last_ms)))
+            return RETRY_S
+        occurrence_ms = state.next_ms(cron, now_ms)
+        if occurrence_ms > now_ms:
+            self._report("")
+            return timer_s(occurrence_ms - now_ms)
+        if self._last_job_id in self._open_jobs:
+            self._report(describe_overlap(self._store.function, self._last_job_id))
+            return None
+        await self._spawn(state, state.started(cron, occurrence_ms))
+        return RETRY_S
+
+    async def _spawn(self, before: ScheduleState, after: ScheduleState) -> None:
+        store = self._store
+        guards = unchanged(store.keys.schedule, self._revision), absent(store.keys.open + before.last_job_id)
+        is_spawned = await store.spawn_scheduled(after.last_job_id, after.last_ms, guards, self._put(after))
+        if not is_spawned:  # if the guards hold, the id is taken, and that job counts for the occurrence
+            await store.strong.transact(Txn(guards, (self._put(after),)), store.timeout_s)
+        elif after.skipped > before.skipped:
+            logger.warning(
+                "skipped %d scheduled run(s) of %s that could not start in time; job %r runs in their place",
+                after.skipped - before.skipped,
+                store.function,
+                after.last_job_id,
+            )
+
+    def _put(self, state: ScheduleState) -> Put:
+        return Put(self._store.keys.schedule, msgspec.msgpack.encode(state))
+
+    async def _write(self, write: Put | Delete) -> None:
+        await self._store.strong.transact(Txn((unchanged(write.key, self._revision),), (write,)), self._store.timeout_s)
+
+    def _report(self, reason: str) -> None:
+        if reason:
+            self._runtime.incidents.begin(IncidentKind.SCHEDULE_OVERDUE, source=self._store.function, reason=reason)
+        else:
+            self._runtime.incidents.end(IncidentKind.SCHEDULE_OVERDUE, source=self._store.function)
