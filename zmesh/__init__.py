@@ -38,7 +38,7 @@ else:
         "zmesh.functions.callee": "CallOptions",
         "zmesh.functions.decorator": "function lifespan",
         "zmesh.functions.encoding": "pack unpack",
-        "zmesh.functions.jobs.status": "JobCounts JobSchedule JobState JobStatus JobStep",
+        "zmesh.functions.jobs.status": "JobAttempt JobCounts JobLogRecord JobSchedule JobState JobStatus JobStep",
         "zmesh.functions.signatures": "FunctionInfo",
         "zmesh.messaging.protocol.progress": "Progress",
         "zmesh.node.context": "Context StepCaller",

@@ -98,7 +98,15 @@ if TYPE_CHECKING:
     from zmesh.coordinator.singletons import Singleton
     from zmesh.functions.jobs.handle import Job
     from zmesh.functions.jobs.service import Jobs
-    from zmesh.functions.jobs.status import JobCounts, JobSchedule, JobState, JobStatus, JobStep
+    from zmesh.functions.jobs.status import (
+        JobAttempt,
+        JobCounts,
+        JobLogRecord,
+        JobSchedule,
+        JobState,
+        JobStatus,
+        JobStep,
+    )
     from zmesh.state.backup import back_up_state, back_up_strong_state, restore_state, restore_strong_state
     from zmesh.state.protocol.kv_store import KeyValue
     from zmesh.state.state import State
@@ -181,8 +189,10 @@ __all__ = [
     "InvalidArguments",
     "InvitationError",
     "Job",
+    "JobAttempt",
     "JobCancelled",
     "JobCounts",
+    "JobLogRecord",
     "JobSchedule",
     "JobState",
     "JobStatus",

@@ -19,7 +19,7 @@ from zmesh.functions.context import RUNNING_JOB, JobInvocation, Question, StoreJ
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.jobs.records import JOB_CHILD, JobRecord, declined, page_at, without_error, without_worker_fields
 from zmesh.functions.jobs.replay.arguments import JOB_DEFAULTS, fix_arguments
-from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, JobAttempt, WorkerContext
+from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, AttemptContext, WorkerContext
 from zmesh.functions.jobs.replay.errors import UnrecordedValue
 from zmesh.functions.jobs.replay.history import MAX_LABEL_CHARS, settled_children
 from zmesh.functions.jobs.replay.lifecycle import AttemptState, ContainedTasks
@@ -89,7 +89,7 @@ class Execution(JobInvocation):
     ) -> None:
         """``release_isolation`` is called whenever the job has shown that it does not crash its node."""
         super().__init__(context.server.threads, context.server.step_threads)
-        attempt = JobAttempt(context, job_id, record, revision, release_isolation, self._on_cancel)
+        attempt = AttemptContext(context, job_id, record, revision, release_isolation, self._on_cancel)
         self.job_id = job_id
         self.function = context.store.function
         self.answer_wakeup = attempt.answer_wakeup

@@ -29,7 +29,7 @@ from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.records import JobRecord, checked_size, item_at, read_record
 from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, json_of, untyped_json
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
-from zmesh.functions.jobs.status import MAX_ID_CHARS, JobState, JobStatus, JobStep, checked_id
+from zmesh.functions.jobs.status import MAX_ID_CHARS, JobAttempt, JobState, JobStatus, JobStep, checked_id
 from zmesh.functions.jobs.store import JobSnapshot, JobStore
 from zmesh.functions.values.sending import write_with_class_names
 from zmesh.functions.values.wire import CLASS_MARK, NAMES_CLASSES
@@ -186,6 +186,11 @@ class Job(Generic[R]):
         """Return the last 100 recorded steps, in the order in which they began. This also works for a finished job."""
         store = await self._store_of(self.function)
         return await store.steps(self.id)
+
+    async def attempts(self) -> list[JobAttempt]:
+        """The first attempt and the latest nine, the oldest first, with their errors, tracebacks and log records."""
+        store = await self._store_of(self.function)
+        return await store.attempts(self.id)
 
     async def arguments_json(self) -> bytes | None:
         """The arguments as a JSON object; None once the job is done, since they are deleted then.

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import enum
 import zlib
+from collections.abc import Iterator
 from typing import Any, Final
 
-from msgspec import Struct
+from msgspec import Struct, json
 
 from zmesh.base.model import MessagePriority
 from zmesh.base.public import exported_from
@@ -36,8 +37,20 @@ class JobState(enum.StrEnum):
 ENDED: Final = (JobState.DONE, JobState.FAILED, JobState.CANCELLED)
 
 
+class JsonStruct(Struct, frozen=True):
+    """A struct that a web application can return as it is."""
+
+    def to_dict(self) -> dict[str, Any]:
+        """The fields as plain JSON values, exactly as the HTTP API returns them."""
+        return json.decode(json.encode(self), type=dict[str, Any])
+
+    def __iter__(self) -> Iterator[tuple[str, Any]]:
+        """FastAPI serializes an unknown class by calling ``dict`` on it."""
+        return iter(self.to_dict().items())
+
+
 @exported_from("zmesh")
-class JobStatus(Struct, frozen=True, kw_only=True):
+class JobStatus(JsonStruct, frozen=True, kw_only=True):
     """A job at one moment. Times are in ms since the epoch, by the clock of the node that recorded them."""
 
     function: str = ""  # the name of its function
@@ -75,7 +88,7 @@ class JobStatus(Struct, frozen=True, kw_only=True):
 
 
 @exported_from("zmesh")
-class JobStep(Struct, frozen=True):
+class JobStep(JsonStruct, frozen=True):
     """A recorded step of a job."""
 
     name: str  # the name of the step's function; for an input, the beginning of its question
@@ -86,7 +99,32 @@ class JobStep(Struct, frozen=True):
 
 
 @exported_from("zmesh")
-class JobCounts(Struct, frozen=True, kw_only=True):
+class JobLogRecord(JsonStruct, frozen=True):
+    """A record that a job has written with the ``logging`` module."""
+
+    time_ms: int  # when it was logged
+    level: str  # such as "WARNING"
+    logger: str  # the name of the logger
+    message: str  # followed by the traceback, if the record has one
+
+
+@exported_from("zmesh")
+class JobAttempt(JsonStruct, frozen=True, kw_only=True):
+    """One run of a job's function on a worker. Times are in ms since the epoch, by that worker's clock."""
+
+    number: int  # 1 for the first attempt
+    node: str = ""  # where it ran
+    began_ms: int = 0  # when the worker claimed the job; 0 if that is unknown
+    ended_ms: int = 0  # when it ended; 0 while it is running, or if that is unknown
+    outcome: str = "running"  # or "done", "failed", "lost" (its worker died), "moved", "cancelled" or "blocked"
+    error_type: str = ""  # the class of the exception that it raised
+    error_text: str = ""  # the message of that exception, or why the job was blocked
+    traceback: str = ""  # of that exception and its causes, without the frames of zmesh
+    log: list[JobLogRecord] = []  # its last log records, the oldest first
+
+
+@exported_from("zmesh")
+class JobCounts(JsonStruct, frozen=True, kw_only=True):
     """How many jobs of one function are in each state. Ended jobs count while they are kept."""
 
     function: str  # the function's name
@@ -104,7 +142,7 @@ class JobCounts(Struct, frozen=True, kw_only=True):
 
 
 @exported_from("zmesh")
-class JobSchedule(Struct, frozen=True, kw_only=True):
+class JobSchedule(JsonStruct, frozen=True, kw_only=True):
     """The cron schedule of a function, with its last and next runs. Times are in ms since the epoch."""
 
     function: str  # the function's name

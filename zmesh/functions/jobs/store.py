@@ -49,7 +49,15 @@ from zmesh.functions.jobs.records import (
 )
 from zmesh.functions.jobs.retention import MAX_RETAINED_JOBS, JobRetention
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
-from zmesh.functions.jobs.status import ID_SUFFIX_CHARS, JobSchedule, JobState, JobStatus, JobStep, id_suffix
+from zmesh.functions.jobs.status import (
+    ID_SUFFIX_CHARS,
+    JobAttempt,
+    JobSchedule,
+    JobState,
+    JobStatus,
+    JobStep,
+    id_suffix,
+)
 from zmesh.functions.jobs.timeline import JOB_RECENT, TIMELINE_STEPS, latest_steps
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
@@ -426,6 +434,14 @@ class JobStore(ABC):
         entries, _ = await self.strong.items(prefix + JOB_STEP, self.timeout_s)
         entries.sort(key=lambda entry: entry.create_revision)
         return [msgspec.msgpack.decode(entry.value, type=StepRecord).step for entry in entries[-TIMELINE_STEPS:]]
+
+    async def attempts(self, job_id: str) -> list[JobAttempt]:
+        """See ``Job.attempts``."""
+        record, _ = await self.read(job_id)
+        last = JobAttempt(number=record.starts, node=record.node, began_ms=record.created_ms)
+        if record.has_ended:
+            last = replace(last, outcome=record.state.value, ended_ms=record.changed_ms)
+        return [replace(last, error_type=record.error_type, error_text=record.error_text)] if record.starts else []
 
     async def children(self, job_id: str) -> list[tuple[str, str]]:
         """The function and the id of each job that a job has spawned, the oldest first."""

@@ -1,4 +1,4 @@
-"""``JobAttempt``: what the scopes and operations of one attempt to run a job share."""
+"""``AttemptContext``: what the scopes and operations of one attempt to run a job share."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class WorkerContext(NamedTuple):
     settings: JobSettings = JobSettings()
 
 
-class JobAttempt:
+class AttemptContext:
     """The parts of one attempt, and what its status says about its waits."""
 
     def __init__(

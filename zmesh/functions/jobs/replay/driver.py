@@ -11,7 +11,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, JobAttempt
+from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, AttemptContext
 from zmesh.functions.jobs.replay.history import (
     MAX_LABEL_CHARS,
     NEVER,
@@ -54,7 +54,7 @@ class Driver:
     One task does all of this, and only while there is something to deliver.
     """
 
-    def __init__(self, attempt: JobAttempt, recorder: Recorder) -> None:
+    def __init__(self, attempt: AttemptContext, recorder: Recorder) -> None:
         self.open: dict[object, None] = {}  # all operations and other waits of the scope
         self.running = 0  # of those operations
         self.finished: deque[JobOperation] = deque()

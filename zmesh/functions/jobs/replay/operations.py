@@ -16,7 +16,7 @@ from zmesh.errors import MessageTooLarge, MinorityPartition, NetworkError, PeerL
 from zmesh.functions.context import Invocation, Question
 from zmesh.functions.encoding import Mismatch, is_json
 from zmesh.functions.jobs.records import checked_size
-from zmesh.functions.jobs.replay.attempt import JobAttempt
+from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.replay.history import OperationKind
 from zmesh.functions.jobs.replay.journal import MAX_DATA_BYTES
 from zmesh.functions.jobs.replay.scope import Scope, Unstorable, Work
@@ -40,7 +40,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 Fetch = Callable[[float | None], Awaitable[bytes]]  # waits for a job's result, with a timeout
 
 
-async def sleep_until(attempt: JobAttempt, wall_ms: int) -> None:
+async def sleep_until(attempt: AttemptContext, wall_ms: int) -> None:
     now_ms = attempt.runtime.wall_ms
     with attempt.waking_at(wall_ms):
         while (left_ms := wall_ms - now_ms()) > 0:  # noqa: ASYNC110  # the wall clock has no event
@@ -65,7 +65,7 @@ def thread_waiting(scope: Scope) -> Iterator[None]:
 class Outage:
     """The waits of one call for a mesh that cannot make it right now. The job's status has the reason meanwhile."""
 
-    def __init__(self, attempt: JobAttempt, what: str) -> None:
+    def __init__(self, attempt: AttemptContext, what: str) -> None:
         self._attempt = attempt
         self._what = what
         self._waits = 0
@@ -261,7 +261,9 @@ class InputOperation(Work):
         scope.note_open(self, _encode(deadline_ms))
         return deadline_ms
 
-    async def _ask_until(self, attempt: JobAttempt, key: str, question_id: str, deadline_ms: int) -> tuple[bytes, Any]:
+    async def _ask_until(
+        self, attempt: AttemptContext, key: str, question_id: str, deadline_ms: int
+    ) -> tuple[bytes, Any]:
         async def expire() -> None:
             await sleep_until(attempt, deadline_ms)
             if not timeout.expired():
@@ -282,7 +284,7 @@ class InputOperation(Work):
             text = f"nobody answered {self._question.text!r:.100} within {self._question.timeout_s:g} s"
             raise TimeoutError(text) from None
 
-    async def _ask(self, attempt: JobAttempt, key: str, question_id: str) -> tuple[bytes, Any]:
+    async def _ask(self, attempt: AttemptContext, key: str, question_id: str) -> tuple[bytes, Any]:
         claim = attempt.claim
         async with attempt.question_lock:
             if claim.record.question_id != question_id:  # else an earlier attempt has asked it
@@ -301,7 +303,7 @@ class InputOperation(Work):
                     attempt.clear_question()
                     attempt.journal.flush_soon()
 
-    async def _read_answer(self, attempt: JobAttempt, key: str, question_id: str) -> tuple[bytes, Any] | None:
+    async def _read_answer(self, attempt: AttemptContext, key: str, question_id: str) -> tuple[bytes, Any] | None:
         """A valid answer, encoded and decoded. An invalid one to the open question is deleted, with the reason."""
         claim = attempt.claim
         strong = attempt.context.store.strong

@@ -7,7 +7,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from zmesh.functions.jobs.replay.attempt import JobAttempt
+from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.replay.clock import ScopeClock
 from zmesh.functions.jobs.replay.errors import causes_of
 from zmesh.functions.jobs.replay.history import (
@@ -72,7 +72,7 @@ class JobOperation:
 class Recorder:
     """Knows where a scope is in its history, and turns what happens there into entries for the journal."""
 
-    def __init__(self, attempt: JobAttempt, parent: Recorder | None, step: JobOperation | None) -> None:
+    def __init__(self, attempt: AttemptContext, parent: Recorder | None, step: JobOperation | None) -> None:
         self.id = "" if step is None else step.scope_id
         self.history = ScopeHistory(attempt.journal.entries_of(self.id))
         self.clock = ScopeClock(attempt.lifecycle.loop)

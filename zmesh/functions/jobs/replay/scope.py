@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from zmesh.base.process.tasks import is_cancelled
 from zmesh.errors import MessageTooLarge
-from zmesh.functions.jobs.replay.attempt import JobAttempt
+from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.replay.clock import CLOCK
 from zmesh.functions.jobs.replay.driver import Driver
 from zmesh.functions.jobs.replay.errors import record_error, restore_error
@@ -60,7 +60,7 @@ class Scope:
     the ``Driver`` allows that. Either way, the code gets the outcome from the driver.
     """
 
-    def __init__(self, attempt: JobAttempt, parent: Scope | None = None, step: JobOperation | None = None) -> None:
+    def __init__(self, attempt: AttemptContext, parent: Scope | None = None, step: JobOperation | None = None) -> None:
         self.attempt = attempt
         self._journal = attempt.journal
         self._lifecycle = attempt.lifecycle
