@@ -1,10 +1,12 @@
 """What jobs cost, and how they compare with DBOS and Celery. Run: ``python perf/jobs.py``.
 
-- ``rate``: jobs a second that one process spawns, one worker ends, and the spawner reads the results of.
+- ``rate``: jobs per second that one process spawns, one worker runs, and the spawner reads the results of.
 - ``start``: one job at a time, from the call that spawns it to the first line of its function.
-- ``step/1``, ``step/3``: the processor time of a step in all processes, with 50 jobs at once and so many voters.
+- ``step/1``, ``step/3``: the CPU time of a step in all processes, with 50 jobs at once and so many voters.
 - ``killed/worker``, ``killed/leader``: from ``kill -9`` of a job's worker until another one runs it.
-- ``crowd``: the processor time of a job among 100,000 queued and 10,000 waiting ones, to that among 1,000.
+- ``crowd``: the CPU time of a job among 100,000 queued and 10,000 waiting ones, to that among 1,000.
+- ``delayed``: the CPU time of a job beside 100,000 delayed jobs, and while none is due, relative to that beside 1,000.
+- ``keys``: the CPU time of a job in a queue with 10,000 concurrency keys, relative to that with 1,000.
 - ``tenfold/steps``, ``tenfold/gather``, ``tenfold/jobs``: CPU time and memory for 9,990 steps of one job, in sequence
   or all at once, and for 32,000 jobs. ``times_the_other`` compares the cost of each with that at a tenth of the size.
 

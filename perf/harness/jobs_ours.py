@@ -30,6 +30,11 @@ async def nothing(number: int) -> int:
     return number
 
 
+@zmesh.function(durable=True, concurrency_key="key")
+async def keyed(key: int) -> int:
+    return key
+
+
 @zmesh.function(durable=True, concurrency=AT_ONCE)
 async def steps(context: zmesh.Context, count: int) -> int:
     return sum([await context.step(same, number) for number in range(count)])
@@ -134,6 +139,15 @@ class Orders:
     async def queue(self, count: str) -> None:
         remote = self._network.remote(nothing)
         self._last = (await _many(remote.spawn, int(count)))[-1]
+
+    async def queue_delayed(self, count: str, delay_s: str) -> None:
+        remote = self._network.remote(nothing, delay_s=float(delay_s))
+        self._last = (await _many(remote.spawn, int(count)))[-1]
+
+    async def queue_keyed(self, keys: str) -> None:
+        """Two jobs for each key, so that one waits for the other."""
+        remote = self._network.remote(keyed)
+        self._last = (await _many(lambda number: remote.spawn(number // 2), 2 * int(keys)))[-1]
 
     async def drain(self) -> None:
         """One worker takes jobs in their order, so the last ends last."""

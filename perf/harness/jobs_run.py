@@ -38,6 +38,10 @@ RATE, START = "rate", "start"
 JOBS, STARTS, STEPS = 3200, 100, 200
 QUEUED, WAITING, FEW = 100_000, 10_000, 1000
 USUAL_STEPS = 999  # ten times as many still fit into one job
+DELAYED = 100_000
+KEYS = 10_000
+DUE = 5000  # jobs that run while the others are delayed
+IDLE_S = 5.0
 TENFOLD = ("steps", "gather", "jobs")
 PACKAGES = {"dbos": ("dbos",), "celery": ("celery", "redis", "hiredis")}
 POOLS = ("prefork", "solo")  # of Celery: its default, and the one with the least work for each task
@@ -51,6 +55,8 @@ GOALS = [
     Goal("killed/worker", "took_s", "", at_most=2),
     Goal("killed/leader", "took_s", "", at_most=4),
     Goal("crowd", "lost", "", at_most=0),
+    Goal("delayed", "times_the_other", "", at_most=1.5),
+    Goal("keys", "times_the_other", "", at_most=1.5),
     *(Goal(f"tenfold/{what}", "times_the_other", "", at_most=1.5) for what in TENFOLD),
 ]
 
@@ -169,6 +175,50 @@ def measure_tenfold(what: str, loop: str, scale: float) -> Measured:
     }
 
 
+def measure_delayed(loop: str, scale: float) -> Measured:
+    """One voter, and a worker that spawns the jobs. Jobs that are due after a second run beside those due in a day."""
+    due = max(2, int(DUE * scale))
+
+    def cost(delayed: int) -> tuple[float, float]:
+        with ExitStack() as stack:
+            nodes = Nodes(stack, loop, 1, 1)
+            worker = nodes.all[-1]
+            order(worker, "serve nothing")
+            order(worker, f"queue_delayed {max(1, int(delayed * scale))} 86400")
+            before_us = nodes.cpu_us()
+            order(worker, f"queue_delayed {due} 1")
+            order(worker, "drain")
+            per_job_us = (nodes.cpu_us() - before_us) / due
+            time.sleep(IDLE_S * scale)  # for a snapshot to finish
+            before_us = nodes.cpu_us()
+            time.sleep(IDLE_S * scale)
+            return per_job_us, (nodes.cpu_us() - before_us) / (IDLE_S * scale)
+
+    few_us, few_idle_us = cost(FEW)
+    many_us, many_idle_us = cost(DELAYED)
+    return {
+        "cpu_us_per_job": many_us,
+        "times_the_other": many_us / few_us,
+        "idle_cpu_ratio": many_idle_us / few_idle_us,
+    }
+
+
+def measure_keys(loop: str, scale: float) -> Measured:
+    """One voter and one worker. Both sizes run the same number of jobs, so that snapshots and retention count alike."""
+
+    def cost_us(keys: int, rounds: int) -> float:
+        with ExitStack() as stack:
+            nodes = Nodes(stack, loop, 1, 1)
+            before_us = nodes.cpu_us()
+            for words in [f"queue_keyed {keys}", "serve keyed", "drain", "rest"] * rounds:
+                order(nodes.all[-1], words)
+            return (nodes.cpu_us() - before_us) / (2 * keys * rounds)
+
+    few_us = cost_us(max(1, int(FEW * scale)), KEYS // FEW)
+    many_us = cost_us(max(1, int(KEYS * scale)), 1)
+    return {"cpu_us_per_job": many_us, "times_the_other": many_us / few_us}
+
+
 def measure_system(system: str, variant: str, loop: str, scale: float) -> tuple[Measured, Measured]:
     """The figures of ``RATE`` and of ``START``."""
     count, starts = int(JOBS * scale), max(3, int(STARTS * scale))
@@ -238,6 +288,8 @@ def run(argv: list[str]) -> int:
         "killed/worker": partial(measure_kill, "worker"),
         "killed/leader": partial(measure_kill, "leader"),
         "crowd": measure_crowd,
+        "delayed": measure_delayed,
+        "keys": measure_keys,
         **{f"tenfold/{what}": partial(measure_tenfold, what) for what in TENFOLD},
     }
     for case, measure in cases.items():

@@ -36,8 +36,8 @@ def test_a_function_is_returned_unchanged_with_the_default_options():
 
 
 def test_the_options_at_their_limits_are_accepted():
-    assert options_of(name="a", concurrency=1, raises=KeyError) == ("a", 1, (KeyError,), False, 0)
-    assert options_of(concurrency=10_000, raises=[KeyError], durable=True, retries=1)[1:] == (
+    assert options_of(name="a", concurrency=1, raises=KeyError)[:5] == ("a", 1, (KeyError,), False, 0)
+    assert options_of(concurrency=10_000, raises=[KeyError], durable=True, retries=1)[1:5] == (
         10_000,
         (KeyError,),
         True,
@@ -55,6 +55,8 @@ def test_the_options_at_their_limits_are_accepted():
         ({"durable": "yes"}, "True or False"),
         *[({"durable": True, "retries": each}, "non-negative integer") for each in (-1, 1.0, True)],
         ({"retries": 1}, "add durable=True"),
+        ({"schedule": "@daily"}, "schedule only applies to jobs"),
+        ({"concurrency_key": ()}, "concurrency_key only applies to jobs"),
     ],
 )
 def test_an_invalid_option_is_refused(options, text):
@@ -71,7 +73,7 @@ def test_only_a_function_can_be_decorated(target, ending):
 
 def test_options_are_keywords_and_the_function_is_positional():
     kinds = [each.kind for each in inspect.signature(zmesh.function).parameters.values()]
-    assert kinds == [inspect.Parameter.POSITIONAL_ONLY, *[inspect.Parameter.KEYWORD_ONLY] * 5]
+    assert kinds == [inspect.Parameter.POSITIONAL_ONLY, *[inspect.Parameter.KEYWORD_ONLY] * 11]
 
 
 class Shop:

@@ -75,6 +75,7 @@ SUBJECTS: Final = {
     "work": "tests.subjects.work:WorkSubject",
     "keyed": "tests.subjects.work:KeyedSubject",
     "jobs": "tests.subjects.jobs:JobsSubject",
+    "scheduling": "tests.subjects.scheduling:SchedulingSubject",
     "guards": "tests.subjects.guards:GuardsSubject",
     "mesh": "tests.subjects.mesh:MeshSubject",
     "mesh-small": "tests.subjects.mesh:SmallMeshSubject",

@@ -16,6 +16,7 @@ from zmesh.errors import UsageError
 
 DAY_MS: Final = 24 * 3600 * 1000
 NEVER_MS: Final = 1 << 53
+FIELDS_WITH_SECONDS: Final = 6
 MAX_SPANS: Final = 32  # each outage or clock step adds one
 MAX_COUNTED_SKIPS: Final = 1000  # of one gap: counting blocks the event loop
 _ALIASES: Final = {
@@ -39,8 +40,12 @@ class Cron:
         self.expression = " ".join(expression.split())
         self._zone = _zone_of(timezone)
         self.timezone = str(self._zone)
-        self._fields = _ALIASES.get(self.expression.lower(), self.expression)
+        fields = _ALIASES.get(self.expression.lower(), self.expression).split()
+        # cronsim applies its rules for daylight saving time only to five fields, so the seconds are added here.
+        seconds = fields.pop(0) if len(fields) == FIELDS_WITH_SECONDS else "0"
+        self._minutes = " ".join(fields)
         try:
+            self._seconds = sorted(CronSim(f"{seconds} * * * * *", datetime.fromtimestamp(0, UTC)).seconds)
             first_ms = self.next_after(DAY_MS)
         except CronSimError as error:
             reason = str(error).lower()
@@ -50,10 +55,11 @@ class Cron:
 
     def next_after(self, time_ms: int) -> int:
         """The first occurrence after a time, or ``NEVER_MS``."""
-        for occurrence in CronSim(self._fields, datetime.fromtimestamp(time_ms // 1000, self._zone)):
-            occurrence_ms = int(occurrence.timestamp()) * 1000
-            if occurrence_ms > time_ms:  # in a repeated hour, cronsim may first return a time of the earlier pass
-                return occurrence_ms
+        for minute in CronSim(self._minutes, datetime.fromtimestamp(time_ms // 1000 - 60, self._zone)):
+            minute_s = int(minute.timestamp())
+            for second in self._seconds:
+                if (minute_s + second) * 1000 > time_ms:
+                    return (minute_s + second) * 1000
         return NEVER_MS
 
     def latest(self, now_ms: int) -> int:
@@ -151,7 +157,9 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
         first_ms = earlier.pop()[0] if earlier and not skipped else occurrence_ms
         spans = [*earlier, (first_ms, occurrence_ms), *later]
         if len(spans) > MAX_SPANS:
-            at = 0 if earlier else len(spans) - 2  # never close the gap that the schedule is now running in
+            gaps = {at: spans[at + 1][0] - spans[at][1] for at in range(MAX_SPANS)}
+            gaps.pop(len(earlier), None)  # the schedule is now running in this one
+            at = min(gaps, key=gaps.__getitem__)
             spans[at : at + 2] = [(spans[at][0], spans[at + 1][1])]
         return replace(self, spans=tuple(spans), last_ms=occurrence_ms, skipped=self.skipped + skipped)
 

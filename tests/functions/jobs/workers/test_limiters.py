@@ -1,0 +1,199 @@
+"""A function's rate limit and its concurrency per key hold in the whole mesh."""
+
+import asyncio
+import threading
+from collections import Counter
+
+import pytest
+
+import zmesh
+from tests.functions.jobs.test_jobs import Order, serving, until
+from tests.support.directed import directed
+from tests.support.meshes import simulated
+from tests.support.real_meshes import PATIENCE_S, config
+from zmesh.functions.jobs.settings import RateLimit
+from zmesh.functions.jobs.workers.rate_limiter import cooldowns_s
+
+computes = pytest.mark.computes
+
+
+async def three_workers(mesh, function):
+    node = await serving(mesh, function)
+    for name in "second", "third":
+        await (await mesh.node(name, voter=False)).serve(function)
+    await asyncio.sleep(2)
+    return node
+
+
+@pytest.mark.parametrize("limit", [(1, 86400), (60, 60), (61, 60), (3, 2), (1000, 1), (997, 10)])
+def test_the_permits_of_a_rate_add_up_to_it(limit):
+    starts, period_s = limit
+    uses = [period_s / each for each in cooldowns_s(RateLimit(*limit))]
+    assert uses == pytest.approx([round(each) for each in uses])
+    assert sum(uses) == pytest.approx(starts)
+    assert max(uses) <= period_s
+
+
+@computes
+@simulated
+async def test_three_workers_share_one_rate_and_retries_count(mesh):
+    starts = []
+
+    @zmesh.function(durable=True, rate_limit="5/s", retries=1)
+    async def fetch() -> None:
+        starts.append(mesh.now)
+        if len(starts) < 6:
+            raise OSError("try again")
+
+    node = await three_workers(mesh, fetch)
+    for job in await asyncio.gather(*(node.remote(fetch).spawn() for _ in range(25))):
+        await job.result()
+    assert len(starts) == 30
+    assert min(later - earlier for earlier, later in zip(starts, starts[5:], strict=False)) >= 1
+    assert starts[-1] - starts[0] < 5.6
+
+
+@computes
+@pytest.mark.parametrize(("rate", "step_s", "wait_s"), [("2/m", 3600, 30), ("1/h", 3600, 60), ("1/h", 3520, 80)])
+@simulated
+async def test_a_restarted_worker_keeps_the_rate_and_waiting_is_no_stall(mesh, rate, step_s, wait_s):
+    @zmesh.function(durable=True, rate_limit=rate)
+    async def fetch() -> float:
+        return mesh.now
+
+    node = await mesh.node("worker")
+    agent = await node.serve(fetch)
+    first = await (await node.remote(fetch).spawn()).result()
+    await asyncio.sleep(0.1)
+    await agent.close()
+    mesh.simulation.host("worker").clock.step_wall(step_s)
+    await node.serve(fetch)
+    assert await node.remote(fetch)() - first < 1  # calls are not limited
+    assert wait_s <= await (await node.remote(fetch).spawn()).result() - first < wait_s + 2
+    assert zmesh.IncidentKind.QUEUE_STALLED not in [each.kind for each in node.past_incidents()]
+
+
+@computes
+@pytest.mark.parametrize("limit", [None, 3])
+@simulated
+async def test_a_key_at_its_limit_delays_no_other_key(mesh, limit):
+    running = Counter()
+    peaks = Counter()
+
+    @zmesh.function(durable=True, concurrency=2, concurrency_key="order.item", concurrency_per_key=limit)
+    async def ship(order: Order) -> float:
+        running[order.item] += 1
+        peaks[order.item] = max(peaks[order.item], running[order.item])
+        await asyncio.sleep(0.5)
+        running[order.item] -= 1
+        return mesh.now
+
+    node = await three_workers(mesh, ship)
+    busy = await asyncio.gather(*(node.remote(ship).spawn(Order("tea", count)) for count in range(11)))
+    busy.append(await node.jobs.spawn("ship", b'{"order": {"item": "tea"}}'))
+    began = mesh.now
+    assert await (await node.remote(ship).spawn(Order("rum"))).result() - began < 0.7
+    ends = [await job.result() for job in busy]
+    assert peaks == {"tea": limit or 1, "rum": 1}
+    assert ends[-1] - began < 0.6 * 12 / (limit or 1)
+
+
+@zmesh.function(durable=True, concurrency_key=("customer", "region"), retries=1)
+async def review(context: zmesh.Context, customer: str, region: str = "eu", scan: bytes = b"") -> None:
+    await context.input("Approved?", bool)
+
+
+@computes
+@directed
+async def test_a_job_keeps_its_key_through_the_loss_of_its_worker(mesh):
+    store = await mesh.node("store")
+    worker = await mesh.node("worker", voter=False)
+    await worker.call(worker.network.serve, review)
+    first = await store.call(lambda: store.network.remote(review).spawn("ada"))
+    await store.call(until, first, zmesh.JobState.ASKING)
+    second = await store.call(lambda: store.network.remote(review, priority=zmesh.MessagePriority.HIGH).spawn("ada"))
+    mesh.kill("worker")
+    await store.call(store.network.serve, review)
+    await asyncio.sleep(8)
+    assert [(await store.call(job.status)).starts for job in (first, second)] == [2, 0]
+    await store.call(first.answer, True)
+    await store.call(until, second, zmesh.JobState.ASKING)
+
+
+@computes
+@simulated
+async def test_cancelling_frees_a_key_and_a_retry_waits_for_it(mesh):
+    node = await mesh.node("worker")
+    scan = bytes(400_000)  # one read cannot return the arguments of all three
+    first, second, other = [await node.remote(review).spawn("ada", region, scan) for region in ("eu", "eu", "us")]
+    await node.serve(review)
+    await until(first, zmesh.JobState.ASKING)
+    await until(other, zmesh.JobState.ASKING)
+    assert (await second.status()).starts == 0
+    await first.cancel()
+    await until(second, zmesh.JobState.ASKING)
+    await first.retry()
+    await asyncio.sleep(2)
+    assert (await first.status()).state == "queued"
+    await second.answer(True)
+    await until(first, zmesh.JobState.ASKING)
+
+
+@computes
+@simulated
+async def test_a_job_whose_key_cannot_be_decoded_says_so(mesh):
+    @zmesh.function(durable=True, name="review")
+    def later_version(customer: int) -> None:
+        pass
+
+    node = await serving(mesh, review)
+    job = await node.remote(later_version).spawn(7)
+    await asyncio.sleep(2)
+    assert "cannot decode" in (await job.status()).obstacle
+
+
+async def waits_for_ten_minutes(mesh):
+    node = await mesh.node("worker")
+    await node.call(node.network.serve, review)
+    first, _ = [await node.call(lambda: node.network.remote(review).spawn("ada")) for _ in range(2)]
+    await asyncio.sleep(598)
+    assert await node.call(node.network.problems) == []
+    await asyncio.sleep(4)
+    (problem,) = await node.call(node.network.problems)
+    assert (problem.kind, first.id in problem.reason) == ("concurrency_key_stalled", True)
+    await node.call(first.answer, True)
+    await asyncio.sleep(1)
+    assert await node.call(node.network.problems) == []
+
+
+@computes
+def test_a_key_that_keeps_jobs_waiting_for_ten_minutes_is_reported():
+    directed(waits_for_ten_minutes, longest_s=700)()
+
+
+@pytest.mark.parametrize("how", ["time limit", "cancel"])
+def test_a_thread_that_outlives_its_job_keeps_the_key(tmp_path, how):
+    has_started = threading.Event()
+    may_end = threading.Event()
+
+    @zmesh.function(durable=True, concurrency_key="customer")
+    def export(customer: str, hangs: bool) -> bool:
+        has_started.set()
+        return may_end.wait(PATIENCE_S) if hangs else may_end.is_set()
+
+    async def main():
+        async with zmesh.AgentNetwork(config(tmp_path, "worker")) as node, asyncio.timeout(PATIENCE_S):
+            await node.serve(export)
+            hung = await node.remote(export, time_limit_s=1 if how == "time limit" else None).spawn("ada", True)
+            waiting = await node.remote(export).spawn("ada", False)
+            await asyncio.to_thread(has_started.wait)
+            if how == "cancel":
+                await hung.cancel()
+            with pytest.raises((zmesh.HandlerFailed, zmesh.JobCancelled)):
+                await hung.result()
+            for _ in range(3):  # time enough for the waiting job to start, if it could
+                assert await (await node.remote(export).spawn("bob", False)).result() is False
+            may_end.set()
+            assert await waiting.result() is True
+
+    asyncio.run(main())
