@@ -17,7 +17,7 @@ from zmesh.base.model import MessageType
 from zmesh.errors import InvalidArguments, MessageTooLarge, UsageError
 from zmesh.functions.catalog import AS_JSON, DESCRIBE, DESCRIPTION_HASH_KEY, hash_of
 from zmesh.functions.context import Invocation, PlainCall
-from zmesh.functions.decorator import FunctionOptions, check_durable_name
+from zmesh.functions.decorator import JOB_OPTIONS, FunctionOptions, check_durable_name
 from zmesh.functions.encoding import Mismatch, is_json, write
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.signatures import Signature
@@ -75,7 +75,11 @@ class FunctionServer:
         fields = msgspec.structs.asdict(info)
         if not options.durable:
             del fields["durable"]
-        self._description = msgspec.json.encode(fields)
+        given = {name: getattr(options, name) for name in JOB_OPTIONS if name != "retries"}
+        fields["job_options"] = {name: value for name, value in given.items() if value is not None}
+        if not fields["job_options"]:
+            del fields["job_options"]
+        self._description = msgspec.json.encode(fields, enc_hook=str)  # ``serve`` validates the options later
         self.metadata = {DESCRIPTION_HASH_KEY: hash_of(self._description)}
         self.slots: Slots | None = None
         if options.concurrency:

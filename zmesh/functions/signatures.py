@@ -56,6 +56,7 @@ class FunctionInfo(msgspec.Struct, kw_only=True, frozen=True):
     result: dict[str, Any] = {}  # the JSON schema of its result, or of each item
     raises: tuple[str, ...] = ()  # the names of the errors that it declares
     nodes: tuple[str, ...] = ()  # the nodes that serve it
+    job_options: dict[str, Any] = {}  # its schedule and limits, under the keywords of ``@zmesh.function``
 
 
 class ContextParameter:

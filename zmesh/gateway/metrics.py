@@ -250,6 +250,7 @@ def _jobs(counts: Sequence[JobCounts], node: Mapping[str, str]) -> Iterator[Metr
     jobs = GaugeMetricFamily("zmesh_jobs", "Jobs of the mesh, by state.", labels=[*labels, "state"])
     workers = GaugeMetricFamily("zmesh_job_workers", "Nodes that can run the jobs of a function.", labels=labels)
     stuck = GaugeMetricFamily("zmesh_jobs_stuck", "Unfinished jobs that cannot continue.", labels=labels)
+    delayed = GaugeMetricFamily("zmesh_jobs_delayed", "Queued jobs that are not due yet.", labels=labels)
     without_worker = GaugeMetricFamily(
         "zmesh_jobs_without_worker", "Unfinished jobs for which no worker is available.", labels=labels
     )
@@ -259,9 +260,11 @@ def _jobs(counts: Sequence[JobCounts], node: Mapping[str, str]) -> Iterator[Metr
             jobs.add_metric([*values, state.value], getattr(each, state.value))
         workers.add_metric(values, each.workers)
         stuck.add_metric(values, each.stuck)
+        delayed.add_metric(values, each.delayed)
         lacks_worker = each.obstacle and not each.workers
-        without_worker.add_metric(values, each.queued + each.running + each.asking if lacks_worker else 0)
-    yield from (jobs, workers, stuck, without_worker)
+        due = each.queued - each.delayed
+        without_worker.add_metric(values, due + each.running + each.asking if lacks_worker else 0)
+    yield from (jobs, workers, delayed, stuck, without_worker)
 
 
 def _audit(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Metric]:

@@ -128,7 +128,7 @@ class JobCounts(JsonStruct, frozen=True, kw_only=True):
     """How many jobs of one function are in each state. Ended jobs count while they are kept."""
 
     function: str  # the function's name
-    queued: int = 0  # jobs that are waiting for a worker
+    queued: int = 0  # jobs that are waiting for a worker, a limit or their time
     running: int = 0  # jobs that are running or sleeping
     asking: int = 0  # jobs that are waiting for input
     done: int = 0  # jobs that succeeded
@@ -136,9 +136,10 @@ class JobCounts(JsonStruct, frozen=True, kw_only=True):
     cancelled: int = 0  # jobs that were cancelled
     workers: int = 0  # the number of workers that currently accept these jobs
     obstacle: str = ""  # why some of these jobs cannot continue, and what to do; otherwise ""
-    oldest_queued_ms: int = 0  # when the oldest queued job was spawned; 0 if there is none
+    oldest_queued_ms: int = 0  # when the oldest queued job was spawned or became due; 0 if none is due
     blocked: int = 0  # jobs whose code has diverged from their history
     stuck: int = 0  # the unfinished jobs that cannot continue, for the reason in ``obstacle`` or for another
+    delayed: int = 0  # those of the queued jobs that wait for their start time, or for the backoff before a retry
 
 
 @exported_from("zmesh")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, suppress
 from math import inf
 from typing import Final, NamedTuple
@@ -371,18 +371,21 @@ class JobStore(ABC):
         return self.blocked_reason or record.obstacle or (self.stall_reason if is_in_line else "")
 
     def status_of(self, record: JobRecord, status: KeyValue) -> JobStatus:
-        """The public form of a record. Without any worker, a job that is stored as running counts as queued."""
+        """The public form of a record."""
         fields = {name: getattr(record, name) for name in _PUBLIC_FIELDS}
         fields["function"] = self.function
         fields["id"] = status.key.removeprefix(self.keys.status)
         fields["cursor"] = str(status.create_revision)
         fields["trace_id"] = record.trace.get("traceparent", "")[3:35]
         fields["obstacle"] = self.obstacle_of(record)
-        if record.is_blocked and record.state is JobState.QUEUED:
-            fields["state"] = JobState.BLOCKED
-        elif self.blocked_reason and record.state is JobState.RUNNING:
-            fields["state"] = JobState.QUEUED
+        fields["state"] = self.state_of(record)
         return JobStatus(**fields)
+
+    def state_of(self, record: JobRecord) -> JobState:
+        """Without any worker, a job that is stored as running counts as queued."""
+        if record.is_blocked and record.state is JobState.QUEUED:
+            return JobState.BLOCKED
+        return JobState.QUEUED if self._lacks_workers and record.state is JobState.RUNNING else record.state
 
     async def schedule(self) -> JobSchedule | None:
         """See ``Jobs.schedules``."""
@@ -642,14 +645,16 @@ class JobStore(ABC):
         record, _ = self._decode(job_id, item_at(done, 0))
         return item_at(done, 1) is None and bool(record.question_id) and answer_key.endswith(record.question_id)
 
-    async def cancel(self, job_id: str, *, with_parent: bool = False) -> bool:
+    async def cancel(
+        self, job_id: str, *, with_parent: bool = False, only_if: Callable[[JobRecord], bool] | None = None
+    ) -> bool:
         """See ``Job.cancel``. Any write to the job's open key breaks the fence of its worker."""
         open_key = self.keys.open + job_id
         while True:
             done = await self.strong.read((Get(self.keys.status + job_id), Get(open_key)), self.timeout_s)
             record, _ = self._decode(job_id, item_at(done, 0))
             entry = item_at(done, 1)
-            if record.has_ended:
+            if record.has_ended or (only_if is not None and not only_if(record)):
                 return False
             if entry is None:  # no worker writes such a status
                 raise WrongJobState(
