@@ -85,7 +85,7 @@ nav:
           - Handle errors, timeouts and cancellation: guides/errors-and-timeouts.md
           - Write jobs that resume safely: guides/job-steps.md
           - Resolve stuck jobs: guides/stuck-jobs.md
-          - Run periodic and singleton tasks: guides/periodic-tasks.md
+          - Run scheduled and singleton tasks: guides/periodic-tasks.md
           - Test your application: guides/testing.md
       - Messages and state:
           - Send messages between agents: guides/agents.md
@@ -136,6 +136,7 @@ nav:
           - Functions: reference/functions.md
           - Types: reference/types.md
           - Jobs: reference/jobs.md
+          - Schedules and limits: reference/scheduling.md
           - reference/replay.md
           - reference/workers.md
           - reference/clients.md
