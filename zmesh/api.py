@@ -3,6 +3,7 @@
 from typing import TYPE_CHECKING
 
 from zmesh.base.config import NetworkConfig, Timings
+from zmesh.base.function_history import FunctionHistory
 from zmesh.base.incidents import Incident, IncidentKind
 from zmesh.base.lazy import find
 from zmesh.base.model import (
@@ -179,6 +180,7 @@ __all__ = [
     "Explanation",
     "Fence",
     "Flag",
+    "FunctionHistory",
     "FunctionInfo",
     "HandlerFailed",
     "HealthCheck",

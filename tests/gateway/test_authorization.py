@@ -41,6 +41,7 @@ HTTP = {
     "GET /v1/events": (ANY_TOKEN, "..."),
     "GET /v1/live": (ANY_TOKEN, "..."),
     "GET /v1/functions": (ANY_TOKEN, ""),  # test_functions.py shows what each list leaves out
+    "GET /v1/function-history": (ANY_TOKEN, ""),  # test_mesh_view.py shows what it leaves out
     "POST /mcp": (ANY_TOKEN, ""),
     "POST /a2a/{name:path}": (ANY_TOKEN,),  # a frontend of its own, below
     "GET /mcp": (ANY_TOKEN, "?functions=*..."),

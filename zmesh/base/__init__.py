@@ -8,6 +8,7 @@ of zmesh except ``zmesh.errors``. Put code here only if several components need 
     records.py      what a node announces about itself to the other members
     incidents.py    faults and refusals that an operator should know of, and the log that deduplicates them
     statistics.py   counters and histograms, and their snapshots
+    function_history.py   per-minute statistics of functions, for one node and summed for a mesh
     limits.py       size limits of the wire protocol
     wildcards.py    names with ``*`` and ``>``, and an index that matches them
     backoff.py      exponential backoff with jitter

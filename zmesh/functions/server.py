@@ -23,7 +23,8 @@ from zmesh.functions.exceptions import expected_error
 from zmesh.functions.signatures import Signature
 from zmesh.functions.thread_pool import PinnedThread, ThreadPool, outcome_of, raise_as_failure
 from zmesh.messaging.context import NodeContext
-from zmesh.messaging.mailboxes.handlers import is_coroutine_function, is_resumable, resumable
+from zmesh.messaging.mailboxes.handlers import EARLY_S, is_coroutine_function, is_resumable, resumable
+from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.routes.router import CONCURRENCY_KEY
 from zmesh.messaging.rpc.slots import Slots
@@ -62,6 +63,8 @@ class FunctionServer:
         self.raises = options.raises
         self._max_bytes = runtime.max_message_bytes
         self._context = context
+        self.history = runtime.history.series(self.name, "calls")
+        self._clock = runtime.clock
         self.is_durable = options.durable
         self.retries = options.retries
         if options.durable and signature.is_stream:
@@ -99,6 +102,7 @@ class FunctionServer:
         self._yields_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
         self._is_plain = not (is_coroutine_function(function) or self._yields_async)
         self._is_direct = not (self._is_plain or options.concurrency or signature.takes_context)
+        self._max_running = options.concurrency or (DEFAULT_THREADS if self._is_plain else None)
         self.handler: Any = resumable(partial(self._handle)) if is_resumable(function) else self._handle
 
     async def _handle(self, message: ReceivedMessage) -> Any:
@@ -110,9 +114,11 @@ class FunctionServer:
         if payload[:1] == DESCRIBE:
             self._forgo(message)
             return self._answer_about_function(payload)
+        began = self._clock()
         try:
             arguments = signature.read_arguments(payload)
         except BaseException:
+            self.history.record_error(began)
             self._forgo(message)
             raise
         if self._access.policy is not None:
@@ -122,13 +128,29 @@ class FunctionServer:
             return items if message._is_stream or is_json(payload) else await self._listed(items)
         try:
             result = await (self._function(**arguments) if self._is_direct else self._run(message, arguments))
-        except Exception as error:
-            self._raise_if_expected(error, message)
-            raise
         except BaseException as error:
-            raise_as_failure(error)
+            self._fail(error, message, began)
             raise
-        return signature.write_result(result, is_json(payload))
+        try:
+            reply = signature.write_result(result, is_json(payload))
+        except Exception:
+            self.history.record_error(began)
+            raise
+        self.history.record(began, message._deadline)
+        return reply
+
+    def _fail(self, error: BaseException, message: ReceivedMessage, began: float) -> None:
+        """Count a call that has raised, and raise what its caller should get instead, if anything."""
+        if isinstance(error, (asyncio.CancelledError, GeneratorExit)):
+            self.history.record(began, None if message._deadline is None else message._deadline - EARLY_S)
+        elif isinstance(error, self.raises):
+            self.history.record(began)
+        else:
+            self.history.record_error(began)
+        if isinstance(error, Exception):
+            self._raise_if_expected(error, message)
+        else:
+            raise_as_failure(error)
 
     def _answer_about_function(self, payload: bytes) -> bytes:
         """The description, or what a caller wants to know about the arguments of a job. The function does not run."""
@@ -175,6 +197,10 @@ class FunctionServer:
             raise_as_failure(error)
             raise
 
+    def waiting_in(self, mailbox: Mailbox) -> int:
+        """The calls that have arrived, and wait for a handler, a concurrency slot or a thread."""
+        return mailbox.queued + (max(0, mailbox.running - self._max_running) if self._max_running else 0)
+
     def close(self) -> None:
         """Threads end when their calls do."""
         self.threads.close()
@@ -200,6 +226,7 @@ class FunctionServer:
         write = self.signature.write_result
         as_json = is_json(message.payload)
         skipped = message.offset
+        began = self._clock()
         slot = None if self.slots is None else await _CallSlot.taken(self.slots, message)
         try:
             async with aclosing(call() if self._yields_async else self._source(call, slot)) as items:
@@ -213,12 +240,11 @@ class FunctionServer:
                     if context is not None:
                         context.stop()
                     raise
-        except Exception as error:
-            self._raise_if_expected(error, message)
-            raise
         except BaseException as error:
-            raise_as_failure(error)
+            self._fail(error, message, began)
             raise
+        else:
+            self.history.record(began)
         finally:
             if slot is not None:
                 slot.leave()

@@ -287,6 +287,7 @@ async def serving(network: AgentNetwork, settings: ServerSettings) -> AsyncItera
             url = _url_of(listeners[0], "https" if settings.has_tls else "http")
             info = network.info()
             Keystore(network.config.home, info.mesh).announce_gateway(info.node_id, url)
+            await network.function_history()  # collect from now on: a worker may crash before anybody looks
             yield url
         finally:
             gateway.close()

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Final
 
+from zmesh.base.function_history import HistoryRecorder
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.timers import IDLE_INTERVAL_S, Timers
@@ -62,6 +63,7 @@ class NodeContext:
         self.least_wait_s = least_wait_s
         self.statistics = Counters()
         self.ended_jobs = {"done": 0, "failed": 0}  # by the workers of this node
+        self.history = HistoryRecorder(self.clock, self.wall_ms)
         self.loop_delays = DurationCounter()
         self.losses = Losses(node_id, self.statistics, self.wall_ms)
         self.tracing = Tracing(node_id)

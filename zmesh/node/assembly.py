@@ -33,6 +33,7 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.node.admin.activity import MeshActivity
 from zmesh.node.admin.audit_search import AuditSearch
 from zmesh.node.admin.auditor import Auditor
+from zmesh.node.admin.history import HistoryCollector
 from zmesh.node.admin.inventory import MeshInventory
 from zmesh.node.admin.one_way import HALF_CONNECTED, OneWayDiagnosis
 from zmesh.node.admin.pairing import Pairing, PairingHello
@@ -207,6 +208,7 @@ class Node:
         )
         self.audit_search = AuditSearch(plane, registry, self.home.audit, self.rpc, self.propagation)
         self.activity = MeshActivity(plane, registry, self.rpc, self.statistics, self.problems, self.propagation)
+        self.history = HistoryCollector(plane, registry, self.rpc)
         self.recovery = RecoveryService(plane, registry, self.rpc, self.auditor, lambda: self.state_host)
         self.inventory = MeshInventory(plane, registry, self.home, self.rpc)
         self._stall_detector = StallDetector(

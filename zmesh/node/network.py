@@ -28,6 +28,7 @@ from typing import (
 from msgspec.structs import replace
 
 from zmesh.base.config import NetworkConfig, parse_peer_addresses
+from zmesh.base.function_history import FunctionHistory
 from zmesh.base.incidents import Incident
 from zmesh.base.lazy import load
 from zmesh.base.model import AgentMessage, Capability, DistributedState, Overflow, message_sources
@@ -493,6 +494,14 @@ class AgentNetwork(RemoteFactory):
         check_seconds(timeout_s=timeout_s)
         node = await self._synced_node()
         return await node.activity.of(node_id, timeout_s)
+
+    async def function_history(self, name: str | None = None) -> list[FunctionHistory]:
+        """The rate, errors, latency and queue of all functions over the last hour; with ``name``, of that one.
+
+        The first call fetches the hour from the running nodes. From then on, busy nodes report to this one every 5 s,
+        and their numbers remain when they end. Raises ``NotJoined``.
+        """
+        return await self._node_on_loop.history.read(name)
 
     async def ping(self, node_id: str, timeout_s: float = 5.0) -> float:
         """Measure the round trip of a message to a node and its acknowledgement, in seconds.

@@ -9,7 +9,8 @@ from pathlib import Path
 import jsonschema
 
 from tests.gateway.http.test_rest import described, events
-from tests.gateway.support.gateways import gateway
+from tests.gateway.support.gateways import gateway, new_token
+from tests.gateway.support.office import double, plain
 from tests.support.real_meshes import Mesh, in_loop
 from zmesh.gateway.services.mesh_view import MeshSampler
 
@@ -80,3 +81,24 @@ async def test_who_leads_and_who_holds_a_lock_is_reported(tmp_path: Path) -> Non
             ("lock", "printer", b""),
             ("leader", "trainers", b"me"),
         ]
+
+
+@in_loop
+async def test_a_token_sees_the_history_of_its_functions_and_an_operator_that_of_jobs(tmp_path: Path) -> None:
+    async with gateway(tmp_path) as (network, client):
+        await network.serve(plain)
+        await network.serve(double)
+        await (await network.remote(double).spawn(1)).result()
+        guest = {"Authorization": f"Bearer {new_token(network, 'guest', may=['ask double'])}"}
+
+        async def series(query: str = "", headers: dict[str, str] | None = None) -> list[str]:
+            async with client.get(f"/v1/function-history{query}", headers=headers) as answer:
+                return [f"{each['function']} {each['kind']}" for each in await answer.json()]
+
+        assert await series() == ["double calls", "double jobs", "plain calls"]
+        assert await series("?function=plain") == ["plain calls"]
+        assert await series(headers=guest) == ["double calls"]
+        assert await series("?function=plain", guest) == []
+        async with client.get("/v1/live", headers=guest) as answer:
+            _, view = await anext(events(answer))
+        assert view["functions"] == {"double": ["desk"]}

@@ -125,6 +125,7 @@ async def test_every_operation_answers_as_it_is_described(tmp_path: Path) -> Non
             ("state", "GET", "/v1/state", None),
             ("state", "GET", "/v1/state?strong=true&prefix=d", None),
             ("leaders", "GET", "/v1/leaders", None),
+            ("function_history", "GET", "/v1/function-history", None),
             ("losses", "GET", "/v1/losses?count=5", None),
             ("incidents", "GET", "/v1/incidents", None),
             ("audit", "GET", "/v1/audit", None),

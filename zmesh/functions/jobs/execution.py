@@ -172,6 +172,7 @@ class Execution(JobInvocation):
         """Run the function, and store its outcome. Raises the store's errors, such as ``Refused``."""
         limit_s = self.record.time_limit_s or self._context.settings.time_limit_s
         timer = self._lifecycle.loop.call_later(limit_s, self._time_out, limit_s) if limit_s else None
+        began = self._runtime.clock()
         try:
             self._lifecycle.start()
             try:
@@ -181,6 +182,7 @@ class Execution(JobInvocation):
                     self._lifecycle.stop()  # unless the cancellation comes from there, the worker is being closed
                 outcome = error
             self._lifecycle.end()
+            self._count_attempt(outcome, began)
             await (self._storing_timeout or self._store_outcome(outcome))
         finally:
             if timer is not None:
@@ -188,6 +190,14 @@ class Execution(JobInvocation):
             self.close()
         if self._claim.store_error is not None:
             raise self._claim.store_error
+
+    def _count_attempt(self, outcome: StoredResult | BaseException, began: float) -> None:
+        """Add the attempt to its function's history, unless the job was cancelled or has moved."""
+        history = self._runtime.history.series(self.function, "jobs")
+        if self._storing_timeout or isinstance(outcome, Exception):
+            history.record_error(began)
+        elif not isinstance(outcome, BaseException):
+            history.record(began)
 
     async def _call_function(self, data: Sequence[KeyValue]) -> StoredResult:
         server = self._context.server

@@ -15,6 +15,7 @@ from starlette.routing import Route
 
 from zmesh import (
     Explanation,
+    FunctionHistory,
     Holder,
     Incident,
     Loss,
@@ -25,7 +26,7 @@ from zmesh.gateway.http.context import caller_of, gateway_of
 from zmesh.gateway.http.operations import QueryParams, operation
 from zmesh.gateway.http.rest import NoParams, json_response
 from zmesh.gateway.http.sse import Events, event_stream
-from zmesh.gateway.services.functions import is_hidden
+from zmesh.gateway.services.functions import ASK, is_hidden
 from zmesh.gateway.services.mesh_view import LiveMesh
 from zmesh.security import Act, AuditEntry, Keystore
 
@@ -68,6 +69,10 @@ class CountParams(QueryParams, frozen=True):
     count: Annotated[int, Meta(ge=1, le=1000, description="maximum number of results")] = 100
 
 
+class HistoryParams(QueryParams, frozen=True):
+    function: Annotated[str | None, Meta(description="only this function")] = None
+
+
 class Leaders(Struct, frozen=True):
     """The leaders in the mesh.
 
@@ -86,10 +91,26 @@ async def live(request: Request, _: NoParams) -> Response:
     async def views() -> Events:
         async for whole in gateway_of(request).sampler.views():
             shown = [agent for agent in whole.agents if not is_hidden(caller, agent.info)]
-            view = replace(whole, agents=shown, agent_count=whole.agent_count - len(whole.agents) + len(shown))
+            agent_count = whole.agent_count - len(whole.agents) + len(shown)
+            functions = {name: nodes for name, nodes in whole.functions.items() if caller.may(ASK, name)}
+            view = replace(whole, agents=shown, agent_count=agent_count, functions=functions)
             yield "mesh", view if caller.may(Act.ADMINISTER, "the mesh") else view.without_details()
 
     return await event_stream(request, views())
+
+
+@operation("GET", "/v1/function-history", HistoryParams, list[FunctionHistory])
+async def function_history(request: Request, params: HistoryParams) -> Response:
+    """The rate, errors, latency and queue of the functions that you may call, per minute over the last hour.
+
+    The numbers of jobs are included if you may administer the mesh.
+    """
+    caller = caller_of(request)
+    found = await gateway_of(request).network.function_history(params.function)
+    is_operator = caller.may(Act.ADMINISTER, "the mesh")
+    return json_response(
+        [each for each in found if (is_operator if each.kind == "jobs" else caller.may(ASK, each.function))]
+    )
 
 
 @operation("GET", "/v1/losses", CountParams, list[Loss])

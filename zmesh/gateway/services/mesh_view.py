@@ -31,10 +31,11 @@ from zmesh.base.model import MeshStatus, now_ms
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.statistics import FAULTY_LOSSES
 from zmesh.base.version import __version__
+from zmesh.gateway.services.functions import FUNCTION_KEY
 
 INTERVAL_S: Final = 1.0
 NODE_TIMEOUT_S: Final = 0.8  # for the answer of one node
-MAX_ASKED: Final = 100  # nodes; there are no rates for further ones
+MAX_ASKED: Final = 250  # nodes; there are no rates for further ones
 MAX_AGENTS: Final = 1000  # in one view
 LONGEST_S: Final = 10.0  # shown for durations above the last bucket of ``Durations``
 UNANSWERED_S: Final = 2.0  # two samples in a row
@@ -92,6 +93,7 @@ class LiveMesh(Struct, frozen=True, kw_only=True):
     agent_count: int
     traffic: list[tuple[str, str, float]]  # sender, receiver, and messages per second
     jobs_without_worker: list[Incident] | None = None  # one for each function; None if the store has not answered
+    functions: dict[str, list[str]] = {}  # the nodes that serve each, also beyond the first 1,000 agents
 
     def without_details(self) -> LiveMesh:
         """For callers that may not administer the mesh: they see the kinds of problems, but not their texts."""
@@ -187,6 +189,7 @@ class MeshSampler:
             agent_count=len(agents),
             traffic=[each for pair in pairs.values() for each in _traffic(*pair)],
             jobs_without_worker=jobs,
+            functions=_nodes_by_function(agents),
         )
 
     async def _jobs_without_worker(self) -> list[Incident] | None:
@@ -246,6 +249,14 @@ class MeshSampler:
             sample = self._samples.get(agent.node_id)
             found.append(live if sample is None else _with_failures(live, sample.activity, failed))
         return found
+
+
+def _nodes_by_function(agents: list[AgentNode]) -> dict[str, list[str]]:
+    nodes: dict[str, list[str]] = {}
+    for agent in agents:
+        if FUNCTION_KEY in agent.metadata and agent.capabilities:
+            nodes.setdefault(agent.capabilities[0], []).append(agent.node_id)
+    return nodes
 
 
 def _with_failures(agent: LiveAgent, activity: NodeActivity, failed: float | None) -> LiveAgent:

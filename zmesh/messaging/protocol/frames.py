@@ -20,6 +20,7 @@ import msgspec
 from msgspec import Meta
 
 from zmesh.base.decoders import LateDecoder
+from zmesh.base.function_history import MinuteRecord
 from zmesh.base.limits import (
     MAX_FAILURE_DETAILS_BYTES,
     MAX_NUMBER,
@@ -787,6 +788,27 @@ class ReplicaReport(msgspec.Struct, array_like=True, frozen=True, tag=30):
     refusal: _Detail = ""
 
 
+SUPPORTS_HISTORY: Final = "supports_history"  # among the numbers of an ``ActivityReport``
+
+
+class AskHistory(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=31):
+    """A long poll for the statistics of a node's functions. Only for nodes that report ``SUPPORTS_HISTORY``."""
+
+    ticket: _Number
+    epoch: _Number  # of the last report; 0 if there was none
+    after: _Number  # the last revision in the reports of that epoch
+
+
+class HistoryReport(msgspec.Struct, array_like=True, frozen=True, tag=32):
+    """The answer to ``AskHistory``."""
+
+    ticket: _Number
+    epoch: _Number  # identifies the node's process
+    now_ms: _Timestamp
+    records: list[MinuteRecord]
+    has_more: bool
+
+
 ControlMessage = (
     AskOutcome
     | OutcomeReport
@@ -819,6 +841,8 @@ ControlMessage = (
     | InventoryChanged
     | AskReplicas
     | ReplicaReport
+    | AskHistory
+    | HistoryReport
 )
 
 

@@ -136,6 +136,7 @@ class SlotRequester:
         timer: asyncio.TimerHandle | None = None
         restarts_timeout = RESTARTS_TIMEOUT.get()
         inherited = DEADLINE.get()
+        history = runtime.history.series(to.name, "calls")
 
         def left() -> float:
             began = max(waiter.since, queue.moved_at) if restarts_timeout else waiter.since
@@ -147,9 +148,11 @@ class SlotRequester:
                 timer = runtime.loop.call_later(left_s + TIMER_STEP_S, check_time) if left_s < inf else None
             elif not waiter.grant.done():
                 runtime.statistics.requests_timed_out += 1
+                history.record_error(waiter.since)
                 waiter.grant.set_exception(_no_slot(timeout_s))
 
         check_time()
+        history.add_queued(1)
         try:
             return await waiter.grant, left()
         except BaseException:
@@ -159,6 +162,7 @@ class SlotRequester:
                 self._give_back(waiter.grant.result(), from_agent)
             raise
         finally:
+            history.add_queued(-1)
             if timer is not None:
                 timer.cancel()
 

@@ -5,6 +5,7 @@ collect the whole picture by calling the others through ``NodeRpc``. So most cla
 one kind of request. Their results name the nodes that did not answer.
 
 - ``activity``: the statistics, problems and lost messages of each node.
+- ``history``: the rate, errors, latency and queue of each function over the last hour.
 - ``stall_detection``: finds stalled links, blocked event loops and failing agents.
 - ``connectivity``: asks other machines to dial this node.
 - ``one_way``: explains peers to which connections work in only one direction.

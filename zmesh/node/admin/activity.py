@@ -22,6 +22,7 @@ from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import (
     MAX_DETAIL_CHARS,
     MAX_REPORTED,
+    SUPPORTS_HISTORY,
     ActivityReport,
     AskActivity,
     AskLosses,
@@ -106,7 +107,7 @@ class MeshActivity:
         )
 
     def _handle_request(self, reply_to: Outbox, request: AskActivity) -> None:
-        numbers: dict[str, int] = {}
+        numbers = {SUPPORTS_HISTORY: 1}
         durations: dict[str, tuple[int, list[int]]] = {}
         for name, value in msgspec.structs.asdict(self._statistics()).items():
             if isinstance(value, Durations):

@@ -26,6 +26,9 @@ class DelayQueue:
         self._heap: list[tuple[int, int, str]] = []  # the same entries, and some that were discarded
         self._timer: asyncio.TimerHandle | None = None
 
+    def __len__(self) -> int:
+        return len(self._entries)
+
     def add(self, job_id: str, due_ms: int, revision: int) -> None:
         """Jobs with the same time become due in the order of their revisions."""
         entry = due_ms, revision, job_id

@@ -107,7 +107,7 @@ class Worker:
 
         # The path of a free job: its delay, its concurrency key, the ready queue, and the rate limit.
         settings = context.settings
-        self._delayed = DelayQueue(self._runtime.wall_ms, self._enqueue_if_free)
+        self._delayed = DelayQueue(self._runtime.wall_ms, self._on_due)
         self._ready = ReadyQueue(self._loop.time)
         self._wakeup = self._ready.wakeup  # of the claim loop
         self._key_limiter: KeyLimiter | None = None
@@ -125,6 +125,7 @@ class Worker:
         self._deferred: set[str] = set()  # free, but an earlier attempt is still running on this node
 
         self._watchdog = QueueWatchdog(name, context.store)
+        self._history = self._runtime.history.series(self._store.function, "jobs")
         self._claimed_at = 0.0  # when the latest claim began
 
         self._store_error = self._loop.create_future()  # gets the first error of a job's task as its result
@@ -322,6 +323,14 @@ class Worker:
                 self._apply_other(entry)
         if has_worker_changes:
             self.prune_dead_workers()
+        self._record_queue_length()
+
+    def _on_due(self, job_id: str) -> None:
+        self._enqueue_if_free(job_id)
+        self._record_queue_length()
+
+    def _record_queue_length(self) -> None:
+        self._history.set_queued(max(0, len(self._open_jobs) - len(self._worker_by_job) - len(self._delayed)))
 
     def _apply_other(self, entry: KeyValue) -> None:
         """Pass on a key of the schedule or of a limit."""

@@ -1,0 +1,261 @@
+"""Per-minute statistics of functions: what one node records, and the sums for a mesh.
+
+Nothing here does I/O or sets a timer. ``node/admin/history.py`` carries the records from each node to the sums.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Collection, Mapping
+from itertools import count
+from math import inf
+from typing import Annotated, Final, Literal
+
+from msgspec import Meta, Struct
+
+from zmesh.base.public import exported_from
+
+MINUTE_MS: Final = 60_000
+KEPT_MINUTES: Final = 60
+MAX_SERIES: Final = 1000  # a function has one for its calls, and one for its jobs
+QUEUE_SAMPLE_S: Final = 1.0  # between two samples of a busy function's mailbox
+# Histogram buckets from 10 us to two days. Their midpoints are within 10 % of every duration in them.
+BUCKET_RATIO: Final = 2**0.25
+BUCKET_BOUNDS_S: Final = tuple(1e-5 * BUCKET_RATIO**index for index in range(137))
+
+WorkKind = Literal["calls", "jobs"]
+SeriesKey = tuple[str, WorkKind]  # with the function's name
+_Count = Annotated[int, Meta(ge=0, le=2**48)]
+_Bucket = Annotated[int, Meta(ge=0, le=len(BUCKET_BOUNDS_S))]
+
+
+@exported_from("zmesh")
+class FunctionHistory(Struct, frozen=True, kw_only=True):
+    """The calls or the job attempts of one function in the last hour, on all nodes.
+
+    Each list of numbers has 60 entries, one per minute. The last is the current minute, which is incomplete.
+    """
+
+    function: str  # the function's name
+    kind: str  # "calls" or "jobs"
+    start_ms: int  # the start of the first minute, in ms since the epoch
+    finished: list[int]  # calls or attempts that ended in each minute, including those that failed
+    errors: list[int]  # those that failed or timed out
+    queued: list[int]  # the peak length of the queue
+    p50_ms: list[float | None]  # the median duration on the worker; None if nothing has finished
+    p95_ms: list[float | None]  # the 95th percentile
+    hour_p50_ms: float | None  # the median of the whole hour
+    hour_p95_ms: float | None  # the 95th percentile of the whole hour
+    missing_nodes: list[str]  # workers that are unreachable or run an earlier version, so the numbers may be too low
+
+
+class MinuteRecord(Struct, array_like=True):
+    """One minute of one series on one node. It is part of the wire format (docs/spec/03, section 11)."""
+
+    function: Annotated[str, Meta(max_length=500)]
+    kind: WorkKind
+    minute: _Count  # since the epoch, by the node's clock
+    durations: dict[_Bucket, _Count]
+    errors: _Count = 0
+    queue_peak: _Count = 0
+    queue_last: _Count = 0
+    revision: _Count = 0  # orders the changes of all records of a node
+
+
+# -- one node ----------------------------------------------------------------------------------------------------------
+
+
+class SeriesRecorder:
+    """Records the calls or the job attempts of one function on one node.
+
+    ``record`` runs for every call, so it only increments a bucket. Everything else is in ``_refresh``, which runs once
+    per second while there is work, and for the first change after the records were read.
+    """
+
+    def __init__(self, key: SeriesKey, owner: HistoryRecorder) -> None:
+        self._key = key
+        self._owner = owner
+        self.clock = owner.clock
+        self.records: deque[MinuteRecord] = deque(maxlen=KEPT_MINUTES)
+        self._durations: dict[int, int] = {}  # of the last record
+        self._refresh_at = -inf
+        self._queued = 0
+        self._mailbox_queue: Callable[[], int] = int
+
+    def record(self, began: float, deadline: float | None = None) -> None:
+        """Count a call or an attempt that has just ended; after its deadline, as an error. Times are by ``clock``."""
+        now = self.clock()
+        if now >= self._refresh_at:
+            self._refresh()
+        self._durations[bisect_left(BUCKET_BOUNDS_S, now - began)] += 1
+        if deadline is not None and now > deadline:
+            self.records[-1].errors += 1
+
+    def record_error(self, began: float) -> None:
+        self.record(began)
+        self.records[-1].errors += 1
+
+    def set_queued(self, length: int) -> None:
+        if length == self._queued and self.records:
+            return
+        if self.clock() >= self._refresh_at:
+            self._refresh()
+        self._queued = length
+        self._note_queue(length)
+
+    def add_queued(self, change: int) -> None:
+        self.set_queued(self._queued + change)
+
+    def sample_queue_with(self, mailbox_queue: Callable[[], int]) -> None:
+        """Include a queue that changes too often for ``set_queued``."""
+        self._mailbox_queue = mailbox_queue
+
+    def mark_read(self) -> None:
+        """Give the next change a new revision."""
+        self._refresh_at = -inf
+
+    def sample_queue(self) -> None:
+        """Waiting calls count as a change, so that they are reported even if none ends."""
+        if self._key[1] == "calls" and (self._queued or self._mailbox_queue()):
+            self._refresh()
+
+    def _refresh(self) -> None:
+        minute, elapsed_ms = divmod(self._owner.wall_ms(), MINUTE_MS)
+        if not self.records or self.records[-1].minute != minute:
+            self._durations = defaultdict(int)
+            self.records.append(MinuteRecord(*self._key, minute, self._durations))
+        self._refresh_at = self.clock() + min(QUEUE_SAMPLE_S, (MINUTE_MS - elapsed_ms) / 1000)
+        self._note_queue(self._queued + self._mailbox_queue())
+        self.records[-1].revision = self._owner.note_change()
+
+    def _note_queue(self, length: int) -> None:
+        record = self.records[-1]
+        record.queue_last = length
+        record.queue_peak = max(record.queue_peak, length)
+
+
+class HistoryRecorder:
+    """The series of one node. A reader remembers the last revision that it has seen, and asks for later changes."""
+
+    def __init__(self, clock: Callable[[], float], wall_ms: Callable[[], int]) -> None:
+        self.clock = clock
+        self.wall_ms = wall_ms
+        self.on_change: list[Callable[[], None]] = []  # called in the middle of a change: they must read it later
+        self._revisions = count(1)
+        self._series: dict[SeriesKey, SeriesRecorder] = {}
+
+    def series(self, function: str, kind: WorkKind) -> SeriesRecorder:
+        """Beyond ``MAX_SERIES``, the result is a recorder that nobody reads."""
+        key = function, kind
+        series = self._series.get(key)
+        if series is None:
+            series = SeriesRecorder(key, self)
+            if len(self._series) < MAX_SERIES:
+                self._series[key] = series
+        return series
+
+    def note_change(self) -> int:
+        """Returns the revision of the change."""
+        for callback in self.on_change:
+            callback()
+        return next(self._revisions)
+
+    def changes(self, after: int) -> list[MinuteRecord]:
+        """The records with a later revision, in order. Encode or copy them at once, and then call ``mark_read``."""
+        changed = [record for series in self._series.values() for record in series.records if record.revision > after]
+        return sorted(changed, key=lambda record: record.revision)
+
+    def mark_read(self) -> None:
+        for series in self._series.values():
+            series.mark_read()
+
+    def sample_queues(self) -> None:
+        for series in self._series.values():
+            series.sample_queue()
+
+
+# -- the mesh ----------------------------------------------------------------------------------------------------------
+
+
+class _MinuteTotal:
+    __slots__ = ("durations", "errors", "queue_last", "queue_peak")
+
+    def __init__(self) -> None:
+        self.durations: Counter[int] = Counter()
+        self.errors = 0
+        self.queue_peak = 0
+        self.queue_last = 0  # only of jobs, whose queue keeps its length until a worker reports another
+
+
+class HistoryTotals:
+    """The sums of all nodes' records. Their size does not depend on the number of nodes."""
+
+    def __init__(self) -> None:
+        self._series: dict[SeriesKey, dict[int, _MinuteTotal]] = {}  # by minute
+
+    def add(self, minute: int, record: MinuteRecord, previous: MinuteRecord | None) -> None:
+        """Add what is new in a record. ``previous`` is the last that was added for the same node and series."""
+        key = record.function, record.kind
+        if key not in self._series and len(self._series) >= MAX_SERIES:
+            return
+        if previous is None or previous.minute != record.minute:
+            previous = MinuteRecord(*key, record.minute, {})
+        minutes = self._series.setdefault(key, {})
+        total = minutes.setdefault(minute, _MinuteTotal())
+        total.durations.update(Counter(record.durations) - Counter(previous.durations))
+        total.errors += max(0, record.errors - previous.errors)
+        if record.kind == "jobs":  # all workers see the same queue
+            total.queue_peak = max(total.queue_peak, record.queue_peak)
+            total.queue_last = record.queue_last
+        else:
+            total.queue_peak += max(0, record.queue_peak - previous.queue_peak)
+        if len(minutes) > KEPT_MINUTES + 1:  # one more has the queue's length at the start of the hour
+            del minutes[min(minutes)]
+
+    def prune(self, now_minute: int, served: Collection[str]) -> None:
+        """Forget the functions that are not served, and have no record in the last hour."""
+        for key, minutes in list(self._series.items()):
+            if key[0] not in served and max(minutes) <= now_minute - KEPT_MINUTES:
+                del self._series[key]
+
+    def keys(self) -> list[SeriesKey]:
+        return list(self._series)
+
+    def history(self, key: SeriesKey, now_minute: int, missing_nodes: list[str]) -> FunctionHistory:
+        minutes = self._series.get(key, {})
+        first = now_minute - KEPT_MINUTES + 1
+        empty = _MinuteTotal()
+        totals = [minutes.get(minute, empty) for minute in range(first, now_minute + 1)]
+        earlier = [minute for minute in minutes if minute < first]
+        carried = minutes[max(earlier)].queue_last if earlier else 0
+        queued = []
+        hour: Counter[int] = Counter()
+        for total in totals:
+            queued.append(max(carried, total.queue_peak))
+            if total is not empty:
+                carried = total.queue_last
+                hour.update(total.durations)
+        return FunctionHistory(
+            function=key[0],
+            kind=key[1],
+            start_ms=first * MINUTE_MS,
+            finished=[total.durations.total() for total in totals],
+            errors=[total.errors for total in totals],
+            queued=queued,
+            p50_ms=[_percentile_ms(total.durations, 0.5) for total in totals],
+            p95_ms=[_percentile_ms(total.durations, 0.95) for total in totals],
+            hour_p50_ms=_percentile_ms(hour, 0.5),
+            hour_p95_ms=_percentile_ms(hour, 0.95),
+            missing_nodes=missing_nodes,
+        )
+
+
+def _percentile_ms(durations: Mapping[int, int], quantile: float) -> float | None:
+    remaining = quantile * sum(durations.values())
+    for bucket in sorted(durations):
+        remaining -= durations[bucket]
+        if remaining <= 0:
+            midpoint_s: float = BUCKET_BOUNDS_S[0] * BUCKET_RATIO ** (bucket - 0.5)
+            return round(1000 * midpoint_s, 3)
+    return None

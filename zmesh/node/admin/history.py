@@ -1,0 +1,236 @@
+"""The last hour of each function: every node reports its records, and a node with a gateway collects them.
+
+The collector long-polls. A node holds the request until it has something new, so an idle mesh has no traffic and no
+timers for this. Because the sums are at the collector, they survive the crash or the redeployment of a worker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from zmesh.base.function_history import MAX_SERIES, MINUTE_MS, FunctionHistory, HistoryTotals, MinuteRecord, SeriesKey
+from zmesh.base.model import NodeInfo, NodeStatus
+from zmesh.errors import NetworkError
+from zmesh.functions.catalog import DESCRIPTION_HASH_KEY, UNRESPONSIVE
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.node_rpc import NodeRpc
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.frames import SUPPORTS_HISTORY, ActivityReport, AskActivity, AskHistory, HistoryReport
+from zmesh.node.admin.activity import REPORT_BYTES
+from zmesh.registry.registry import Registry
+
+POLL_INTERVAL_S: Final = 5.0  # between two reports of a busy node: at most so much is lost when it ends
+FIRST_REPORT_S: Final = 1.0  # how long a reader waits for nodes that have only just been asked
+MAX_DEPARTED: Final = 256  # nodes whose cursors are kept, in case they were only cut off
+
+
+class HistoryReporter:
+    """Answers collectors with this node's records. Any member gets them, as it gets the node's other counters."""
+
+    def __init__(self, plane: DataPlane) -> None:
+        self._runtime = plane.runtime
+        self._recorder = plane.runtime.history
+        self._epoch = plane.runtime.incarnation  # the records outlive later incarnations of this process
+        self._held: dict[str, tuple[Outbox, AskHistory]] = {}  # by collector
+        self._changed = asyncio.Event()
+        self._recorder.on_change.append(self._on_change)
+        plane.dispatcher.register_control(AskHistory, self._handle_request)
+
+    async def local_report(self, request: AskHistory) -> HistoryReport:
+        """The long poll of this node's own collector."""
+        while (report := self._report(request)) is None:
+            self._changed.clear()
+            await self._changed.wait()
+        return report
+
+    def _handle_request(self, reply_to: Outbox, request: AskHistory) -> None:
+        if reply_to.closed is not None:
+            return
+        report = self._report(request)
+        if report is None:
+            self._held = {name: held for name, held in self._held.items() if held[0].closed is None}
+            self._held[reply_to.origin.node_id] = reply_to, request
+        else:
+            reply_to.send_control(report)
+
+    def _on_change(self) -> None:
+        self._changed.set()
+        for reply_to, request in self._held.values():
+            self._runtime.loop.call_soon(self._handle_request, reply_to, request)
+        self._held.clear()
+
+    def _report(self, request: AskHistory) -> HistoryReport | None:
+        """None if the collector is up to date."""
+        is_known = request.epoch == self._epoch
+        changes = self._recorder.changes(request.after if is_known else 0)
+        if is_known and not changes:
+            return None
+        records = []
+        room = REPORT_BYTES
+        for record in changes:
+            room -= len(msgspec.msgpack.encode(record))
+            if room < 0:
+                break
+            records.append(replace(record, durations=dict(record.durations)))
+        self._recorder.mark_read()
+        if room >= 0:
+            self._recorder.sample_queues()
+        return HistoryReport(request.ticket, self._epoch, self._runtime.wall_ms(), records, has_more=room < 0)
+
+
+class _HistoryCursor:
+    """How far the collector has read the records of one node."""
+
+    def __init__(self) -> None:
+        self.epoch = 0  # until the node has reported
+        self.revision = 0
+        self.latest: dict[SeriesKey, MinuteRecord] = {}  # only these records can still change
+
+
+class HistoryCollector:
+    """Follows the records of all nodes, from the first ``read`` until this node leaves."""
+
+    def __init__(self, plane: DataPlane, registry: Registry, rpc: NodeRpc) -> None:
+        self._runtime = plane.runtime
+        self._registry = registry
+        self._rpc = rpc
+        self._reporter = HistoryReporter(plane)
+        self._totals = HistoryTotals()
+        self._cursors: dict[str, _HistoryCursor] = {}
+        self._followers: dict[str, tuple[int, asyncio.Task[None]]] = {}  # with the node's incarnation
+        self._first_reports: dict[str, asyncio.Future[None]] = {}  # that no reader has waited for yet
+        self._is_started = False
+        self._has_functions = False  # a mesh without functions is never asked
+
+    async def read(self, name: str | None) -> list[FunctionHistory]:
+        """See ``AgentNetwork.function_history``."""
+        if not self._is_started:
+            self._is_started = True
+            self._runtime.tasks.supervise("collecting the history of functions", self._watch_nodes)
+        workers = self._workers()
+        if workers:
+            self._follow_all()
+        if self._first_reports:
+            await asyncio.wait(self._first_reports.values(), timeout=FIRST_REPORT_S)
+            self._first_reports.clear()
+        minute = self._runtime.wall_ms() // MINUTE_MS
+        self._totals.prune(minute, workers)
+        keys = self._totals.keys()
+        keys += [(function, "calls") for function in workers]
+        return [
+            self._totals.history(key, minute, sorted(filter(self._is_missing, workers.get(key[0], ()))))
+            for key in sorted(set(keys))
+            if name in (None, key[0])
+        ]
+
+    def _workers(self) -> dict[str, set[str]]:
+        """The nodes that serve each function."""
+        workers: dict[str, set[str]] = {}
+        for node_id in self._registry.names():
+            for agent in self._registry.agents_of(node_id).values():
+                if DESCRIPTION_HASH_KEY in agent.metadata and agent.capabilities:
+                    workers.setdefault(agent.capabilities[0], set()).add(node_id)
+        return workers
+
+    def _is_missing(self, node_id: str) -> bool:
+        node = self._registry.table.nodes.get(node_id)
+        cursor = self._cursors.get(node_id)
+        return node is None or node.status in UNRESPONSIVE or cursor is None or not cursor.epoch
+
+    async def _watch_nodes(self) -> None:
+        async for event in self._registry.watch():
+            if self._has_functions:
+                self._update_follower(event.node)
+            elif event.agent is not None and DESCRIPTION_HASH_KEY in event.agent.metadata:
+                self._follow_all()
+
+    def _follow_all(self) -> None:
+        """Nodes that serve no function are included, because calls wait for a concurrency slot at their caller."""
+        if not self._has_functions:
+            self._has_functions = True
+            for node in self._registry.nodes():
+                self._update_follower(node)
+
+    def _update_follower(self, node: NodeInfo) -> None:
+        name = node.node_id
+        is_wanted = node.status is not NodeStatus.DISCONNECTED and (node.is_self or not node.is_client)
+        if name in self._followers:
+            incarnation, task = self._followers[name]
+            if is_wanted and incarnation == node.incarnation:
+                return
+            task.cancel()
+            del self._followers[name]
+            self._end_first_report(name)
+            self._forget_departed(name)
+        if is_wanted:
+            cursor = self._cursors.setdefault(name, _HistoryCursor())
+            self._first_reports[name] = self._runtime.loop.create_future()
+            task = self._runtime.tasks.spawn(self._follow(name, cursor), "following the history of a node")
+            self._followers[name] = node.incarnation, task
+
+    def _forget_departed(self, latest: str) -> None:
+        self._cursors[latest] = self._cursors.pop(latest)
+        departed = [name for name in self._cursors if name not in self._followers]
+        for name in departed[:-MAX_DEPARTED]:
+            del self._cursors[name]
+
+    def _end_first_report(self, node_id: str) -> None:
+        future = self._first_reports.pop(node_id, None)
+        if future is not None:
+            future.set_result(None)
+
+    async def _follow(self, node_id: str, cursor: _HistoryCursor) -> None:
+        while node_id in self._registry.table.nodes:
+            with suppress(NetworkError):
+                if not await self._is_supported(node_id):
+                    cursor.epoch = 0
+                    break
+                await self._poll(node_id, cursor)
+            await asyncio.sleep(POLL_INTERVAL_S)
+        self._end_first_report(node_id)
+
+    async def _is_supported(self, node_id: str) -> bool:
+        if node_id == self._runtime.node_id:
+            return True
+        if not self._registry.table.supports_activity(node_id):
+            return False
+        activity = await self._rpc.call(node_id, AskActivity, ActivityReport)
+        return SUPPORTS_HISTORY in activity.numbers
+
+    async def _poll(self, node_id: str, cursor: _HistoryCursor) -> None:
+        """Raises ``NetworkError`` when the session with the node ends."""
+        while True:
+            request = partial(AskHistory, epoch=cursor.epoch, after=cursor.revision)
+            if node_id == self._runtime.node_id:
+                report = await self._reporter.local_report(request(0))
+            else:
+                report = await self._rpc.call(node_id, request, HistoryReport)
+            is_first = report.epoch != cursor.epoch
+            self._add(node_id, cursor, report)
+            if not report.has_more:
+                self._end_first_report(node_id)
+                await asyncio.sleep(0 if is_first else POLL_INTERVAL_S)
+
+    def _add(self, node_id: str, cursor: _HistoryCursor, report: HistoryReport) -> None:
+        if report.epoch != cursor.epoch:
+            cursor.epoch = report.epoch
+            cursor.revision = 0
+            cursor.latest.clear()
+        now_ms = self._runtime.wall_ms()
+        skew_minutes = round((now_ms - report.now_ms) / MINUTE_MS)
+        for record in report.records:
+            key = record.function, record.kind
+            cursor.revision = record.revision
+            is_of_worker = record.kind == "jobs" or sum(record.durations.values()) > record.errors
+            if is_of_worker and not self._runtime.access.may_offer(node_id, record.function):
+                continue
+            if key in cursor.latest or len(cursor.latest) < MAX_SERIES:
+                minute = min(record.minute + skew_minutes, now_ms // MINUTE_MS)
+                self._totals.add(minute, record, cursor.latest.get(key))
+                cursor.latest[key] = record
