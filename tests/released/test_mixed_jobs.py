@@ -96,6 +96,9 @@ async def test_jobs_move_between_workers_of_both_versions_and_repeat_no_step(tmp
             assert [step.name for step in await job.steps()].count("act") == 4
             await job.answer("3")
             assert await job.result() == await old(f"result order {job.id}") == RESULT
+        attempts = [(each.number, each.outcome) for each in await plain.attempts() if each.node == "new"]
+        assert attempts[-1] == (4, "done")
+        assert [(each.node, each.outcome) for each in await fresh.attempts()] == [("old", "done")]
 
     effects = Counter((tmp_path / "effects").read_text().splitlines())
     assert (len(effects), set(effects.values())) == (15, {1})

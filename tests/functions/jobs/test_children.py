@@ -73,7 +73,22 @@ async def test_retrying_a_parent_retries_only_its_failed_children(mesh):
     await parent.retry()
     assert await parent.result() == 6
     assert work.loads == {0: 1, 1: 2, 2: 2, 3: 1}
-    assert await parent.children() == []
+    assert [(child.id, child.state) for child in await parent.children()] == [(each.id, "done") for each in children]
+
+
+@pytest.mark.parametrize("count", [3, pytest.param(1001, marks=pytest.mark.slow)])
+@simulated
+async def test_a_parent_that_is_done_lists_its_first_thousand_children_and_cancels_none(mesh, count):
+    @zmesh.function(durable=True)
+    async def launch(context: zmesh.Context) -> None:
+        await asyncio.gather(*(context.network.remote(tree).spawn_as(str(number), 0) for number in range(count)))
+
+    parent = await (await serving(mesh, launch)).remote(launch).spawn()
+    await parent.result()
+    await asyncio.sleep(1.0)
+    await parent.cancel(children=True)
+    listed = {int(child.id): child.state for child in await parent.children()}
+    assert listed == dict.fromkeys(range(min(count, 1000)), "queued")
 
 
 @pytest.mark.parametrize(("error", "loads"), [(ConnectionError, 3), (SoldOut, 1)])
@@ -191,6 +206,8 @@ async def test_a_child_is_kept_beyond_the_limits_until_its_parent_is_done(mesh):
     kept = await crowd_out()
     assert (len(kept), kept[-1]) == (6, child.id)
     assert removed.id not in kept
+    await node.remote(fetch).spawn_as(removed.id, 1)  # another job with the same id
+    assert await finished.children() == []
 
     await waiting.answer(True)
     await waiting.result()

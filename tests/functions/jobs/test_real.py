@@ -2,8 +2,10 @@
 
 import asyncio
 import json
+import logging
 import re
 import signal
+import subprocess
 import sys
 import threading
 import urllib.error
@@ -165,6 +167,75 @@ def test_a_cancelled_plain_job_keeps_its_slot_until_its_thread_ends(tmp_path):
     asyncio.run(main())
 
 
+def test_a_time_limit_shows_where_the_thread_of_that_job_is_stuck(tmp_path):
+    may_end = threading.Event()
+
+    def download():
+        may_end.wait(PATIENCE_S)
+
+    @zmesh.function(durable=True)
+    def fetch(is_limited: bool) -> None:
+        download() if is_limited else may_end.wait(PATIENCE_S)
+
+    async def main():
+        async with zmesh.AgentNetwork(config(tmp_path, "a")) as network, asyncio.timeout(PATIENCE_S):
+            await network.serve(fetch)
+            await network.remote(fetch).spawn(False)
+            traceback = ""
+            while "in download" not in traceback:  # on a busy machine, the thread may not have got there in time
+                job = await network.remote(fetch, time_limit_s=0.2).spawn(True)
+                await asyncio.gather(job.result(), return_exceptions=True)
+                traceback = (await job.attempts())[0].traceback
+            may_end.set()
+            return traceback
+
+    assert re.findall(r", in (\w+)", asyncio.run(main())) == ["fetch", "download"]
+
+
+LOGGING = """
+import asyncio, logging, pathlib, sys, zmesh
+from tests.support.real_meshes import config
+
+log = logging.getLogger("shop")
+
+def redact(record):
+    record.msg = record.msg.replace("secret", "***")
+    return True
+
+@zmesh.function(durable=True)
+async def talk(context: zmesh.Context) -> None:
+    log.info("below the level")
+    await asyncio.to_thread(log.warning, "last resort")
+    logging.basicConfig(format="%(funcName)s: %(message)s")
+    logging.root.handlers[0].addFilter(redact)
+    log.addFilter(lambda record: record.msg != "filtered")
+    await context.step(in_thread)
+
+def in_thread() -> None:
+    logging.raiseExceptions = False
+    log.warning("%d", "no number")
+    log.warning("filtered")
+    log.error("a secret", exc_info=OSError("cause"))
+
+async def main():
+    async with zmesh.AgentNetwork(config(pathlib.Path(sys.argv[1]), "a")) as network:
+        await network.serve(talk)
+        job = await network.remote(talk).spawn()
+        await job.result()
+        print([record.message for record in (await job.attempts())[0].log])
+
+zmesh.run(main())
+"""
+
+
+@pytest.mark.slow
+def test_a_log_follows_the_logging_configuration_and_does_not_change_it(tmp_path):
+    words = [sys.executable, "-c", LOGGING, str(tmp_path)]
+    done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE_S, check=True)
+    assert done.stdout.strip() == str(["last resort", "a ***\nOSError: cause"])
+    assert {"last resort", "in_thread: a ***"} <= set(done.stderr.splitlines())
+
+
 @pytest.mark.system
 def test_jobs_work_with_strong_keys_in_an_etcd(tmp_path):
     need_etcd()
@@ -172,6 +243,7 @@ def test_jobs_work_with_strong_keys_in_an_etcd(tmp_path):
 
     def square(number: int) -> int:
         steps.append(number)
+        logging.getLogger("shop").warning("square %d", number)
         return number * number
 
     @zmesh.function(durable=True)
@@ -193,6 +265,7 @@ def test_jobs_work_with_strong_keys_in_an_etcd(tmp_path):
             await second.serve(total)
             assert await job.result(PATIENCE_S) == 2 * sum(number * number for number in range(130))
             assert sorted(steps) == list(range(130))
+            assert [(each.outcome, len(each.log)) for each in await job.attempts()] == [("moved", 100), ("done", 0)]
             assert [status.state for status in await second.jobs.list()] == ["cancelled", "done"]
 
     with Etcd(tmp_path / "etcd") as etcd:

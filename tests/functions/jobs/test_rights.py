@@ -37,9 +37,10 @@ async def test_a_node_that_may_ask_has_the_jobs_of_that_function_and_no_others(m
         if status.question:
             await job.answer("Hello")
     assert await job.result() == "Hello, phone"
+    assert (await job.attempts())[-1].outcome == "done"
     assert [status.id for status in await phone.jobs.list()] == [job.id]
     theirs = phone.remote(secret).job(hidden.id)
-    for call in (phone.remote(secret).spawn, theirs.status, theirs.result, theirs.cancel, theirs.steps):
+    for call in (phone.remote(secret).spawn, theirs.status, theirs.result, theirs.cancel, theirs.steps, theirs.attempts):
         with pytest.raises(zmesh.Refused, match="ask secret"):
             await call()
     with pytest.raises(zmesh.UnknownJob):
@@ -58,6 +59,7 @@ async def test_a_caller_forges_no_result_step_or_name_and_reads_no_other_functio
         Delete(status),
         Put(f"~job/greet/result/{job.id}", b""),
         Put(f"~job/greet/data/{token}/step 1", b""),
+        Put(f"~job/greet/data/{token}/attempt 0", b""),
         Put(f"~job/greet/data/{token}/arguments", from_caller("hub", b"{}")),
         Put("~job/greet/live/worker/phone 1 1", b""),
         *map(Range, ("~", "~job", "~job/", "~job/gre", "~job/secret/")),

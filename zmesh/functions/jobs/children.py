@@ -1,7 +1,7 @@
 """Jobs that other jobs have spawned: how they are found again, retried and cancelled with their parent.
 
 The transaction that spawns a child also puts a link to it among the parent's data, and names the parent in the child's
-record. The links go with the parent's steps, when it is done or removed.
+record. A parent that is done keeps its first links until it is removed, but only to list its children.
 """
 
 from __future__ import annotations
@@ -110,12 +110,16 @@ async def list_children(store_of: StoreOf, function: str, job_id: str) -> list[J
     async def status_of(child_function: str, child_id: str) -> JobStatus | None:
         store = await store_of(child_function)
         try:
-            return store.status_of(*await store.read(child_id))
-        except UnknownJob:  # a node of an earlier version has removed it
+            child, status = await store.read(child_id)
+        except UnknownJob:  # it has expired
             return None
+        is_id_reused = status.create_revision > links[child_function, child_id]
+        return None if is_id_reused else store.status_of(child, status)
 
     store = await store_of(function)
-    statuses = await _for_each(status_of, await store.children(job_id))
+    record, _ = await store.read(job_id)
+    links = await store.child_links(record)
+    statuses = await _for_each(status_of, list(links))
     return [status for status in statuses if status is not None]
 
 

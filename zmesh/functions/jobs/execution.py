@@ -14,15 +14,17 @@ from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.tasks import is_cancelled
-from zmesh.errors import InvalidArguments, MinorityPartition, NetworkError
+from zmesh.errors import HandlerFailed, InvalidArguments, MinorityPartition, NetworkError
 from zmesh.functions.context import RUNNING_JOB, JobInvocation, Question, StoreJob
 from zmesh.functions.exceptions import expected_error
+from zmesh.functions.jobs.attempts import JOB_ATTEMPT, latest_attempt, put_attempt
 from zmesh.functions.jobs.records import JOB_CHILD, JobRecord, declined, page_at, without_error, without_worker_fields
 from zmesh.functions.jobs.replay.arguments import JOB_DEFAULTS, fix_arguments
 from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, AttemptContext, WorkerContext
 from zmesh.functions.jobs.replay.errors import UnrecordedValue
 from zmesh.functions.jobs.replay.history import MAX_LABEL_CHARS, settled_children
 from zmesh.functions.jobs.replay.lifecycle import AttemptState, ContainedTasks
+from zmesh.functions.jobs.replay.log import CURRENT_LOG, AttemptLog
 from zmesh.functions.jobs.replay.names import child_identity
 from zmesh.functions.jobs.replay.operations import (
     MAX_TEXT_CHARS,
@@ -37,6 +39,7 @@ from zmesh.functions.jobs.replay.operations import (
     thread_waiting,
 )
 from zmesh.functions.jobs.replay.scope import SCOPE, Scope
+from zmesh.functions.jobs.replay.stacks import add_stacks, format_traceback, task_stack, thread_stacks
 from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, encode_result
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, delete_all
 from zmesh.functions.jobs.status import JobState
@@ -49,6 +52,7 @@ from zmesh.state.strong.access_check import JOB_ANSWER, JOB_ARGUMENTS, caller_of
 
 logger = logging.getLogger("zmesh.jobs")
 MAX_DELETES: Final = MAX_TXN_OPERATIONS - 10  # in the transaction that ends a job, beside its other writes
+MAX_LISTED_CHILDREN: Final = 1000  # of a job that is done; the link to each is a key in the store
 T = TypeVar("T")
 
 
@@ -101,6 +105,8 @@ class Execution(JobInvocation):
         self._claim = attempt.claim
         self._journal = attempt.journal
         self._slot = attempt.slot
+        self._log = AttemptLog(attempt)
+        self._attempts_bytes = 0  # of the stored earlier attempts and their logs
         self._caller = record.caller
         self._root: Scope | None = None  # from the start of the function
         self._slot.hold()  # until then
@@ -134,7 +140,7 @@ class Execution(JobInvocation):
     @property
     def is_suspended(self) -> bool:
         """Whether the job only waits, and the store knows that."""
-        if self._slot.is_needed or self.is_stopped or not self._journal.is_flushed:
+        if self._slot.is_needed or self.is_stopped or not (self._journal.is_flushed and self._log.is_flushed):
             return False
         return self._claim.is_stored_as_suspended
 
@@ -157,7 +163,7 @@ class Execution(JobInvocation):
         return self._lifecycle.progressed_at
 
     def add_data_key(self, key: str) -> None:
-        """Delete this key too when the job is done."""
+        """Count a key that was written outside the journal among the job's data."""
         self._journal.keys.setdefault(key)
 
     def handled_children(self, data: Sequence[KeyValue]) -> set[str]:
@@ -212,6 +218,7 @@ class Execution(JobInvocation):
             if self._claim.is_cancelled:
                 root.notice_cancel()
             RUNNING_JOB.set(self)
+            self._log.capture()
             try:
                 with root.entered(), ContainedTasks.of(self._lifecycle.loop):
                     returned = await server.run_job(self, arguments)
@@ -224,6 +231,8 @@ class Execution(JobInvocation):
         """Read the history. Returns the arguments."""
         record = self.record
         values = self._journal.load(data)
+        if record.starts > 1:
+            self._attempts_bytes = sum(len(value) for name, value in values.items() if name.startswith(JOB_ATTEMPT))
         if self._claim.is_cancelled and not self._journal.has_entries:  # it has nothing to clean up
             raise asyncio.CancelledError
         if JOB_ARGUMENTS not in values:
@@ -264,16 +273,30 @@ class Execution(JobInvocation):
         if self._claim.is_cancelled:
             await self._end_cleanup(outcome)
         elif lifecycle.state is AttemptState.BLOCKED:
-            await self._claim.requeue(declined(self.record, lifecycle.blocked_reason, is_blocked=True))
+            await self._decline(lifecycle.blocked_reason, is_blocked=True)
         elif isinstance(outcome, _Undecodable):
-            await self._claim.requeue(declined(self.record, str(outcome), is_blocked=False))
+            await self._decline(str(outcome), is_blocked=False)
         elif isinstance(outcome, BaseException):
             await self._store_failure(outcome)
         else:
             await self._store_result(outcome)
 
+    def _end_attempt(self, record: JobRecord, outcome: str, **error: str) -> tuple[JobRecord, list[Put]]:
+        """Returns the record to store, and the writes of this attempt and its log for the same transaction."""
+        if not record.began_ms:  # the job was only claimed to fail it
+            return record, []
+        attempt = replace(latest_attempt(self.record), outcome=outcome, ended_ms=self._runtime.wall_ms(), **error)
+        writes = [put_attempt(self._journal.prefix, attempt), *self._log.close()]
+        data_bytes = (self._journal.data_bytes or record.data_bytes) + sum(len(write.value) for write in writes)
+        return replace(record, began_ms=0, data_bytes=data_bytes), writes
+
+    async def _decline(self, reason: str, *, is_blocked: bool) -> None:
+        record = declined(self.record, reason, is_blocked=is_blocked)
+        record, writes = self._end_attempt(record, "blocked", error_text=record.obstacle)
+        await self._claim.requeue(record, *writes)
+
     async def _store_result(self, result: StoredResult) -> None:
-        """End the job as done. Its arguments and history are deleted, and only a timeline of the steps is kept."""
+        """End the job as done. Its arguments and history are deleted. A timeline, its attempts and children stay."""
         keys = self._store.keys
         prefix = self._journal.prefix
         self._report_unreplayed_steps()
@@ -287,15 +310,35 @@ class Execution(JobInvocation):
             timeline = msgspec.msgpack.encode(steps[-TIMELINE_STEPS:])
             writes.append(Put(keys.timeline + self.record.uid, timeline))
             size += len(timeline)
-        data_keys = list(self._journal.keys)
+        log = self._log.close()
+        for write in log:
+            writes.append(write)
+            size += len(write.value)
+        data_keys, kept_bytes = self._unneeded_keys()
+        size += kept_bytes
         writes += map(Delete, data_keys[:MAX_DELETES])
         writes.append(Range(prefix + JOB_ANSWER))  # those that came early or too late
         record = replace(without_error(without_worker_fields(self.record)), state=JobState.DONE, data_bytes=0)
         has_more = len(data_keys) > MAX_DELETES or result.json is not None or record.question_number > 0
-        done = await self._end_job(record, size, *writes, has_data=has_more)
+        has_data = has_more or kept_bytes > 0 or record.starts > 1
+        done = await self._end_job(record, size, *writes, has_data=has_data, has_log=bool(log))
         if done is not None:
             answers = [answer.key for answer in page_at(done, -1).items]
             await delete_all(self._store.strong, data_keys[MAX_DELETES:] + answers)
+
+    def _unneeded_keys(self) -> tuple[list[str], int]:
+        """The data keys to delete when the job is done, and the size of those that stay."""
+        start = len(self._journal.prefix)
+        unneeded = []
+        kept_bytes = self._attempts_bytes
+        children = 0
+        for key in self._journal.keys:
+            if key.startswith(JOB_CHILD, start) and children < MAX_LISTED_CHILDREN:
+                children += 1
+                kept_bytes += len(key)
+            elif not key.startswith(JOB_ATTEMPT, start):
+                unneeded.append(key)
+        return unneeded, kept_bytes
 
     def _report_unreplayed_steps(self) -> None:
         unused = [] if self._root is None else self._root.unreplayed()
@@ -317,14 +360,19 @@ class Execution(JobInvocation):
         may_retry = self._root is None or self._root.rewind(raised)
         writes = self._journal.take_batch()
         record = replace(without_worker_fields(self.record), crashes=0, data_bytes=self._journal.data_bytes)
+        error_type, text = describe_error(error)
+        text = text[:MAX_TEXT_CHARS]
+        record, attempt_writes = self._end_attempt(
+            record, "failed", error_type=error_type, error_text=text, traceback=format_traceback(raised)
+        )
+        writes += attempt_writes
         if missed or isinstance(error, MinorityPartition):  # no fault of the job, so it does not count
             wakes_ms = self._runtime.wall_ms() + int(OUTAGE_BACKOFF.longest_s * 1000)
             obstacle = "" if missed else encodable(f"the job is waiting to be retried: {error}"[:MAX_TEXT_CHARS])
             waiting = replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms, obstacle=obstacle)
             await self._claim.requeue(waiting, *writes)
             return
-        error_type, text = describe_error(error)
-        record = replace(record, error_type=error_type, error_text=text[:MAX_TEXT_CHARS], details=None)
+        record = replace(record, error_type=error_type, error_text=text, details=None)
         is_final = isinstance(error, NodesLost) or (isinstance(error, InvalidArguments) and not error.is_of_call)
         if isinstance(error, server.raises) and not is_final:
             expected = expected_error(error, server.raises)
@@ -339,10 +387,12 @@ class Execution(JobInvocation):
             wakes_ms = self._runtime.wall_ms() + int(RETRY_BACKOFF.pause_s(record.failures) * 1000)
             await self._claim.requeue(replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms), *writes)
 
-    async def _end_job(self, record: JobRecord, size: int, *writes: Operation, has_data: bool) -> TxnDone | None:
+    async def _end_job(
+        self, record: JobRecord, size: int, *writes: Operation, has_data: bool, has_log: bool = False
+    ) -> TxnDone | None:
         """Store the final status. Returns None if the claim had already ended."""
         record = replace(record, changed_ms=self._runtime.wall_ms())
-        ending = self._store.keys.end_writes(self.job_id, record, size, has_data=has_data)
+        ending = self._store.keys.end_writes(self.job_id, record, size, has_data=has_data, has_log=has_log)
         done = await self._claim.settle(*ending, *writes)
         if done is not None:
             self._store.retention.record_end(done, size)
@@ -352,8 +402,9 @@ class Execution(JobInvocation):
     def _time_out(self, limit_s: float) -> None:
         """Stop the function as if the job had moved. Another task stores the failure, in case the function hangs."""
         if self._lifecycle.state is AttemptState.RUNNING:
-            self.stop()
             error = TimeLimitExceeded(f"the attempt did not finish within its time limit of {limit_s:g} s")
+            add_stacks(error, [*map(task_stack, self._lifecycle.tasks()), *thread_stacks(CURRENT_LOG, self._log)])
+            self.stop()
             storing = self._claim.stop_on_error(self._store_failure(error))
             self._storing_timeout = self._context.tasks.spawn(storing, "job time limit")
 
@@ -385,6 +436,7 @@ class Execution(JobInvocation):
         await asyncio.sleep(began + grace_s - self._lifecycle.loop.time())
         if not self.is_stopped:
             self._warn_of_cleanup(f"it did not end within the grace period of {grace_s:g} s")
+            await self._log.flush()
             with suppress(NetworkError):  # the worker finds that out by itself
                 await self._claim.settle()
             self.stop()
@@ -394,6 +446,7 @@ class Execution(JobInvocation):
             self._warn_of_cleanup(self._lifecycle.blocked_reason)
         elif isinstance(outcome, Exception):
             self._warn_of_cleanup(f"it raised {outcome!r}")
+        await self._log.flush()
         await self._claim.settle()
 
     def _warn_of_cleanup(self, reason: str) -> None:
@@ -415,6 +468,7 @@ class Execution(JobInvocation):
         """Cancel the remaining operations, and release the slot as soon as no thread works for this job."""
         self._lifecycle.end()
         self._attempt.close()
+        self._log.close()
         if self._root is not None:
             self._root.close()
         self._lifecycle.cancel_tasks()
@@ -433,7 +487,8 @@ class Execution(JobInvocation):
             self.stop()
             record = replace(self.record, worker="", is_suspended=False, wakes_ms=0, obstacle="")
             state = JobState.ASKING if record.question_id else JobState.QUEUED
-            await self._claim.hand_over(replace(record, state=state), *self._journal.take_batch())
+            record, writes = self._end_attempt(replace(record, state=state), "moved")
+            await self._claim.hand_over(record, *self._journal.take_batch(), *writes)
 
     # -- what the function calls ---------------------------------------------------------------------------------------
 
@@ -506,6 +561,10 @@ class Execution(JobInvocation):
                     error = next_error
         finally:
             outage.end()
+        if isinstance(error, HandlerFailed) and error.agent_id is not None and not error.is_expected:
+            node = self._store.catalog.node_of(error.agent_id)
+            if node is not None:
+                error.add_note(f"The call of {function} failed on {node}. The log of that node has its traceback.")
         raise error
 
 

@@ -89,8 +89,8 @@ class Job(Generic[R]):
         """Wait until the job has finished, and return its function's result.
 
         Raises ``JobCancelled``, an exception in the function's ``raises``, or ``HandlerFailed`` for any other
-        exception. After ``RequestTimeout``, the job keeps running. A job that waits here for another job does not use a
-        concurrency slot.
+        exception. The job's traceback is a note of the exception. After ``RequestTimeout``, the job keeps running. A
+        job that waits here for another job does not use a concurrency slot.
         """
         return self._read(await self._outcome(timeout_s))
 
@@ -146,7 +146,7 @@ class Job(Generic[R]):
         if record.state is JobState.CANCELLED:
             raise JobCancelled(f"job {self.id!r} of {self.function} was cancelled")
         if record.state is JobState.FAILED:
-            raise self._error_of(record)
+            raise self._error_of(record, await store.traceback(record))
         if result is None:
             raise self._expired()
         return record, result.value
@@ -175,11 +175,14 @@ class Job(Generic[R]):
             why = f"it is waiting for input: {record.question!r:.200}" if record.question else f"it is {record.state}"
         raise RequestTimeout(f"job {self.id!r} of {self.function} did not finish within {timeout_s:g} s: {why}")
 
-    def _error_of(self, record: JobRecord) -> Exception:
+    def _error_of(self, record: JobRecord, traceback: str) -> Exception:
         failure = HandlerFailed(record.error_type, record.error_text, is_expected=record.details is not None)
         failure.details = record.details or b""
         text = f"job {self.id!r} of {self.function} failed with {record.error_type}: {record.error_text}"
         failure.args = (text.removesuffix(": "),)
+        if traceback:
+            where = f"Job {self.id!r} of {self.function} failed on {record.node}, in attempt {record.starts}"
+            failure.add_note(f"\n{where}:\n{traceback}")
         return own_error(failure, self._raises)
 
     async def steps(self) -> list[JobStep]:
@@ -208,7 +211,7 @@ class Job(Generic[R]):
         return typed or untyped_json(arguments or b"{}", is_json=is_json(arguments))
 
     async def children(self) -> list[JobStatus]:
-        """The jobs that this job has spawned, the oldest first. The list is deleted when this job is done."""
+        """The jobs that this job has spawned, the oldest first. Once this job is done, only the first 1,000."""
         return await list_children(self._store_of, self.function, self.id)
 
     async def answer(self, value: object, *, question_id: str | None = None, early: bool = False) -> None:

@@ -5,6 +5,7 @@ The names and the order of the fields here are a stored format, which nodes of e
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Iterable
 from typing import Annotated, Final
 
@@ -38,6 +39,7 @@ MAX_SIZE_CLASS: Final = 20
 JOB_FORMAT: Final = 5  # the storage format of a history that workers of earlier versions cannot replay
 JOB_CHILD: Final = "child "  # below a job's data, followed by "FUNCTION/ID": a link to a job that it has spawned
 MAX_OBSTACLE_CHARS: Final = 4096
+DEPARTURE_KEYS: Final = 256  # are shared by all workers. After a collision, an attempt that has moved is listed as lost
 
 
 class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -66,6 +68,8 @@ class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     worker_format: int = 0  # ``JOB_FORMAT`` of the worker that claimed it last; earlier versions drop this field
     is_cancelled_with_parent: bool = False
     concurrency_key: str = ""  # the hash of the key that the job holds, from its first claim until it ends
+    began_ms: int = 0  # when the latest attempt began, until that attempt has a key of its own
+    cancelled_ms: int = 0  # when that attempt was cancelled
 
     @property
     def generation(self) -> int:
@@ -95,10 +99,11 @@ class EndedJob(Struct, array_like=True, frozen=True):
 
     job_id: str  # "" once its status is deleted
     size: int  # in bytes
-    has_data: bool  # arguments or steps are left
+    has_data: bool  # keys below its data are left
     # Earlier versions neither write nor read the rest.
     is_done: bool | None = None
     parent_key: str = ""  # exists for as long as the job's parent may still run
+    has_only_log: bool = False  # its data is just the log of its first attempt, which is deleted without a read
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -219,6 +224,11 @@ class JobKeys:
         self.ended = f"{root}ended/"  # by time and uid
         self.counts = f"{root}count/"  # the versions of these keys are the counters of ``JobBacklog``
         self._data = f"{root}data/"
+        self._departures = f"{root}left/"
+
+    def departure(self, worker: str) -> str:
+        """The key that has a worker's name if the worker has shut down gracefully, and left suspended jobs."""
+        return f"{self._departures}{zlib.crc32(worker.encode()) % DEPARTURE_KEYS}"
 
     def data(self, record: JobRecord) -> str:
         """The prefix of a job's arguments, steps and answers."""
@@ -246,14 +256,23 @@ class JobKeys:
         return Put(self.open + job_id, open_value), Put(self.status + job_id, value)
 
     def end_writes(
-        self, job_id: str, record: JobRecord, size: int, *, has_data: bool, cleanup: JobRecord | None = None
+        self,
+        job_id: str,
+        record: JobRecord,
+        size: int,
+        *,
+        has_data: bool,
+        has_log: bool = False,
+        cleanup: JobRecord | None = None,
     ) -> tuple[Operation, ...]:
         """The writes that end a job. The reply to the first is the number of ended jobs of its size class.
 
         A cancelled job keeps ``cleanup`` under its open key, until a worker has run its cleanup steps.
         """
         value = write_record(record)
-        ended = EndedJob(job_id, size + len(value), has_data, record.state is JobState.DONE, parent_key_of(record))
+        is_done = record.state is JobState.DONE
+        has_only_log = has_log and not has_data
+        ended = EndedJob(job_id, size + len(value), has_data or has_log, is_done, parent_key_of(record), has_only_log)
         return (
             Put(self.count("out", record.size_class), b""),
             Delete(self.open + job_id) if cleanup is None else Put(self.open + job_id, write_open_record(cleanup)),

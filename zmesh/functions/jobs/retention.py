@@ -11,6 +11,7 @@ import msgspec
 
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import NetworkError, Refused
+from zmesh.functions.jobs.attempts import log_key
 from zmesh.functions.jobs.records import EndedJob, JobKeys, absent, unchanged
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, delete_all
 from zmesh.messaging.context import NodeContext
@@ -115,6 +116,7 @@ class JobRetention:
         """Delete the status first, so that a job cannot be retried without its steps, and the entry last."""
         keys = self._keys
         writes: list[Operation] = []
+        with_data = []
         for entry, job in batch:
             uid = entry.key.rpartition(" ")[2]
             writes.append(Delete(keys.timeline + uid))
@@ -123,7 +125,11 @@ class JobRetention:
                 writes.append(Delete(keys.result + job.job_id))
                 if job.is_done is False:
                     writes.append(Delete(keys.open + job.job_id))  # no worker has come to run its cleanup steps
-            if job.has_data:
+            if job.has_only_log and job.is_done:
+                writes.append(Delete(log_key(keys.data_by_uid(uid), 1)))
+                writes.append(Delete(entry.key))
+            elif job.has_data:
+                with_data.append(entry)
                 writes.append(Put(entry.key, msgspec.msgpack.encode(_ONLY_DATA_LEFT)))
             else:
                 writes.append(Delete(entry.key))
@@ -132,10 +138,9 @@ class JobRetention:
         if not done.succeeded:
             self._is_due = True  # a job was retried, or another node prunes too
             return
-        for entry, job in batch:
-            if job.has_data:
-                data, _ = await retry_until_available(self._store.items, keys.data_of(entry.key), STORE_TIMEOUT_S)
-                await delete_all(self._store, [*(item.key for item in data), entry.key])
+        for entry in with_data:
+            data, _ = await retry_until_available(self._store.items, keys.data_of(entry.key), STORE_TIMEOUT_S)
+            await delete_all(self._store, [*(item.key for item in data), entry.key])
 
 
 def expired_jobs(entries: Sequence[KeyValue], oldest_key: str, limit_bytes: int) -> list[tuple[KeyValue, EndedJob]]:

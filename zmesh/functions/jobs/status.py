@@ -7,11 +7,12 @@ are part of the stored format of ``records.py``.
 from __future__ import annotations
 
 import enum
+import sys
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from msgspec import Struct, json
+from msgspec import Struct, json, structs
 
 from zmesh.base.model import MessagePriority
 from zmesh.base.public import exported_from
@@ -47,6 +48,25 @@ class JsonStruct(Struct, frozen=True):
     def __iter__(self) -> Iterator[tuple[str, Any]]:
         """FastAPI serializes an unknown class by calling ``dict`` on it."""
         return iter(self.to_dict().items())
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, _source: object, handler: Any) -> Any:
+        """Lets the class be the return annotation of a FastAPI route, or a field of a pydantic model."""
+        schemas = sys.modules["pydantic_core"].core_schema
+        fields = {
+            field.name: schemas.typed_dict_field(handler.generate_schema(field.type), required=field.required)
+            for field in structs.fields(cls)
+        }
+        as_dict = schemas.typed_dict_schema(fields)
+
+        def validate(value: object, validate_dict: Callable[[object], dict[str, Any]]) -> object:
+            return value if isinstance(value, cls) else cls(**validate_dict(value))
+
+        def serialize(value: JsonStruct) -> dict[str, Any]:
+            return structs.asdict(value)
+
+        serialization = schemas.plain_serializer_function_ser_schema(serialize, return_schema=as_dict)
+        return schemas.no_info_wrap_validator_function(validate, as_dict, serialization=serialization)
 
 
 @exported_from("zmesh")

@@ -6,6 +6,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager, suppress
+from functools import partial
 from math import inf
 from typing import Final, NamedTuple
 
@@ -27,6 +28,15 @@ from zmesh.errors import (
     WrongJobState,
 )
 from zmesh.functions.catalog import Catalog
+from zmesh.functions.jobs.attempts import (
+    JOB_ATTEMPT,
+    attempt_key,
+    has_unstored_attempt,
+    latest_attempt,
+    list_attempts,
+    put_attempt,
+    read_attempt,
+)
 from zmesh.functions.jobs.backlog import JobBacklog
 from zmesh.functions.jobs.cron import Cron, ScheduleState, describe_overlap
 from zmesh.functions.jobs.options import NO_OPTIONS, JobOptions
@@ -85,6 +95,8 @@ REGISTRATION_S: Final = (
     10.0  # from the announcement of a function until its worker is in the store, which it may create
 )
 VALIDATION_TIMEOUT_S: Final = 2.0  # for the worker to accept or reject an answer
+TRACEBACK_TIMEOUT_S: Final = 2.0  # after which a job's error is raised without its traceback
+DEPARTURE_TIMEOUT_S: Final = 1.0  # by which an unavailable store may delay a worker's shutdown
 # Early answers are not a part of the backlog's size, so they have limits of their own.
 MAX_EARLY_ANSWERS: Final = 100  # of one job
 MAX_EARLY_ANSWER_BYTES: Final = 16 * KIB
@@ -441,17 +453,52 @@ class JobStore(ABC):
     async def attempts(self, job_id: str) -> list[JobAttempt]:
         """See ``Job.attempts``."""
         record, _ = await self.read(job_id)
-        last = JobAttempt(number=record.starts, node=record.node, began_ms=record.created_ms)
-        if record.has_ended:
-            last = replace(last, outcome=record.state.value, ended_ms=record.changed_ms)
-        return [replace(last, error_type=record.error_type, error_text=record.error_text)] if record.starts else []
+        if not record.starts:
+            return []
+        latest = await self._latest_attempt(record, has_worker=record.worker in self._workers)
+        entries, _ = await self.strong.items(self.keys.data(record) + JOB_ATTEMPT, self.timeout_s)
+        return list_attempts(entries, latest)
+
+    async def _latest_attempt(self, record: JobRecord, *, has_worker: bool) -> JobAttempt:
+        attempt = latest_attempt(record)
+        if has_worker or not record.worker:
+            return attempt
+        departed = await self.value(self.keys.departure(record.worker)) if record.is_suspended else None
+        return replace(attempt, outcome="moved" if departed == record.worker.encode() else "lost")
+
+    async def interrupted_attempt_writes(self, record: JobRecord) -> tuple[Put, ...]:
+        """What the claim of a job with this record must store about the attempt before it."""
+        if not has_unstored_attempt(record):
+            return ()
+        attempt = await retry_until_available(partial(self._latest_attempt, record, has_worker=False))
+        return (put_attempt(self.keys.data(record), attempt),)
+
+    async def note_departure(self, worker: str) -> None:
+        """Mark the suspended jobs that a worker leaves behind as moved and not lost, with one write for all."""
+        write = Put(self.keys.departure(worker), worker.encode())
+        await self.strong.transact(Txn((), (write,)), DEPARTURE_TIMEOUT_S)
+
+    async def traceback(self, record: JobRecord) -> str:
+        """That of a failed job; "" if it has none, or the store is unavailable."""
+        with suppress(MinorityPartition):
+            key = attempt_key(self.keys.data(record), record.starts)
+            entry = await self.strong.value(key, self.runtime.with_min_wait(TRACEBACK_TIMEOUT_S))
+            attempt = None if entry is None else read_attempt(entry.value)
+            if attempt is not None and attempt.number == record.starts:
+                return attempt.traceback
+        return ""
 
     async def children(self, job_id: str) -> list[tuple[str, str]]:
-        """The function and the id of each job that a job has spawned, the oldest first."""
+        """The function and the id of each child that can be cancelled with a job, the oldest first."""
         record, _ = await self.read(job_id)
+        return [] if record.state is JobState.DONE else list(await self.child_links(record))
+
+    async def child_links(self, record: JobRecord) -> dict[tuple[str, str], int]:
+        """The function and the id of each child, the oldest first, with the revision of the link to it."""
         prefix = self.keys.data(record) + JOB_CHILD
         links, _ = await self.strong.items(prefix, self.timeout_s)
-        return children_in(links, prefix)
+        links.sort(key=lambda link: link.create_revision)
+        return {child: link.mod_revision for child, link in zip(children_in(links, prefix), links, strict=True)}
 
     # -- waiting -------------------------------------------------------------------------------------------------------
 
@@ -666,6 +713,7 @@ class JobStore(ABC):
                 state=JobState.CANCELLED,
                 changed_ms=self.runtime.wall_ms(),
                 is_cancelled_with_parent=with_parent,
+                cancelled_ms=self.runtime.wall_ms() if record.worker else record.cancelled_ms,
             )
             cleanup = (
                 replace(ended, worker=record.worker)

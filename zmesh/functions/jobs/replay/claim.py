@@ -143,6 +143,13 @@ class Claim:
                 return False
         return True
 
+    async def try_write(self, write: Put) -> bool:
+        """Make one fenced write without the status, and do not retry it. Returns whether it has succeeded."""
+        txn = Txn((unchanged(self._open_key, self.revision),), (write,))
+        with suppress(NetworkError):
+            return (await self._store.strong.transact(txn, STORE_TIMEOUT_S)).succeeded
+        return False
+
     def require_format_5(self) -> None:
         """Hide the job from workers of earlier versions, with the next write."""
         if self.record.format < JOB_FORMAT:

@@ -19,6 +19,7 @@ from zmesh.base.process.tracebacks import text_of
 from zmesh.functions.encoding import Mismatch, reader_of
 from zmesh.functions.exceptions import MAX_CLASSES, attribute_hints, attributes_of, blank, is_substitute, with_text
 from zmesh.functions.jobs.replay.classes import ClassName, find_class, is_local, is_private_to, stand_in
+from zmesh.functions.jobs.replay.stacks import INNER_FRAMES, SourceLine, frames_of
 from zmesh.messaging.protocol.frames import encodable
 
 if TYPE_CHECKING:
@@ -29,6 +30,7 @@ MAX_VALUE_BYTES: Final = 16 * 1024  # of one argument or attribute
 MAX_ERROR_BYTES: Final = 256 * 1024  # of an error with all its parts
 MAX_DEPTH: Final = 4  # of causes, groups, and attributes that are exceptions
 MAX_ARGS: Final = 64  # an error with more has only its text
+MAX_PRINTED_MEMBERS: Final = 15  # of a group, in a traceback of Python
 MAX_NAMES: Final = 256  # of the attributes of a value that cannot be recorded
 
 # The special methods that reveal something about a value. Python looks them up on the class.
@@ -60,6 +62,7 @@ class RecordedError(msgspec.Struct, array_like=True):
     problems: list[
         tuple[str, str, list[str | int], RecordedPart, dict[str, RecordedPart] | None]
     ] = []  # of a ``ValidationError``
+    frames: list[SourceLine] = []  # of its traceback
 
 
 class UnrecordedValue(TypeError):
@@ -111,8 +114,11 @@ def record_error(error: BaseException) -> bytes:
     if len(data) > MAX_ERROR_BYTES:
         args = [RecordedPart() for _ in recorded.args]
         attributes = {name: RecordedPart() for name in recorded.attributes}
-        data = msgspec.msgpack.encode(RecordedError(recorded.classes, recorded.text, args, attributes))
-    return data
+        recorded = RecordedError(recorded.classes, recorded.text, args, attributes)
+        data = msgspec.msgpack.encode(recorded)
+    _add_frames(recorded, error)
+    with_frames = msgspec.msgpack.encode(recorded)
+    return with_frames if len(with_frames) <= MAX_ERROR_BYTES else data  # a replay does not depend on them
 
 
 def restore_error(data: bytes, function: object, on_missing: Callable[[str], None]) -> Exception:
@@ -160,6 +166,15 @@ def _recorded(error: BaseException, depth: int) -> RecordedError:
     if depth and isinstance(error.__cause__, Exception):
         recorded.cause = _recorded(error.__cause__, depth - 1)
     return recorded
+
+
+def _add_frames(recorded: RecordedError, error: BaseException) -> None:
+    recorded.frames = frames_of(error)
+    if recorded.cause is not None and error.__cause__ is not None:
+        _add_frames(recorded.cause, error.__cause__)
+    if isinstance(error, ExceptionGroup):
+        for member, exception in zip(recorded.members[:MAX_PRINTED_MEMBERS], error.exceptions, strict=False):
+            _add_frames(member, exception)
 
 
 def _state_of(error: BaseException) -> Iterator[tuple[str, object]]:
@@ -239,6 +254,8 @@ class _Rebuilder:
             error = stand_in(recorded.classes[0], (Exception,))(recorded.text)
         if recorded.cause is not None:
             object.__setattr__(error, "__cause__", self._exception(recorded.cause, is_cause=True))
+        if recorded.frames:
+            vars(error)[INNER_FRAMES] = recorded.frames
         return error
 
     def _stand_in(self, classes: list[ClassName], is_cause: bool) -> type[Exception]:

@@ -132,6 +132,10 @@ class Lifecycle:
         finally:
             self.untrack(owner)
 
+    def tasks(self) -> list[asyncio.Task[Any]]:
+        """The task of the function, and then the others."""
+        return [task for task in (self._main, *self._others.values()) if task is not None]
+
     def cancel_tasks(self) -> None:
         for task in self._others.values():
             if not task.cancelling():

@@ -1,0 +1,90 @@
+"""The stored attempts of a job, and their logs.
+
+The latest attempt is described by the job's record, so a job that succeeds at once needs no key for it. An attempt that
+fails, moves or is blocked stores itself in the transaction that ends its claim. One that was lost or cancelled cannot,
+so the next claim stores it. ``JobRecord.began_ms`` is set for as long as neither has happened.
+
+Logs have keys of their own, because a running attempt writes its log, and the next claim must not overwrite that.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from zmesh.functions.jobs.records import JOB_FORMAT, JobRecord
+from zmesh.functions.jobs.status import JobAttempt, JobLogRecord, JobState
+from zmesh.state.protocol.kv_store import KeyValue, Put
+
+JOB_ATTEMPT: Final = "attempt "  # below a job's data, followed by a position
+LOG_SUFFIX: Final = " log"  # after the key of an attempt
+LATEST_ATTEMPTS: Final = 9  # are kept, and also the first, whose error often explains the others
+
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode_attempt: Final = msgspec.msgpack.Decoder(JobAttempt).decode
+_decode_log: Final = msgspec.msgpack.Decoder(tuple[int, list[JobLogRecord]]).decode
+
+
+def attempt_key(data_prefix: str, number: int) -> str:
+    """The attempts after the first share a ring of keys, so none has to be deleted."""
+    position = 0 if number == 1 else 1 + (number - 2) % LATEST_ATTEMPTS
+    return f"{data_prefix}{JOB_ATTEMPT}{position}"
+
+
+def log_key(data_prefix: str, number: int) -> str:
+    return attempt_key(data_prefix, number) + LOG_SUFFIX
+
+
+def put_attempt(data_prefix: str, attempt: JobAttempt) -> Put:
+    return Put(attempt_key(data_prefix, attempt.number), _encode(attempt))
+
+
+def put_log(data_prefix: str, number: int, records: Sequence[JobLogRecord]) -> Put:
+    return Put(log_key(data_prefix, number), _encode((number, records)))
+
+
+def read_attempt(value: bytes) -> JobAttempt | None:
+    """None if the value is malformed."""
+    with suppress(msgspec.MsgspecError, ValueError):
+        return _decode_attempt(value)
+    return None
+
+
+def has_unstored_attempt(record: JobRecord) -> bool:
+    """Whether the next claim of this job must store its latest attempt."""
+    return bool(record.began_ms or (record.worker and record.worker_format < JOB_FORMAT))
+
+
+def latest_attempt(record: JobRecord) -> JobAttempt:
+    """What a job's record says about its latest attempt, assuming that its worker is still there."""
+    attempt = JobAttempt(number=record.starts, node=record.node, began_ms=record.began_ms)
+    if record.worker:
+        return attempt
+    if record.cancelled_ms:
+        return replace(attempt, outcome="cancelled", ended_ms=record.cancelled_ms)
+    attempt = replace(attempt, ended_ms=record.changed_ms)
+    if record.state in (JobState.DONE, JobState.CANCELLED):
+        return replace(attempt, outcome=record.state.value)
+    # Only a worker of an earlier version leaves these outcomes unstored.
+    outcome = "failed" if record.error_type else "moved"
+    return replace(attempt, outcome=outcome, error_type=record.error_type, error_text=record.error_text)
+
+
+def list_attempts(entries: Iterable[KeyValue], latest: JobAttempt) -> list[JobAttempt]:
+    """The attempts in these keys with their logs, and ``latest`` unless it is among them."""
+    attempts = {latest.number: latest}
+    logs = {}
+    for entry in entries:
+        if entry.key.endswith(LOG_SUFFIX):
+            with suppress(msgspec.MsgspecError, ValueError):
+                number, records = _decode_log(entry.value)
+                logs[number] = records
+        elif (attempt := read_attempt(entry.value)) is not None:
+            attempts[attempt.number] = attempt
+    newest = max(attempts)
+    numbers = [number for number in sorted(attempts) if number == 1 or number > newest - LATEST_ATTEMPTS]
+    return [replace(attempts[number], log=logs.get(number, [])) for number in numbers]

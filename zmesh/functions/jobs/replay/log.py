@@ -1,0 +1,139 @@
+"""``AttemptLog``: collects the last log records of one attempt, and stores them while the attempt runs."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import cache, wraps
+from typing import Final
+
+import msgspec
+
+from zmesh.functions.jobs.attempts import put_log
+from zmesh.functions.jobs.replay.attempt import AttemptContext
+from zmesh.functions.jobs.replay.stacks import format_traceback, truncate
+from zmesh.functions.jobs.status import JobLogRecord, JobState
+from zmesh.state.protocol.kv_store import KIB, Put
+
+# The store is held in memory, and keeps ten logs for each job.
+MAX_LOG_RECORDS: Final = 100
+MAX_LOG_BYTES: Final = 16 * KIB
+MAX_MESSAGE_BYTES: Final = 4 * KIB
+MAX_NAME_BYTES: Final = 200  # of a logger or a level
+FLUSH_DELAY_S: Final = 1.0  # a shorter attempt stores its log only with its outcome
+FLUSH_BYTES_PER_S: Final = 4 * KIB  # each write has the whole log, so a longer one is written less often
+
+CURRENT_LOG: Final[ContextVar[AttemptLog | None]] = ContextVar("zmesh_job_log", default=None)
+
+
+@cache
+def _install_hook() -> None:
+    """See each record after the application's handlers have.
+
+    A handler on the root logger would disable ``basicConfig`` and ``lastResort``, and ``dictConfig`` would remove it. A
+    record factory would see records before filters have dropped or redacted them.
+    """
+    call_handlers = logging.Logger.callHandlers
+
+    @wraps(call_handlers)
+    def call_handlers_and_capture(self: logging.Logger, record: logging.LogRecord) -> None:
+        call_handlers(self, record)
+        log = CURRENT_LOG.get()
+        if log is not None:
+            with suppress(Exception):  # such as a wrong format string, which the handlers have reported
+                log.add(record)
+
+    logging.Logger.callHandlers = call_handlers_and_capture  # type: ignore[method-assign]  # see the docstring
+
+
+def _concerns_job(record: logging.LogRecord) -> bool:
+    """The node's background tasks inherit the context of whichever job has caused them to start."""
+    if record.name == "zmesh.jobs":
+        return record.levelno >= logging.WARNING
+    return record.name.partition(".")[0] not in ("zmesh", "asyncio")
+
+
+class AttemptLog:
+    """The tail of what an attempt logs. Any thread may call ``add``; the other methods belong to the event loop.
+
+    Writes during the attempt are best effort, and bypass the journal, so that a log never delays a step.
+    """
+
+    __slots__ = ("_added", "_attempt", "_is_flush_scheduled", "_records", "_stored", "_written_bytes")
+
+    def __init__(self, attempt: AttemptContext) -> None:
+        is_cleanup = attempt.claim.record.state is JobState.CANCELLED  # its status is final, so it is not listed
+        self._attempt = None if is_cleanup else attempt  # until it is closed
+        self._records: deque[JobLogRecord] = deque(maxlen=MAX_LOG_RECORDS)
+        self._added = 0
+        self._stored = 0
+        self._written_bytes = 0  # by the last write
+        self._is_flush_scheduled = False
+
+    @property
+    def is_flushed(self) -> bool:
+        return self._stored == self._added
+
+    def capture(self) -> None:
+        """Collect the records of the current task, and of the tasks and threads that inherit its context."""
+        _install_hook()
+        CURRENT_LOG.set(self)
+
+    def add(self, record: logging.LogRecord) -> None:
+        attempt = self._attempt
+        if attempt is None or not _concerns_job(record):
+            return
+        message = record.getMessage()
+        if record.exc_info and record.exc_info[1] is not None:
+            message += "\n" + format_traceback(record.exc_info[1])
+        level = truncate(record.levelname, MAX_NAME_BYTES)
+        name = truncate(record.name, MAX_NAME_BYTES)
+        self._records.append(JobLogRecord(attempt.runtime.wall_ms(), level, name, truncate(message, MAX_MESSAGE_BYTES)))
+        self._added += 1
+        if not self._is_flush_scheduled:
+            self._is_flush_scheduled = True
+            attempt.lifecycle.loop.call_soon_threadsafe(self._flush_soon)
+
+    def close(self) -> tuple[Put, ...]:
+        """Stop collecting. Returns the write of the log, if there is one, for the transaction that ends the claim."""
+        attempt = self._attempt
+        self._attempt = None
+        return (self._put(attempt),) if attempt is not None and self._records else ()
+
+    async def flush(self) -> None:
+        attempt = self._attempt
+        if attempt is None or self.is_flushed:
+            return
+        if not self._written_bytes:  # a caller that cancels the job takes its size from the status
+            attempt.claim.update(data_bytes=attempt.claim.record.data_bytes + MAX_LOG_BYTES)
+            attempt.journal.flush_soon()
+        added = self._added
+        write = self._put(attempt)
+        self._written_bytes = len(write.value)
+        if await attempt.claim.try_write(write):
+            self._stored = added
+
+    def _flush_soon(self) -> None:
+        if self._attempt is not None and not self._attempt.lifecycle.is_over:
+            self._attempt.lifecycle.spawn(self._flush_later, "job log")
+
+    async def _flush_later(self) -> None:
+        await asyncio.sleep(max(FLUSH_DELAY_S, self._written_bytes / FLUSH_BYTES_PER_S))
+        await self.flush()
+        self._is_flush_scheduled = False  # before the check, so that no record of another thread is missed
+        if not self.is_flushed:
+            self._is_flush_scheduled = True
+            self._flush_soon()
+
+    def _put(self, attempt: AttemptContext) -> Put:
+        tail = []
+        size = 0
+        for record in reversed(self._records.copy()):
+            size += len(msgspec.msgpack.encode(record))
+            if size > MAX_LOG_BYTES:
+                break
+            tail.append(record)
+        return put_log(attempt.journal.prefix, attempt.claim.record.starts, tail[::-1])

@@ -1,0 +1,120 @@
+"""Where a job's code has failed or is stuck: tracebacks and stacks, without the frames of zmesh and asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import sys
+import threading
+from collections.abc import Iterable, Iterator
+from contextvars import ContextVar
+from os import sep
+from pathlib import Path
+from traceback import FrameSummary, StackSummary, TracebackException, walk_stack, walk_tb
+from types import FrameType
+from typing import Any, Final
+
+from zmesh.base.process.tracebacks import text_of
+from zmesh.functions.thread_pool import ThreadCall
+
+# A parent records its child's traceback as a note, so this must stay below ``errors.MAX_VALUE_BYTES``.
+MAX_TRACEBACK_BYTES: Final = 12 * 1024
+MAX_RECORDED_FRAMES: Final = 20  # of one exception in a history
+MAX_STACKS: Final = 5  # that are shown for a job that is stuck
+INNER_FRAMES: Final = "__zmesh_inner_frames__"  # an attribute of exceptions: frames that continue their traceback
+OMISSION: Final = "\n[... truncated ...]\n"
+_HIDDEN_PATHS: Final = (
+    f"{Path(__file__).parents[3]}{sep}",
+    f"{Path(asyncio.__file__).parent}{sep}",
+    f"{Path(concurrent.futures.__file__).parent}{sep}",
+    contextlib.__file__,
+    threading.__file__,
+)
+
+SourceLine = tuple[str, int, str, str]  # the file, the line number, the function, and the line's text
+
+
+def truncate(text: str, max_bytes: int) -> str:
+    """Limit a string's size in UTF-8 by cutting out its middle: both ends of a traceback matter."""
+    if len(text) > 2 * max_bytes:
+        text = text[:max_bytes] + text[-max_bytes:]
+    data = text.encode(errors="replace")
+    if len(data) <= max_bytes:
+        return data.decode()
+    half = (max_bytes - len(OMISSION)) // 2
+    return data[:half].decode(errors="ignore") + OMISSION + data[-half:].decode(errors="ignore")
+
+
+def format_traceback(error: BaseException) -> str:
+    """As Python prints it, with causes, notes and the members of groups. The exception is not changed."""
+    try:
+        summary = TracebackException.from_exception(error, lookup_lines=False, compact=True)
+        for part, exception in _parts(summary, error):
+            part.stack[:] = [frame for frame in part.stack if not frame.filename.startswith(_HIDDEN_PATHS)]
+            part.stack += _summary_of(vars(exception).get(INNER_FRAMES, ()))
+        # One huge message must not push out the frames.
+        text = "".join(truncate(chunk, MAX_TRACEBACK_BYTES // 4) for chunk in summary.format())
+    except Exception:  # noqa: BLE001  # the attributes of a user's exception may raise anything
+        text = f"{type(error).__name__}: {text_of(error)}"
+    return truncate(text.rstrip("\n"), MAX_TRACEBACK_BYTES)
+
+
+def _parts(summary: TracebackException, error: BaseException) -> Iterator[tuple[TracebackException, BaseException]]:
+    pending: list[tuple[TracebackException | None, BaseException | None]] = [(summary, error)]
+    while pending:
+        part, exception = pending.pop()
+        if part is not None and exception is not None:
+            yield part, exception
+            pending.append((part.__cause__, exception.__cause__))
+            pending.append((part.__context__, exception.__context__))
+            if isinstance(exception, BaseExceptionGroup):
+                pending += zip(part.exceptions or (), exception.exceptions, strict=False)
+
+
+def frames_of(error: BaseException) -> list[SourceLine]:
+    """The frames to record with an exception. Of a deep stack, these are the outermost and the innermost."""
+    frames = [*_source_lines(walk_tb(error.__traceback__)), *vars(error).get(INNER_FRAMES, ())]
+    half = MAX_RECORDED_FRAMES // 2
+    del frames[half:-half]
+    return frames
+
+
+def add_stacks(error: BaseException, stacks: Iterable[list[SourceLine]]) -> None:
+    """Make the first stack the traceback of an error that was never raised, and the others its notes."""
+    distinct = list(dict.fromkeys(tuple(stack) for stack in stacks if stack))
+    if distinct:
+        vars(error)[INNER_FRAMES] = distinct[0]
+    for stack in distinct[1:MAX_STACKS]:
+        error.add_note("A step or thread of the job was at:\n" + "".join(_summary_of(stack).format()).rstrip())
+
+
+def task_stack(task: asyncio.Task[Any]) -> list[SourceLine]:
+    """Where a task is suspended. ``Task.get_stack`` has only the outermost frame."""
+    frames = []
+    awaited: Any = task.get_coro()
+    while (frame := getattr(awaited, "cr_frame", None)) is not None:
+        frames.append((frame, frame.f_lineno))
+        awaited = awaited.cr_await
+    return _source_lines(frames)
+
+
+def thread_stacks(variable: ContextVar[Any], value: object) -> Iterator[list[SourceLine]]:
+    """The stacks of the pool threads in whose context the variable has this value."""
+    for innermost in sys._current_frames().values():
+        frames = list(walk_stack(innermost))
+        calls = (frame.f_locals.get("self") for frame, _ in frames if frame.f_code is ThreadCall.run.__code__)
+        if any(call is not None and call.context.get(variable) is value for call in calls):
+            yield _source_lines(reversed(frames))
+
+
+def _source_lines(frames: Iterable[tuple[FrameType, int]]) -> list[SourceLine]:
+    shown = ((frame, number) for frame, number in frames if not frame.f_code.co_filename.startswith(_HIDDEN_PATHS))
+    return [
+        (frame.filename.encode(errors="replace").decode(), frame.lineno or 0, frame.name, frame.line or "")
+        for frame in StackSummary.extract(shown)
+    ]
+
+
+def _summary_of(frames: Iterable[SourceLine]) -> StackSummary:
+    return StackSummary(FrameSummary(file, number, name, line=line) for file, number, name, line in frames)
