@@ -124,6 +124,10 @@ class Catalog:
                 found.append(FunctionInstance(agent.since_ms, node_id, agent_id, version, is_silent))
         return sorted(found)
 
+    def node_of(self, agent_id: int) -> str | None:
+        """The node of a function's worker; None if it has left."""
+        return self._registry.home_of(agent_id)
+
     def has_new_worker(self, name: str, within_s: float) -> bool:
         """Whether an active node has begun to serve a function within this time, by the two nodes' wall clocks."""
         now_ms = self._runtime.wall_ms()

@@ -54,7 +54,10 @@ def own_error(failure: HandlerFailed, listed: Classes) -> Exception:
         details = Details([])
     for kind in _matching(listed, [*details.classes[:MAX_CLASSES], ("", failure.error_type)]):
         with suppress(TypeError):  # a class of an extension module that only its own constructor can make
-            return with_text(kind, partial(_filled, details=details, text=failure.error_text), failure.error_text)
+            error = with_text(kind, partial(_filled, details=details, text=failure.error_text), failure.error_text)
+            if hasattr(failure, "__notes__"):  # the traceback of a job. ``add_note`` fails on a frozen dataclass
+                vars(error)["__notes__"] = list(failure.__notes__)
+            return error
     return failure
 
 

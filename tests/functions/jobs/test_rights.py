@@ -40,7 +40,14 @@ async def test_a_node_that_may_ask_has_the_jobs_of_that_function_and_no_others(m
     assert (await job.attempts())[-1].outcome == "done"
     assert [status.id for status in await phone.jobs.list()] == [job.id]
     theirs = phone.remote(secret).job(hidden.id)
-    for call in (phone.remote(secret).spawn, theirs.status, theirs.result, theirs.cancel, theirs.steps, theirs.attempts):
+    for call in (
+        phone.remote(secret).spawn,
+        theirs.status,
+        theirs.result,
+        theirs.cancel,
+        theirs.steps,
+        theirs.attempts,
+    ):
         with pytest.raises(zmesh.Refused, match="ask secret"):
             await call()
     with pytest.raises(zmesh.UnknownJob):

@@ -203,7 +203,7 @@ class ClientJob:
 
     async def cancel(self, *, children: bool = False) -> bool:
         """Returns whether the job was still open. ``children`` needs the right to ask each of their functions."""
-        if children:
+        if children and self.found.state != "done":  # the children of a job that is done are not cancelled
             await self._check_descendants()
         return await self._checked_for_use().cancel(children=children)
 
@@ -216,7 +216,7 @@ class ClientJob:
                 for child in await parents.pop().children():
                     if not child.has_ended:
                         rights.check(ASK, child.function)
-                    if (child.function, child.id) not in seen:
+                    if child.state != "done" and (child.function, child.id) not in seen:
                         seen.add((child.function, child.id))
                         parents.append(rights.network.jobs.get(child.function, child.id))
 

@@ -151,10 +151,13 @@ class Failure(Struct):
 
     @classmethod
     def of(cls, error: NetworkError) -> Failure:
+        attributes = {name: _plain(value) for name, value in vars(error).items() if isinstance(value, _PLAIN)}
+        if hasattr(error, "__notes__"):  # the traceback of a job
+            attributes["__notes__"] = [_plain(note) for note in error.__notes__]
         return cls(
             [kind.__name__ for kind in type(error).__mro__ if issubclass(kind, NetworkError)],
             [_plain(each if isinstance(each, _PLAIN) else str(each)) for each in error.args],
-            {name: _plain(value) for name, value in vars(error).items() if isinstance(value, _PLAIN)},
+            attributes,
         )
 
     def to_error(self) -> NetworkError:

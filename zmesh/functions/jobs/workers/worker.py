@@ -171,15 +171,19 @@ class Worker:
             if job_id not in self._executions:
                 task.cancel()  # if its claim still arrives, the job is free again when the lease has ended
         executions = self._executions.values()
+        has_abandoned = False
         if not (waits_for_threads and any(execution.has_threads for execution in executions)):
             for execution in executions:
                 if execution.is_suspended:  # the end of the lease frees it soon, without a write for each
                     execution.abandon()
+                    has_abandoned = True
         hand_overs = [
             execution.hand_over(grace_s, waits_for_threads=waits_for_threads)
             for execution in executions
             if not execution.is_settled
         ]
+        if has_abandoned:
+            hand_overs.append(self._store.note_departure(self._name))
         await asyncio.gather(*hand_overs, return_exceptions=True)
         ending = [self._job_tasks[execution.job_id] for execution in executions if not execution.is_settled]
         if ending:
@@ -570,6 +574,9 @@ class Worker:
             record = replace(last if last.uid == record.uid else record, crashes=crashes)
             if record.crashes >= POISON_CRASHES and not last.is_suspended:
                 await self._isolate_poison_candidate(claim)
+        if record.starts:
+            claim.attempt_writes = await self._store.interrupted_attempt_writes(record)
+        now_ms = self._runtime.wall_ms()
         declined_by = record.declined_by if record.is_declined else ()  # else the job has moved on since
         will_start = record.crashes < self._context.max_crashes  # else the execution only fails the job
         return replace(
@@ -578,7 +585,9 @@ class Worker:
             worker=self._name,
             node=self._runtime.node_id,
             starts=record.starts + 1 if will_start else record.starts,
-            changed_ms=self._runtime.wall_ms(),
+            changed_ms=now_ms,
+            began_ms=now_ms if will_start else 0,
+            cancelled_ms=0,
             is_suspended=False,
             wakes_ms=0,
             obstacle="",
@@ -608,7 +617,11 @@ class Worker:
         put_open = writes[0]
         data_prefix = keys.data(record)
         is_cleanup = record.state is JobState.CANCELLED  # its status is final
-        operations: list[Operation] = [Range(data_prefix), *(writes[:1] if is_cleanup else writes)]
+        operations: list[Operation] = [
+            *claim.attempt_writes,
+            Range(data_prefix),
+            *(writes[:1] if is_cleanup else writes),
+        ]
         for limit in claim.limits:
             conditions += limit.compares
             operations += limit.then
@@ -630,8 +643,9 @@ class Worker:
         execution = Execution(self._context, job_id, record, stored.mod_revision, claim.release_isolation)
         self._executions[job_id] = execution
 
-        if done.succeeded and not page_at(done, 0).more:
-            data: Sequence[KeyValue] = page_at(done, 0).items
+        page = page_at(done, len(claim.attempt_writes)) if done.succeeded else None
+        if page is not None and not page.more:
+            data: Sequence[KeyValue] = page.items
         else:
             data, _ = await retry_until_available(self._strong.items, data_prefix, STORE_TIMEOUT_S)
         known = self._open_jobs.get(job_id)
@@ -670,6 +684,7 @@ class _Claim:
     """A worker's hold on one job, from the decision to claim it until its task has ended."""
 
     __slots__ = (
+        "attempt_writes",
         "concurrency_key",
         "confirmed_at",
         "entry",
@@ -691,6 +706,7 @@ class _Claim:
         self.is_held_elsewhere = False  # the job or a limit was not as free as the watch had shown
         self.lease = lease  # of the worker's registration
         self.limits: list[Txn] = []  # what the function's limits add to the claim's transaction
+        self.attempt_writes: tuple[Put, ...] = ()  # of the attempt before, if that was lost or cancelled
         self.concurrency_key = ""
         self.confirmed_at = 0.0  # when the worker sent the last request that has shown it to be registered
         self.isolation: tuple[asyncio.Lock, asyncio.TimerHandle] | None = None  # of a poison candidate
