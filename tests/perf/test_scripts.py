@@ -291,7 +291,13 @@ def test_whole_nodes(rows_of: Any) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "metric"),
-    [("rate", "jobs_per_second"), ("crowd", "cpu_us_per_job"), ("tenfold/gather", "cpu_us_per_step")],
+    [
+        ("rate", "jobs_per_second"),
+        ("crowd", "cpu_us_per_job"),
+        ("delayed", "cpu_us_per_job"),
+        ("keys", "cpu_us_per_job"),
+        ("tenfold/gather", "cpu_us_per_step"),
+    ],
 )
 def test_jobs(rows_of, case, metric):
     rows = rows_of("jobs.py", "--case", case, "--rival", "none", "--scale", 0.001)
