@@ -7,6 +7,8 @@ CURVE. ``request-reply/1`` has one request open at a time and is held against bl
 DEALER/ROUTER on ``add_reader``, one frame a message and 1,000 open, in two shapes: ``futures`` serves 1,000 tasks
 likewise, each request with a future and a deadline, and the goal is set against it; ``window`` only counts answers,
 which is the most the sockets can do.
+
+``docs/guides/performance.md`` explains the output, and how to measure between two machines.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from contextlib import ExitStack
 from functools import partial
 from itertools import product
 
-from harness import baselines, mesh
+from harness import baselines, mesh, summary, two_machines
 from harness.runner import (
     CURVE,
     RUN_S,
@@ -28,20 +30,26 @@ from harness.runner import (
     Job,
     Measured,
     Process,
-    Results,
     Values,
     benchmark_parser,
     loop_names,
     play_role,
-    run_interleaved,
     run_script,
 )
+from harness.summary import Summary, Table, Workload, size_label
+from harness.two_machines import RemoteCase
 
 PAYLOAD_BYTES = 64
 IN_FLIGHT = 1000
 ONE_AT_A_TIME = "request-reply/1"
 MANY_IN_FLIGHT = f"request-reply/{IN_FLIGHT}"
 RAW_WAYS = (UNIX, CURVE)
+ROUND_TRIP_TABLE = Table("Round trip of one request at a time", ("p50_us", "p99_us"), lower_is_better=True)
+RATE_TABLE = Table(f"{IN_FLIGHT:,} concurrent requests", ("requests_per_second",))
+REMOTE_CASES = (
+    RemoteCase(ONE_AT_A_TIME, PAYLOAD_BYTES, ROUND_TRIP_TABLE, two_machines.round_trips),
+    RemoteCase(MANY_IN_FLIGHT, PAYLOAD_BYTES, RATE_TABLE, partial(two_machines.concurrent_requests, IN_FLIGHT)),
+)
 GOALS = (
     Goal(ONE_AT_A_TIME, "p50_us", "dealer-router,unix", at_most=0.6),
     Goal(ONE_AT_A_TIME, "p50_us", "dealer-router,curve", at_most=1.6),
@@ -101,23 +109,27 @@ def many_in_flight(scale: float, loops: list[str]) -> Iterator[Contender]:
         for way, kind in product(RAW_WAYS, ("futures", "window")):
             raw = partial(job, count=raw_count, loop=loop, way=way)
             sides = (raw("pyzmq.echo_add_reader"), raw(f"pyzmq.request_{kind}"))
-            yield Contender("pyzmq", f"dealer-router,{way},{kind},{loop}", partial(measure, *sides), loop, way)
-
-
-CASES = {ONE_AT_A_TIME: one_at_a_time, MANY_IN_FLIGHT: many_in_flight}
+            variant = f"dealer-router,{way},{kind},{loop}"
+            yield Contender("pyzmq", variant, partial(measure, *sides), loop, way, is_detail=kind == "window")
 
 
 def main(argv: list[str]) -> int:
     """Run the cases asked for and show them."""
     if play_role(argv, baselines.ROLES | mesh.ROLES):
         return 0
-    options = benchmark_parser("Latency of zmesh beside raw pyzmq: two processes on one machine.").parse_args(argv)
+    parser = benchmark_parser("Request latency of zmesh: beside bare pyzmq on this machine, or between two machines.")
+    summary.add_options(parser)
+    two_machines.add_options(parser)
+    options = parser.parse_args(argv)
+    if two_machines.is_requested(parser, options):
+        return two_machines.run(options, REMOTE_CASES)
     loops = loop_names(options.loop)
-    results = Results(GOALS, options)
-    for case, contenders in CASES.items():
-        if results.wants(case):
-            run_interleaved(results, case, list(contenders(options.scale, loops)), options.runs)
-    return results.finish()
+    label = size_label(PAYLOAD_BYTES)
+    workloads = [
+        Workload(ONE_AT_A_TIME, label, ROUND_TRIP_TABLE, list(one_at_a_time(options.scale, loops))),
+        Workload(MANY_IN_FLIGHT, label, RATE_TABLE, list(many_in_flight(options.scale, loops))),
+    ]
+    return Summary(GOALS, options).run(workloads)
 
 
 if __name__ == "__main__":

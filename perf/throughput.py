@@ -1,4 +1,6 @@
-"""How many messages a second, one way and fanned out, zmesh beside raw pyzmq. Run: ``python perf/throughput.py``.
+"""Messages per second of zmesh and of bare pyzmq. Run: ``python perf/throughput.py``.
+
+``docs/guides/performance.md`` explains the output, and how to measure between two machines.
 
 Two processes on one machine (nine with ``--fan-out 8``). zmesh is used as its users do: one ``await agent.send`` (or
 ``agent.broadcast``) for each message, a handler that receives each, and acknowledgements. The variant ``unix`` is what
@@ -9,7 +11,6 @@ send to the last message handled; ``messages_per_second_receiver`` counts from t
 
 from __future__ import annotations
 
-import argparse
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
@@ -17,7 +18,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import product
 
-from harness import baselines, mesh
+from harness import baselines, mesh, summary, two_machines
 from harness.runner import (
     CURVE,
     RUN_S,
@@ -29,15 +30,15 @@ from harness.runner import (
     Job,
     Measured,
     Process,
-    Results,
     Values,
     at_least,
     benchmark_parser,
     loop_names,
     play_role,
-    run_interleaved,
     run_script,
 )
+from harness.summary import Summary, Table, Workload, size_label
+from harness.two_machines import RemoteCase
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +62,9 @@ RULES = 1_000
 FAN_OUT = Load("fan-out/64", 64, 200_000, 1)
 BASELINES = (("push-pull", UNIX), ("push-pull", TCP), ("push-pull", CURVE), ("dealer-router", CURVE))
 FAN_OUT_WAYS = (UNIX, CURVE)  # between machines, published frames always go over PUB/SUB
+METRICS = ("messages_per_second", "megabytes_per_second")
+ONE_WAY_TABLE = Table("Throughput from one sender to one receiver", METRICS)
+POLICY_TABLE = Table(f"With an access policy of {RULES:,} rules", METRICS, baseline="no policy")
 GOALS = (
     Goal("one-way/64", "messages_per_second", "push-pull,unix", at_least=1.5),
     Goal("one-way/1024", "messages_per_second", "push-pull,curve", at_least=1.3),
@@ -134,7 +138,7 @@ def one_way_contenders(load: Load, scale: float, loops: list[str]) -> Iterator[C
     for pattern, way in BASELINES:
         roles = ("pyzmq.receive_one_way", "pyzmq.send_one_way")
         sides = (Job(role, count, load.size, load.warmup, pattern=pattern, way=way) for role in roles)
-        yield Contender("pyzmq", f"{pattern},{way}", partial(measure_one_way, *sides), way=way)
+        yield Contender("pyzmq", f"{pattern},{way}", partial(measure_one_way, *sides), way=way, is_detail=way == TCP)
 
 
 def policy_contenders(load: Load, scale: float, loops: list[str]) -> Iterator[Contender]:
@@ -158,32 +162,34 @@ def fan_out_contenders(load: Load, subscribers: int, scale: float, loops: list[s
     for way in (UNIX, TCP, CURVE):
         raw = partial(job, way=way)
         measure = partial(measure_fan_out, raw("pyzmq.publish"), raw("pyzmq.subscribe"))
-        yield Contender("pyzmq", f"pub-sub,{way}", measure, way=way)
+        yield Contender("pyzmq", f"pub-sub,{way}", measure, way=way, is_detail=way == TCP)
 
 
-def parse(argv: list[str]) -> argparse.Namespace:
-    """The command line."""
-    parser = benchmark_parser("Throughput of zmesh beside raw pyzmq: two processes on one machine.")
-    parser.add_argument("--fan-out", type=at_least(1), metavar="N", help="broadcast to N subscriber processes instead")
-    return parser.parse_args(argv)
+def workloads(fan_out: int | None, scale: float, loops: list[str]) -> Iterator[Workload]:
+    """The cases on one machine."""
+    if fan_out:
+        table = Table(f"Broadcast to {fan_out} subscribers, counting every delivery", METRICS)
+        contenders = list(fan_out_contenders(FAN_OUT, fan_out, scale, loops))
+        yield Workload(f"fan-out-{fan_out}/{FAN_OUT.size}", size_label(FAN_OUT.size), table, contenders)
+        return
+    for load in ONE_WAY:
+        yield Workload(load.case, size_label(load.size), ONE_WAY_TABLE, list(one_way_contenders(load, scale, loops)))
+    yield Workload(POLICY.case, size_label(POLICY.size), POLICY_TABLE, list(policy_contenders(POLICY, scale, loops)))
 
 
 def main(argv: list[str]) -> int:
     """Run the cases asked for and show them."""
     if play_role(argv, baselines.ROLES | mesh.ROLES):
         return 0
-    options = parse(argv)
-    loops = loop_names(options.loop)
-    results = Results(GOALS, options)
-    if options.fan_out:
-        contenders = list(fan_out_contenders(FAN_OUT, options.fan_out, options.scale, loops))
-        run_interleaved(results, f"fan-out-{options.fan_out}/{FAN_OUT.size}", contenders, options.runs)
-    else:
-        for load in (load for load in ONE_WAY if results.wants(load.case)):
-            run_interleaved(results, load.case, list(one_way_contenders(load, options.scale, loops)), options.runs)
-        if results.wants(POLICY.case):
-            run_interleaved(results, POLICY.case, list(policy_contenders(POLICY, options.scale, loops)), options.runs)
-    return results.finish()
+    parser = benchmark_parser("Throughput of zmesh: beside bare pyzmq on this machine, or between two machines.")
+    parser.add_argument("--fan-out", type=at_least(1), metavar="N", help="broadcast to N subscriber processes instead")
+    summary.add_options(parser)
+    two_machines.add_options(parser)
+    options = parser.parse_args(argv)
+    if two_machines.is_requested(parser, options):
+        cases = [RemoteCase(load.case, load.size, ONE_WAY_TABLE, two_machines.one_way) for load in ONE_WAY]
+        return two_machines.run(options, cases)
+    return Summary(GOALS, options).run(list(workloads(options.fan_out, options.scale, loop_names(options.loop))))
 
 
 if __name__ == "__main__":

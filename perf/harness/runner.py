@@ -261,14 +261,18 @@ def loop_names(choice: str | None) -> list[str]:
     return [choice or ("uvloop" if installed else "asyncio")]
 
 
-def run_on_loop(name: str, main: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine on the event loop called ``name``."""
+def runner_for(name: str) -> asyncio.Runner:
+    """A runner with the event loop called ``name``."""
     if name == "uvloop":
         import uvloop
 
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            return runner.run(main)
-    with asyncio.Runner() as runner:
+        return asyncio.Runner(loop_factory=uvloop.new_event_loop)
+    return asyncio.Runner()
+
+
+def run_on_loop(name: str, main: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine on the event loop called ``name``."""
+    with runner_for(name) as runner:
         return runner.run(main)
 
 
@@ -397,6 +401,7 @@ class Contender:
     measure: Callable[[], Measured] = field(compare=False)
     loop: str = ""  # the event loop in the variant, "" for none
     way: str = ""  # of its bytes; "" where all contenders of the case take the same
+    is_detail: bool = False  # a baseline that the short table of ``Summary`` leaves out
 
     def is_rival_of(self, ours: Contender) -> bool:
         """Whether ``ours`` is to be divided by this one: a baseline on the same loop, or on none.
@@ -454,6 +459,9 @@ class Results:
             rows = [asdict(row) for case in self._runs for row in (*self.figure_rows(case), *self.ratio_rows(case))]
             self._options.json.write_text(json.dumps(rows, indent=1) + "\n", encoding="utf-8")
         return 0
+
+    def start_run(self, case: str, contender: Contender) -> None:
+        """Called before each run, for subclasses that show progress."""
 
     def add(self, case: str, contender: Contender, measured: Measured) -> None:
         """Record one run. The n-th run of one contender pairs with the n-th of another."""
@@ -540,7 +548,10 @@ def run_interleaved(results: Results, case: str, contenders: Sequence[Contender]
     """Measure every contender once, then every one again, and so on; each round starts with another of them."""
     for number in range(runs):
         first = number % len(contenders)
-        measured = {c: c.measure() for c in (*contenders[first:], *contenders[:first])}
+        measured = {}
+        for contender in (*contenders[first:], *contenders[:first]):
+            results.start_run(case, contender)
+            measured[contender] = contender.measure()
         for contender in contenders:
             results.add(case, contender, measured[contender])
     results.print_case(case)
@@ -554,10 +565,10 @@ def _row(system: str, variant: str, case: str, metric: str, values: Sequence[flo
 def _cell(row: Row) -> str:
     if row.minimum == row.maximum == 0:
         return "0"
-    return f"{_number(row.value)} [{_number(row.minimum)} - {_number(row.maximum)}]"
+    return f"{format_number(row.value)} [{format_number(row.minimum)} - {format_number(row.maximum)}]"
 
 
-def _number(value: float) -> str:
+def format_number(value: float) -> str:
     return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.1f}" if abs(value) >= 10 else f"{value:.2f}"
 
 

@@ -40,6 +40,11 @@ def run(script: str, *arguments: object, preset: str = "patient") -> str:
         (["--runs", "0"], "0 is below 1"),
         (["--scale", "0"], "0 is not a number above 0"),
         (["--json", "/dev/null/rows"], "its directory cannot be made"),
+        (["--chart", "chart.png"], "must end in .svg"),
+        (["--serve", "--peer", "beta"], "not allowed with"),
+        (["--serve", "--runs", "5"], "--runs cannot be combined with --serve"),
+        (["--peer", "beta", "--loop", "both"], "choose uvloop or asyncio"),
+        (["--peer", "beta", "--case", "nonsense"], "no case ends in 'nonsense'"),
     ],
 )
 def test_wrong_arguments_are_refused_at_once(arguments: list[str], told: str, capsys: Any) -> None:

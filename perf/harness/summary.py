@@ -1,0 +1,265 @@
+"""The output of ``throughput.py`` and ``latency.py``: progress, a short table with its explanation, and a chart."""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import sys
+import textwrap
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from itertools import groupby
+from pathlib import Path
+
+from harness import chart
+from harness.runner import (
+    CURVE,
+    OURS,
+    TLS,
+    UNIX,
+    Contender,
+    Goal,
+    Results,
+    Row,
+    file_to_write,
+    format_number,
+    run_interleaved,
+)
+
+WIDTH = 100
+NOISY_SPREAD = 0.3  # (maximum - minimum) / median, above which a result is marked
+TRANSPORTS = {UNIX: "Unix socket", TLS: "TLS", CURVE: "CURVE", "": "Unix socket"}
+HEADINGS = {
+    "messages_per_second": "messages/s",
+    "requests_per_second": "requests/s",
+    "megabytes_per_second": "MB/s",
+    "p50_us": "median us",
+    "p99_us": "p99 us",
+}
+TERMINAL = Path("-")
+ONE_MACHINE = (
+    "All processes ran on this machine. zmesh uses a Unix socket within a machine, and TLS or ZeroMQ with CURVE "
+    "between machines. pyzmq is bare ZeroMQ without acknowledgements: over a Unix socket in the Unix socket rows, and "
+    "with CURVE in the others."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """The title and the columns that some cases share. The first metric is compared and drawn."""
+
+    title: str
+    metrics: tuple[str, ...]
+    baseline: str = "pyzmq"
+    lower_is_better: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """One case, and the systems that run it."""
+
+    case: str  # for --case and JSON
+    label: str  # for people
+    table: Table
+    contenders: Sequence[Contender]
+
+
+def size_label(size: int) -> str:
+    for unit, unit_bytes in (("MiB", 1 << 20), ("KiB", 1 << 10)):
+        if size >= unit_bytes:
+            return f"{size // unit_bytes} {unit}"
+    return f"{size} B"
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--details", action="store_true", help="print every variant and metric, with ranges and goals")
+    parser.add_argument(
+        "--chart",
+        nargs="?",
+        const=TERMINAL,
+        type=_svg_file,
+        metavar="FILE.svg",
+        help="draw a bar chart in the terminal, or write it to FILE.svg",
+    )
+
+
+def _svg_file(text: str) -> Path:
+    if not text.lower().endswith(".svg"):
+        raise argparse.ArgumentTypeError(f"the chart is an SVG image, so {text!r} must end in .svg")
+    return file_to_write(text)
+
+
+class ProgressLine:
+    """Shows the current run on standard error: in place on a terminal, and otherwise one line per case."""
+
+    def __init__(self, total: int) -> None:
+        self._total = total
+        self._started = 0
+        self._case = ""
+
+    def start_run(self, case: str, contender: Contender) -> None:
+        self._started += 1
+        line = f"run {self._started} of {self._total}: {case}"
+        if sys.stderr.isatty():
+            line = f"{line}, {contender.system} {contender.way}"[: shutil.get_terminal_size().columns - 1]
+            print(f"\r\x1b[K{line}", end="", file=sys.stderr, flush=True)
+        elif case != self._case:
+            print(line, file=sys.stderr, flush=True)
+        self._case = case
+
+    def clear(self) -> None:
+        if sys.stderr.isatty():
+            print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+
+
+class Summary(Results):
+    """Runs workloads, and prints one row for each transport of zmesh, beside the fastest comparable baseline."""
+
+    def __init__(self, goals: Sequence[Goal], options: argparse.Namespace) -> None:
+        super().__init__(goals, options)
+        self._workloads: dict[str, Workload] = {}
+        self._progress = ProgressLine(0)
+        self._table: Table | None = None
+        self._is_noisy = False
+
+    def run(self, workloads: Sequence[Workload], explanation: str = ONE_MACHINE) -> int:
+        """Measure the workloads that ``--case`` selects, and report them. Returns the exit code."""
+        options = self._options
+        wanted = [each for each in workloads if self.wants(each.case)]
+        if not (options.details or options.json):
+            wanted = [replace(each, contenders=[c for c in each.contenders if not c.is_detail]) for each in wanted]
+        self._workloads = {each.case: each for each in wanted}
+        self._progress = ProgressLine(options.runs * sum(len(each.contenders) for each in wanted))
+        try:
+            for workload in wanted:
+                run_interleaved(self, workload.case, workload.contenders, options.runs)
+        finally:
+            self._progress.clear()
+        exit_code = self.finish()
+        if wanted:
+            self._explain(explanation)
+            self._draw()
+        return exit_code
+
+    def start_run(self, case: str, contender: Contender) -> None:
+        self._progress.start_run(case, contender)
+
+    def print_case(self, case: str) -> None:
+        self._progress.clear()
+        if self._options.details:
+            super().print_case(case)
+            return
+        workload = self._workloads[case]
+        if workload.table != self._table:
+            self._table = workload.table
+            self._print_heading(workload)
+        label = workload.label
+        for ours in _ours(workload):
+            self._print_row(label, workload, ours)
+            label = ""
+        for row in self.figure_rows(case):
+            if row.metric == "lost" and row.maximum:
+                print(f"  {row.system} ({row.variant}) lost up to {row.maximum:,.0f} messages per run")
+
+    def _print_heading(self, workload: Workload) -> None:
+        table = workload.table
+        headings = [f"{HEADINGS[metric]} " for metric in table.metrics]
+        verdict = ""
+        if any(each.system != OURS for each in workload.contenders):
+            headings.append(f"{table.baseline} {headings[0]}")
+            verdict = "zmesh is"
+        print(f"\n{_title(table)}")
+        _print_line(table, "payload", "transport", headings, verdict)
+
+    def _print_row(self, label: str, workload: Workload, ours: Contender) -> None:
+        table = workload.table
+        rows = [self._figure(workload, ours, metric) for metric in table.metrics]
+        verdict = ""
+        baseline = self._baseline(workload, ours)
+        if baseline is not None:
+            rows.append(self._figure(workload, baseline))
+            verdict = _verdict(rows[0].value, rows[-1].value, table)
+        _print_line(table, label, self._transport(ours), [self._cell(row) for row in rows], verdict)
+
+    def _cell(self, row: Row) -> str:
+        is_noisy = row.maximum - row.minimum > NOISY_SPREAD * row.value
+        self._is_noisy = self._is_noisy or is_noisy
+        return format_number(row.value) + ("*" if is_noisy else " ")
+
+    def _transport(self, contender: Contender) -> str:
+        name = TRANSPORTS[contender.way]
+        return f"{name}, {contender.loop}" if self._options.loop == "both" and contender.loop else name
+
+    def _figure(self, workload: Workload, contender: Contender, metric: str = "") -> Row:
+        key = (contender.system, contender.variant, metric or workload.table.metrics[0])
+        return next(row for row in self.figure_rows(workload.case) if (row.system, row.variant, row.metric) == key)
+
+    def _baseline(self, workload: Workload, ours: Contender) -> Contender | None:
+        rivals = [each for each in workload.contenders if each.is_rival_of(ours) and not each.is_detail]
+        fastest = min if workload.table.lower_is_better else max
+        return fastest(rivals, key=lambda each: self._figure(workload, each).value, default=None)
+
+    def _explain(self, explanation: str) -> None:
+        if self._options.details:
+            return
+        runs = self._options.runs
+        notes = [f"Each result is the median of {runs} runs." if runs > 1 else "Each result is from a single run."]
+        if any("p99_us" in each.table.metrics for each in self._workloads.values()):
+            notes.append("Times are in microseconds; 99% of the requests took at most the p99 time.")
+        print("\n" + textwrap.fill(" ".join([*notes, explanation]), WIDTH))
+        if self._is_noisy:
+            print(f"* The runs differed by more than {NOISY_SPREAD:.0%}: stop other programs, or increase --runs.")
+        print("For more, use --details, --chart or --json FILE. For two machines, use --serve and --peer.")
+
+    def _draw(self) -> None:
+        path = self._options.chart
+        if path == TERMINAL:
+            print(chart.as_text(list(self._panels()), sys.stdout.encoding))
+        elif path is not None:
+            path.write_text(chart.as_svg(list(self._panels())), encoding="utf-8")
+            print(f"Wrote the chart to {path}")
+
+    def _panels(self) -> Iterator[chart.Panel]:
+        """One panel per case. Cases without a baseline have a single bar each, so they share a panel."""
+        for table, group in groupby(self._workloads.values(), lambda each: each.table):
+            workloads = list(group)
+            if all(len(each.contenders) == 1 for each in workloads):
+                for metric in table.metrics:
+                    bars = [chart.Bar(w.label, self._figure(w, w.contenders[0], metric).value) for w in workloads]
+                    yield chart.Panel(f"{_title(table)}: {HEADINGS[metric]}", bars)
+                continue
+            for workload in workloads:
+                title = f"{_title(table)}: {workload.label}, {HEADINGS[table.metrics[0]]}"
+                yield chart.Panel(title, list(self._bars(workload)))
+
+    def _bars(self, workload: Workload) -> Iterator[chart.Bar]:
+        for baseline, group in groupby(_ours(workload), lambda ours: self._baseline(workload, ours)):
+            for ours in group:
+                yield chart.Bar(f"zmesh, {self._transport(ours)}", self._figure(workload, ours).value)
+            if baseline is not None:
+                label = f"{workload.table.baseline}, {self._transport(baseline)}"
+                yield chart.Bar(label, self._figure(workload, baseline).value, is_baseline=True)
+
+
+def _ours(workload: Workload) -> list[Contender]:
+    return [each for each in workload.contenders if each.system == OURS]
+
+
+def _title(table: Table) -> str:
+    return f"{table.title} ({'lower' if table.lower_is_better else 'higher'} is better)"
+
+
+def _verdict(ours: float, baseline: float, table: Table) -> str:
+    if not (ours and baseline):
+        return ""
+    factor = f"{max(ours, baseline) / min(ours, baseline):.1f}"
+    if factor == "1.0":
+        return "as fast"
+    return f"{factor}x {'faster' if (ours < baseline) == table.lower_is_better else 'slower'}"
+
+
+def _print_line(table: Table, label: str, transport: str, cells: list[str], verdict: str) -> None:
+    count = len(table.metrics)
+    ours = "".join(cell.rjust(13) for cell in cells[:count])
+    baseline = "".join(cells[count:])
+    print(f"  {label:9}{transport:20}{ours:26}{baseline:>23}  {verdict}".rstrip(), flush=True)

@@ -1,0 +1,237 @@
+"""Measures between two machines of the user's own mesh: ``--serve`` runs on one, and ``--peer`` on the other.
+
+Both sides read the usual ``ZMESH_*`` settings. Only the measuring side reads a clock, so the clocks need not agree. A
+run lasts for a fixed time instead of a fixed count, because the speed of the network is unknown.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import sys
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+import zmesh
+from harness.runner import (
+    CURVE,
+    OURS,
+    RUN_S,
+    TLS,
+    UNIX,
+    Contender,
+    Measured,
+    SideFailed,
+    latency_values,
+    loop_names,
+    run_on_loop,
+    runner_for,
+)
+from harness.summary import Summary, Table, Workload, size_label
+
+SINK = "perf.sink"
+ECHO = "perf.echo"
+DURATION_S = 2.0  # of a run with --scale 1
+DISCOVERY_S = 15.0
+UPGRADE_S = 5.0  # a link may start on ZeroMQ, and move to TLS when both nodes have made their certificates
+BURST_BYTES = 16_384  # sent between two readings of the clock
+POLL_S = 0.05
+CONNECTIONS = {"unix": UNIX, "tls": TLS}
+
+
+class Target(NamedTuple):
+    """The measuring agent, and the agents of the ``--serve`` process."""
+
+    agent: zmesh.Agent
+    node_id: str
+    sink: int
+    echo: int
+
+
+class RemoteCase(NamedTuple):
+    case: str
+    size: int
+    table: Table
+    measure: Callable[[Target, bytes, float], Awaitable[Measured]]  # with the payload, and the duration in seconds
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("between two machines of a mesh")
+    side = group.add_mutually_exclusive_group()
+    side.add_argument("--serve", action="store_true", help="answer measurements from other machines, until Ctrl-C")
+    side.add_argument("--peer", metavar="NAME", help="measure against the machine or node that runs --serve")
+
+
+def is_requested(parser: argparse.ArgumentParser, options: argparse.Namespace) -> bool:
+    """Whether the options ask for two machines. Exits if one of the others would have no effect then."""
+    if not options.serve and options.peer is None:
+        return False
+    side = "--serve" if options.serve else "--peer"
+    unused = ["fan_out", "case", "runs", "scale", "json", "details", "chart"] if options.serve else ["fan_out"]
+    for name in unused:
+        if getattr(options, name, None) != parser.get_default(name):
+            parser.error(f"--{name.replace('_', '-')} cannot be combined with {side}")
+    if options.loop == "both":
+        parser.error(f"--loop both cannot be combined with {side}: choose uvloop or asyncio")
+    return True
+
+
+def run(options: argparse.Namespace, cases: Sequence[RemoteCase]) -> int:
+    """Serve or measure. Returns the exit code. Raises ``SideFailed``."""
+    (loop,) = loop_names(options.loop)
+    try:
+        if options.serve:
+            run_on_loop(loop, _serve())
+            return 0
+        return _measure(options, cases, loop)
+    except zmesh.NetworkError as error:
+        raise SideFailed(str(error)) from None
+
+
+async def _serve() -> None:
+    received = Counter[int]()
+    query = zmesh.MessageType.QUERY
+
+    def count(message: zmesh.AgentMessage) -> bytes | None:
+        if message.message_type is query:
+            return b"%d" % received.pop(message.from_agent, 0)
+        received[message.from_agent] += 1
+        return None
+
+    async def echo(message: zmesh.AgentMessage) -> bytes:
+        return message.payload
+
+    async with zmesh.AgentNetwork() as network:
+        await network.register_agent(capabilities=[SINK], handler=count)
+        await network.register_agent(capabilities=[ECHO], handler=echo)
+        info = network.info()
+        print(f"Serving at {info.addresses[0]} until Ctrl-C. On another machine of this mesh, run:")
+        for script in ("throughput", "latency"):
+            print(f"  python perf/{script}.py --peer {info.node_id}", flush=True)
+        await asyncio.Event().wait()
+
+
+def _measure(options: argparse.Namespace, cases: Sequence[RemoteCase], loop: str) -> int:
+    summary = Summary((), options)
+    cases = [each for each in cases if summary.wants(each.case)]
+    if not cases:
+        return summary.finish()
+    network = zmesh.AgentNetwork(zmesh.NetworkConfig(client=True))
+    with runner_for(loop) as runner:
+        runner.run(network.join_network())
+        try:
+            target = runner.run(_connect(network, options.peer))
+            peer = runner.run(_node_info(network, target))
+            way = CONNECTIONS.get(peer.connection, CURVE)
+
+            def measure(case: RemoteCase) -> Measured:
+                measured = runner.run(_run_once(case, target, DURATION_S * options.scale))
+                now = runner.run(_node_info(network, target))
+                if (now.connection, now.relay) != (peer.connection, peer.relay):
+                    print(f"\nwarning: {case.case} did not stay on the reported transport", file=sys.stderr)
+                return measured
+
+            workloads = []
+            for case in cases:
+                contender = Contender(OURS, f"{way},acked,{loop}", partial(measure, case), loop, way)
+                workloads.append(Workload(case.case, size_label(case.size), case.table, [contender]))
+            path = f"through the relay {peer.relay}" if peer.relay else f"at {peer.address}"
+            return summary.run(workloads, f"Measured from this machine to {peer.node_id} {path}.")
+        finally:
+            runner.run(network.leave_network())
+
+
+async def _connect(network: zmesh.AgentNetwork, name: str) -> Target:
+    print(f"connecting to {name}", file=sys.stderr)
+    target = await _find(network, name)
+    deadline = time.monotonic() + (UPGRADE_S if network.config.tls else 0)
+    while True:
+        await target.agent.request(target.echo)
+        peer = await _node_info(network, target)
+        if peer.connection in CONNECTIONS or time.monotonic() >= deadline:
+            return target
+        await asyncio.sleep(POLL_S)
+
+
+async def _find(network: zmesh.AgentNetwork, name: str) -> Target:
+    agent = await network.register_agent()
+    deadline = time.monotonic() + DISCOVERY_S
+    while True:
+        servers = network.registry.agents(ECHO, zmesh.NodeStatus.ACTIVE)
+        for echo in sorted(servers, key=lambda each: each.node_id):
+            sinks = network.registry.agents(SINK, node_id=echo.node_id)
+            if sinks and name in (echo.node_id, echo.node_id.partition("/")[0]):
+                return Target(agent, echo.node_id, sinks[0].agent_id, echo.agent_id)
+        if time.monotonic() > deadline:
+            break
+        await asyncio.sleep(POLL_S)
+    if servers:
+        remedy = f"these nodes run one: {', '.join(sorted(each.node_id for each in servers))}"
+    else:
+        remedy = (
+            "run `python perf/throughput.py --serve` there, and check that `zmesh members` lists it. Without "
+            "multicast, set ZMESH_BOOTSTRAP to the address that it prints"
+        )
+    raise SideFailed(f"found no benchmark server on {name!r} within {DISCOVERY_S:g} s; {remedy}")
+
+
+async def _node_info(network: zmesh.AgentNetwork, target: Target) -> zmesh.NodeInfo:
+    return next(node for node in network.registry.nodes() if node.node_id == target.node_id)
+
+
+async def _run_once(case: RemoteCase, target: Target, duration_s: float) -> Measured:
+    payload = os.urandom(case.size)
+    try:
+        await case.measure(target, payload, duration_s / 10)  # warms up, and opens the congestion window
+        return await case.measure(target, payload, duration_s)
+    except zmesh.NetworkError as error:
+        raise SideFailed(f"{case.case} against {target.node_id} failed: {error}") from None
+
+
+async def one_way(target: Target, payload: bytes, duration_s: float) -> Measured:
+    """Send without waiting. The clock stops when the receiver has reported how many messages it has handled."""
+    agent = target.agent
+    sink = target.sink
+    burst = max(1, BURST_BYTES // len(payload))
+    sent = 0
+    started = time.monotonic()
+    while not sent or time.monotonic() < started + duration_s:
+        for _ in range(burst):
+            await agent.send(sink, payload)
+        sent += burst
+    answer = await agent.request(sink, timeout_s=RUN_S)
+    received = int(answer.payload)
+    per_second = received / (time.monotonic() - started)
+    return {
+        "messages_per_second": per_second,
+        "megabytes_per_second": per_second * len(payload) / 1e6,
+        "lost": sent - received,
+    }
+
+
+async def round_trips(target: Target, payload: bytes, duration_s: float) -> Measured:
+    """One request at a time."""
+    return latency_values(await _request_until(target, payload, time.monotonic_ns() + duration_s * 1e9))
+
+
+async def concurrent_requests(in_flight: int, target: Target, payload: bytes, duration_s: float) -> Measured:
+    """``in_flight`` tasks that each make one request at a time."""
+    started_ns = time.monotonic_ns()
+    end_ns = started_ns + duration_s * 1e9
+    samples = await asyncio.gather(*(_request_until(target, payload, end_ns) for _ in range(in_flight)))
+    return {"requests_per_second": sum(map(len, samples)) / (time.monotonic_ns() - started_ns) * 1e9}
+
+
+async def _request_until(target: Target, payload: bytes, end_ns: float) -> list[int]:
+    samples_ns: list[int] = []
+    now_ns = time.monotonic_ns()
+    while not samples_ns or now_ns < end_ns:
+        started_ns = now_ns
+        await target.agent.request(target.echo, payload)
+        now_ns = time.monotonic_ns()
+        samples_ns.append(now_ns - started_ns)
+    return samples_ns

@@ -1,0 +1,83 @@
+"""The table, the progress and the charts of ``throughput.py`` and ``latency.py``, from known measurements."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable
+from itertools import cycle
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
+
+from harness import summary
+from harness.runner import CURVE, TCP, TLS, UNIX, Contender, benchmark_parser
+from latency import ROUND_TRIP_TABLE
+from throughput import ONE_WAY_TABLE
+
+Report = Callable[..., tuple[list[str], str]]
+
+
+def contender(system: str, way: str, *values: float, lost: int = 0) -> Contender:
+    metrics = (*ONE_WAY_TABLE.metrics, *ROUND_TRIP_TABLE.metrics)
+    runs = cycle([dict.fromkeys(metrics, value) | {"lost": lost} for value in values])
+    return Contender(system, f"{way},{values[0]}", lambda: next(runs), "asyncio", way, is_detail=way == TCP)
+
+
+@pytest.fixture
+def report(capsys: pytest.CaptureFixture[str]) -> Report:
+    """Returns the lines of standard output with single spaces, and standard error."""
+
+    def run(table: summary.Table, *arguments: str) -> tuple[list[str], str]:
+        contenders = [
+            contender("zmesh", UNIX, 20_000_000),
+            contender("zmesh", TLS, 2000, 1000, 9000),
+            contender("pyzmq", UNIX, 10_000_000),
+            contender("pyzmq", TCP, 40_000_000),
+            contender("pyzmq", CURVE, 4000, lost=7),
+            contender("pyzmq", CURVE, 6000),
+        ]
+        parser = benchmark_parser("")
+        summary.add_options(parser)
+        workload = summary.Workload("case/64", "64 B", table, contenders)
+        assert summary.Summary((), parser.parse_args(arguments)).run([workload]) == 0
+        out, err = capsys.readouterr()
+        assert "--details" in arguments or max(map(len, out.splitlines())) <= 100
+        return [" ".join(line.split()) for line in out.splitlines()], err
+
+    return run
+
+
+def test_each_transport_is_compared_with_the_fastest_comparable_baseline(report: Report) -> None:
+    lines, progress = report(ONE_WAY_TABLE)
+    assert lines[3:6] == [
+        "64 B Unix socket 20,000,000 20,000,000 10,000,000 2.0x faster",
+        "TLS 2,000* 2,000* 6,000 3.0x slower",
+        "pyzmq (curve,4000) lost up to 7 messages per run",
+    ]
+    assert lines[-2].startswith("* The runs differed by more than 30%")
+    assert progress == "run 1 of 15: case/64\n"
+
+
+def test_a_lower_latency_is_faster(report: Report) -> None:
+    lines, _ = report(ROUND_TRIP_TABLE, "--loop", "both", "--chart")
+    assert "TLS, asyncio 2,000* 2,000* 4,000 2.0x faster" in lines
+
+
+def test_details_and_json_have_every_baseline(report: Report, tmp_path: Path) -> None:
+    assert any(line.startswith("pyzmq tcp,") for line in report(ONE_WAY_TABLE, "--details")[0])
+    assert report(ONE_WAY_TABLE, "--json", str(tmp_path / "rows"))[0] == report(ONE_WAY_TABLE)[0]
+    assert "tcp,40000000" in {row["variant"] for row in json.loads((tmp_path / "rows").read_text())}
+
+
+def test_bars_are_proportional_to_the_results(report: Report, tmp_path: Path) -> None:
+    lines, _ = report(ONE_WAY_TABLE, "--chart")
+    assert lines[-4:-2] == [f"zmesh, Unix socket {'█' * 50} 20,000,000", f"pyzmq, Unix socket {'░' * 25} 10,000,000"]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(tmp_path)
+        report(ONE_WAY_TABLE, "--chart", "chart.svg")
+    image = ElementTree.parse(tmp_path / "chart.svg")
+    assert [bar.get("width") for bar in image.findall("{*}rect[@x]")] == ["440", "220", "0", "0"]
