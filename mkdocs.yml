@@ -111,6 +111,7 @@ nav:
           - guides/logging.md
           - Monitoring: guides/monitoring.md
           - Tracing: guides/tracing.md
+          - Measure throughput and latency: guides/performance.md
           - Backup and restore: guides/backup.md
           - guides/recover-the-store.md
           - Troubleshooting: guides/troubleshooting.md
