@@ -86,6 +86,7 @@ nav:
           - Write jobs that resume safely: guides/job-steps.md
           - Resolve stuck jobs: guides/stuck-jobs.md
           - Run scheduled and singleton tasks: guides/periodic-tasks.md
+          - Run code around every call: guides/middleware.md
           - Test your application: guides/testing.md
       - Messages and state:
           - Send messages between agents: guides/agents.md

@@ -28,6 +28,7 @@ from perf.harness.servers import release_ports
 from tests.run import only_computes
 from tests.selection import select, selected_names
 from zmesh.base.process.forks import direct_descriptors, locked_descriptors
+from zmesh.testing.plugin import local_mesh  # noqa: F401  # a fixture
 
 pytest_plugins = [
     "tests.support.directories",

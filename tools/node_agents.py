@@ -36,6 +36,7 @@ ECHO = "echo"  # the capability of each node's own agent
 Answer = bytes | None
 Handler = Callable[[AgentMessage], "Answer | Awaitable[Answer]"]
 Lifespan = Callable[["AgentNetwork"], AbstractAsyncContextManager[object]]
+Middleware = Callable[..., Any]
 
 
 class AgentDefinition(msgspec.Struct, frozen=True):
@@ -50,6 +51,7 @@ class AgentDefinition(msgspec.Struct, frozen=True):
     start: Callable[..., Awaitable[None] | None] | None = None  # takes the agent, or nothing
     stop: Callable[[], Awaitable[None] | None] | None = None
     is_function: bool = False  # then ``handler`` is a typed function
+    middleware: tuple[Middleware, ...] = ()  # around a typed function
 
 
 class Application(msgspec.Struct, frozen=True):
@@ -84,10 +86,12 @@ def echo_definition(show: Callable[[AgentMessage], None]) -> AgentDefinition:
 def load_application(specs: Sequence[str]) -> Application:
     """Load all that ``--agent`` names. Raises ``ConfigurationError``.
 
-    An object or a lifespan that is reached in several ways is started once.
+    An object or a lifespan that is reached in several ways is started once. The middleware of each module applies to
+    the functions of all modules.
     """
     definitions = []
     lifespans: dict[Lifespan, None] = {}
+    middleware: dict[Middleware, None] = {}
     hooks: list[object] = []
     for spec in specs:
         for definition in load_definitions(spec):
@@ -97,6 +101,8 @@ def load_application(specs: Sequence[str]) -> Application:
         module = _imported(spec.partition(":")[0], spec)
         lifespans.update(dict.fromkeys(_lifespans(module)))
         _warn_of_undeclared_lifespan(module)
+        middleware.update(dict.fromkeys(_middleware(module)))
+    definitions = [replace(each, middleware=tuple(middleware)) for each in definitions]
     return Application(tuple(definitions), tuple(lifespans))
 
 
@@ -174,7 +180,7 @@ def _functions_of_module(module: ModuleType, spec: str) -> list[AgentDefinition]
         elif not inspect.isclass(value) and _is_own(type(value), module):
             for method_name, method in _marked_methods(value):
                 found.setdefault(method, f"{name}.{method_name}")
-    if not found and not _lifespans(module):
+    if not (found or _lifespans(module) or _middleware(module)):
         raise ConfigurationError(f"--agent {spec}: {_why_nothing_is_served(module, spec)}")
     definitions = []
     owners = set()
@@ -207,6 +213,13 @@ def _lifespans(module: ModuleType) -> list[Lifespan]:
     from zmesh.functions.decorator import is_lifespan
 
     return [value for value in vars(module).values() if is_lifespan(value)]
+
+
+def _middleware(module: ModuleType) -> list[Middleware]:
+    """The middleware that a module defines or imports, in that order."""
+    from zmesh.functions.middleware import is_middleware
+
+    return [value for value in vars(module).values() if is_middleware(value)]
 
 
 def _warn_of_undeclared_lifespan(module: ModuleType) -> None:

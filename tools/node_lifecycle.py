@@ -104,7 +104,9 @@ async def register(
             return await network.register_agent(
                 agent_id, definition.capabilities, definition.handler, definition.metadata, health=definition.health
             )
-        agent = await network.serve(definition.handler, agent_id=agent_id, health=definition.health)
+        agent = await network.serve(
+            definition.handler, agent_id=agent_id, health=definition.health, middleware=definition.middleware
+        )
         if ECHO in agent.capabilities:
             await agent.close()
             raise UsageError(

@@ -39,6 +39,7 @@ else:
         "zmesh.functions.decorator": "function lifespan",
         "zmesh.functions.encoding": "pack unpack",
         "zmesh.functions.jobs.status": "JobAttempt JobCounts JobLogRecord JobSchedule JobState JobStatus JobStep",
+        "zmesh.functions.middleware": "CallInfo middleware",
         "zmesh.functions.signatures": "FunctionInfo",
         "zmesh.messaging.protocol.progress": "Progress",
         "zmesh.node.context": "Context StepCaller",

@@ -66,6 +66,7 @@ from zmesh.errors import (
 from zmesh.functions.callee import CallOptions
 from zmesh.functions.decorator import function, lifespan
 from zmesh.functions.encoding import pack, unpack
+from zmesh.functions.middleware import CallInfo, middleware
 from zmesh.functions.remote import NamedCall, NamedRemote, Remote, RemoteStream
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.agent import Agent
@@ -161,6 +162,7 @@ __all__ = [
     "BlockingNamedRemote",
     "BlockingRemote",
     "BlockingRemoteStream",
+    "CallInfo",
     "CallOptions",
     "Capability",
     "Choice",
@@ -280,6 +282,7 @@ __all__ = [
     "event_loop_name",
     "function",
     "lifespan",
+    "middleware",
     "once",
     "pack",
     "restore_state",

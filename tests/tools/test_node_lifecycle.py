@@ -181,6 +181,17 @@ def test_a_module_may_have_only_a_lifespan(home: Path) -> None:
     assert (application.definitions, len(application.lifespans)) == ((), 1)
 
 
+def test_the_middleware_of_all_modules_applies_once_and_in_order(home: Path) -> None:
+    (home / "hooks.py").write_text("import zmesh\n@zmesh.middleware\ndef shared(call): yield", encoding="utf-8")
+    write_app(home, "@zmesh.middleware\ndef own(call): yield\nfrom hooks import shared")
+    try:
+        for specs, names in [(["app"], ["own", "shared"]), (["hooks", "app:whoami"], ["shared", "own"])]:
+            (definition,) = load_application(specs).definitions
+            assert [each.__name__ for each in definition.middleware] == names
+    finally:
+        sys.modules.pop("hooks", None)
+
+
 def test_a_module_with_only_a_class_is_told_how_to_serve_it(home: Path) -> None:
     (home / "app.py").write_text("import zmesh\nclass Model:\n  @zmesh.function\n  def f(self): ...", encoding="utf-8")
     with pytest.raises(

@@ -10,6 +10,7 @@ goes from ``Remote`` through ``Agent.request`` to ``FunctionServer``. A durable 
 - ``callee``: what a caller knows of a function, and the options of its calls.
 - ``remote``: the caller's side: ``Remote`` and its variants, with ``map``, ``all`` and ``spawn``.
 - ``server``: the serving side: the handler of a function's agent.
+- ``middleware``: ``@zmesh.middleware``, and how it runs around calls, jobs and steps.
 - ``thread_pool``: the threads in which a plain ``def`` runs.
 - ``context``: the call or job behind a ``Context``: progress, cancellation, and the steps of a job.
 - ``steps``: the identity of a job's step, and the encoding of its result.

@@ -7,11 +7,13 @@ import hashlib
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from zmesh.errors import NetworkError, UsageError
 from zmesh.functions.encoding import Reader
 from zmesh.functions.exceptions import Classes
+from zmesh.functions.middleware import CallInfo, MiddlewareChain
 from zmesh.functions.steps import RETRY_BACKOFF, Step
 from zmesh.functions.thread_pool import ThreadPool, raise_as_failure
 from zmesh.messaging.outbox import ReceivedMessage
@@ -40,6 +42,9 @@ class Invocation:
     """
 
     job_id: str | None = None
+    attempt_number = 1
+    _middleware: MiddlewareChain | None = None
+    _function_name = ""
 
     def __init__(self, threads: ThreadPool, step_threads: ThreadPool) -> None:
         self.threads = threads
@@ -84,10 +89,32 @@ class Invocation:
         """Returns what to call when that thread has ended its work."""
         return None
 
+    def call_in_thread(self, threads: ThreadPool, call: Callable[[], Any]) -> Awaitable[Any]:
+        return threads.call(call, self.thread_began())
+
+    def use_middleware(self, middleware: MiddlewareChain | None, function_name: str) -> None:
+        """Run the function's middleware around its steps too."""
+        self._middleware = middleware
+        self._function_name = function_name
+
+    def describe(self, step: str | None = None) -> CallInfo:
+        """What middleware learns of a step, or else of the job itself."""
+        return CallInfo(
+            kind="job" if step is None else "step",
+            function=self._function_name,
+            step=step,
+            job_id=self.job_id,
+            attempt=self.attempt_number,
+            caller=self.caller,
+        )
+
     async def perform(self, step: Step, call: Callable[[], Any]) -> Any:
         """Make one try of a step."""
         try:
-            return await (self._step_threads.call(call, self.thread_began()) if step.is_plain else call())
+            if self._middleware is not None:
+                in_thread = partial(self.call_in_thread, self._step_threads) if step.is_plain else None
+                return await self._middleware.run(self.describe(step.name), call, in_thread)
+            return await (self.call_in_thread(self._step_threads, call) if step.is_plain else call())
         except BaseException as error:
             raise_as_failure(error)
             raise

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import AsyncGenerator, AsyncIterable, Callable
+from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
 from contextlib import aclosing
 from contextvars import ContextVar
 from functools import partial
@@ -20,6 +20,7 @@ from zmesh.functions.context import Invocation, PlainCall
 from zmesh.functions.decorator import JOB_OPTIONS, FunctionOptions, check_durable_name
 from zmesh.functions.encoding import Mismatch, is_json, write
 from zmesh.functions.exceptions import expected_error
+from zmesh.functions.middleware import CallInfo, MiddlewareChain
 from zmesh.functions.signatures import Signature
 from zmesh.functions.thread_pool import PinnedThread, ThreadPool, outcome_of, raise_as_failure
 from zmesh.messaging.context import NodeContext
@@ -54,8 +55,10 @@ class FunctionServer:
         runtime: NodeContext,
         context: MakeContext,
         network: object,
+        middleware: MiddlewareChain | None,
     ) -> None:
         self._function = function
+        self._middleware = middleware
         self._access = runtime.access
         signature = Signature(function, options.name)
         self.signature = signature
@@ -101,7 +104,7 @@ class FunctionServer:
         # The outermost function decides: a plain decorator around an ``async def`` may block, too.
         self._yields_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
         self._is_plain = not (is_coroutine_function(function) or self._yields_async)
-        self._is_direct = not (self._is_plain or options.concurrency or signature.takes_context)
+        self._is_direct = not (self._is_plain or options.concurrency or signature.takes_context or middleware)
         self._max_running = options.concurrency or (DEFAULT_THREADS if self._is_plain else None)
         self.handler: Any = resumable(partial(self._handle)) if is_resumable(function) else self._handle
 
@@ -182,7 +185,11 @@ class FunctionServer:
         if not self.signature.takes_context:
             return partial(self._function, **arguments), None
         call = PlainCall(message, self.threads, self.step_threads, self.raises)
+        call.use_middleware(self._middleware, self.name)
         return partial(self._function, self._context(call), **arguments), call
+
+    def _describe(self, message: ReceivedMessage) -> CallInfo:
+        return CallInfo(kind="call", function=self.name, caller=message.sender_node or "")
 
     async def run_job(self, execution: Invocation, arguments: dict[str, Any]) -> Any:
         """Call the function in the task of a job, which already holds a concurrency slot."""
@@ -192,7 +199,11 @@ class FunctionServer:
         else:
             call = partial(self._function, **arguments)
         try:
-            return await (self.threads.call(call, execution.thread_began()) if self._is_plain else call())
+            if self._middleware is not None:
+                execution.use_middleware(self._middleware, self.name)
+                in_thread = partial(execution.call_in_thread, self.threads) if self._is_plain else None
+                return await self._middleware.run(execution.describe(), call, in_thread)
+            return await (execution.call_in_thread(self.threads, call) if self._is_plain else call())
         except BaseException as error:
             raise_as_failure(error)
             raise
@@ -210,9 +221,10 @@ class FunctionServer:
         call, context = self._bound(message, arguments)
         slot = None if self.slots is None else await _CallSlot.taken(self.slots, message)
         try:
-            if not self._is_plain:
-                return await call()
-            return await self.threads.call(call, None if slot is None else slot.shared())
+            if self._middleware is not None:
+                in_thread = partial(self._call_in_thread, slot) if self._is_plain else None
+                return await self._middleware.run(self._describe(message), call, in_thread)
+            return await (self._call_in_thread(slot, call) if self._is_plain else call())
         except asyncio.CancelledError:
             if context is not None:
                 context.stop()
@@ -220,6 +232,9 @@ class FunctionServer:
         finally:
             if slot is not None:
                 slot.leave()
+
+    def _call_in_thread(self, slot: _CallSlot | None, call: Callable[[], Any]) -> Awaitable[Any]:
+        return self.threads.call(call, None if slot is None else slot.shared())
 
     async def _items(self, message: ReceivedMessage, arguments: dict[str, Any]) -> AsyncGenerator[bytes]:
         call, context = self._bound(message, arguments)
@@ -229,7 +244,7 @@ class FunctionServer:
         began = self._clock()
         slot = None if self.slots is None else await _CallSlot.taken(self.slots, message)
         try:
-            async with aclosing(call() if self._yields_async else self._source(call, slot)) as items:
+            async with aclosing(self._open_stream(message, call, slot)) as items:
                 try:
                     async for item in items:
                         if skipped:
@@ -248,6 +263,16 @@ class FunctionServer:
         finally:
             if slot is not None:
                 slot.leave()
+
+    def _open_stream(
+        self, message: ReceivedMessage, call: Callable[[], Any], slot: _CallSlot | None
+    ) -> AsyncGenerator[Any]:
+        def items_of(call: Callable[[], Any]) -> AsyncGenerator[Any]:
+            return call() if self._yields_async else self._source(call, slot)
+
+        if self._middleware is None:
+            return items_of(call)
+        return self._middleware.stream(self._describe(message), call, items_of, is_plain=self._is_plain)
 
     async def _source(self, call: Callable[[], Any], slot: _CallSlot | None) -> AsyncGenerator[Any]:
         """The items of any function but an async generator. Plain code runs in one thread, its ``finally`` too."""

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakSet
@@ -15,6 +15,7 @@ from zmesh.base.lazy import load
 from zmesh.errors import UsageError
 from zmesh.functions.catalog import DESCRIPTION_HASH_KEY, Catalog
 from zmesh.functions.decorator import FunctionOptions, check_function_options, function_options_of, is_unbound
+from zmesh.functions.middleware import Middleware, MiddlewareChain
 from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import SERVING, FunctionServer, MakeContext
 from zmesh.messaging.agent import Agent
@@ -110,6 +111,7 @@ class FunctionService:
         concurrency: int | None,
         agent_id: int | None,
         health: HealthCheck | None,
+        middleware: Iterable[Middleware] = (),
     ) -> Agent:
         """See ``AgentNetwork.serve``."""
         node = self.node()
@@ -123,7 +125,8 @@ class FunctionService:
             concurrency=options.concurrency if concurrency is None else concurrency,
         )
         check_function_options(options)
-        server = FunctionServer(function, options, node.plane.runtime, self._context, self._network)
+        chain = MiddlewareChain.of(middleware)
+        server = FunctionServer(function, options, node.plane.runtime, self._context, self._network, chain)
         if server.name in ("", "<lambda>", "__call__"):
             raise UsageError(f"{function!r:.100} has no name that callers could use: write serve(function, name=...)")
         settings = self.jobs._checked_settings(options, server) if server.is_durable else None

@@ -41,7 +41,7 @@ class _Done:
         yield from ()
 
 
-_DONE: Final = _Done()
+DONE: Final = _Done()
 
 
 @exported_from("zmesh")
@@ -116,12 +116,12 @@ class Context(ContextParameter):
 
         checked_progress(fraction, text)
         self._reports.append((None if fraction is None else float(fraction), text))
-        if get_ident() == self._loop_thread:
+        if self._is_on_loop():
             self._report()
         elif not self._is_reporting:
             self._is_reporting = True
             self._call.threads.post(self._report)
-        return _DONE
+        return DONE
 
     def _report(self) -> None:
         self._is_reporting = False
@@ -218,8 +218,11 @@ class Context(ContextParameter):
         """
         return self._call.key(str(name))
 
+    def _is_on_loop(self) -> bool:
+        return get_ident() == self._loop_thread
+
     def _check_loop(self, what: str) -> None:
-        if get_ident() != self._loop_thread:
+        if not self._is_on_loop():
             raise UsageError(f"context.{what} must be awaited: define the function with 'async def'")
 
 

@@ -39,6 +39,7 @@ from zmesh.base.statistics import NodeActivity, Statistics
 from zmesh.coordinator.drain import Unfinished
 from zmesh.errors import ConfigurationError, NotJoined, UsageError
 from zmesh.functions.callee import CallOptions
+from zmesh.functions.middleware import Middleware
 from zmesh.functions.remote import BaseRemote, remote_for
 from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import FunctionInfo
@@ -219,6 +220,7 @@ class AgentNetwork(RemoteFactory):
         concurrency: int | None = None,
         agent_id: int | None = None,
         health: HealthCheck | None = None,
+        middleware: Sequence[Middleware] = (),
     ) -> Agent:
         """Let the mesh call a function, a bound method or a generator. A plain ``def`` runs in threads of its own.
 
@@ -226,8 +228,10 @@ class AgentNetwork(RemoteFactory):
         ``register_agent``. Returns the function's agent: ``await agent.close()`` stops serving, and lets the calls that
         have arrived finish. A durable function takes jobs too, and hands them over then. Raises ``UsageError``, which
         names a parameter whose type cannot be serialized, and ``NotJoined``.
+
+        ``middleware`` runs around each call, job and step, the first one outermost: see ``zmesh.middleware``.
         """
-        agent = self._functions.serve(function, name, concurrency, agent_id, health)
+        agent = self._functions.serve(function, name, concurrency, agent_id, health, middleware)
         self._node_on_loop.policy.warn_of(agent.capabilities)
         return agent
 

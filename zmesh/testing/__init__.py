@@ -16,6 +16,8 @@ programs, and docs/design/02-simulator.md has the design.
 - ``authority``: the certificate authority of a simulated mesh.
 - ``histories``: checkers for linearizability, causal consistency and isolation.
 - ``inspection``: a snapshot of the inside of a node, simulated or real.
+- ``fake_context``: a ``Context`` for unit tests of functions.
+- ``local_mesh``: a real mesh of one node, for tests of applications.
 - ``plugin``: the pytest plugin.
 - ``__main__``: ``python -m zmesh.testing``.
 """
@@ -34,6 +36,7 @@ from zmesh.testing.conditions import (
     derive_seed,
     stream,
 )
+from zmesh.testing.fake_context import FakeContext
 from zmesh.testing.inspection import (
     GroupsSnapshot,
     MailboxSnapshot,
@@ -42,6 +45,7 @@ from zmesh.testing.inspection import (
     StateSnapshot,
     inspect_node,
 )
+from zmesh.testing.local_mesh import LocalMesh
 from zmesh.testing.scenario import (
     LASTING_FAULTS,
     Begin,
@@ -85,10 +89,12 @@ __all__ = [
     "DiskConditions",
     "DiskFile",
     "Draw",
+    "FakeContext",
     "Fault",
     "GroupsSnapshot",
     "Host",
     "LivenessFailure",
+    "LocalMesh",
     "Machine",
     "MachineProcess",
     "MailboxSnapshot",

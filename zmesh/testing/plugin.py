@@ -1,4 +1,4 @@
-"""For pytest: tests in the simulation, once for each seed.
+"""For pytest: the fixture ``local_mesh``, and tests in the simulation, once for each seed.
 
 ``pytest_plugins = ["zmesh.testing.plugin"]`` in a conftest.py switches it on. A test that takes the fixture
 ``simulation`` runs once for each of the seeds of ``@pytest.mark.simulated(seeds=20)``; ``--zmesh-seeds`` and
@@ -13,11 +13,15 @@ from __future__ import annotations
 
 import functools
 import inspect
+import os
+import shutil
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from typing import Any, Final
 
 import pytest
 
+from zmesh.base.config import NetworkConfig
+from zmesh.testing.local_mesh import LocalMesh
 from zmesh.testing.simulation import Simulation, direct
 from zmesh.testing.trials import revision_of
 
@@ -25,6 +29,7 @@ __all__ = [
     "cut",
     "heal",
     "kill",
+    "local_mesh",
     "lose",
     "pause",
     "power_off",
@@ -76,6 +81,23 @@ def _seeds(test: str, marker: pytest.Mark) -> int:
     if len(given) > 1 or marker.kwargs.keys() - {"seeds"} or not all(isinstance(each, int) for each in given):
         pytest.fail(f"{test}: write @pytest.mark.simulated(seeds=20), with the number of seeds", pytrace=False)
     return given[0] if given else DEFAULT_SEEDS
+
+
+@pytest.fixture
+def local_mesh(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalMesh]:
+    """An empty mesh on loopback. The ``ZMESH_*`` variables lead the application's own clients to it."""
+    # All tests use one path, because a module's global client reads the variables only once.
+    home = tmp_path_factory.getbasetemp() / "zmesh"
+    for name in [name for name in os.environ if name.startswith("ZMESH_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("ZMESH_HOME", str(home))
+    monkeypatch.setenv("ZMESH_LISTEN", "tcp://127.0.0.1:0")
+    monkeypatch.setenv("ZMESH_MDNS", "0")
+    try:
+        with LocalMesh(NetworkConfig()) as mesh:
+            yield mesh
+    finally:
+        shutil.rmtree(home, ignore_errors=True)
 
 
 @pytest.fixture

@@ -95,6 +95,7 @@ class Execution(JobInvocation):
         super().__init__(context.server.threads, context.server.step_threads)
         attempt = AttemptContext(context, job_id, record, revision, release_isolation, self._on_cancel)
         self.job_id = job_id
+        self.attempt_number = record.starts
         self.function = context.store.function
         self.answer_wakeup = attempt.answer_wakeup
         self._attempt = attempt

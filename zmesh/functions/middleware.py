@@ -1,0 +1,206 @@
+"""Middleware: the user's code around every call, job and step (docs/guides/middleware.md).
+
+Callers import the modules that declare middleware, so this module imports neither asyncio nor a node.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import AsyncExitStack, ExitStack, aclosing, asynccontextmanager, contextmanager
+from functools import partial
+from types import FunctionType, MethodType
+from typing import Any, Final, Literal, NamedTuple, TypeVar
+
+import msgspec
+
+from zmesh.base.public import exported_from
+from zmesh.errors import UsageError
+
+MIDDLEWARE_ATTRIBUTE: Final = "_zmesh_middleware"
+_RETURNED: Final = object()
+
+
+@exported_from("zmesh")
+class CallInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """The call, job or step that a middleware surrounds."""
+
+    kind: Literal["call", "job", "step"]  # a stream is a call
+    function: str  # the name under which the function is served; for a step, that of its job or call
+    step: str | None = None  # a step's id, or else the name of its function
+    job_id: str | None = None  # None in a call and in its steps
+    attempt: int = 1  # of the job, counting retries and moves to another worker
+    caller: str = ""  # the node that has made the call or spawned the job, as in ``Context.caller``
+
+
+Middleware = Callable[[CallInfo], Iterator[object] | AsyncIterator[object]]
+Declared = TypeVar("Declared", bound=Callable[..., Iterator[object] | AsyncIterator[object]])
+Call = Callable[[], Any]
+
+
+@exported_from("zmesh")
+def middleware(generator: Declared, /) -> Declared:
+    """Declare code that ``zmesh-node --agent`` runs around every call, job and step of its functions.
+
+        @zmesh.middleware
+        def report_errors(call: zmesh.CallInfo):
+            try:
+                yield
+            except Exception as error:
+                tracker.capture(error, call.function, call.job_id)
+                raise
+
+    The function runs at the ``yield``, in the same thread. Middleware can replace its exception, but cannot suppress
+    it. An ``async def`` middleware runs on the event loop, outside all sync middleware. A program that serves functions
+    itself passes its middleware to ``AgentNetwork.serve``. Raises ``UsageError``.
+    """
+    _check(generator)
+    setattr(getattr(generator, "__func__", generator), MIDDLEWARE_ATTRIBUTE, True)
+    return generator
+
+
+def is_middleware(value: object) -> bool:
+    """Whether a value has ``@zmesh.middleware``. This triggers no proxy, such as Django's ``settings``."""
+    return type(value) in (FunctionType, MethodType, partial) and hasattr(value, MIDDLEWARE_ATTRIBUTE)
+
+
+def _check(generator: Any) -> None:
+    name = getattr(generator, "__qualname__", f"{generator!r:.100}")
+    if not (inspect.isgeneratorfunction(generator) or inspect.isasyncgenfunction(generator)):
+        raise UsageError(f"the middleware {name} must be a function with one 'yield', and without @contextmanager")
+    try:
+        inspect.signature(generator).bind(None)
+    except TypeError:
+        raise UsageError(f"the middleware {name} must take one argument, a zmesh.CallInfo") from None
+
+
+class _AsyncSource(NamedTuple):
+    """What a sync function has returned in place of its items: an awaitable or an async iterable."""
+
+    value: Any
+
+
+class MiddlewareChain:
+    """The middleware of one function, from the outermost to the innermost.
+
+    Async middleware needs the event loop, so it is entered first. Sync middleware follows the function into its thread.
+    A sync decorator around an ``async def`` runs code in both places, so sync middleware surrounds each part in turn.
+    """
+
+    def __init__(self, generators: list[Middleware]) -> None:
+        self._async = [each for each in generators if inspect.isasyncgenfunction(each)]
+        self._sync = [each for each in generators if each not in self._async]
+
+    @classmethod
+    def of(cls, given: Iterable[Middleware]) -> MiddlewareChain | None:
+        """Returns None if there is no middleware. Raises ``UsageError``."""
+        if not isinstance(given, Iterable):
+            raise UsageError(f"middleware={given!r:.100} must be a list, as in middleware=[report_errors]")
+        generators = list(given)
+        for generator in generators:
+            _check(generator)
+        return cls(generators) if generators else None
+
+    async def run(self, info: CallInfo, call: Call, in_thread: Callable[[Call], Awaitable[Any]] | None) -> Any:
+        """Make a call. ``in_thread`` runs a sync function, and is None for an async one."""
+        async with AsyncExitStack() as stack:
+            await self._enter_async(stack, info)
+            if in_thread is None:
+                return await self._run_on_loop(info, call)
+            return await in_thread(partial(self._run_in_thread, info, call))
+
+    async def _run_on_loop(self, info: CallInfo, call: Call) -> Any:
+        with self._sync_entered(info):
+            return await call()
+
+    def _run_in_thread(self, info: CallInfo, call: Call) -> Any:
+        with self._sync_entered(info):
+            result = call()
+        return self._run_on_loop(info, lambda: result) if inspect.isawaitable(result) else result
+
+    async def stream(
+        self, info: CallInfo, call: Call, items_of: Callable[[Call], AsyncGenerator[Any]], *, is_plain: bool
+    ) -> AsyncGenerator[Any]:
+        """The items of a stream. ``items_of`` makes a call and iterates over its result, sync code in one thread."""
+        async with AsyncExitStack() as stack:
+            await self._enter_async(stack, info)
+            if is_plain:
+                source = None
+                async with aclosing(items_of(partial(self._stream_in_thread, info, call))) as items:
+                    async for item in items:
+                        if type(item) is _AsyncSource:
+                            source = item
+                        else:
+                            yield item
+                if source is None:
+                    return
+                call = partial(getattr, source, "value")
+            with self._sync_entered(info):
+                async with aclosing(items_of(call)) as items:
+                    async for item in items:
+                        yield item
+
+    def _stream_in_thread(self, info: CallInfo, call: Call) -> Iterator[Any]:
+        with self._sync_entered(info):
+            items = call()
+            if not isinstance(items, Awaitable | AsyncIterable):
+                yield from items
+                return
+        yield _AsyncSource(items)
+
+    async def _enter_async(self, stack: AsyncExitStack, info: CallInfo) -> None:
+        for each in self._async:
+            await stack.enter_async_context(_around_async(each(info)))
+
+    def _sync_entered(self, info: CallInfo) -> ExitStack:
+        with ExitStack() as stack:
+            for each in self._sync:
+                stack.enter_context(_around(each(info)))
+            return stack.pop_all()
+
+
+@contextmanager
+def _around(generator: Any) -> Iterator[None]:
+    """Unlike ``contextmanager`` alone, this never suppresses an exception: the function would have no result."""
+    if next(generator, _RETURNED) is _RETURNED:
+        raise _wrong_yields(generator)
+    try:
+        yield
+    except BaseException as error:
+        try:
+            generator.throw(error)
+        except StopIteration:
+            pass
+        else:
+            raise _wrong_yields(generator) from error
+        raise
+    else:
+        if next(generator, _RETURNED) is not _RETURNED:
+            raise _wrong_yields(generator)
+    finally:
+        generator.close()
+
+
+@asynccontextmanager
+async def _around_async(generator: Any) -> AsyncIterator[None]:
+    if await anext(generator, _RETURNED) is _RETURNED:
+        raise _wrong_yields(generator)
+    try:
+        yield
+    except BaseException as error:
+        try:
+            await generator.athrow(error)
+        except StopAsyncIteration:
+            pass
+        else:
+            raise _wrong_yields(generator) from error
+        raise
+    else:
+        if await anext(generator, _RETURNED) is not _RETURNED:
+            raise _wrong_yields(generator)
+    finally:
+        await generator.aclose()
+
+
+def _wrong_yields(generator: Any) -> UsageError:
+    return UsageError(f"the middleware {generator.__qualname__} must reach 'yield' exactly once, or raise an exception")

@@ -1,0 +1,86 @@
+"""``LocalMesh``: a real mesh of one node within a test's process. The fixture ``local_mesh`` provides it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import FIRST_COMPLETED, Future, wait
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager
+from typing import Any
+
+from zmesh.base.config import NetworkConfig
+from zmesh.base.public import exported_from
+from zmesh.client.blocking import BlockingClient
+from zmesh.client.node_thread import CLOSE_S, NodeThread, leave, run_in
+from zmesh.errors import UsageError
+from zmesh.functions.decorator import is_lifespan
+from zmesh.functions.middleware import Middleware
+from zmesh.node.clients.server import accepting_clients
+from zmesh.node.network import AgentNetwork
+
+Lifespan = Callable[[AgentNetwork], AbstractAsyncContextManager[object]]
+
+
+@exported_from("zmesh.testing")
+class LocalMesh(BlockingClient):
+    """A worker in a background thread, and a blocking client that is attached to it.
+
+        def test_double(local_mesh):
+            local_mesh.serve(double)
+            assert local_mesh.remote(double).spawn(21).result() == 42
+
+    Serialization, threads, jobs and time are real. Other clients with the same home directory attach to the worker too.
+    """
+
+    def __init__(self, config: NetworkConfig) -> None:
+        """Start the worker. Raises what ``AgentNetwork.join_network`` raises."""
+        super().__init__(config)
+        self.config = config  # with these settings, further nodes join this mesh
+        self._worker = NodeThread(AgentNetwork(config))
+        with ExitStack() as stack:
+            self._worker.start()
+            stack.callback(leave, [self._worker], CLOSE_S)
+            stack.enter_context(self._entered(accepting_clients))
+            self._cleanup = stack.pop_all()
+
+    def serve(
+        self, *functions: Callable[..., object], middleware: Sequence[Middleware] = (), lifespan: Lifespan | None = None
+    ) -> None:
+        """Run the startup code of ``lifespan``, and then serve the functions. Raises ``UsageError``."""
+        if lifespan is not None:
+            if not is_lifespan(lifespan):
+                raise UsageError(f"lifespan={lifespan!r:.100} must be a function with @zmesh.lifespan")
+            self._cleanup.enter_context(self._entered(lifespan))
+        for function in functions:
+            self.run(AgentNetwork.serve, function, middleware=middleware)
+
+    def run(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call ``work(network, ...)`` on the worker's event loop, await it, and return its result."""
+        return run_in(self._worker, work, args, kwargs)
+
+    def close(self) -> None:
+        """Run the shutdown code of the lifespans, and stop the worker."""
+        with self._cleanup:
+            super().close()
+
+    @contextmanager
+    def _entered(self, lifespan: Lifespan) -> Iterator[None]:
+        """Enter and leave an async context in one task of the worker, as a task group requires."""
+        entered: Future[None] = Future()
+        released: Future[None] = Future()
+
+        async def hold() -> None:
+            async with lifespan(self._worker.network):
+                entered.set_result(None)
+                await asyncio.shield(asyncio.wrap_future(released))
+
+        loop = self.run(lambda _network: asyncio.get_running_loop())
+        holding = asyncio.run_coroutine_threadsafe(hold(), loop)
+        wait((entered, holding), return_when=FIRST_COMPLETED)
+        if holding.done():
+            holding.result()
+        try:
+            yield
+        finally:
+            released.set_result(None)
+            holding.result(CLOSE_S)
