@@ -160,6 +160,7 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     # The members of the strong store whose replicas it runs. None if it can only run its own, as earlier versions do.
     replicas: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] | None = None
     supports_unicast_repairs: bool = False  # it accepts a whole published frame as the body of a unicast message
+    supports_session_keys: bool = False  # it decrypts sealed messages that share a session key
 
     def changed(self, **changes: Unpack[RecordChanges]) -> NodeRecord:
         """The next version, with these changes."""

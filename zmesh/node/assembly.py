@@ -148,6 +148,7 @@ class Node:
         identity = self.home.identity
         verifier = Verifier(identity.mesh_id, identity.authority_public)
         self._rulings = self.home.open_rulings()
+        self._revocations = Verifier(identity.mesh_id, identity.authority_public, self._rulings)
         self._role_changes = self._rulings.role_changes()
         self._roles_of = certified_roles(verifier, self._wall_ms, lambda: self._role_changes)
         self.access = AccessControl(identity.node_id, self.registry, self._roles_of)
@@ -592,11 +593,9 @@ class Node:
 
     def _revocation_of(self, node_id: str) -> str:
         """Why a node that is still listed was revoked; "" if it was not. Raises ``KeystoreError``."""
-        identity = self.home.identity
         certificate = self.registry.certificate_of(node_id)
         self._rulings.refresh()
-        verifier = Verifier(identity.mesh_id, identity.authority_public, self._rulings)
-        return verifier.revocation_of(certificate) if certificate else ""
+        return self._revocations.revocation_of(certificate) if certificate else ""
 
     # -- events that concern several parts -----------------------------------------------------------------------------
 

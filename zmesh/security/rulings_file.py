@@ -327,11 +327,13 @@ class Rulings:
         """
         if self._path is None:
             return ()
-        with explained("access", self._path):
-            try:
-                status = os.stat(self._path)
-            except FileNotFoundError:
-                return ()
+        try:
+            status = os.stat(self._path)
+        except FileNotFoundError:
+            return ()
+        except OSError:
+            with explained("access", self._path):  # entered only here, because each sealed message calls this method
+                raise
         return () if self._seen == _stamp(status) else self._read()
 
     def _read(self) -> tuple[bytes, ...]:
