@@ -621,7 +621,9 @@ class SimulatedJournal:
         if not self._group:
             self._host.after(IDLE_S if may_wait else 0.0, self._begin)
 
-    def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None = None) -> None:
+    def store(
+        self, sink: Sink, rows: Sequence[Row], done: Done[None] | None = None, *, is_atomic: bool = False
+    ) -> None:
         self.submit(lambda connection: sink(connection, rows), done)
 
     def remove(
