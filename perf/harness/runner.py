@@ -350,6 +350,7 @@ UNITS = {
     "cpu_us_receiver": "us",
     "times_by_id": "x",
     "times_the_other": "x",
+    "idle_cpu_ratio": "x",
     "times_the_best": "x",
     "took_s": "s",
     "pictures_per_second": "1/s",

@@ -3,7 +3,6 @@
 import asyncio
 from collections import defaultdict
 from contextlib import suppress
-from datetime import datetime
 from itertools import count, pairwise
 
 from msgspec.structs import replace
@@ -55,11 +54,11 @@ class SchedulingChecker:
         if len(self._starts) > RATE and self._starts[-1] - self._starts[-1 - RATE] < INTERVAL_S:
             host.world.fail(host, f"more than {RATE} attempts have started in {INTERVAL_S} s")
 
-    def occurrence_started(self, host, job_id, uid):
-        due = int(datetime.fromisoformat(job_id.removeprefix("cron-")).timestamp())
+    def occurrence_started(self, host, job_id, record):
+        due = record.start_ms // 1000
         if self.is_calm and due not in self._uids:
             self._calm_occurrences.append(due)
-        if self._uids.setdefault(due, uid) != uid or due % INTERVAL_S:
+        if self._uids.setdefault(due, record.uid) != record.uid or due % INTERVAL_S:
             host.world.fail(host, f"{job_id} has started twice, or is no occurrence")
 
     async def check_skipped(self, host, network):
@@ -100,7 +99,7 @@ class SchedulingProcess(Leaver):
 
     @zmesh.function(durable=True, schedule=f"*/{INTERVAL_S} * * * * *")
     async def tick(self, context: zmesh.Context) -> None:
-        self._checker.occurrence_started(self.host, context.job_id, current_scope().execution.record.uid)
+        self._checker.occurrence_started(self.host, context.job_id, current_scope().execution.record)
         self._checker.overlap.enter(self.host, "the schedule", context.job_id)
         if not self._checker.is_calm:
             await asyncio.sleep(self._random.choice((0.0, 0.0, 1.5 * INTERVAL_S)))

@@ -437,11 +437,16 @@ async def jobs(network: AgentNetwork) -> list[Finding]:
     """Name the functions whose jobs have no worker, are blocked or are stalled. A mesh without jobs gets none."""
     try:
         counts = await network.jobs.counts()
+        schedules = await network.jobs.schedules()
     except NetworkError as error:
         return [Finding(None, f"the jobs were not checked: {error}")]
     if not counts:
         return []
-    stuck = []
+    stuck = [
+        Finding(False, f"the next scheduled run of {schedule.function} cannot start", schedule.obstacle)
+        for schedule in schedules
+        if schedule.obstacle
+    ]
     total = 0
     for each in counts:
         count = each.queued + each.running + each.asking + each.blocked

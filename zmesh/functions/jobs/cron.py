@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from datetime import UTC, datetime, tzinfo
 from difflib import get_close_matches
-from typing import Final
+from typing import Annotated, Final
 from zoneinfo import ZoneInfo, available_timezones
 
 import msgspec
 from cronsim import CronSim, CronSimError
-from msgspec import Struct
+from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from zmesh.errors import UsageError
@@ -118,7 +118,7 @@ class ScheduleState(Struct, frozen=True, omit_defaults=True):
 
     cron: str
     timezone: str
-    spans: tuple[tuple[int, int], ...]
+    spans: Annotated[tuple[tuple[int, int], ...], Meta(min_length=1)]
     last_ms: int = 0  # the occurrence that was started last
     skipped: int = 0
 

@@ -57,7 +57,7 @@ from zmesh.functions.jobs.records import (
     without_error,
     without_worker_fields,
 )
-from zmesh.functions.jobs.retention import MAX_RETAINED_JOBS, JobRetention
+from zmesh.functions.jobs.retention import MAX_RETAINED_JOBS, RETENTION_MS, JobRetention
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.status import (
     ID_SUFFIX_CHARS,
@@ -410,7 +410,10 @@ class JobStore(ABC):
         now_ms = self.runtime.wall_ms()
         next_ms = 0
         with suppress(UsageError):  # this machine does not know the time zone
-            next_ms = state.next_ms(Cron(state.cron, state.timezone), now_ms)
+            cron = Cron(state.cron, state.timezone)
+            next_ms = state.next_ms(cron, now_ms)
+            if self.blocked_reason and cron.next_after(state.spans[-1][1]) < now_ms - RETENTION_MS:
+                return None  # its function was probably removed
         is_overlapping = last is not None and not last.has_ended and 0 < next_ms <= now_ms
         overlap = describe_overlap(self.function, state.last_job_id) if is_overlapping else ""
         return JobSchedule(

@@ -2,13 +2,16 @@
 
 import asyncio
 import threading
+import time
 from collections import Counter
+from contextlib import suppress
 
 import pytest
 
 import zmesh
 from tests.functions.jobs.test_jobs import Order, serving, until
 from tests.support.directed import directed
+from tests.support.etcds import Etcd, need_etcd
 from tests.support.meshes import simulated
 from tests.support.real_meshes import PATIENCE_S, config
 from zmesh.functions.jobs.settings import RateLimit
@@ -152,6 +155,27 @@ async def test_a_job_whose_key_cannot_be_decoded_says_so(mesh):
     assert "cannot decode" in (await job.status()).obstacle
 
 
+@computes
+@simulated
+async def test_a_new_worker_does_not_retry_a_job_beside_its_earlier_attempt(mesh):
+    starts = []
+
+    @zmesh.function(durable=True, concurrency_key=(), time_limit_s=1, retries=1)
+    async def export() -> None:
+        starts.append(mesh.now)
+        if len(starts) == 1:
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(1000)
+            await asyncio.sleep(9)
+
+    node = await serving(mesh, export)
+    job = await node.remote(export).spawn()
+    await asyncio.sleep(3)
+    await (await mesh.node("second", voter=False)).serve(export)
+    await job.result()
+    assert starts[1] - starts[0] == pytest.approx(10, abs=0.5)
+
+
 async def waits_for_ten_minutes(mesh):
     node = await mesh.node("worker")
     await node.call(node.network.serve, review)
@@ -197,3 +221,26 @@ def test_a_thread_that_outlives_its_job_keeps_the_key(tmp_path, how):
             assert await waiting.result() is True
 
     asyncio.run(main())
+
+
+@pytest.mark.system
+def test_schedules_and_limits_work_in_etcd(tmp_path):
+    need_etcd()
+    starts = []
+    names = asyncio.Queue()
+
+    @zmesh.function(durable=True, schedule="* * * * * *", rate_limit="2/s", concurrency_key=())
+    async def work(name: str = "scheduled") -> None:
+        starts.append(time.monotonic())
+        names.put_nowait(name)
+
+    async def main(address):
+        async with zmesh.AgentNetwork(config(tmp_path, "a", strong=address)) as node, asyncio.timeout(PATIENCE_S):
+            for name in "abc":
+                await node.remote(work).spawn(name)
+            await node.serve(work)
+            assert [await names.get() for _ in range(4)] == [*"abc", "scheduled"]
+            assert starts[2] - starts[0] >= 1
+
+    with Etcd(tmp_path / "etcd") as etcd:
+        asyncio.run(main(etcd.address))

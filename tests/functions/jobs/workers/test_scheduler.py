@@ -1,6 +1,7 @@
 """Each occurrence of a schedule starts one job in the mesh."""
 
 import asyncio
+from unittest.mock import create_autospec
 
 import pytest
 
@@ -8,7 +9,9 @@ import zmesh
 from tests.functions.jobs.test_jobs import serving
 from tests.subjects.scheduling import SchedulingSubject
 from tests.support.meshes import simulated
+from zmesh.state.strong.client import StrongClient
 from zmesh.testing import draw_scenario, run_trial
+from zmesh.tools.commands import doctor
 
 pytestmark = pytest.mark.computes
 EVERY_2_S = "*/2 * * * * *"
@@ -126,6 +129,37 @@ async def test_a_run_waits_for_room_in_a_full_queue(mesh):
     await filler.cancel()
     await runs.get()
     assert overdue(node) == []
+
+
+@simulated
+async def test_the_doctor_reports_a_schedule_without_a_worker_for_a_week(mesh):
+    node = await mesh.node("worker")
+    agent = await node.serve(scheduled(asyncio.Queue(), "* * * * *"))
+    await asyncio.sleep(1)
+    assert "unfinished jobs: 0" in (await doctor.jobs(node))[0].text
+    await agent.close()
+    await asyncio.sleep(1)
+    clock = mesh.simulation.host("worker").clock
+    clock.step_wall(7 * 24 * 3600 - 5)
+    assert (await doctor.jobs(node))[0].text == "the next scheduled run of tick cannot start"
+    clock.step_wall(70)
+    assert await node.jobs.schedules() == []
+
+
+@simulated
+async def test_nothing_uses_the_store_while_nothing_is_due(mesh, monkeypatch):
+    tick = scheduled(asyncio.Queue(), "@yearly", rate_limit="1/day", concurrency_key=())
+    node = await serving(mesh, tick)
+    for delay_s in 0, 0, 0, 3600:
+        await node.remote(tick, delay_s=delay_s).spawn()
+    await asyncio.sleep(5)
+    store = StrongClient
+    for name in "read", "transact":
+        monkeypatch.setattr(store, name, create_autospec(getattr(store, name), side_effect=getattr(store, name)))
+    await asyncio.sleep(130)
+    assert [call for call in store.read.mock_calls + store.transact.mock_calls if "~job/" in str(call)] == []
+    await node.jobs.schedules()
+    assert "~job/" in str(store.read.mock_calls)
 
 
 @pytest.mark.slow

@@ -295,7 +295,7 @@ class Worker:
         deletions = [KeyValue(key, b"", 0, revision, 0, 0) for key in known_keys if key not in present_keys]
         self._loaded.clear()
         self._apply(deletions)
-        entries.sort(key=lambda entry: (not entry.key.startswith(self._keys.worker), entry.create_revision))
+        entries.sort(key=self._load_order)
         for first in range(0, len(entries), LOAD_BATCH):
             self._apply(entries[first : first + LOAD_BATCH])
             await asyncio.sleep(0)
@@ -306,6 +306,10 @@ class Worker:
             execution.answer_wakeup.set()
             if job_id not in self._open_jobs and execution.revision <= revision:
                 execution.abandon()
+
+    def _load_order(self, entry: KeyValue) -> tuple[bool, bool, int]:
+        """Workers come first, and jobs last: whether a job is free depends on all other keys."""
+        return entry.key.startswith(self._keys.open), not entry.key.startswith(self._keys.worker), entry.create_revision
 
     def _apply(self, changes: Sequence[KeyValue]) -> None:
         keys = self._keys
