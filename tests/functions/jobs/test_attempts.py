@@ -5,6 +5,7 @@ import logging
 import re
 
 import msgspec
+import pydantic
 import pytest
 
 import zmesh
@@ -17,6 +18,7 @@ from zmesh import JobState
 from zmesh.functions.jobs.records import EndedJob
 from zmesh.node.network import node_of
 from zmesh.state.protocol.kv_store import Delete, Put, Txn
+from zmesh.testing import Rule
 
 pytestmark = pytest.mark.computes
 logger = logging.getLogger("shop")
@@ -342,13 +344,64 @@ async def test_retention_counts_and_deletes_attempts_logs_and_links(mesh, kind):
     assert [await stored(node, f"work/{prefix}/") for prefix in ("data", "ended", "status")] == [[], [], []]
 
 
+@directed
+async def test_a_record_that_arrives_during_a_write_of_the_log_is_stored_too(mesh):
+    @zmesh.function(durable=True)
+    async def twice() -> None:
+        logger.warning("first")
+        await asyncio.sleep(1.2)
+        await hang()
+
+    store, a = await nodes_of(mesh, "a")
+    await serve(a, twice)
+    job = await spawn(store, twice)
+    await asyncio.sleep(0.8)
+    with mesh.paused("store"):
+        await asyncio.sleep(0.8)
+    await asyncio.sleep(3.0)
+    assert [messages(attempt) for attempt in await store.call(job.attempts)] == [["first", "waiting"]]
+
+
+class Page(pydantic.BaseModel):
+    text: str = pydantic.Field(serialization_alias="Text")  # so the job stores its result twice
+
+
 @simulated
 async def test_the_largest_result_fits_beside_a_full_log(mesh):
     @zmesh.function(durable=True)
-    async def large() -> bytes:
+    async def large() -> Page:
         for _ in range(20):
             logger.warning("x" * 1000)
-        return bytes(511 * KIB - 16)
+        return Page(text="x" * (511 * KIB - 200))
 
     (attempt,) = await attempts_of(await serving(mesh, large), large)
     assert (attempt.outcome, len(attempt.log)) == ("done", 15)
+
+
+@simulated
+async def test_a_suspended_job_that_moves_keeps_its_latest_records(mesh):
+    @zmesh.function(durable=True)
+    async def nap(context: zmesh.Context) -> None:
+        logger.warning("good night")
+        await context.sleep(60)
+
+    node = await serving(mesh)
+    agent = await node.serve(nap)
+    job = await node.remote(nap).spawn()
+    await asyncio.sleep(0.8)
+    await agent.close()
+    await asyncio.sleep(2.0)
+    assert [(each.outcome, messages(each)) for each in await job.attempts()] == [("moved", ["good night"])]
+
+
+@directed
+async def test_a_worker_that_has_not_heard_that_it_lost_its_claim_stores_no_log(mesh):
+    store, a = await nodes_of(mesh, "a")
+    await serve(a, hang)
+    job = await spawn(store, hang)
+    await asyncio.sleep(0.5)
+    with mesh.rules(Rule(("store",), ("a",), cut=True)):
+        await store.call(job.cancel)
+        await store.call(job.retry)
+        await asyncio.sleep(1.0)
+        assert [attempt.log for attempt in await store.call(job.attempts)] == [[]]
