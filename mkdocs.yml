@@ -84,6 +84,7 @@ nav:
           - Serve the methods of a class: guides/serve-a-class.md
           - Handle errors, timeouts and cancellation: guides/errors-and-timeouts.md
           - Write jobs that resume safely: guides/job-steps.md
+          - Debug a failed job: guides/debug-jobs.md
           - Resolve stuck jobs: guides/stuck-jobs.md
           - Run scheduled and singleton tasks: guides/periodic-tasks.md
           - Run code around every call: guides/middleware.md

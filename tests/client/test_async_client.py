@@ -66,7 +66,7 @@ def test_jobs(worker):
             assert await job.result() == await mesh.jobs.get("approve", job.id).result() == 5
             assert not await job.cancel()
             failing = await mesh.jobs.spawn("approve", b'{"amount": -1}', owner="ada")
-            with pytest.raises(ValueError, match="negative"):
+            with pytest.raises(ValueError, match=r"(?s)negative.*line \d+, in approve"):
                 await mesh.remote(approve).job(failing.id).result()
             assert [status.id for status in await mesh.jobs.list(owner="ada")] == [failing.id]
             assert [counts.function for counts in await mesh.jobs.counts()] == ["approve"]

@@ -189,7 +189,7 @@ def test_jobs_are_spawned_answered_cancelled_and_retried(worker, mesh):
     assert mesh.remote("approve").job("first").result() == job.result() == 5
     assert [step.kind for step in job.steps()] == ["input"]
     assert job.status().state is zmesh.JobState.DONE
-    with pytest.raises(ValueError, match="negative"):
+    with pytest.raises(ValueError, match=r"(?s)negative.*line \d+, in approve"):
         remote.job(mesh.remote("approve").spawn(-1).id).result()
     with pytest.raises(zmesh.UnknownJob):
         remote.job("other").status()

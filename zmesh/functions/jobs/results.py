@@ -19,6 +19,8 @@ from zmesh.messaging.mailboxes.handlers import describe_error
 
 RESULT_JSON: Final = "json"  # follows the prefix of a job's data
 MAX_JSON_BYTES: Final = 32 * MAX_VALUE_BYTES  # before compression; bounds what a reader decompresses
+# Of a result with its JSON. They share a transaction of at most 1 MiB with the job's status, timeline and log.
+MAX_UNCOMPRESSED_BYTES: Final = 768 * 1024
 MAX_ERROR_CHARS: Final = 4096
 # The first byte of the stored JSON says what follows.
 PLAIN: Final = b"j"
@@ -43,11 +45,11 @@ def encode_result(signature: Signature, value: object) -> StoredResult:
     with suppress(HandlerFailed):
         if json == untyped_json(packed):
             return StoredResult(packed, None)
-    return StoredResult(packed, _stored_json(json))
+    return StoredResult(packed, _stored_json(json, len(packed)))
 
 
-def _stored_json(json: bytes) -> bytes:
-    if len(json) <= MAX_VALUE_BYTES:
+def _stored_json(json: bytes, packed_bytes: int) -> bytes:
+    if len(json) <= min(MAX_VALUE_BYTES, MAX_UNCOMPRESSED_BYTES - packed_bytes):
         return PLAIN + json
     if len(json) <= MAX_JSON_BYTES:
         compressed = zlib.compress(json)
