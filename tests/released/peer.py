@@ -46,6 +46,7 @@ class Peer:
         await network.registry.wait_for_capability(f"{self.other}_inbox", timeout_s=TIMEOUT_S)
         inbox = zmesh.Capability(f"{self.other}_inbox")
         await self.agent.send(inbox, b"plain")
+        await (await self.agent.send(inbox, b"sealed", sealed=True)).handled(TIMEOUT_S)
         await (await self.agent.send(inbox, b"durable", durable=True, sealed=True)).handled(TIMEOUT_S)
         await (await self.agent.publish(f"{self.other}_news", b"published", durable=True)).handled(TIMEOUT_S)
         job = await network.remote(f"{self.other}_as_job").spawn(text="job")
@@ -59,7 +60,7 @@ class Peer:
             "stream": [item.decode() async for item in stream],
             "state": [weak.data.decode(), strong.decode()],
             "activity": (await network.activity(self.other)).node_id,
-            "received": sorted([bytes((await self.inbox.get()).payload).decode() for _ in range(3)]),
+            "received": sorted([bytes((await self.inbox.get()).payload).decode() for _ in range(4)]),
         }
 
 

@@ -22,7 +22,7 @@ def expected_from(node_id):
         "stream": ["one", "two"],
         "state": ["weak", "strong"],
         "activity": node_id,
-        "received": ["durable", "plain", "published"],
+        "received": ["durable", "plain", "published", "sealed"],
     }
 
 

@@ -54,7 +54,7 @@ from zmesh.messaging.outbox import Label, Outbox, ReceivedMessage, Route
 from zmesh.messaging.pending_requests import DEADLINE, OnProgress
 from zmesh.messaging.protocol.frames import SEALED, Kind
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.routes.cache import MessageRoutes, with_options
+from zmesh.messaging.routes.cache import MessageRoutes, SealedRoute, with_options
 from zmesh.messaging.routes.load_reports import LoadChannel, LoadReports
 from zmesh.messaging.routes.router import COUNTED, RouteInfo, Router, has_room
 from zmesh.messaging.rpc.requester import Requester, RequestOptions, RequestSettings, settings_of
@@ -81,7 +81,8 @@ from zmesh.registry.health import HealthCheck, HealthMonitor
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.protocol.codec import check_agent as check_record
 from zmesh.registry.registry import Registry
-from zmesh.security.crypto.sealing import purpose_of_message
+from zmesh.security.crypto.sealing import Sealer, purpose_of_message
+from zmesh.security.crypto.session_keys import KEY_LIFETIME_S, MAX_SESSION_PAYLOAD_BYTES, SessionKey
 from zmesh.transport.interfaces import BroadcastSigning
 
 logger = logging.getLogger("zmesh.messages")
@@ -163,7 +164,7 @@ class Agent:
         ``Receipt.handled`` describes. Raises ``JournalError`` as well.
 
         A ``sealed`` message is encrypted for the node that the agent is on now, and stays encrypted in every journal:
-        only that node can open it, not this one, and only for this agent. A signature proves its sender. If it is
+        only that node can open it, and only for this agent. That node verifies who has sealed it. If it is
         durable too, the agent's node may be away, as long as this node still lists it. Raises ``UsageError`` if the
         node runs an earlier version of zmesh.
         """
@@ -171,7 +172,11 @@ class Agent:
         if get_ident() != self._thread_ident:
             self._thread.check()
         if sealed:
-            return await self._manager.send_sealed(self, to, payload, priority, ttl_ms, message_type, durable)
+            is_slow = durable or (self._tracing.is_on and self._tracing.applies())
+            receipt = None if is_slow else self._routes.send_sealed(to, payload, priority, ttl_ms, message_type)
+            return receipt or await self._manager.send_sealed(
+                self, to, payload, priority, ttl_ms, message_type, durable
+            )
         if durable:
             return await self._manager.send_durable(self, to, payload, priority, ttl_ms, message_type)
         if self._tracing.is_on and self._tracing.applies():
@@ -566,7 +571,7 @@ class AgentManager:
     """Owns the agents of this node, and finds the routes for what they send.
 
     ``Agent`` has only the fast paths, which use a cached route and never wait. All other sends come here: the first
-    message to a destination, and messages that are large, sealed, durable, traced or must wait for credit. The manager
+    message to a destination, and messages that are large, durable, traced or must wait for credit. The manager
     also announces its agents to the registry, and discards all cached routes when the mesh changes.
     """
 
@@ -617,6 +622,7 @@ class AgentManager:
         self._newcomers: dict[int, tuple[str, float]] = {}
         self._announcing: asyncio.TimerHandle | None = None
         self._announced_at = 0.0
+        self._key_expiry: asyncio.TimerHandle | None = None  # set while agents may have session keys
         self.routing: dict[Agent, None] = {}  # agents with cached routes
         self._labelled = MessageRoutes(runtime.max_message_bytes)  # those of ``send_message``
         self._rng = Random(f"agents of {runtime.node_id} {runtime.incarnation}")  # seeded: a simulation repeats it
@@ -1003,13 +1009,41 @@ class AgentManager:
                 "messages: upgrade it"
             )
         data = checked_payload(payload, self._runtime.max_message_bytes)
-        data = self._runtime.sealer.seal(data, [node_id], purpose_of_message(from_agent, to_agent))
-        if is_durable:
+        sealer = self._runtime.sealer
+        purpose = purpose_of_message(from_agent, to_agent)
+        if is_durable:  # without a session key: the reader may be downgraded while the message is stored
+            data = sealer.seal(data, [node_id], purpose)
             checked_payload(data, ATTACHMENT_BYTES, "the limit for durable messages")
             return await self._durable.send(from_agent, to_agent, data, message_type, priority, ttl_ms, is_sealed=True)
+        key = None
+        # The header of a session key is larger, and must not push a message over the size limit.
+        if len(data) <= min(self.max_message_bytes // 2, MAX_SESSION_PAYLOAD_BYTES):
+            key = self._session_key(sealer, agent, to_agent, node_id)
+        data = sealer.seal(data, [node_id], purpose) if key is None else key.seal(data)
         route = self._route(from_agent, to_agent, message_type, priority, ttl_ms)
         route.message_type += SEALED
+        if route.outbox is not self.local and len(data) > INLINE_BYTES:  # a peer would end the session over it
+            checked_payload(data, self.max_message_bytes, "the limit after sealing (max_message_bytes)")
+        if key is not None:
+            agent._routes.sealed[to_agent] = SealedRoute(route, key, message_type)
+            self.routing[agent] = None
         return Receipt(route.outbox, await self._append(route, data))
+
+    def _session_key(self, sealer: Sealer, agent: Agent, to_agent: int, node_id: str) -> SessionKey | None:
+        """A valid key for messages to an agent on that node; None if the node's version has no session keys."""
+        if not self._registry.table.nodes[node_id].record.supports_session_keys:
+            return None
+        last = agent._routes.sealed.get(to_agent)
+        if last is not None and last.key.reader == node_id and last.key.is_valid():
+            return last.key
+        if self._key_expiry is None:
+            self._key_expiry = self._runtime.loop.call_later(KEY_LIFETIME_S, self._discard_session_keys)
+        return SessionKey(sealer, node_id, purpose_of_message(agent.agent_id, to_agent))
+
+    def _discard_session_keys(self) -> None:
+        self._key_expiry = None
+        for agent in self.routing:
+            agent._routes.sealed.clear()
 
     @_in_span
     def send_durable(
@@ -1143,6 +1177,8 @@ class AgentManager:
     def close(self, error: NetworkError) -> None:
         """Close all agents, because the node leaves."""
         self._left = True
+        if self._key_expiry is not None:
+            self._key_expiry.cancel()
         if self._announcing is not None:
             self._announcing.cancel()
         self.forget_routes()

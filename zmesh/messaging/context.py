@@ -136,14 +136,7 @@ class NodeContext:
 
 
 def unsealed(runtime: NodeContext, sender: str, payloads: Sequence[bytes], purpose: str) -> list[bytes]:
-    """Open the payloads of sealed messages from a node. Raises ``Refused``.
-
-    A payload is accepted only from the node that has sealed it. So nobody can resend a payload that he found on a disk.
-    """
+    """Open sealed payloads from a node, each of which must have its own signature. Raises ``Refused``."""
     if runtime.sealer is None:
         raise Refused("this node has no keys for end-to-end encryption")
-    opened = [runtime.sealer.open(payload, purpose) for payload in payloads]
-    for each in opened:
-        if each.node_id != sender:
-            raise Refused(f"the message was sealed (end-to-end encrypted) by {each.node_id}, but sent by {sender}")
-    return [each.data for each in opened]
+    return [runtime.sealer.open_from(sender, payload, purpose) for payload in payloads]

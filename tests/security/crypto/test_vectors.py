@@ -7,11 +7,13 @@ import hashlib
 import hmac
 import json
 from pathlib import Path
+from types import SimpleNamespace
 from typing import cast
 
 import msgpack
 import msgspec
 import pytest
+from nacl.bindings import crypto_aead_chacha20poly1305_ietf_decrypt
 from nacl.public import PrivateKey, SealedBox
 from nacl.secret import SecretBox
 from nacl.signing import VerifyKey
@@ -21,6 +23,8 @@ from zmesh.security.auditing.verify import read_checkpoint
 from zmesh.security.ca.authority import make_join_string
 from zmesh.security.crypto.certificates import encode_chain, sign
 from zmesh.security.crypto.keys import curve_public_of, mesh_id_of, signing_public_of, z85_decode, z85_encode
+from zmesh.security.crypto.sealing import Sealer, purpose_of_message
+from zmesh.security.crypto.session_keys import SessionKeyCache
 from zmesh.security.protocol.amendments import Amendment
 from zmesh.security.protocol.chains import Certificate
 
@@ -47,7 +51,7 @@ def keys(vectors: dict[str, str], owner: str) -> NodeKeys:
 
 
 def test_the_page_has_every_vector(vectors: dict[str, str]) -> None:
-    assert len(vectors) == 22
+    assert len(vectors) == 23
 
 
 def test_derived_keys_and_names(vectors: dict[str, str]) -> None:
@@ -172,6 +176,36 @@ def test_a_sealed_value_opens_as_the_page_says(vectors: dict[str, str]) -> None:
     assert reader == "desk/2"
     key = SealedBox(PrivateKey(z85_decode(delegate.curve_secret))).decrypt(wrapped)
     assert SecretBox(key).decrypt(ciphertext) == b"1234"
+
+
+def test_a_message_with_a_session_key_opens_as_the_page_says(vectors: dict[str, str]) -> None:
+    message = raw(vectors, "session_message")
+    assert message.startswith(b"\0zmesh sealed 2\0")
+    end = 18 + int.from_bytes(message[16:18], "big")
+    sealed_key = message[18:end]
+    body = sealed_key[80:]
+    VerifyKey(raw(vectors, "node_signing_public")).verify(b"zmesh seal 1\0" + body, sealed_key[16:80])
+    _, _, purpose, ((_, wrapped),), ciphertext, _ = msgpack.unpackb(body)
+    assert purpose == "session key for message from agent 7 to agent 2"
+    box = SealedBox(PrivateKey(z85_decode(keys(vectors, "delegate").curve_secret)))
+    key = SecretBox(box.decrypt(wrapped)).decrypt(ciphertext)
+    nonce = message[end : end + 12]
+    assert nonce == bytes(11) + b"\1"
+    digest = hashlib.sha256(message[:end]).digest()
+    assert crypto_aead_chacha20poly1305_ietf_decrypt(message[end + 12 :], digest, nonce, key) == b"1234"
+
+
+def test_a_node_opens_both_sealed_formats(vectors: dict[str, str]) -> None:
+    identity = SimpleNamespace(
+        node_id="desk/2",
+        mesh_id=vectors["mesh_id"],
+        authority_public=raw(vectors, "authority_public"),
+        curve_secret=keys(vectors, "delegate").curve_secret,
+    )
+    verifier = Verifier(identity.mesh_id, identity.authority_public)
+    cache = SessionKeyCache(Sealer(lambda: identity, verifier, lambda name: None, lambda: START))
+    assert cache.open("desk", [raw(vectors, "sealed_value")], "value of door") == [b"1234"]
+    assert cache.open("desk", [raw(vectors, "session_message")], purpose_of_message(7, 2)) == [b"1234"]
 
 
 def test_a_checkpoint_of_an_audit_log_is_signed_as_the_page_says(vectors: dict[str, str]) -> None:

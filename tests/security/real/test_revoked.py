@@ -19,6 +19,7 @@ from perf.harness.servers import node_port
 from tests.support.real_meshes import PATIENCE_S, config, in_loop, until
 from tests.tools.programs import Program
 from zmesh.node.control.handshake import enrol
+from zmesh.node.network import node_of as node_of_network
 from zmesh.security import Keystore, parse_join_string
 from zmesh.security.crypto.keys import IdentityFile, curve_public_of, load
 from zmesh.testing import inspect_node
@@ -294,6 +295,21 @@ async def answers(agent: zmesh.Agent, network: zmesh.AgentNetwork, name: str) ->
     await until(lambda: network.registry.agents(node_id=name), f"the agents of {name} are known")
     (echo,) = (each.agent_id for each in network.registry.agents(node_id=name))
     return (await agent.request(echo, b"hi", timeout_s=10.0)).payload
+
+
+@in_loop
+async def test_a_session_key_is_not_used_after_its_reader_is_revoked(tmp_path: Path) -> None:
+    async with machines(tmp_path, "desk", "thief") as mesh:
+        desk = mesh["desk"]
+        sender = await desk.register_agent(1)
+        await mesh["thief"].register_agent(3)
+        await desk.registry.wait_for_agent(3, PATIENCE_S)
+        await desk.wait_for_news()
+        await sender.send(3, b"before", sealed=True)
+        # As another process would. The event loop does not run meanwhile, so the node keeps its cached routes.
+        node_of_network(desk).home.administration().revoke("thief", {}, time.time_ns() // 10**6)
+        with pytest.raises(zmesh.UsageError, match="thief was revoked"):
+            await sender.send(3, b"after", sealed=True)
 
 
 @in_loop

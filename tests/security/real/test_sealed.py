@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, node_of, until
+from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, link_of, node_of, read, until
 from zmesh import Capability, ConsistencyLevel, MessageFailed, Refused, UsageError
 from zmesh.messaging.context import unsealed
 from zmesh.security import Keystore
 from zmesh.security.crypto.sealing import purpose_of_message
+from zmesh.security.crypto.session_keys import SESSION_MAGIC
 from zmesh.tools.commands.state import get as state_get
 from zmesh.tools.framework import context as commands
 
@@ -51,6 +52,77 @@ async def test_a_sealed_message_comes_as_it_was_sent(home: Path, size: int) -> N
         assert heard[-1].payload == b"whoever"
 
 
+async def sealed_header(node: zmesh.AgentNetwork, agent: zmesh.Agent, to: int | Capability) -> bytes:
+    """Send a sealed message to node b, and return the start of what goes on the wire, which identifies the key."""
+    await agent.send(to, SECRET, sealed=True)
+    payload = link_of(node, "b").record_groups[-1].payloads[-1]
+    assert payload.startswith(SESSION_MAGIC)
+    assert SECRET not in payload
+    return payload[:100]
+
+
+@in_loop
+async def test_messages_share_a_key_until_it_is_discarded(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("zmesh.messaging.agent.KEY_LIFETIME_S", 0.01)  # simulated nodes have no keys
+    async with Mesh(home) as mesh:
+        a, b = await mesh.pair()
+        agent = await a.register_agent(7)
+        await b.register_agent(2, ["door"], lambda message: None)
+        await a.registry.wait_for_agent(2)
+        await a.wait_for_news()
+        await agent.request(2)
+        headers = set()
+        for expected in (1, 2):
+            headers |= {await sealed_header(a, agent, to) for to in (2, 2, Capability("door"))}
+            assert len(headers) == expected
+            await until(lambda: not agent._routes.sealed, "the idle sender has discarded the key")
+
+
+@in_loop
+async def test_sealed_messages_keep_their_order_and_options_among_plain_ones(home: Path) -> None:
+    async with Mesh(home) as mesh:
+        a, b = await mesh.pair()
+        agent = await a.register_agent(7)
+        reader = await b.register_agent(2)
+        await a.registry.wait_for_agent(2)
+        sent = [(b"%d" % n * (9000 if n % 50 == 3 else 1), zmesh.MessageType(n // 7 % 2)) for n in range(300)]
+        for number, (payload, message_type) in enumerate(sent):
+            await agent.send(2, payload, message_type=message_type, sealed=number % 11 > 0)
+        assert [(each.payload, each.message_type) for each in await read(reader, len(sent))] == sent
+        await agent.send(2, sealed=True)
+        await agent.send(2, sealed=True, priority=zmesh.MessagePriority.LOW)
+        await agent.send(2, sealed=True, priority=zmesh.MessagePriority.LOW, ttl_ms=600_000)
+        options = sorted((each.priority.name, each.ttl > 0) for each in await read(reader, 3))
+        assert options == [("LOW", False), ("LOW", True), ("NORMAL", False)]
+
+
+@in_loop
+async def test_sealed_messages_follow_an_agent_that_restarts_or_moves(home: Path) -> None:
+    async with Mesh(home) as mesh:
+        a = await mesh.node("a")
+        agent = await a.register_agent(7)
+        for name in ("b", "b", "c"):
+            node = await mesh.node(name)
+            reader = await node.register_agent(2)
+            await a.registry.wait_for_agent(2, PATIENCE_S)
+            for _ in range(2):
+                await agent.send(2, SECRET, sealed=True)
+            assert [each.payload for each in await read(reader, 2)] == [SECRET] * 2
+            await node.leave_network()
+            await until(lambda: a.registry.agent(2) is None, "a knows that the node has left")
+
+
+@in_loop
+async def test_a_message_that_sealing_makes_too_large_is_refused_by_its_sender(home: Path) -> None:
+    async with Mesh(home) as mesh:
+        a, b = await mesh.pair(max_message_bytes=1 << 20)
+        agent = await a.register_agent(7)
+        await b.register_agent(2)
+        await a.registry.wait_for_agent(2)
+        with pytest.raises(zmesh.MessageTooLarge, match="after sealing"):
+            await agent.send(2, bytes(1 << 20), sealed=True)
+
+
 @in_loop
 async def test_no_journal_holds_the_text_of_a_sealed_durable_message(home: Path) -> None:
     async with Mesh(home) as mesh:
@@ -59,6 +131,7 @@ async def test_no_journal_holds_the_text_of_a_sealed_durable_message(home: Path)
         await a.registry.wait_for_agent(2)
         plain = await agent.send(2, b"plain and durable", durable=True)
         sealed = await agent.send(2, SECRET, durable=True, sealed=True)
+        assert found_on_disk(home, SESSION_MAGIC) == [], "released versions must be able to read stored messages"
         await asyncio.gather(plain.delivered(PATIENCE_S), sealed.delivered(PATIENCE_S))  # in the journal of b
         assert found_on_disk(home, b"plain and durable")
         assert found_on_disk(home) == []

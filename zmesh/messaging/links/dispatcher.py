@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from zmesh.errors import NetworkError, PeerLost, Refused
-from zmesh.messaging.context import NodeContext, unsealed
+from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.access_check import ABOUT_REQUESTS, MessageAccessCheck
 from zmesh.messaging.links.receipts import DeliveryStatus
 from zmesh.messaging.losses import Undeliverable
@@ -40,6 +40,7 @@ from zmesh.messaging.protocol.frames import (
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES
 from zmesh.security.crypto.sealing import purpose_of_message
+from zmesh.security.crypto.session_keys import SessionKeyCache
 
 # Looked up once: they are on the hot path.
 REPLY = Kind.REPLY
@@ -72,6 +73,7 @@ class RecordDispatcher:
         # Called with a node, an error, and the record number below which its replies are lost (None: all of them).
         self.on_session_lost: list[Callable[[str, NetworkError, int | None], None]] = []
         self._undeliverable = Undeliverable(runtime.node_id, runtime.losses)
+        self._session_keys = None if runtime.sealer is None else SessionKeyCache(runtime.sealer)
         self._admitted = runtime.access.admitted
         self._access_check = MessageAccessCheck(runtime, self._undeliverable, self._deliver_to_agent)
         self.delivery_status = DeliveryStatus(runtime, mailboxes, self._access_check)
@@ -139,9 +141,8 @@ class RecordDispatcher:
             self._undeliverable.take(outbox, record_group, first)
             return 0
         if record_group.message_type >= SEALED:
-            purpose = purpose_of_message(record_group.from_agent, record_group.to_agent)
             try:
-                record_group.payloads = unsealed(self._runtime, outbox.origin.node_id, record_group.payloads, purpose)
+                record_group.payloads = self._decrypt(origin.node_id, record_group)
             except Refused as error:
                 text = f"cannot decrypt a sealed message: {error}"
                 self._undeliverable.refuse(outbox, record_group, first, LossCause.REFUSED, REFUSED, text)
@@ -180,6 +181,12 @@ class RecordDispatcher:
         if mailbox.drops and not batch.is_of_link:
             batch.credit_window = UNMETERED
         return mailbox.deliver(batch)
+
+    def _decrypt(self, sender: str, record_group: RecordGroup) -> list[bytes]:
+        if self._session_keys is None:
+            raise Refused("this node has no keys for end-to-end encryption")
+        purpose = purpose_of_message(record_group.from_agent, record_group.to_agent)
+        return self._session_keys.open(sender, record_group.payloads, purpose)
 
     def deliver_topic_controls(self, node_id: str, controls: list[TopicControl], repairs: list[bytes]) -> None:
         """Dispatch a node's control messages about topics, and the published frames that it sends again."""

@@ -7,7 +7,7 @@ the same outbox. Neither has to look up the agent, and only options that are new
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from zmesh.base.limits import INLINE_BYTES, MAX_TTL_MS, RECORD_OVERHEAD_BYTES
 from zmesh.base.model import Capability, MessagePriority, MessageType
@@ -16,6 +16,7 @@ from zmesh.messaging.outbox import Label, Route
 from zmesh.messaging.protocol.frames import Kind, TraceHeaders
 from zmesh.messaging.routes.router import COUNTED, KEYED, Destination, Router
 from zmesh.messaging.validation import check_destination, check_options
+from zmesh.security.crypto.session_keys import SessionKey
 
 MESSAGE: Final = Kind.MESSAGE  # looked up once: it is on the hot path
 MAX_CAPABILITY_ROUTES: Final = 1024  # capabilities, each with its key, whose routes one agent remembers
@@ -25,10 +26,18 @@ PAUSE_S: Final = 0.1  # longer than a wait for credit takes
 UNENDING: Final = 1 << 30  # the key alone decides
 
 
+class SealedRoute(NamedTuple):
+    """The route of the last sealed message to an agent, and its session key."""
+
+    route: Route
+    key: SessionKey
+    message_type: MessageType  # as the sender gave it; the route's is marked as sealed
+
+
 class MessageRoutes:
     """The routes of one agent, or those of ``AgentNetwork.send_message``, until the mesh changes."""
 
-    __slots__ = ("_others", "by_agent", "by_capability", "max_bytes")
+    __slots__ = ("_others", "by_agent", "by_capability", "max_bytes", "sealed")
 
     def __init__(self, max_message_bytes: int) -> None:
         self.max_bytes = min(max_message_bytes, INLINE_BYTES)  # of a message that is sent at once
@@ -36,6 +45,7 @@ class MessageRoutes:
         self.by_agent: dict[object, Route] = {}
         self._others: dict[object, Route] = {}  # those that do
         self.by_capability: dict[object, CapabilityRoute] = {}
+        self.sealed: dict[int, SealedRoute] = {}
 
     def set_no_delay(
         self,
@@ -68,6 +78,21 @@ class MessageRoutes:
             return Receipt(outbox, outbox.append(route, payload))
         return Receipt(outbox, outbox.append_labelled(route, payload, label), label[0])
 
+    def send_sealed(
+        self, to: int | Capability, payload: bytes, priority: MessagePriority, ttl_ms: int, message_type: MessageType
+    ) -> Receipt | None:
+        """Seal and append a message that has the options of the one before it. Returns None if that is not possible."""
+        found = self.sealed.get(to) if type(to) is int else None
+        if found is None or type(payload) is not bytes:
+            return None
+        route, key, plain_type = found
+        is_alike = priority is route.priority and ttl_ms is route.ttl_ms and message_type is plain_type
+        if not is_alike or route.trace is not None or len(payload) + key.overhead_bytes > self.max_bytes:
+            return None
+        if not (key.is_valid() and take_room(route)):
+            return None
+        return Receipt(route.outbox, route.outbox.append(route, key.seal(payload)))
+
     def remember(self, route: Route) -> None:
         """Cache the route of a message by id."""
         is_plain = route.trace is None and route.to_agent not in route.outbox.full_mailboxes
@@ -89,6 +114,7 @@ class MessageRoutes:
     def clear(self) -> None:
         self.by_agent.clear()
         self._others.clear()
+        self.sealed.clear()
         self.by_capability.clear()
 
 

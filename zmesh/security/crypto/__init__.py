@@ -10,4 +10,5 @@ certificate is valid are in ``zmesh.security.protocol``.
     tls_certificates.py  X.509 certificates: throwaway ones for TLS between nodes, and those for browsers
     pairing_code.py      admits a machine by a six-digit code (SPAKE2)
     sealing.py           end-to-end encryption of messages and values for chosen nodes
+    session_keys.py      one sealed key for many messages to the same agent
 """

@@ -23,7 +23,7 @@ from nacl.signing import SigningKey
 
 from zmesh.base.public import exported_from
 from zmesh.errors import Refused, UsageError
-from zmesh.security.crypto.certificates import Identity, Verifier, is_genuine, prove
+from zmesh.security.crypto.certificates import Identity, VerifiedCertificate, Verifier, is_genuine, prove
 from zmesh.security.crypto.keys import z85_decode
 from zmesh.security.protocol.chains import CLOCK_GRACE_MS, CertificateRefused
 
@@ -89,8 +89,8 @@ class Sealer:
         self.revocation_of = revocation_of
         self._identity = identity
         self._verifier = verifier
-        self._certificate_of = certificate_of
-        self._now_ms = now_ms
+        self.certificate_of = certificate_of
+        self.now_ms = now_ms
 
     def seal(self, data: bytes, readers: object, purpose: str) -> bytes:
         """Encrypt data for these nodes. This one can read it later only if it is one of them.
@@ -110,7 +110,7 @@ class Sealer:
         wrapped = [(name, SealedBox(self._public_key(name)).encrypt(key)) for name in dict.fromkeys(readers)]
         envelope = _Envelope(
             identity.node_id,
-            self._now_ms(),
+            self.now_ms(),
             purpose,
             wrapped,
             bytes(SecretBox(key).encrypt(data)),
@@ -119,8 +119,17 @@ class Sealer:
         body = msgspec.msgpack.encode(envelope)
         return MAGIC + SigningKey(identity.signing_seed).sign(SIGNED_CONTEXT + body).signature + body
 
+    def certified_until_ms(self, reader: str) -> int:
+        """When this node's certificate or the reader's expires, whichever is first. Raises as ``seal`` does."""
+        identity = self._identity()
+        _, own, _ = prove(identity.certificate, identity.mesh_id, identity.authority_public)
+        return min(own.not_after_ms, self._verified(reader).not_after_ms)
+
     def _public_key(self, node_id: str) -> PublicKey:
-        certificate = self._certificate_of(node_id)
+        return PublicKey(z85_decode(self._verified(node_id).curve_public))
+
+    def _verified(self, node_id: str) -> VerifiedCertificate:
+        certificate = self.certificate_of(node_id)
         if certificate is None:
             raise UsageError(
                 f"cannot seal data for {node_id!r}: no such node is known, so there is no key to encrypt it with. If "
@@ -129,12 +138,12 @@ class Sealer:
         if reason := self.revocation_of(node_id):
             raise UsageError(f"cannot seal data for {node_id!r}: {reason}")
         try:
-            verified = self._verifier.verify(certificate, self._now_ms())
+            verified = self._verifier.verify(certificate, self.now_ms())
         except CertificateRefused as refusal:
             raise UsageError(f"cannot seal data for {node_id!r}: {refusal}") from None
         if verified.name != node_id:
             raise UsageError(f"cannot seal data for {node_id!r}: that node's certificate belongs to {verified.name!r}")
-        return PublicKey(z85_decode(verified.curve_public))
+        return verified
 
     def open(self, sealed: bytes, purpose: str) -> Unsealed:
         """Decrypt data that was sealed for this node and purpose. Raises ``Refused`` with the reason if it cannot."""
@@ -159,6 +168,16 @@ class Sealer:
             raise Refused(
                 f"the data was sealed (encrypted) by {envelope.sender} for a different key of {identity.node_id}"
             ) from None
+
+    def open_from(self, sender: str, sealed: bytes, purpose: str) -> bytes:
+        """Decrypt a message that came from the node ``sender``. Raises ``Refused``.
+
+        Only the node that has sealed a message may send it, so nobody can resend one that they found on a disk.
+        """
+        opened = self.open(sealed, purpose)
+        if opened.node_id != sender:
+            raise Refused(f"the message was sealed (end-to-end encrypted) by {opened.node_id}, but sent by {sender}")
+        return opened.data
 
     def _checked(self, sealed: bytes) -> _Envelope:
         """Decode sealed data, and check that a member has signed it. Raises ``Refused``."""
