@@ -36,7 +36,7 @@ def test_a_new_record_stores_only_its_uid_and_its_size_class():
     stored = write_record(NEW)
     assert (stored[:1], msgspec.msgpack.decode(stored[1:])) == (b"q", {"token": UID, "weight": 10})
     fields = msgspec.structs.asdict(read_record(stored))
-    assert {name for name, value in fields.items() if value} == {"uid", "size_class", "state"}
+    assert {name for name, value in fields.items() if value} == {"uid", "size_class", "state", "priority"}
 
 
 @pytest.mark.parametrize(
@@ -135,7 +135,9 @@ def test_an_id_has_1_to_200_printable_characters_without_a_slash(job_id):
 
 def test_a_status_and_the_counts_are_zero_by_default_and_frozen():
     for value, given in (zmesh.JobStatus(), "state"), (zmesh.JobCounts(function="f"), "function"):
-        assert [name for name, field in msgspec.structs.asdict(value).items() if field] == [given]
+        assert [name for name, field in msgspec.structs.asdict(value).items() if field and name != "priority"] == [
+            given
+        ]
         with pytest.raises(AttributeError):
             value.function = "g"
 

@@ -6,7 +6,7 @@ import zmesh
 from tests.functions.jobs.test_jobs import KIB, serving, until
 from tests.support.meshes import simulated
 from zmesh import JobState, JobStep
-from zmesh.functions.jobs.timeline import Timeline, latest_steps
+from zmesh.functions.jobs.diagnostics.timeline import Timeline, latest_steps
 from zmesh.state.protocol.kv_store import KeyValue
 
 

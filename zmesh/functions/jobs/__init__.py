@@ -32,8 +32,7 @@ Both sides:
 - ``cron``: when a schedule is due, and its stored state.
 - ``results``: the stored result of a job, with the JSON that a call would give.
 - ``children``: the jobs that a job has spawned, which are retried and cancelled with it.
-- ``attempts``: the stored attempts of a job, with their tracebacks and logs.
-- ``timeline``: the latest steps of a job, without their results.
+- ``diagnostics``: the attempts of a job with their tracebacks and logs, and the timeline of its steps.
 - ``retention``: deletes the oldest ended jobs.
 - ``retry``: writes and watches that survive an outage of the store or a full disk.
 """

@@ -17,14 +17,16 @@ from zmesh.base.process.tasks import is_cancelled
 from zmesh.errors import HandlerFailed, InvalidArguments, MinorityPartition, NetworkError
 from zmesh.functions.context import RUNNING_JOB, JobInvocation, Question, StoreJob
 from zmesh.functions.exceptions import expected_error
-from zmesh.functions.jobs.attempts import JOB_ATTEMPT, latest_attempt, put_attempt
+from zmesh.functions.jobs.diagnostics.attempts import JOB_ATTEMPT, latest_attempt, put_attempt
+from zmesh.functions.jobs.diagnostics.log import CURRENT_LOG, AttemptLog
+from zmesh.functions.jobs.diagnostics.stacks import add_stacks, format_traceback, task_stack, thread_stacks
+from zmesh.functions.jobs.diagnostics.timeline import TIMELINE_STEPS
 from zmesh.functions.jobs.records import JOB_CHILD, JobRecord, declined, page_at, without_error, without_worker_fields
 from zmesh.functions.jobs.replay.arguments import JOB_DEFAULTS, fix_arguments
 from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, AttemptContext, WorkerContext
 from zmesh.functions.jobs.replay.errors import UnrecordedValue
 from zmesh.functions.jobs.replay.history import MAX_LABEL_CHARS, settled_children
 from zmesh.functions.jobs.replay.lifecycle import AttemptState, ContainedTasks
-from zmesh.functions.jobs.replay.log import CURRENT_LOG, AttemptLog
 from zmesh.functions.jobs.replay.names import child_identity
 from zmesh.functions.jobs.replay.operations import (
     MAX_TEXT_CHARS,
@@ -39,11 +41,9 @@ from zmesh.functions.jobs.replay.operations import (
     thread_waiting,
 )
 from zmesh.functions.jobs.replay.scope import SCOPE, Scope
-from zmesh.functions.jobs.replay.stacks import add_stacks, format_traceback, task_stack, thread_stacks
 from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, encode_result
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, delete_all
 from zmesh.functions.jobs.status import JobState
-from zmesh.functions.jobs.timeline import TIMELINE_STEPS
 from zmesh.functions.steps import RETRY_BACKOFF, Step
 from zmesh.messaging.mailboxes.handlers import describe_error
 from zmesh.messaging.protocol.frames import encodable

@@ -11,7 +11,7 @@ import msgspec
 
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import NetworkError, Refused
-from zmesh.functions.jobs.attempts import log_key
+from zmesh.functions.jobs.diagnostics.attempts import log_key
 from zmesh.functions.jobs.records import EndedJob, JobKeys, absent, unchanged
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, delete_all
 from zmesh.messaging.context import NodeContext

@@ -28,7 +28,9 @@ from zmesh.errors import (
     WrongJobState,
 )
 from zmesh.functions.catalog import Catalog
-from zmesh.functions.jobs.attempts import (
+from zmesh.functions.jobs.backlog import JobBacklog
+from zmesh.functions.jobs.cron import Cron, ScheduleState, describe_overlap
+from zmesh.functions.jobs.diagnostics.attempts import (
     JOB_ATTEMPT,
     attempt_key,
     has_unstored_attempt,
@@ -37,8 +39,7 @@ from zmesh.functions.jobs.attempts import (
     put_attempt,
     read_attempt,
 )
-from zmesh.functions.jobs.backlog import JobBacklog
-from zmesh.functions.jobs.cron import Cron, ScheduleState, describe_overlap
+from zmesh.functions.jobs.diagnostics.timeline import JOB_RECENT, TIMELINE_STEPS, latest_steps
 from zmesh.functions.jobs.options import NO_OPTIONS, JobOptions
 from zmesh.functions.jobs.records import (
     JOB_CHILD,
@@ -68,7 +69,6 @@ from zmesh.functions.jobs.status import (
     JobStep,
     id_suffix,
 )
-from zmesh.functions.jobs.timeline import JOB_RECENT, TIMELINE_STEPS, latest_steps
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.state.protocol.kv_store import (

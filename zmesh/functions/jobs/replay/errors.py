@@ -18,8 +18,8 @@ from zmesh.base.lazy import load_small
 from zmesh.base.process.tracebacks import text_of
 from zmesh.functions.encoding import Mismatch, reader_of
 from zmesh.functions.exceptions import MAX_CLASSES, attribute_hints, attributes_of, blank, is_substitute, with_text
+from zmesh.functions.jobs.diagnostics.stacks import INNER_FRAMES, SourceLine, frames_of
 from zmesh.functions.jobs.replay.classes import ClassName, find_class, is_local, is_private_to, stand_in
-from zmesh.functions.jobs.replay.stacks import INNER_FRAMES, SourceLine, frames_of
 from zmesh.messaging.protocol.frames import encodable
 
 if TYPE_CHECKING:

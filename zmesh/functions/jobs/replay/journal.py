@@ -8,6 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from zmesh.errors import MessageTooLarge
+from zmesh.functions.jobs.diagnostics.timeline import Timeline
 from zmesh.functions.jobs.replay.claim import Claim
 from zmesh.functions.jobs.replay.history import (
     JOB_EVENT,
@@ -20,7 +21,6 @@ from zmesh.functions.jobs.replay.history import (
 from zmesh.functions.jobs.replay.lifecycle import Lifecycle
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS
 from zmesh.functions.jobs.status import JobStep
-from zmesh.functions.jobs.timeline import Timeline
 from zmesh.state.protocol.kv_store import KIB, Delete, KeyValue, Put
 from zmesh.state.strong.access_check import JOB_STEP
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 from zmesh.base.process.tracebacks import text_of
 from zmesh.functions.thread_pool import ThreadCall
 
-# A parent records its child's traceback as a note, so this must stay below ``errors.MAX_VALUE_BYTES``.
+# A parent records its child's traceback as a note, so this must stay below ``replay.errors.MAX_VALUE_BYTES``.
 MAX_TRACEBACK_BYTES: Final = 12 * 1024
 MAX_RECORDED_FRAMES: Final = 20  # of one exception in a history
 MAX_STACKS: Final = 5  # that are shown for a job that is stuck

@@ -12,9 +12,9 @@ from typing import Final
 
 import msgspec
 
-from zmesh.functions.jobs.attempts import put_log
+from zmesh.functions.jobs.diagnostics.attempts import put_log
+from zmesh.functions.jobs.diagnostics.stacks import format_traceback, truncate
 from zmesh.functions.jobs.replay.attempt import AttemptContext
-from zmesh.functions.jobs.replay.stacks import format_traceback, truncate
 from zmesh.functions.jobs.status import JobLogRecord, JobState
 from zmesh.state.protocol.kv_store import KIB, Put
 
