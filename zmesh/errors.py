@@ -38,7 +38,7 @@ The three branches say who is at fault. Catch ``NetworkError`` for all of them.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 __all__ = [
     "AddressInUse",
@@ -72,6 +72,7 @@ __all__ = [
     "UsageError",
     "WrongJobState",
     "check",
+    "http_status",
 ]
 
 
@@ -293,6 +294,34 @@ class ExpectedError(Exception):
         self.details = details  # from which a caller that knows the class makes the error again
         self.error_type = error_type
         self.error_text = error_text
+
+
+_HTTP_STATUSES: Final = (  # the first match counts
+    (Refused, 403),
+    (UnknownAgent, 404),
+    (UnknownJob, 404),
+    (ConcurrentWrites, 409),
+    (WrongJobState, 409),
+    (JobCancelled, 409),
+    (MessageTooLarge, 413),
+    (InvalidArguments, 422),
+    (MailboxFull, 503),
+    (BacklogFull, 503),
+    (MinorityPartition, 503),
+    (NotJoined, 503),
+    (RequestTimeout, 504),
+    (JournalError, 507),
+    (ConfigurationError, 501),  # for example, a library is missing
+    (UsageError, 400),
+    (PeerError, 502),
+)
+
+
+def http_status(error: BaseException) -> int:
+    """The HTTP status with which zmesh's gateway reports an error; 500 for one that is not a ``NetworkError``."""
+    if isinstance(error, HandlerFailed) and error.is_expected:  # the function declares it in ``raises``
+        return 409
+    return next((status for kind, status in _HTTP_STATUSES if isinstance(error, kind)), 500)
 
 
 def check(condition: object, what: str) -> None:

@@ -36,6 +36,7 @@ OPERATIONS = {
     "status": (lambda _, job: job.status(), "jobs show JOB", "GET /JOB"),
     "steps": (lambda _, job: job.steps(), "jobs show JOB", "GET /JOB/steps"),
     "arguments": (lambda _, job: job.arguments_json(), "jobs show JOB", "GET /JOB/arguments"),
+    "attempts": (lambda _, job: job.attempts(), "jobs show JOB", "GET /JOB/attempts"),
     "children": (lambda _, job: job.children(), "jobs show JOB", "GET /JOB/children"),
     "unblock": (lambda _, job: job.unblock(), "jobs unblock JOB", "POST /JOB/unblock"),
     "cancel": (lambda _, job: job.cancel(), "jobs cancel JOB", "POST /JOB/cancel"),

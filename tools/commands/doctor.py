@@ -457,7 +457,8 @@ async def jobs(network: AgentNetwork) -> list[Finding]:
             if each.workers:
                 text = f"{each.stuck:,} of the {count:,} unfinished {noun} of {each.function} cannot continue"
             stuck.append(Finding(False, text, each.obstacle))
-    return stuck or [Finding(True, f"unfinished jobs: {total:,}; a worker is available for all of them")]
+    which = "all that are due" if any(each.delayed for each in counts) else "all of them"
+    return stuck or [Finding(True, f"unfinished jobs: {total:,}; a worker is available for {which}")]
 
 
 async def discovery(network: AgentNetwork) -> list[Finding]:

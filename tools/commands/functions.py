@@ -9,13 +9,15 @@ from __future__ import annotations
 import base64
 import contextlib
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 import zmesh.security
-from zmesh.base.model import Capability, Choice
+from zmesh.base.model import Capability, Choice, MessagePriority
 from zmesh.errors import (
     HandlerFailed,
     InvalidArguments,
@@ -28,11 +30,13 @@ from zmesh.errors import (
 )
 from zmesh.gateway.schemas import alternatives, linked
 from zmesh.gateway.services.functions import describe_timeout
-from zmesh.gateway.services.jobs import ClientJobs
+from zmesh.gateway.services.jobs import ClientJobs, SpawnOptions
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.json_arguments import arguments_json
 from zmesh.tools.framework.options import SWITCH, Argument, Reports, network_command, seconds
+from zmesh.tools.framework.output import clock_time
+from zmesh.tools.framework.times import future_time
 from zmesh.tools.framework.value_parser import (
     Assignment,
     Schema,
@@ -76,6 +80,11 @@ async def functions(context: CommandContext, name: str | None = None) -> Reports
         )
 
 
+def _delay(text: str) -> float:
+    """Unlike a timeout, a delay can be zero."""
+    return 0.0 if re.fullmatch(r"0+(\.0*)? ?[smhd]?", text.strip()) else seconds(text)
+
+
 @network_command(
     "call",
     "call a function, and print its result",
@@ -104,6 +113,23 @@ async def functions(context: CommandContext, name: str | None = None) -> Reports
         "ID",
         options={"dest": "job_id"},
     ),
+    Argument(
+        "--priority",
+        "with --spawn: low, normal, high or critical; queued jobs with a higher priority start first",
+        "LEVEL",
+        str.lower,
+        {"choices": [each.name.lower() for each in MessagePriority]},
+    ),
+    (
+        Argument("--delay", "with --spawn: start the job after this delay, such as 90s, 15m or 2d", "DURATION", _delay),
+        Argument(
+            "--start-at",
+            "with --spawn: start the job at this time, such as 14:30 or 'tomorrow 9am'",
+            "TIME",
+            future_time,
+        ),
+    ),
+    Argument("--time-limit", "with --spawn: fail an attempt of the job that takes longer", "DURATION", seconds),
     files=lambda arguments: [each.text for each in arguments["assignments"] if each.is_file],
     listed_as="results",
 )
@@ -116,11 +142,36 @@ async def call(
     *,
     spawn: bool = False,
     job_id: str | None = None,
+    priority: str | None = None,
+    delay: float | None = None,
+    start_at: datetime | None = None,
+    time_limit: float | None = None,
 ) -> Reports:
     if spawn or job_id is not None:
-        async for report in _spawn(context, name, assignments, files, job_id):
+        if idle_timeout is not None:  # not an error, since released versions accept it
+            line = "--idle-timeout does not apply to jobs: use --time-limit"
+            yield Report("", [line], beside_output=True, is_for_logs=True)
+        level = None if priority is None else MessagePriority[priority.upper()]
+        options = SpawnOptions(priority=level, delay_s=delay, start_at=start_at, time_limit_s=time_limit)
+        reports = _spawn(context, name, assignments, files, job_id, options)
+    else:
+        job_flags = {"--priority": priority, "--delay": delay, "--start-at": start_at, "--time-limit": time_limit}
+        for flag, value in job_flags.items():
+            if value is not None:
+                raise UsageError(f"{flag} applies only to jobs: add --spawn, or omit it")
+        reports = _call(context, name, assignments, files, idle_timeout)
+    async with contextlib.aclosing(reports):
+        async for report in reports:
             yield report
-        return
+
+
+async def _call(
+    context: CommandContext,
+    name: str,
+    assignments: Sequence[Assignment],
+    files: Mapping[str, bytes],
+    idle_timeout: float | None,
+) -> Reports:
     info = await _described(context, name)
     if info.stream and not context.is_shell:
         raise UsageError(f"{name} returns a stream, which could block this prompt: run 'zmesh call {name}' in a shell")
@@ -156,6 +207,7 @@ async def _spawn(
     assignments: Sequence[Assignment],
     files: Mapping[str, bytes],
     job_id: str | None,
+    options: SpawnOptions,
 ) -> Reports:
     """Start a job. Only its id goes to standard output, for scripts."""
     check_job_files(files)
@@ -174,11 +226,16 @@ async def _spawn(
     arguments = arguments_of(name, schema, assignments, files)
     if warnings := ignored_fields(schema, arguments):
         yield Report("", warnings, beside_output=True, is_for_logs=True)
-    job = await jobs.spawn(name, arguments_json(arguments), job_id=job_id)
+    job = await jobs.spawn(name, arguments_json(arguments), job_id=job_id, **options)
     state = job.found.state.value
     yield Report("job_spawned", [job.id], {"function": name, "id": job.id, "is_new": job.is_new, "state": state})
     if not job.is_new:
         yield Report("", [f"a job with this id already exists, and is {state}"], beside_output=True)
+    elif job.found.start_ms > job.found.created_ms:
+        yield Report("", [f"the job starts at {clock_time(job.found.start_ms)}"], beside_output=True)
+    elif options["start_at"] is not None:
+        line = f"the start time {clock_time(job.found.start_ms)} has passed, so the job starts now"
+        yield Report("", [line], beside_output=True, is_for_logs=True)
 
 
 def check_job_files(files: Mapping[str, bytes]) -> None:
@@ -311,11 +368,26 @@ def _description(info: FunctionInfo) -> Iterator[str]:
     yield ""
     if info.raises:
         yield f"raises {', '.join(info.raises)}"
+    yield from _job_options(info.job_options)
     yield f"served on {_nodes(info)}"
     words = [f"{name}=..." for name in info.arguments.get("required", ())]
     yield f"call it with: {' '.join(['zmesh call', info.name, *words])}"
     if info.durable:
         yield f"it is durable; start a job with: {' '.join(['zmesh call --spawn', info.name, *words])}"
+
+
+def _job_options(options: Mapping[str, Any]) -> Iterator[str]:
+    if "schedule" in options:
+        yield f"schedule: {options['schedule']} ({options.get('timezone', 'UTC')})"
+    if "rate_limit" in options:
+        yield f"rate limit: {options['rate_limit']}"
+    if "concurrency_key" in options:
+        key = options["concurrency_key"]
+        names = " and ".join(map(str, key)) if isinstance(key, list) else key
+        scope = f"per {names}" if names else "in the mesh"
+        yield f"concurrent jobs: {options.get('concurrency_per_key', 1)} {scope}"
+    if "time_limit_s" in options:
+        yield f"time limit: {options['time_limit_s']} s"
 
 
 def members_of(schema: Schema, level: int) -> Iterator[str]:

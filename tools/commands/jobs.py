@@ -3,48 +3,78 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Unpack
 
 import msgspec
 
 import zmesh
 from zmesh.base.config import nearest
-from zmesh.base.model import clean
-from zmesh.errors import HandlerFailed, MinorityPartition, PeerError, RequestTimeout, UsageError, WrongJobState
+from zmesh.base.model import MessagePriority, clean
+from zmesh.errors import (
+    HandlerFailed,
+    MinorityPartition,
+    PeerError,
+    RequestTimeout,
+    UnknownJob,
+    UsageError,
+    WrongJobState,
+)
 from zmesh.gateway.schemas import alternatives, linked
-from zmesh.gateway.services.jobs import ClientJob, ClientJobs
+from zmesh.gateway.services.jobs import BulkAction, ClientFilters, ClientJob, ClientJobs
 from zmesh.tools.commands.functions import check_job_files, members_of, result_report, type_name
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.json_arguments import arguments_json
 from zmesh.tools.framework.options import SWITCH, Argument, Reports, check_utf_8, network_command, whole_number
 from zmesh.tools.framework.output import clock_time, payload_text, table
+from zmesh.tools.framework.times import past_time
 from zmesh.tools.framework.value_parser import Assignment, Schema, arguments_of, ignored_fields, parse_assignment
 
 if TYPE_CHECKING:
-    from zmesh import JobCounts, JobStatus, JobStep
+    from zmesh import JobAttempt, JobCounts, JobSchedule, JobState, JobStatus, JobStep
 
 STATES: Final = ("queued", "running", "asking", "done", "failed", "cancelled", "blocked")  # without importing JobState
 LISTED: Final = 20
 PAGE: Final = 1000  # jobs that are read at once
 SHORT_S: Final = 100.0  # a longer step is shown in hours, minutes and seconds
 MAX_REMARK_CHARS: Final = 60  # of a question or an error in a list
+LOG_RECORDS: Final = 20
+CANDIDATES: Final = 10  # in the error about an ambiguous id
+MIN_PREFIX_CHARS: Final = 4
+_RANDOM_ID: Final = re.compile("[0-9a-f-]{32,}")
 ANSWER: Final = "answer"
 RETRY_INTERVAL_S: Final = 0.5  # between two searches for a job, while the strong store cannot be used
 
 
-def _state(word: str) -> str:
+def _state(word: str) -> JobState:
     state = {"canceled": "cancelled"}.get(word.strip().lower(), word.strip().lower())
     if state not in STATES:
         raise UsageError(f"{word!r:.60} is not a job state{nearest(state, STATES)}")
-    return state
+    return zmesh.JobState(state)
 
 
-JOB: Final = Argument("job_id", "the job id, as listed by 'zmesh jobs'", "ID", lambda word: check_utf_8(word).strip())
+JOB: Final = Argument("job_id", "the job id, or its beginning", "ID", lambda word: check_utf_8(word).strip())
 FUNCTION: Final = Argument("--function", "the job's function, if several have a job with this id", "NAME")
+FILTERS: Final = (
+    Argument("--state", "only the jobs in this state", "|".join(STATES), _state),
+    Argument("--since", "only jobs spawned since this time: 2h, yesterday, 14:30, 2026-05-31", "TIME", past_time),
+    Argument("--until", "only jobs spawned before this time", "TIME", past_time),
+)
+JOB_OR_FILTERS: Final = (
+    msgspec.structs.replace(JOB, options={"nargs": "?"}),
+    Argument(
+        "--all",
+        "all jobs that match the filters, of which at least one is required",
+        options=SWITCH | {"dest": "every"},
+    ),
+    Argument("--function", "only the jobs of this function", "NAME"),
+    *FILTERS,
+    Argument("--dry-run", "with --all: only count the jobs", options=SWITCH),
+)
 
 
 async def _jobs(context: CommandContext) -> ClientJobs:
@@ -52,33 +82,53 @@ async def _jobs(context: CommandContext) -> ClientJobs:
     return ClientJobs(context.rights)
 
 
-async def _job(context: CommandContext, job_id: str, function: str | None) -> ClientJob:
+async def _job(context: CommandContext, job_id: str, function: str | None, *, any_prefix: bool = False) -> ClientJob:
+    """Find a job by its id, or by the beginning of its id.
+
+    Without ``any_prefix``, only random ids can be abbreviated. Otherwise, a command for the expired job ``order-1``
+    would act on ``order-12``.
+    """
+    jobs = await _jobs(context)
     try:
-        return await (await _jobs(context)).job(job_id, function)
+        return await jobs.job(job_id, function)
+    except UnknownJob:
+        found = await jobs.list(function, id_prefix=job_id, limit=CANDIDATES + 1)
+        if not found:
+            raise
     except UsageError as error:
         if str(error).endswith("name the function too"):
             raise UsageError(f"{error}, with --function NAME") from None
         raise
+    if len(found) == 1 and (any_prefix or (len(job_id) >= MIN_PREFIX_CHARS and _RANDOM_ID.fullmatch(found[0].id))):
+        return await jobs.job(found[0].id, found[0].function)
+    candidates = ", ".join(f"{each.id} ({each.function}, {each.state.value})" for each in found[:CANDIDATES])
+    if len(found) == 1:
+        raise UnknownJob(f"job {job_id!r} was not found: if you mean {candidates}, give its whole id")
+    more = " and others" if len(found) > CANDIDATES else ""
+    raise UnknownJob(f"several job ids begin with {job_id!r}, so give more of the id: {candidates}{more}")
 
 
 @network_command(
     "jobs list",
     "count the jobs of each function, and list the newest; 'zmesh jobs' does the same",
     Argument("function", "only the jobs of this function", "FUNCTION", options={"nargs": "?"}),
-    Argument("--state", "only the jobs in this state", "|".join(STATES), _state),
+    *FILTERS,
     Argument("--count", f"list N jobs (default: {LISTED})", "N", whole_number, {"default": LISTED}),
 )
-async def list_jobs(context: CommandContext, function: str | None, state: str | None, count: int) -> Reports:
+async def list_jobs(
+    context: CommandContext, function: str | None, count: int, **filters: Unpack[ClientFilters]
+) -> Reports:
     jobs = await _jobs(context)
     before = ""
-    state_filter = None if state is None else zmesh.JobState(state)
+    state = filters.get("state")
+    has_period = bool(filters.get("since") or filters.get("until"))
     every = await jobs.counts()
     counts = [each for each in every if function in (None, each.function)]
     for report in _counted(counts):
         yield report
     listed = 0
     while listed < count:
-        page = await jobs.list(function, state=state_filter, limit=min(PAGE, count - listed), before=before)
+        page = await jobs.list(function, limit=min(PAGE, count - listed), before=before, **filters)
         if page and not listed:
             yield Report("", [""], beside_output=True)
         for line, status in zip(table([_row(status) for status in page]), page, strict=True):
@@ -89,17 +139,23 @@ async def list_jobs(context: CommandContext, function: str | None, state: str | 
         before = page[-1].cursor
     total = sum(getattr(each, name) for each in counts for name in ([state] if state else STATES))
     if listed == count < total:
-        yield Report("", [f"{total - listed:,} more: use --count N to list them"], beside_output=True)
+        more = "there may be" if has_period else f"{total - listed:,}"
+        yield Report("", [f"{more} more: use --count N to list them"], beside_output=True)
     elif function is not None and every and not counts:
         yield Report("", [f"{function!r} has no jobs{nearest(function, [each.function for each in every])}"])
     elif not listed:
         advice = "" if state else ": start one with 'zmesh call --spawn FUNCTION'"
+        if has_period:
+            advice = " were spawned in that period"
         yield Report("", [f"no {state + ' ' if state else ''}jobs{advice}"], beside_output=True)
 
 
 def _counted(counts: Sequence[JobCounts]) -> Iterator[Report]:
     for each in counts:
-        numbers = ", ".join(f"{number:,} {state}" for state in STATES if (number := getattr(each, state)))
+        parts = {state: f"{number:,} {state}" for state in STATES if (number := getattr(each, state))}
+        if each.delayed:
+            parts["queued"] += f" ({each.delayed:,} delayed)"
+        numbers = ", ".join(parts.values())
         noun = "worker" if each.workers == 1 else "workers"
         lines = [f"{each.function}: {numbers or 'no jobs'}; {each.workers:,} {noun}"]
         if each.obstacle:
@@ -108,9 +164,12 @@ def _counted(counts: Sequence[JobCounts]) -> Iterator[Report]:
 
 
 def _row(status: JobStatus) -> list[str]:
-    remark = clean(" ".join(_remark(status).split()))
-    remark = remark if len(remark) <= MAX_REMARK_CHARS else f"{remark[: MAX_REMARK_CHARS - 3]}..."
-    return [status.id, status.function, status.state.value, clock_time(status.created_ms), remark]
+    return [status.id, status.function, status.state.value, clock_time(status.created_ms), _brief(_remark(status))]
+
+
+def _brief(text: str) -> str:
+    line = clean(" ".join(text.split()))
+    return line if len(line) <= MAX_REMARK_CHARS else f"{line[: MAX_REMARK_CHARS - 3]}..."
 
 
 def _remark(status: JobStatus) -> str:
@@ -122,11 +181,11 @@ def _remark(status: JobStatus) -> str:
     if status.error_type and status.state != "running":
         return _error(status)
     if status.wakes_ms:
-        return f"sleeps until {clock_time(status.wakes_ms)}"
+        return f"{'sleeps until' if status.starts else 'due at'} {clock_time(status.wakes_ms)}"
     return "" if status.has_ended else _progress(status)
 
 
-def _error(status: JobStatus) -> str:
+def _error(status: JobStatus | JobAttempt) -> str:
     return f"{status.error_type}: {status.error_text}".removesuffix(": ")
 
 
@@ -135,10 +194,13 @@ def _progress(status: JobStatus) -> str:
 
 
 @network_command(
-    "jobs show", "show a job's status and steps, and its result, error or request for input", JOB, FUNCTION
+    "jobs show",
+    "show a job's status, steps, children, attempts and log, and its result, traceback or request for input",
+    JOB,
+    FUNCTION,
 )
 async def show(context: CommandContext, job_id: str, function: str | None) -> Reports:
-    job = await _job(context, job_id, function)
+    job = await _job(context, job_id, function, any_prefix=True)
     status = job.found
     steps = await job.steps()
     name = "result" if status.state == "done" else "arguments"
@@ -147,14 +209,17 @@ async def show(context: CommandContext, job_id: str, function: str | None) -> Re
     lines = table([row for label, text in facts.items() for row in _wrapped(label, text)])
     if steps:
         lines += ["", *table([_step_row(step) for step in steps])]
-    children = [] if status.state == "done" else await job.children()
+    children = await job.children()
     if children:
         lines += ["", "children:", *table([_row(child) for child in children[-LISTED:]])]
         if len(children) > LISTED:
             lines.append(f"{len(children) - LISTED:,} more: use --json to list them")
+    attempts = await job.attempts()
+    lines += _attempt_lines(attempts)
     if advice := list(_advice(status, function)):
         lines += ["", *advice]
     fields = {**msgspec.to_builtins(status), "steps": msgspec.to_builtins(steps)}
+    fields["attempts"] = msgspec.to_builtins(attempts)
     fields["children"] = msgspec.to_builtins(children)
     yield Report("job", lines, fields | {name: data and result_report(name, {}, data).fields[name]})
 
@@ -177,9 +242,12 @@ def _facts(status: JobStatus) -> dict[str, str]:
         "progress": "" if status.state == "done" else _progress(status),
         "question": status.question,
         "last answer": status.complaint,
-        "resumes": clock_time(status.wakes_ms) if status.wakes_ms else "",
+        "priority": "" if status.priority is MessagePriority.NORMAL else status.priority.name.lower(),
+        "start time": clock_time(status.start_ms) if status.start_ms else "",
+        "time limit": f"{status.time_limit_s:g} s" if status.time_limit_s else "",
+        "resumes": clock_time(status.wakes_ms) if status.wakes_ms and status.starts else "",
         "error": _error(status),
-        "started": f"{clock_time(status.created_ms)} by {f'token {status.owner} at ' if status.owner else ''}"
+        "spawned": f"{clock_time(status.created_ms)} by {f'token {status.owner} at ' if status.owner else ''}"
         + status.caller,
         "ended" if status.has_ended else "changed": clock_time(status.changed_ms),
         "tags": ", ".join(f"{name}={value}" for name, value in status.tags.items()),
@@ -188,9 +256,41 @@ def _facts(status: JobStatus) -> dict[str, str]:
 
 
 def _step_row(step: JobStep) -> list[str]:
-    took_s = max(0, step.ended_ms - step.began_ms) / 1000
-    took = f"{took_s:.3f} s" if took_s < SHORT_S else str(timedelta(seconds=round(took_s)))
-    return [clock_time(step.began_ms), step.kind, clean(step.name)[:MAX_REMARK_CHARS], step.node, took]
+    return [clock_time(step.began_ms), step.kind, clean(step.name)[:MAX_REMARK_CHARS], step.node, _duration(step)]
+
+
+def _duration(work: JobStep | JobAttempt) -> str:
+    took_s = max(0, work.ended_ms - work.began_ms) / 1000
+    return f"{took_s:.3f} s" if took_s < SHORT_S else str(timedelta(seconds=round(took_s)))
+
+
+def _attempt_lines(attempts: Sequence[JobAttempt]) -> Iterator[str]:
+    """The attempts, and the latest log and traceback. The job's own text is indented, so it cannot pose as a fact."""
+    if attempts:
+        yield from ["", "attempts:", *table([_attempt_row(attempt) for attempt in attempts])]
+    logged = next((attempt for attempt in reversed(attempts) if attempt.log), None)
+    if logged is not None:
+        cut = f" (the last {LOG_RECORDS} records; --json has more)" if len(logged.log) > LOG_RECORDS else ""
+        yield from ["", f"log of attempt {logged.number}{cut}:"]
+        for record in logged.log[-LOG_RECORDS:]:
+            first, *others = record.message.splitlines() or [""]
+            yield f"  {clock_time(record.time_ms)} {record.level} {record.logger}: {first}"
+            yield from (f"    {line}" for line in others)
+    failed = next((attempt for attempt in reversed(attempts) if attempt.traceback), None)
+    if failed is not None:
+        yield from ["", f"traceback of attempt {failed.number}:"]
+        yield from (f"  {line}" for line in failed.traceback.splitlines())
+
+
+def _attempt_row(attempt: JobAttempt) -> list[str]:
+    return [
+        str(attempt.number),
+        clock_time(attempt.began_ms) if attempt.began_ms else "",
+        attempt.outcome,
+        attempt.node,
+        _duration(attempt) if attempt.began_ms and attempt.ended_ms else "",
+        _brief(_error(attempt).removeprefix(": ")),
+    ]
 
 
 def _advice(status: JobStatus, function: str | None) -> Iterator[str]:
@@ -238,6 +338,7 @@ async def result(context: CommandContext, job_id: str, function: str | None) -> 
     except RequestTimeout as error:
         raise RequestTimeout(f"{error} (to wait longer, use 'zmesh jobs result --timeout SECONDS')") from None
     except HandlerFailed as error:
+        yield Report("", [f"for the traceback, run: zmesh jobs show {shlex.quote(job.id)}"], beside_output=True)
         raise PeerError(f"{job.function} raised {error.error_type}: {error.error_text}".removesuffix(": ")) from None
     described = await context.network.functions(job.function)
     yield result_report("result", described[0].result if described else {}, data)
@@ -314,14 +415,51 @@ def answer_of(function: str, schema: Schema, words: Sequence[str], files: Mappin
     return arguments_of(function, {"type": "object", "properties": {ANSWER: schema}}, given, files)[ANSWER]
 
 
+def _check_selection(job_id: str | None, every: bool, dry_run: bool, filters: ClientFilters) -> None:
+    """A missing id never means all jobs, since an empty variable of a script looks the same."""
+    if job_id is None and not every:
+        raise UsageError("give a job's ID, or --all with --function, --state, --since or --until")
+    if job_id is not None and (every or dry_run or any(filters.values())):
+        raise UsageError("an ID cannot be combined with --all, --state, --since, --until or --dry-run")
+
+
+async def _change_all(
+    context: CommandContext, action: BulkAction, function: str | None, dry_run: bool, filters: ClientFilters
+) -> Report:
+    jobs = await _jobs(context)
+    counts = await jobs.change_all(action, function, dry_run=dry_run, **filters)
+    outcome = "retried" if action == "retry" else "cancelled"
+    verb = f"would {action}" if dry_run else outcome
+    lines = [f"{verb} {count:,} {'job' if count == 1 else 'jobs'} of {name}" for name, count in counts.items()]
+    if not lines:
+        state = filters.get("state") or ("failed" if action == "retry" else "unfinished")
+        known = [each.function for each in await jobs.counts()]
+        advice = nearest(function, known) if function and known and function not in known else ""
+        lines = [f"no {state} jobs match{advice}"]
+    return Report(f"jobs_{outcome}", lines, {"count": sum(counts.values()), "functions": counts, "dry_run": dry_run})
+
+
 @network_command(
     "jobs cancel",
-    "cancel a job",
-    JOB,
-    FUNCTION,
+    "cancel a job, or all unfinished jobs that match",
+    *JOB_OR_FILTERS,
     Argument("--children", "also cancel the jobs that it has spawned, and theirs", options=SWITCH),
 )
-async def cancel(context: CommandContext, job_id: str, function: str | None, children: bool) -> Reports:
+async def cancel(
+    context: CommandContext,
+    job_id: str | None,
+    every: bool,
+    function: str | None,
+    dry_run: bool,
+    children: bool,
+    **filters: Unpack[ClientFilters],
+) -> Reports:
+    _check_selection(job_id, every, dry_run, filters)
+    if job_id is None:
+        if children:
+            raise UsageError("--children needs a job's ID: with --all, select the children by their own function")
+        yield await _change_all(context, "cancel", function, dry_run, filters)
+        return
     job = await _job(context, job_id, function)
     was_open = await job.cancel(children=children)
     state = (await job.status()).state.value
@@ -333,11 +471,21 @@ async def cancel(context: CommandContext, job_id: str, function: str | None, chi
 
 @network_command(
     "jobs retry",
-    "retry a failed, cancelled or blocked job; its recorded steps are not repeated",
-    JOB,
-    FUNCTION,
+    "retry a failed, cancelled or blocked job, or all failed jobs that match; recorded steps are not repeated",
+    *JOB_OR_FILTERS,
 )
-async def retry(context: CommandContext, job_id: str, function: str | None) -> Reports:
+async def retry(
+    context: CommandContext,
+    job_id: str | None,
+    every: bool,
+    function: str | None,
+    dry_run: bool,
+    **filters: Unpack[ClientFilters],
+) -> Reports:
+    _check_selection(job_id, every, dry_run, filters)
+    if job_id is None:
+        yield await _change_all(context, "retry", function, dry_run, filters)
+        return
     job = await _job(context, job_id, function)
     await job.retry()
     obstacle = (await job.status()).obstacle
@@ -355,3 +503,26 @@ async def unblock(context: CommandContext, job_id: str, function: str | None) ->
     await job.unblock()
     line = f"job {job.id!r} continues with the present code"
     yield Report("job_unblocked", [line], {"function": job.function, "id": job.id})
+
+
+@network_command("jobs schedules", "list the cron schedules, with their next and last runs")
+async def schedules(context: CommandContext) -> Reports:
+    found = await (await _jobs(context)).schedules()
+    for line, schedule in zip(table([_schedule_row(each) for each in found]), found, strict=True):
+        lines = [line, f"  ! {schedule.obstacle}"] if schedule.obstacle else [line]
+        yield Report("job_schedule", lines, msgspec.to_builtins(schedule))
+    if not found:
+        line = "no schedules: declare one with @zmesh.function(durable=True, schedule='0 3 * * *')"
+        yield Report("", [line], beside_output=True)
+
+
+def _schedule_row(schedule: JobSchedule) -> list[str]:
+    return [
+        schedule.function,
+        f"{schedule.cron} ({schedule.timezone})",
+        f"next {clock_time(schedule.next_ms) if schedule.next_ms else 'unknown'}",
+        f"last {clock_time(schedule.last_ms)}" if schedule.last_ms else "no run yet",
+        schedule.last_state or "",
+        schedule.last_job_id,
+        f"{schedule.skipped:,} skipped" if schedule.skipped else "",
+    ]

@@ -14,6 +14,7 @@ An attached blocking client imports only the modules of the first two lists, whi
 
 - ``blocking``: ``connect`` and ``BlockingClient``, which chooses the node for each call.
 - ``blocking_remotes``: the blocking counterparts of ``Remote``, ``RemoteStream`` and ``Job``.
+- ``blocking_jobs``: the blocking counterpart of ``Jobs``.
 - ``request_queue``: runs the requests of one call, map or stream, and sends them again if their node has gone.
 - ``pool``: blocking I/O on a pool of connections.
 

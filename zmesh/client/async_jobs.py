@@ -5,17 +5,20 @@ from __future__ import annotations
 import builtins
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
+from datetime import datetime
 from typing import Any, TypeVar
 
+from zmesh.base.model import MessagePriority
 from zmesh.client.async_channels import Dispatcher
-from zmesh.client.stub import Stub, checked_wait
-from zmesh.errors import HandlerFailed, UsageError
+from zmesh.client.stub import Stub, checked_wait, encoded_spawn_request
+from zmesh.errors import HandlerFailed
 from zmesh.functions.callee import Callee
 from zmesh.functions.decorator import check_durable_name
+from zmesh.functions.jobs.filters import JobFilter
 from zmesh.functions.jobs.handle import Job
 from zmesh.functions.jobs.results import untyped_json
 from zmesh.functions.jobs.service import Jobs, choose_job_id
-from zmesh.functions.jobs.status import JobCounts, JobState, JobStatus, JobStep, checked_id
+from zmesh.functions.jobs.status import JobAttempt, JobCounts, JobSchedule, JobState, JobStatus, JobStep, checked_id
 from zmesh.node.clients.messages import Op, Request, decode
 
 R = TypeVar("R")
@@ -56,6 +59,9 @@ class AsyncClientJob(Job[R]):
 
     async def steps(self) -> list[JobStep]:
         return decode(await self._ask(Op.JOB_STEPS), type=list[JobStep])
+
+    async def attempts(self) -> list[JobAttempt]:
+        return decode(await self._ask(Op.JOB_ATTEMPTS), type=list[JobAttempt])
 
     async def arguments_json(self) -> bytes | None:
         arguments: bytes | None = decode(await self._ask(Op.JOB_ARGUMENTS))
@@ -98,12 +104,14 @@ class AsyncClientJobs(Jobs):
         job_id: str | None = None,
         owner: str = "",
         tags: Mapping[str, str] | None = None,
+        priority: MessagePriority | None = None,
+        delay_s: float | None = None,
+        start_at: datetime | None = None,
+        time_limit_s: float | None = None,
     ) -> Job[Any]:
-        stub = _stub_of(function)
-        if not isinstance(arguments, bytes):
-            raise UsageError("a job's arguments must be bytes")
-        request = stub.request(Op.JOBS_SPAWN, arguments, job_id, owner=owner, tags=dict(tags or {}))
-        return await spawn_job(self._dispatcher, stub, request)
+        options = {"priority": priority, "delay_s": delay_s, "start_at": start_at, "time_limit_s": time_limit_s}
+        request = encoded_spawn_request(function, arguments, job_id, owner, tags, options)
+        return await spawn_job(self._dispatcher, _stub_of(function), request)
 
     def get(self, function: str, job_id: str) -> Job[Any]:
         return AsyncClientJob(self._dispatcher, _stub_of(function), job_id)
@@ -118,14 +126,46 @@ class AsyncClientJobs(Jobs):
         *,
         state: JobState | None = None,
         owner: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        id_prefix: str = "",
         limit: int = 100,
         before: str = "",
     ) -> builtins.list[JobStatus]:
-        query = {"function": function, "state": state, "owner": owner, "limit": limit, "before": before}
+        query = JobFilter(function, state, owner, since, until, id_prefix).as_arguments(limit=limit, before=before)
         return decode(await self._dispatcher.perform(Request(Op.JOBS_LIST, arguments=query)), type=list[JobStatus])
+
+    async def retry_all(
+        self,
+        function: str | None = None,
+        *,
+        state: JobState | None = None,
+        owner: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        dry_run: bool = False,
+    ) -> int:
+        query = JobFilter(function, state, owner, since, until).as_arguments(dry_run=bool(dry_run))
+        return decode(await self._dispatcher.perform(Request(Op.JOBS_RETRY_ALL, arguments=query)), type=int)
+
+    async def cancel_all(
+        self,
+        function: str | None = None,
+        *,
+        state: JobState | None = None,
+        owner: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        dry_run: bool = False,
+    ) -> int:
+        query = JobFilter(function, state, owner, since, until).as_arguments(dry_run=bool(dry_run))
+        return decode(await self._dispatcher.perform(Request(Op.JOBS_CANCEL_ALL, arguments=query)), type=int)
 
     async def counts(self) -> builtins.list[JobCounts]:
         return decode(await self._dispatcher.perform(Request(Op.JOBS_COUNTS)), type=list[JobCounts])
+
+    async def schedules(self) -> builtins.list[JobSchedule]:
+        return decode(await self._dispatcher.perform(Request(Op.JOBS_SCHEDULES)), type=list[JobSchedule])
 
 
 def _stub_of(function: str) -> Stub:

@@ -15,6 +15,7 @@ from zmesh.base.config import NetworkConfig
 from zmesh.base.lazy import forward_reference, load
 from zmesh.base.public import exported_from
 from zmesh.client.attachment import Attachment, checked_config, green_library
+from zmesh.client.blocking_jobs import BlockingJobs
 from zmesh.client.blocking_remotes import (
     BlockingNamedRemote,
     BlockingRemote,
@@ -146,6 +147,11 @@ class BlockingClient:
             shorten(error)
             raise
         return found
+
+    @property
+    def jobs(self) -> BlockingJobs:
+        """``AgentNetwork.jobs`` without ``await``."""
+        return BlockingJobs(self)
 
     @overload
     def run(

@@ -14,7 +14,7 @@ from zmesh.errors import HandlerFailed, InternalError, InvalidArguments, Network
 from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.encoding import Mismatch
-from zmesh.functions.jobs.status import JobStatus, JobStep, checked_id
+from zmesh.functions.jobs.status import JobAttempt, JobStatus, JobStep, checked_id
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.functions.values.sending import write_with_class_names
 from zmesh.node.clients.messages import MAX_OPEN_REQUESTS, Op, Request, decode
@@ -224,6 +224,10 @@ class BlockingJob(Generic[R]):
     def steps(self) -> list[JobStep]:
         """As ``Job.steps``."""
         return decode(self._ask(Op.JOB_STEPS), type=list[JobStep])
+
+    def attempts(self) -> list[JobAttempt]:
+        """As ``Job.attempts``."""
+        return decode(self._ask(Op.JOB_ATTEMPTS), type=list[JobAttempt])
 
     def children(self) -> list[JobStatus]:
         """As ``Job.children``."""

@@ -85,7 +85,7 @@ class TimeLimits(NamedTuple):
         elif op is Op.JOB_WATCH:
             silence_s = inf
         elif op not in (*CALLS, Op.PARAMETERS, Op.DESCRIBE):
-            silence_s = default_s  # the options of a remote do not apply to its jobs
+            silence_s = default_s  # the timeouts of a remote do not apply to its jobs
         return cls(time.monotonic(), total_s, silence_s)
 
     def left_s(self) -> float:
@@ -269,8 +269,8 @@ class Connection:
         if request.op in READS or is_idempotent or is_named_job:
             return MustResend()
         return PeerLost(
-            f"{request.function}: lost the connection to {self.node_id}, the node that this client is attached to. "
-            "The request may have run: see that node's log"
+            f"{request.function or request.op}: lost the connection to {self.node_id}, the node that this client is "
+            "attached to. The request may have run: see that node's log"
         )
 
     def expire(self, now: float) -> None:

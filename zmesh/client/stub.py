@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from zmesh.base.model import Capability, Choice, MessagePriority, check_timeout
@@ -10,9 +10,12 @@ from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.callee import Callee, CallOptions, checked_call_options
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.exceptions import own_error
-from zmesh.node.clients.messages import Failure, Op, Options, Outcomes, Request, decode
+from zmesh.functions.jobs.filters import in_utc
+from zmesh.functions.jobs.options import call_refusal, checked_job_options, spawn_options
+from zmesh.functions.jobs.status import checked_id
+from zmesh.node.clients.messages import CALLS, Failure, Op, Options, Outcomes, Request, decode
 
-_SECONDS = ("timeout_s", "idle_timeout_s", "hedge_after_s")
+_SECONDS = ("timeout_s", "idle_timeout_s", "hedge_after_s", "delay_s", "time_limit_s")
 
 
 class Stub:
@@ -24,20 +27,20 @@ class Stub:
         self.callee = callee
         self.name = callee.name
         self.read: Callable[[bytes], Any] = callee.read
+        self._given = dict(given)
+        self._call_refusal = call_refusal(self.name, given)
         self.on_progress = given.pop("on_progress", None)
         self.options = _plain_options(given)
 
     def request(self, op: Op, payload: bytes = b"", job_id: str | None = None, **arguments: object) -> Request:
+        if self._call_refusal and op in CALLS:
+            raise UsageError(self._call_refusal)
         return Request(op, self.name, payload, self.options, self.callee.is_stream, job_id, arguments)
 
     def spawn_request(self, job_id: str | None, payload: bytes) -> Request:
         """With the durable function at hand, the arguments are checked here, and no worker is needed."""
         check_durable_name(self.name)
-        if self.options.to not in (None, Capability(self.name, Choice.LEAST_OUTSTANDING)):
-            raise UsageError(
-                "to= cannot be used with jobs, because a job runs on any free worker: omit it, or serve the function "
-                "under another name"
-            )
+        spawn_options(self.name, self._given)  # here, so that the user gets its warnings
         signature = self.callee.signature
         if signature is None or not self.callee.marks.durable:
             return self.request(Op.SPAWN, payload, job_id)
@@ -70,6 +73,28 @@ class Stub:
         return own_error(failure, self.callee.marks.raises)
 
 
+def encoded_spawn_request(
+    function: str,
+    arguments: bytes,
+    job_id: str | None,
+    owner: str,
+    tags: Mapping[str, str] | None,
+    options: Mapping[str, object],
+) -> Request:
+    """The request for ``Jobs.spawn``. Raises ``UsageError``."""
+    if not isinstance(arguments, bytes):
+        raise UsageError("a job's arguments must be bytes")
+    checked_job_options(options)
+    return Request(
+        Op.JOBS_SPAWN,
+        check_durable_name(function),
+        arguments,
+        _plain_options({name: value for name, value in options.items() if value is not None}),
+        job_id=None if job_id is None else checked_id(job_id),
+        arguments={"owner": owner, "tags": dict(tags or {})},
+    )
+
+
 def checked_wait(timeout_s: float | None) -> float | None:
     """The timeout of ``Job.result``. Raises ``UsageError``."""
     check_timeout(timeout_s)
@@ -85,6 +110,8 @@ def _plain_options(given: dict[str, Any]) -> Options:
     if isinstance(to, Capability) and not (type(to.choice) is Choice and type(to.key) is str):
         raise UsageError(f"a Capability's choice must be a zmesh.Choice, and its key must be a string, not {to!r:.200}")
     converted: dict[str, Any] = {name: float(given[name]) for name in _SECONDS if name in given}
+    if "start_at" in given:
+        converted["start_at"] = in_utc("start_at", given["start_at"])
     if "resume" in given:
         converted["resume"] = bool(given["resume"])
     if to is not None and not isinstance(to, Capability):

@@ -1,4 +1,4 @@
-"""The gateway's own errors, and the names under which clients see errors.
+"""The gateway's own errors, and the names and statuses under which clients see errors.
 
 ``zmesh mcp`` imports this module before the library is loaded.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from zmesh.errors import NetworkError, Refused
+from zmesh.errors import NetworkError, Refused, http_status
 
 BUSY_S: Final = 1  # when to retry if it is unknown when there will be room
 
@@ -39,6 +39,14 @@ _API_NAMES: Final[dict[type[NetworkError], str]] = {
     Overloaded: "TooMuch",
     KeyNotFound: "NoSuchKey",
 }
+_STATUSES: Final[dict[type[NetworkError], int]] = {Unauthenticated: 401, KeyNotFound: 404, ValueChanged: 412}
+
+
+def status_of(error: NetworkError) -> int:
+    """``http_status``, extended to the gateway's own errors."""
+    if isinstance(error, Overloaded):
+        return error.status
+    return _STATUSES.get(type(error)) or http_status(error)
 
 
 def api_name_of(error: NetworkError) -> str:

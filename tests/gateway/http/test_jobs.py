@@ -17,6 +17,7 @@ from zmesh.tools.node import run_line
 
 TIDES, YES = {"topic": "tides"}, {"is_approved": True}
 USES = [("GET", "/result"), ("GET", "/arguments"), ("POST", "/answer"), ("POST", "/cancel"), ("POST", "/retry")]
+USES += [("GET", "/attempts")]
 LOOKS = [("GET", ""), ("GET", "/steps"), ("GET", "/events")]
 
 

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import re
+from bisect import bisect_right
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import cached_property
+from math import inf
+from operator import attrgetter
 from typing import Final
 
 from zmesh.errors import BacklogFull, NetworkError
-from zmesh.functions.jobs.records import STATE_BY_TAG, describe_declined, read_record
+from zmesh.functions.jobs.filters import JobFilter
+from zmesh.functions.jobs.records import STATE_BY_TAG, JobRecord, describe_declined, read_record
 from zmesh.functions.jobs.retry import watch_forever
 from zmesh.functions.jobs.status import JobCounts, JobState, JobStatus
 from zmesh.functions.jobs.store import NEEDS_LATER_WORKER, JobStore
@@ -20,18 +24,21 @@ from zmesh.state.protocol.kv_store import KeyValue
 
 IDLE_S: Final = 150.0  # until an unused copy is dropped; longer than Prometheus waits between two scrapes
 SORT_DIVISOR: Final = 4  # if fewer than a quarter of the jobs match, sorting those beats scanning all
-LOAD_BATCH: Final = 5000  # jobs that are indexed without yielding to the event loop
+BATCH: Final = 5000  # jobs that are indexed or searched without yielding to the event loop
 MAX_LAG_S: Final = 1.0  # how long a reader waits for the copy to get a change that this node already knows of
+_TAGS: Final = {state: tag for tag, state in STATE_BY_TAG.items()}
+_QUEUED: Final = _TAGS[JobState.QUEUED]
+_TIMED: Final = b"timed"  # replaces ``_QUEUED`` for jobs with a start time or a backoff, even after they become due
 # The buckets of jobs that workers have declined. A blocked job is in no other bucket of a state.
 _BLOCKED: Final = b"blocked"
 _UNDECODABLE: Final = b"undecodable"
 _HIDDEN: Final = b"hidden"  # the bucket of unfinished jobs that workers of earlier versions do not claim
 # A record without any of these fields is only in the bucket of its state, so it need not be decoded.
-_BUCKET_FIELDS: Final = re.compile(b"owner|declined_by|\xa6format")  # A6 begins a string of six bytes
+_BUCKET_FIELDS: Final = re.compile(b"owner|wakes_ms|declined_by|\xa6format")  # A6 begins a string of six bytes
 
 
 class JobIndex:
-    """Answers queries about the jobs of one function by state and by owner.
+    """Answers queries about the jobs of one function by state, owner, time and id.
 
     The strong store has no secondary indexes, since each would add writes to every job. Instead, the first query loads
     all statuses into memory and starts a watch that keeps them current. The copy is dropped when it has not been used
@@ -44,6 +51,7 @@ class JobIndex:
         self._jobs: dict[str, KeyValue] = {}  # by key, the oldest first
         self._buckets: dict[bytes | str, dict[str, None]] = {}  # keys, by the tag of their state and by owner
         self._backlog_bytes = Counter[str]()  # of unfinished jobs, by owner
+        self._due_times: list[int] = []  # of the jobs in ``_TIMED``, sorted
         self._revision = -1  # up to which the copy has all changes; -1 while it is not loaded
         self._changed = asyncio.Event()
         self._is_used = False
@@ -55,8 +63,9 @@ class JobIndex:
         if self._store.blocked_reason:
             counts["queued"] += counts["running"]
             counts["running"] = 0
-        queued = self._matching(self._jobs.values(), JobState.QUEUED, None)
-        oldest = next(queued, None) if counts["queued"] else None
+        due = bisect_right(self._due_times, self._store.runtime.wall_ms())
+        counts["queued"] += len(self._due_times)
+        counts["delayed"] = len(self._due_times) - due
         counts["blocked"] = len(self._buckets.get(_BLOCKED, ()))
         obstacle, stuck = self._obstacle(counts)
         return JobCounts(
@@ -64,18 +73,30 @@ class JobIndex:
             workers=workers,
             obstacle=obstacle,
             stuck=stuck,
-            oldest_queued_ms=0 if oldest is None else oldest.created_ms,
+            oldest_queued_ms=self._oldest_queued_ms(),
             **counts,
         )
+
+    def _oldest_queued_ms(self) -> int:
+        times = [due_ms for due_ms in self._due_times[:1] if due_ms <= self._store.runtime.wall_ms()]
+        for name in self._buckets_of(JobState.QUEUED):
+            if name != _TIMED and name in self._buckets:
+                bucket = self._buckets[name]
+                records = (read_record(entry.value) for entry in self._candidates([name]) if entry.key in bucket)
+                oldest = next(filter(None, records), None)
+                if oldest is not None:
+                    times.append(oldest.created_ms)
+        return min(times, default=0)
 
     def _obstacle(self, counts: dict[str, int]) -> tuple[str, int]:
         """The reason that keeps most jobs from continuing, and the number of jobs that cannot continue."""
         store = self._store
-        waiting = counts["queued"] + counts["asking"]
+        due = counts["queued"] - counts["delayed"]
+        waiting = due + counts["asking"]
         if store.blocked_reason and waiting:
             return store.blocked_reason, waiting + counts["blocked"]
-        if store.stall_reason and counts["queued"]:
-            return store.stall_reason, counts["queued"] + counts["blocked"]
+        if store.stall_reason and due:
+            return store.stall_reason, due + counts["blocked"]
         if store.has_only_earlier_workers and _HIDDEN in self._buckets:
             return NEEDS_LATER_WORKER, len(self._buckets[_HIDDEN])
         declined = [*self._buckets.get(_BLOCKED, ()), *self._buckets.get(_UNDECODABLE, ())]
@@ -84,25 +105,42 @@ class JobIndex:
             return "", 0
         return describe_declined(declined[0].removeprefix(store.keys.status), record, len(declined)), len(declined)
 
-    async def newest(self, state: JobState | None, owner: str | None, before: float) -> Iterator[JobStatus]:
-        """The matching jobs that were created before a revision, the newest first.
+    async def newest(self, wanted: JobFilter, before: float, limit: int) -> list[JobStatus]:
+        """The matching jobs that were created before a revision, the newest first."""
+        entries = await self.select(wanted, tuple(JobState), before, limit)
+        return [self._store.status_of(record, entry) for entry in entries if (record := read_record(entry.value))]
 
-        The iterator is lazy, so consume it before the next ``await``.
-        """
+    async def select(
+        self, wanted: JobFilter, default_states: Sequence[JobState], before: float = inf, limit: float = inf
+    ) -> list[KeyValue]:
+        """Like ``newest``, with encoded statuses. Only jobs with the wanted state, owner and id are decoded."""
         await self._refresh()
-        if owner:
-            buckets = [self._buckets.get(owner, {})]
-        elif state is JobState.BLOCKED:
-            buckets = [self._buckets.get(_BLOCKED, {})]
-        elif state is None:
-            buckets = [self._buckets.get(tag, {}) for tag in (*STATE_BY_TAG, _BLOCKED)]
-        else:
-            buckets = [self._buckets.get(tag, {}) for tag in self._tags_of(state)]
-        entries: Iterable[KeyValue] = reversed(self._jobs.values())
-        if sum(map(len, buckets)) * SORT_DIVISOR < len(self._jobs):
-            candidates = (self._jobs[key] for bucket in buckets for key in bucket)
-            entries = sorted(candidates, key=lambda entry: -entry.create_revision)
-        return self._matching((entry for entry in entries if entry.create_revision < before), state, owner)
+        states = default_states if wanted.state is None else [wanted.state]
+        names = dict.fromkeys(name for state in states for name in self._buckets_of(state))
+        tags = tuple(name if name in STATE_BY_TAG else _QUEUED for name in names)
+        prefix = self._store.keys.status + wanted.id_prefix
+        owned = self._buckets.get(wanted.owner, {}) if wanted.owner else self._jobs
+        found: list[KeyValue] = []
+        candidates = list(self._candidates([wanted.owner] if wanted.owner else names))  # a copy, since this yields
+        for number, entry in enumerate(reversed(candidates), start=1):
+            if not number % BATCH:
+                await asyncio.sleep(0)
+            if entry.create_revision >= before or not entry.value.startswith(tags):
+                continue
+            record = read_record(entry.value) if entry.key.startswith(prefix) and entry.key in owned else None
+            if record is not None and self.matches(wanted, record):
+                found.append(entry)
+                if len(found) >= limit:
+                    break
+        return found
+
+    def matches(self, wanted: JobFilter, record: JobRecord) -> bool:
+        """Whether a job has the wanted state, owner and time."""
+        return (
+            wanted.includes_time(record.created_ms)
+            and wanted.owner in (None, record.owner)
+            and wanted.state in (None, self._store.state_of(record))
+        )
 
     async def check_quota(self, owner: str, job_id: str | None) -> None:
         """Raise ``BacklogFull`` if an owner has more of the backlog than is free, so that some is left for others."""
@@ -116,26 +154,20 @@ class JobIndex:
                 "try again when some of its jobs have finished, or cancel some"
             )
 
-    def _tags_of(self, state: JobState | None) -> tuple[bytes, ...]:
-        """The tags that a job in this state may be stored with: see ``JobStore.status_of``."""
-        states = [JobState.QUEUED if state is JobState.BLOCKED else state]
-        if state is JobState.QUEUED and self._store.blocked_reason:
-            states.append(JobState.RUNNING)
-        return tuple(tag for tag, tagged in STATE_BY_TAG.items() if state is None or tagged in states)
+    def _buckets_of(self, state: JobState) -> list[bytes]:
+        """The buckets that a job in this state may be in: see ``JobStore.state_of``."""
+        if state is JobState.BLOCKED:
+            return [_BLOCKED]
+        if state is JobState.QUEUED:
+            return [_TIMED, _QUEUED, _TAGS[JobState.RUNNING]] if self._store.blocked_reason else [_TIMED, _QUEUED]
+        return [_TAGS[state]]
 
-    def _matching(self, entries: Iterable[KeyValue], state: JobState | None, owner: str | None) -> Iterator[JobStatus]:
-        """Filter by state and owner. Most entries that do not match are skipped without being decoded."""
-        tags = self._tags_of(state)
-        owned = self._buckets.get(owner, {}) if owner else self._jobs
-        for entry in entries:
-            if not entry.value.startswith(tags) or entry.key not in owned:
-                continue
-            record = read_record(entry.value)
-            if record is None:
-                continue
-            status = self._store.status_of(record, entry)
-            if state in (None, status.state) and owner in (None, status.owner):
-                yield status
+    def _candidates(self, names: Iterable[bytes | str]) -> Iterable[KeyValue]:
+        """The jobs in these buckets and perhaps all others, the oldest first."""
+        buckets = [self._buckets.get(name, {}) for name in names]
+        if sum(map(len, buckets)) * SORT_DIVISOR >= len(self._jobs):
+            return self._jobs.values()
+        return sorted((self._jobs[key] for bucket in buckets for key in bucket), key=attrgetter("create_revision"))
 
     # -- keeping the copy current --------------------------------------------------------------------------------------
 
@@ -179,14 +211,15 @@ class JobIndex:
         self._jobs = {}
         self._buckets = {}
         self._backlog_bytes = Counter()
+        self._due_times = []
         self._revision = -1
 
     async def _load(self) -> None:
         entries, revision = await self._store.strong.items(self._store.keys.status, self._store.timeout_s)
         entries.sort(key=lambda entry: entry.create_revision)
         self._clear()
-        for first in range(0, len(entries), LOAD_BATCH):
-            for entry in entries[first : first + LOAD_BATCH]:
+        for first in range(0, len(entries), BATCH):
+            for entry in entries[first : first + BATCH]:
                 self._update(entry)
             await asyncio.sleep(0)
         self._revision = revision
@@ -215,13 +248,21 @@ class JobIndex:
             self._buckets.setdefault(bucket, {})[entry.key] = None
 
     def _account(self, entry: KeyValue, sign: int) -> tuple[bytes | str, ...]:
-        """Add a job to its owner's bytes, or subtract it. Returns the names of the buckets that the job belongs in."""
+        """Add a job to its owner's bytes and the due times, or remove it. Returns the names of the job's buckets."""
         buckets: tuple[bytes | str, ...] = (entry.value[:1],)
         record = read_record(entry.value) if _BUCKET_FIELDS.search(entry.value) else None
         if record is None:
             return buckets
         if record.is_declined:
             buckets = (_BLOCKED,) if record.is_blocked else (*buckets, _UNDECODABLE)
+        elif record.wakes_ms and buckets == (_QUEUED,):
+            buckets = (_TIMED,)
+            due_ms = max(record.wakes_ms, record.created_ms)  # a start time may be long past
+            position = bisect_right(self._due_times, due_ms)
+            if sign > 0:
+                self._due_times.insert(position, due_ms)
+            else:
+                del self._due_times[position - 1]
         if record.is_hidden and not record.has_ended:
             buckets += (_HIDDEN,)
         if not record.owner:

@@ -22,8 +22,10 @@ from zmesh.errors import InvalidArguments, Refused, UnknownJob, UsageError
 from zmesh.functions.catalog import Catalog
 from zmesh.functions.decorator import FunctionOptions, check_durable_name
 from zmesh.functions.encoding import Mismatch, is_json, read_untyped, reader_of
+from zmesh.functions.jobs.bulk import RETRYABLE, UNFINISHED, cancel_matching, check_bulk_filter, retry_matching
 from zmesh.functions.jobs.children import spawn_child
 from zmesh.functions.jobs.execution import current_scope
+from zmesh.functions.jobs.filters import JobFilter
 from zmesh.functions.jobs.handle import Job
 from zmesh.functions.jobs.index import IndexedJobStore
 from zmesh.functions.jobs.options import NO_OPTIONS, JobOptions, checked_job_options
@@ -224,10 +226,15 @@ class Jobs:
         *,
         state: JobState | None = None,
         owner: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        id_prefix: str = "",
         limit: int = 100,
         before: str = "",
     ) -> builtins.list[JobStatus]:
         """List jobs, newest first. For the next page, pass the last job's ``cursor`` as ``before``.
+
+        ``since`` (inclusive) and ``until`` (exclusive) refer to the time when a job was spawned, and need a time zone.
 
         After this call, the node caches the statuses of these functions' jobs, and keeps the cache up to date until it
         has been unused for a few minutes.
@@ -236,16 +243,51 @@ class Jobs:
             raise UsageError(f"limit={limit!r:.60} must be an integer from 1 to {MAX_LISTED:,}")
         if not re.fullmatch("[0-9]{0,19}", str(before)):
             raise UsageError(f"before={before!r:.60} must be a pagination cursor: pass the `cursor` of a JobStatus")
-        if state is not None and state not in tuple(JobState):
-            raise UsageError(f"the job state must be one of {', '.join(JobState)}, not {state!r:.60}")
-        if function is not None and not self._is_visible(check_durable_name(function)):
-            self._runtime.access.check(Act.ASK, function)
-        job_state = None if state is None else JobState(state)
+        wanted = JobFilter(function, state, owner, since, until, id_prefix).checked()
         lists = []
-        for name in await self._function_names(function):
-            newest = await self._store(name).index.newest(job_state, owner, int(before) if before else inf)
-            lists.append([*islice(newest, limit)])
+        for store in await self._stores_for(wanted):
+            lists.append(await store.index.newest(wanted, int(before) if before else inf, limit))
         return [*islice(merge(*lists, key=lambda status: -int(status.cursor)), limit)]
+
+    async def retry_all(
+        self,
+        function: str | None = None,
+        *,
+        state: JobState | None = None,
+        owner: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        dry_run: bool = False,
+    ) -> int:
+        """Retry the failed jobs that match the filters of ``list``, and return their number.
+
+        Pass a ``state`` to retry cancelled or blocked jobs instead. With ``dry_run``, the jobs are only counted. Raises
+        ``UsageError`` without any of ``function``, ``state``, ``since`` and ``until``. After an error such as
+        ``BacklogFull``, the jobs that were already retried stay queued.
+        """
+        wanted = JobFilter(function, state, owner, since, until).checked()
+        check_bulk_filter(wanted, "retry", RETRYABLE)
+        return sum([await retry_matching(store, wanted, dry_run=dry_run) for store in await self._stores_for(wanted)])
+
+    async def cancel_all(
+        self,
+        function: str | None = None,
+        *,
+        state: JobState | None = None,
+        owner: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        dry_run: bool = False,
+    ) -> int:
+        """Like ``retry_all``, but cancel the unfinished jobs that match. Children must match on their own."""
+        wanted = JobFilter(function, state, owner, since, until).checked()
+        check_bulk_filter(wanted, "cancel", UNFINISHED)
+        return sum([await cancel_matching(store, wanted, dry_run=dry_run) for store in await self._stores_for(wanted)])
+
+    async def _stores_for(self, wanted: JobFilter) -> builtins.list[IndexedJobStore]:
+        if wanted.function is not None and not self._is_visible(wanted.function):
+            self._runtime.access.check(Act.ASK, wanted.function)
+        return [self._store(function) for function in await self._function_names(wanted.function)]
 
     async def counts(self) -> builtins.list[JobCounts]:
         """Count the jobs of each function by state. This uses the same cache as ``list``."""

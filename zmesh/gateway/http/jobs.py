@@ -3,24 +3,73 @@
 from __future__ import annotations
 
 import contextlib
-from typing import Annotated, Any
+import re
+from datetime import datetime
+from typing import Annotated, Any, Final, Literal
 from urllib.parse import quote
 
 from msgspec import Meta, Struct
 from starlette.requests import Request
 from starlette.responses import Response
 
-from zmesh import JobCounts, JobState, JobStatus, JobStep, RequestTimeout, UnknownJob
+from zmesh import (
+    JobAttempt,
+    JobCounts,
+    JobSchedule,
+    JobState,
+    JobStatus,
+    JobStep,
+    MessagePriority,
+    RequestTimeout,
+    UnknownJob,
+    UsageError,
+)
 from zmesh.gateway.http.context import caller_of, gateway_of
 from zmesh.gateway.http.operations import QueryParams, operation
 from zmesh.gateway.http.rest import NoParams, Seconds, json_response, payload_response, read_body
 from zmesh.gateway.http.sse import Events, event_stream, while_connected
-from zmesh.gateway.services.jobs import ClientJob, ClientJobs
+from zmesh.gateway.services.jobs import BulkAction, ClientFilters, ClientJob, ClientJobs
+
+_DATE_TIME: Final = {"format": "date-time"}
+_UNESCAPED_PLUS: Final = re.compile(r"(:[\d.]+) (\d\d(?::?\d\d)?)$")  # in a query, "+" stands for a space
 
 
-class JobsParams(QueryParams, frozen=True):
+def _parse_time(name: str, text: str | None) -> datetime | None:
+    if text is None:
+        return None
+    with contextlib.suppress(ValueError):
+        moment = datetime.fromisoformat(_UNESCAPED_PLUS.sub(r"\1+\2", text.upper()))
+        if moment.tzinfo is not None:
+            return moment
+    raise UsageError(
+        f"{name} must be a time with an offset, such as 2030-05-31T14:30Z or 2030-05-31T14:30+02:00, not {text!r:.80}"
+    )
+
+
+class FilterParams(QueryParams, frozen=True):
     function: Annotated[str | None, Meta(description="only the jobs of this function")] = None
     state: Annotated[JobState | None, Meta(description="only the jobs in this state")] = None
+    since: Annotated[
+        str | None, Meta(description="only jobs spawned at or after this time", extra_json_schema=_DATE_TIME)
+    ] = None
+    until: Annotated[
+        str | None, Meta(description="only jobs spawned before this time", extra_json_schema=_DATE_TIME)
+    ] = None
+
+    def filters(self) -> ClientFilters:
+        return {
+            "state": self.state,
+            "since": _parse_time("since", self.since),
+            "until": _parse_time("until", self.until),
+        }
+
+
+class BulkParams(FilterParams, frozen=True):
+    dry_run: Annotated[bool, Meta(description="only count the jobs")] = False
+
+
+class JobsParams(FilterParams, frozen=True):
+    id_prefix: Annotated[str, Meta(description="only the jobs whose ids begin with this")] = ""
     id: Annotated[str | None, Meta(description="only the job with this id, if you do not know its function")] = None
     count: Annotated[int, Meta(ge=1, le=1000, description="maximum number of results")] = 100
     before: Annotated[str, Meta(description="the cursor of the last job on the previous page")] = ""
@@ -30,6 +79,16 @@ class SpawnParams(QueryParams, frozen=True):
     id: Annotated[
         str | None, Meta(description="idempotency key: submitting the same id again returns the same job")
     ] = None
+    priority: Annotated[
+        Literal["low", "normal", "high", "critical"], Meta(description="queued jobs with a higher priority start first")
+    ] = "normal"
+    delay_s: Annotated[
+        Annotated[float, Meta(ge=0)] | None, Meta(description="start no earlier than after this delay")
+    ] = None
+    start_at: Annotated[
+        str | None, Meta(description="start no earlier than this time", extra_json_schema=_DATE_TIME)
+    ] = None
+    time_limit_s: Annotated[Seconds | None, Meta(description="fail an attempt that takes longer")] = None
 
 
 class ResultParams(QueryParams, frozen=True):
@@ -54,6 +113,14 @@ class Spawned(Struct, frozen=True):
     state: JobState
 
 
+class BulkResult(Struct, frozen=True):
+    """How many jobs were changed, in total and by function; in a dry run, how many would be."""
+
+    count: int
+    functions: dict[str, int]
+    dry_run: bool
+
+
 def _jobs(request: Request) -> ClientJobs:
     return ClientJobs(caller_of(request))
 
@@ -69,15 +136,46 @@ def _raw_json_response(request: Request, data: bytes) -> Response:
 @operation("GET", "/v1/jobs", JobsParams, list[JobStatus])
 async def jobs(request: Request, params: JobsParams) -> Response:
     """Your jobs, newest first; all jobs if you may administer the mesh."""
+    filters = params.filters()
     if params.id is not None:
+        if params.since is not None or params.until is not None or params.id_prefix:
+            raise UsageError("id selects one job, so it cannot be combined with since, until or id_prefix")
         try:
             status = (await _jobs(request).job(params.id, params.function)).found
         except UnknownJob:
             return json_response([])
         return json_response([status] if params.state in (None, status.state) else [])
-    return json_response(
-        await _jobs(request).list(params.function, state=params.state, limit=params.count, before=params.before)
+    found = await _jobs(request).list(
+        params.function, id_prefix=params.id_prefix, limit=params.count, before=params.before, **filters
     )
+    return json_response(found)
+
+
+@operation("POST", "/v1/bulk-jobs/retry", BulkParams, BulkResult)
+async def retry_jobs(request: Request, params: BulkParams) -> Response:
+    """Retry all failed jobs that match, or those in another state. At least one filter is required."""
+    return await _change_all(request, "retry", params)
+
+
+@operation("POST", "/v1/bulk-jobs/cancel", BulkParams, BulkResult)
+async def cancel_jobs(request: Request, params: BulkParams) -> Response:
+    """Cancel all unfinished jobs that match. At least one filter is required."""
+    return await _change_all(request, "cancel", params)
+
+
+async def _change_all(request: Request, action: BulkAction, params: BulkParams) -> Response:
+    if params.function is not None:
+        caller_of(request).check("ask", params.function)  # before the upload
+    if (await read_body(request)).strip() not in (b"", b"{}"):  # ignoring a filter would change too many jobs
+        raise UsageError("this request takes no body: pass the filters and dry_run as query parameters")
+    counts = await _jobs(request).change_all(action, params.function, dry_run=params.dry_run, **params.filters())
+    return json_response(BulkResult(sum(counts.values()), counts, params.dry_run))
+
+
+@operation("GET", "/v1/job-schedules", NoParams, list[JobSchedule])
+async def job_schedules(request: Request, _: NoParams) -> Response:
+    """The cron schedules of all functions, with their last and next runs."""
+    return json_response(await _jobs(request).schedules())
 
 
 @operation("GET", "/v1/job-counts", NoParams, list[JobCounts])
@@ -91,7 +189,15 @@ async def spawn(request: Request, params: SpawnParams) -> Response:
     """Start a job of a durable function, with its arguments as one JSON object."""
     function = request.path_params["function"]
     caller_of(request).check("ask", function)  # before the upload
-    job = await _jobs(request).spawn(function, await read_body(request), job_id=params.id)
+    job = await _jobs(request).spawn(
+        function,
+        await read_body(request),
+        job_id=params.id,
+        priority=MessagePriority[params.priority.upper()],
+        delay_s=params.delay_s,
+        start_at=_parse_time("start_at", params.start_at),
+        time_limit_s=params.time_limit_s,
+    )
     response = json_response(Spawned(job.function, job.id, job.is_new, job.found.state), 202)
     path = "/".join(quote(each, safe=":") for each in (job.function, job.id))
     response.headers["Location"] = f"{quote(request.scope.get('root_path', ''))}/v1/jobs/{path}"
@@ -133,6 +239,12 @@ async def job_result(request: Request, params: ResultParams) -> Response:
 async def job_arguments(request: Request, _: NoParams) -> Response:
     """The arguments of a job; null once it is done."""
     return _raw_json_response(request, await (await _job(request)).arguments_json() or b"null")
+
+
+@operation("GET", "/v1/jobs/{function}/{id}/attempts", NoParams, list[JobAttempt])
+async def job_attempts(request: Request, _: NoParams) -> Response:
+    """The attempts of a job, the oldest first, with their errors, tracebacks and log records."""
+    return json_response(await (await _job(request)).attempts())
 
 
 @operation("GET", "/v1/jobs/{function}/{id}/steps", NoParams, list[JobStep])

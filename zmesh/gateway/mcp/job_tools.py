@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 POLL_MS: Final = 1000  # between two requests of a client for the state of a task
 KEPT_MS: Final = 7 * 24 * 3600 * 1000  # after its end, at most: ``RETENTION_MS`` of jobs
 MAX_LISTED_JOBS: Final = 20  # in a list, which must leave room in a model's context
+MAX_DIAGNOSIS_CHARS: Final = 2000  # of a traceback or a log, for the same reason
 FOLLOW: Final = (
     "the job continues in the background: call the tool 'job' with this id and wait_s to get its result or its question"
 )
@@ -124,7 +125,7 @@ class AssistantJobs:
         if status.state == "done":
             return _summary(status) | {"result": compact_json(await job.result_json())}
         if status.state != "asking":
-            return _summary(status)
+            return _summary(status) | (await _diagnosis(job) if status.state == "failed" else {})
         if is_answered(status, answered):
             return _summary(msgspec.structs.replace(status, state=zmesh.JobState.RUNNING))
         return _summary(status) | {"question_id": status.question_id, "schema": status.schema, "note": ANSWER}
@@ -159,6 +160,16 @@ def _summary(status: JobStatus) -> Json:
     if text := status_text(status):
         fields[name] = text
     return fields
+
+
+async def _diagnosis(job: ClientJob) -> Json:
+    """The ends of the last attempt's traceback and log."""
+    attempts = await job.attempts()
+    if not attempts:
+        return {}
+    log = "\n".join(f"{record.level} {record.message}" for record in attempts[-1].log)
+    texts = {"traceback": attempts[-1].traceback, "log": log}
+    return {name: text[-MAX_DIAGNOSIS_CHARS:] for name, text in texts.items() if text}
 
 
 def _value_of(answer: str | Raw, schema: Json | None) -> Raw:

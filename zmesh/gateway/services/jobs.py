@@ -12,18 +12,41 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import AsyncGenerator, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from functools import partial
+from typing import TYPE_CHECKING, Final, Literal, TypedDict, Unpack
 
 from zmesh.errors import NotJoined, UnknownFunction, UnknownJob, UsageError
 from zmesh.gateway.services.authorization import ClientRights
 from zmesh.gateway.services.functions import ASK, unknown_function
 
 if TYPE_CHECKING:
-    from zmesh import Job, JobCounts, JobState, JobStatus, JobStep
+    from datetime import datetime
+
+    from zmesh import Job, JobAttempt, JobCounts, JobSchedule, JobState, JobStatus, JobStep, MessagePriority
 
 OPERATE: Final = ("administer", "the mesh")  # the act and the target of an operator's right
 _GENERATED_ID: Final = re.compile("[0-9a-f]{32}")
 _VALID_ID: Final = re.compile("[^/]{1,200}")  # the owner's prefix can make an id too long
+
+
+BulkAction = Literal["retry", "cancel"]
+
+
+class SpawnOptions(TypedDict, total=False):
+    """See ``Jobs.spawn``."""
+
+    priority: MessagePriority | None
+    delay_s: float | None
+    start_at: datetime | None
+    time_limit_s: float | None
+
+
+class ClientFilters(TypedDict, total=False):
+    """See ``Jobs.list``. A client cannot choose the owner."""
+
+    state: JobState | None
+    since: datetime | None
+    until: datetime | None
 
 
 class ClientJobs:
@@ -39,14 +62,25 @@ class ClientJobs:
         self._own_only = own_only
 
     async def spawn(
-        self, function: str, arguments: bytes, *, job_id: str | None = None, tags: Mapping[str, str] | None = None
+        self,
+        function: str,
+        arguments: bytes,
+        *,
+        job_id: str | None = None,
+        tags: Mapping[str, str] | None = None,
+        **options: Unpack[SpawnOptions],
     ) -> ClientJob:
         """Start a job; with ``job_id`` only once. That id is prefixed with the owner, so that tokens cannot collide."""
         self.rights.check(ASK, function)
         self.rights.check_valid()
         try:
             job = await self.rights.network.jobs.spawn(
-                function, arguments or b"{}", job_id=job_id and self._own_id(job_id), owner=self.owner, tags=tags
+                function,
+                arguments or b"{}",
+                job_id=job_id and self._own_id(job_id),
+                owner=self.owner,
+                tags=tags,
+                **options,
             )
         except UnknownFunction:  # the node's own text has names that the caller may not see
             raise unknown_function(self.rights, function) from None
@@ -94,18 +128,24 @@ class ClientJobs:
         return None
 
     async def list(
-        self, function: str | None = None, *, state: JobState | None = None, limit: int = 100, before: str = ""
+        self,
+        function: str | None = None,
+        *,
+        id_prefix: str = "",
+        limit: int = 100,
+        before: str = "",
+        **filters: Unpack[ClientFilters],
     ) -> Sequence[JobStatus]:
         """The caller's jobs, or all for an operator, newest first. The ``cursor`` of the last continues the list."""
-        jobs = self.rights.network.jobs
+        read_page = partial(self.rights.network.jobs.list, function, id_prefix=id_prefix, limit=limit, **filters)
         if self._is_operator():
             self.rights.check(*OPERATE)
-            return await jobs.list(function, state=state, limit=limit, before=before)
+            return await read_page(before=before)
         if function is not None:
             self.rights.check(ASK, function)
         found: list[JobStatus] = []
         while len(found) < limit:
-            page = await jobs.list(function, state=state, owner=self.owner, limit=limit, before=before)
+            page = await read_page(owner=self.owner, before=before)
             found += page
             found = [status for status in found if self.rights.may(ASK, status.function)]
             if len(page) < limit:
@@ -117,6 +157,32 @@ class ClientJobs:
         """The numbers of all jobs, which are for operators."""
         self.rights.check(*OPERATE)
         return await self.rights.network.jobs.counts()
+
+    async def schedules(self) -> Sequence[JobSchedule]:
+        """The schedules are for operators, since their jobs belong to no token."""
+        self.rights.check(*OPERATE)
+        return await self.rights.network.jobs.schedules()
+
+    async def change_all(
+        self, action: BulkAction, function: str | None, *, dry_run: bool, **filters: Unpack[ClientFilters]
+    ) -> dict[str, int]:
+        """Retry or cancel the matching jobs that the caller may use. Returns their numbers by function."""
+        jobs = self.rights.network.jobs
+        owner = None if self._is_operator() else self.owner
+        if owner is None:
+            self.rights.check(*OPERATE)
+        change = partial(jobs.retry_all if action == "retry" else jobs.cancel_all, owner=owner, **filters)
+        if function is None:
+            await change(dry_run=True)  # checks the caller's own filters, to which the loop adds a function
+            functions = [each.function for each in await jobs.counts() if self.rights.may(ASK, each.function)]
+        else:
+            functions = [function]
+        counts = {}
+        for name in functions:
+            self.rights.check(ASK, name)
+            self.rights.check_valid()
+            counts[name] = await change(name, dry_run=dry_run)
+        return {name: count for name, count in counts.items() if count}
 
     def check(self, status: JobStatus, *, is_use: bool = False) -> None:
         """Check the right to see a job's status. With ``is_use``: to change it, or read its arguments or result."""
@@ -181,6 +247,12 @@ class ClientJob:
         steps = await self._job.steps()
         self._jobs.check(self.found)
         return steps
+
+    async def attempts(self) -> Sequence[JobAttempt]:
+        """Tracebacks and logs may reveal the arguments, so they need the same right."""
+        attempts = await self._checked_for_use().attempts()
+        self._checked_for_use()
+        return attempts
 
     async def arguments_json(self) -> bytes | None:
         """None once the job is done."""

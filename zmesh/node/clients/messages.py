@@ -9,6 +9,7 @@ import enum
 import struct
 import sys
 from collections.abc import Iterable, Iterator
+from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -19,7 +20,7 @@ from zmesh.base.config import NetworkConfig
 from zmesh.base.model import Capability, MessagePriority
 from zmesh.errors import InternalError, NetworkError, ProtocolViolation
 
-VERSION: Final = 2
+VERSION: Final = 3  # a node refuses a later client, whose options and filters it would ignore
 FIRST_VERSION: Final = 1  # a node still accepts such clients, which do not know the job state "blocked"
 SOCKET_NAME: Final = "clients"  # in the directory of a node
 MAX_OPEN_REQUESTS: Final = 16_384  # of one connection
@@ -45,6 +46,7 @@ class Op(enum.StrEnum):
     JOB_WATCH = "job.watch"
     JOB_RESULT = "job.result"
     JOB_STEPS = "job.steps"
+    JOB_ATTEMPTS = "job.attempts"
     JOB_ARGUMENTS = "job.arguments"
     JOB_ANSWER = "job.answer"
     JOB_CANCEL = "job.cancel"
@@ -55,11 +57,25 @@ class Op(enum.StrEnum):
     JOBS_FIND = "jobs.find"
     JOBS_LIST = "jobs.list"
     JOBS_COUNTS = "jobs.counts"
+    JOBS_SCHEDULES = "jobs.schedules"
+    JOBS_RETRY_ALL = "jobs.retry_all"
+    JOBS_CANCEL_ALL = "jobs.cancel_all"
 
 
 CALLS: Final = frozenset({Op.CALL, Op.STREAM, Op.MAP, Op.ALL})
 STREAMS: Final = frozenset({Op.STREAM, Op.JOB_WATCH})  # they are answered with items
-WRITES: Final = frozenset({Op.SPAWN, Op.JOB_ANSWER, Op.JOB_CANCEL, Op.JOB_RETRY, Op.JOB_UNBLOCK, Op.JOBS_SPAWN})
+WRITES: Final = frozenset(
+    {
+        Op.SPAWN,
+        Op.JOB_ANSWER,
+        Op.JOB_CANCEL,
+        Op.JOB_RETRY,
+        Op.JOB_UNBLOCK,
+        Op.JOBS_SPAWN,
+        Op.JOBS_RETRY_ALL,
+        Op.JOBS_CANCEL_ALL,
+    }
+)
 READS: Final = frozenset(Op) - CALLS - WRITES  # they change nothing, so they can always be sent again
 
 
@@ -87,6 +103,9 @@ class Options(Struct, frozen=True, cache_hash=True, omit_defaults=True):
     hedge_after_s: float | None = None
     ahead: int | None = None
     resume: bool | None = None
+    delay_s: float | None = None
+    start_at: datetime | None = None
+    time_limit_s: float | None = None
 
 
 class Request(Struct, tag="request", omit_defaults=True):

@@ -11,6 +11,7 @@ from msgspec.structs import asdict
 from zmesh.errors import NetworkError
 from zmesh.functions.callee import Callee, CallOptions
 from zmesh.functions.decorator import check_durable_name
+from zmesh.functions.jobs.options import NO_OPTIONS, JobOptions, checked_job_options
 from zmesh.functions.remote import BaseRemote
 from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import FunctionInfo
@@ -23,6 +24,7 @@ if TYPE_CHECKING:  # it needs shared state: see ``zmesh/state/lazy_start.py``
     from zmesh.functions.jobs.handle import Job
 
 MAX_CACHED_REMOTES: Final = 256
+_FILTERS: Final = ("function", "state", "owner", "since", "until")
 
 
 class Operations:
@@ -62,7 +64,6 @@ class Operations:
         return remote._items(remote._to, request.payload, {})
 
     async def _value_of(self, request: Request, on_progress: OnProgress | None) -> object:
-        arguments = request.arguments
         match request.op:
             case Op.ALL:
                 outcomes = await self._remote(request, on_progress)._all(request.payload, {})
@@ -75,14 +76,19 @@ class Operations:
                 return list(filter(self._may_call, await self._network.functions(request.function or None)))
             case Op.DESCRIBE:
                 return await self._describe(request)
-            case Op.SPAWN if arguments.get("is_checked"):
-                return await self._functions.jobs._enqueue(
-                    check_durable_name(request.function), request.payload, request.job_id
-                )
             case Op.SPAWN:
-                job = await self._remote(request, None)._spawn(request.job_id, request.payload, {})
-                return job.id, job.is_new
+                return await self._spawn(request)
         return await (self._of_jobs(request) if request.op.startswith("jobs.") else self._of_job(request))
+
+    async def _spawn(self, request: Request) -> tuple[str, bool]:
+        function = check_durable_name(request.function)
+        options = _job_options(request)
+        if request.arguments.get("is_checked"):
+            checked = checked_job_options(options) if options else NO_OPTIONS
+            return await self._functions.jobs._enqueue(function, request.payload, request.job_id, checked)
+        remote = BaseRemote(self._functions, Callee(function), cast("CallOptions", options))
+        job = await remote._spawn(request.job_id, request.payload, {})
+        return job.id, job.is_new
 
     async def _job_result(self, request: Request) -> bytes:
         job = self._job_handle(request)
@@ -97,6 +103,8 @@ class Operations:
                 return await self._job_handle(request).status()
             case Op.JOB_STEPS:
                 return await self._job_handle(request).steps()
+            case Op.JOB_ATTEMPTS:
+                return await self._job_handle(request).attempts()
             case Op.JOB_ARGUMENTS:
                 return await self._job_handle(request).arguments_json()
             case Op.JOB_ANSWER:
@@ -115,21 +123,23 @@ class Operations:
         return None
 
     async def _of_jobs(self, request: Request) -> object:
+        jobs = self._functions.jobs
         arguments = request.arguments
         match request.op:
             case Op.JOBS_SPAWN:
-                labels = _only(arguments, "owner", "tags")
-                job = await self._functions.jobs.spawn(
-                    request.function, request.payload, job_id=request.job_id, **labels
-                )
+                options = _only(arguments, "owner", "tags") | _job_options(request)
+                job = await jobs.spawn(request.function, request.payload, job_id=request.job_id, **options)
                 return job.id, job.is_new
             case Op.JOBS_FIND:
-                return (await self._functions.jobs.find(request.job_id or "")).function
+                return (await jobs.find(request.job_id or "")).function
             case Op.JOBS_LIST:
-                return await self._functions.jobs.list(
-                    **_only(arguments, "function", "state", "owner", "limit", "before")
-                )
-        return await self._functions.jobs.counts()
+                return await jobs.list(**_only(arguments, *_FILTERS, "id_prefix", "limit", "before"))
+            case Op.JOBS_RETRY_ALL | Op.JOBS_CANCEL_ALL:
+                change = jobs.retry_all if request.op is Op.JOBS_RETRY_ALL else jobs.cancel_all
+                return await change(**_only(arguments, *_FILTERS, "dry_run"))
+            case Op.JOBS_SCHEDULES:
+                return await jobs.schedules()
+        return await jobs.counts()
 
     async def _describe(self, request: Request) -> list[FunctionInfo]:
         """Like ``functions(name)``, but it waits for a worker as the call itself would."""
@@ -185,6 +195,11 @@ def for_first_version(op: Op, reply: bytes) -> bytes:
         if status["state"] == "blocked":
             status["state"] = "queued"
     return encode(value)
+
+
+def _job_options(request: Request) -> dict[str, Any]:
+    """Without the options of calls, about which the client warns in its own process."""
+    return {name: value for name in JobOptions._fields if (value := getattr(request.options, name)) is not None}
 
 
 def _only(arguments: dict[str, Any], *names: str) -> dict[str, Any]:

@@ -1,0 +1,63 @@
+"""Parses points in time as people type them. A time without an offset is in this machine's time zone."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from datetime import UTC, date, datetime, timedelta
+from typing import Final
+
+from zmesh.errors import UsageError
+from zmesh.tools.framework.options import duration
+
+_DAYS_FROM_TODAY: Final = {"yesterday": -1, "today": 0, "tomorrow": 1}
+_DAY_AND_CLOCK: Final = re.compile(
+    r"(?P<day>yesterday|today|tomorrow|\d{4}-\d\d-\d\d)?(?:t| at | )?"
+    r"(?:(?P<hour>\d\d?)(?P<rest>:\d\d(?::\d\d)?)? ?(?P<half>am|pm)? ?(?P<offset>z|utc|[+-][\d:]+)?)?"
+)
+
+
+def past_time(text: str) -> datetime:
+    """A duration counts back from now, and a time of day is today's. Raises ``UsageError``."""
+    with suppress(ValueError, OverflowError):
+        ago_s = duration(text.removesuffix("ago")).total_seconds()
+        return datetime.fromtimestamp(max(0, datetime.now(UTC).timestamp() - ago_s), UTC)
+    with suppress(ValueError, OverflowError):
+        return _moment(text, date.today())
+    raise UsageError(
+        f"{text!r:.100} is not a time: write 2h or 3d (ago), 14:30, today, yesterday, 2026-05-31 or 2026-05-31T14:30"
+    )
+
+
+def future_time(text: str) -> datetime:
+    """A duration counts from now, and a time of day is its next occurrence. Raises ``UsageError``."""
+    now = datetime.now(UTC)
+    with suppress(ValueError, OverflowError):
+        return now + duration(text.strip().removeprefix("in"))
+    with suppress(ValueError, OverflowError):
+        # With an offset, the next occurrence may have another date than on this machine.
+        moments = [_moment(text, date.today() + timedelta(days)) for days in range(-2, 4)]
+        return next((moment for moment in moments if moment > now), moments[0])
+    raise UsageError(
+        f"{text!r:.100} is not a time: write 14:30, 9am, 'tomorrow 9:00', '2030-05-31 14:30' or 2030-05-31T14:30+02:00"
+    )
+
+
+def _moment(text: str, default_day: date) -> datetime:
+    """Raises ``ValueError``."""
+    words = " ".join(text.lower().split())
+    if words == "now":
+        return datetime.now(UTC)
+    match = _DAY_AND_CLOCK.fullmatch(words)
+    if match is None or not (match["day"] or match["rest"] or match["half"]):
+        return datetime.fromisoformat(text.strip()).astimezone(UTC)
+    day = match["day"] or str(default_day)
+    if day in _DAYS_FROM_TODAY:
+        day = str(date.today() + timedelta(_DAYS_FROM_TODAY[day]))
+    hour = int(match["hour"] or 0)
+    if match["half"]:
+        if not 1 <= hour <= 12:
+            raise ValueError(text)
+        hour = hour % 12 + (12 if match["half"] == "pm" else 0)
+    offset = "Z" if match["offset"] in ("z", "utc") else match["offset"] or ""
+    return datetime.fromisoformat(f"{day}T{hour:02}{match['rest'] or ':00'}{offset}").astimezone(UTC)

@@ -1,0 +1,90 @@
+"""Retries or cancels all jobs of one function that match a filter.
+
+The jobs are selected once, so one that is spawned or fails again meanwhile is not included. Each job then gets its own
+transaction, which has no effect if the job no longer matches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from zmesh.errors import NetworkError, UnknownJob, UsageError, WrongJobState
+from zmesh.functions.jobs.filters import JobFilter
+from zmesh.functions.jobs.index import IndexedJobStore
+from zmesh.functions.jobs.records import JobRecord, read_record
+from zmesh.functions.jobs.status import ENDED, JobState
+from zmesh.state.protocol.kv_store import KeyValue
+
+CONCURRENCY: Final = 32  # transactions in flight: enough for group commit, and too few to delay workers for long
+RETRYABLE: Final = (JobState.FAILED, JobState.CANCELLED, JobState.BLOCKED)
+UNFINISHED: Final = tuple(state for state in JobState if state not in ENDED)
+
+
+def check_bulk_filter(wanted: JobFilter, verb: str, states: Sequence[JobState]) -> None:
+    """Raises ``UsageError``."""
+    if not (wanted.function or wanted.state or wanted.since or wanted.until):
+        raise UsageError(f"to {verb} jobs in bulk, give at least one filter: function, state, since or until")
+    if wanted.state not in (None, *states):
+        raise UsageError(f"cannot {verb} jobs that are {wanted.state}: the state must be one of {', '.join(states)}")
+
+
+async def retry_matching(store: IndexedJobStore, wanted: JobFilter, *, dry_run: bool) -> int:
+    """The oldest jobs go first. Concurrent transactions may overtake each other."""
+
+    async def retry(job_id: str, status: KeyValue) -> bool:
+        if wanted.state is JobState.BLOCKED:
+            record, _ = await store.read(job_id)
+            if record.is_blocked:
+                await store.retry(job_id)
+            return record.is_blocked
+        ended = read_record(status.value)
+        return ended is not None and await store.requeue_ended(job_id, ended, status)
+
+    selected = await store.index.select(wanted, [JobState.FAILED])
+    return len(selected) if dry_run else await _change_each(store, selected[::-1], retry, "retried")
+
+
+async def cancel_matching(store: IndexedJobStore, wanted: JobFilter, *, dry_run: bool) -> int:
+    """The newest job goes first, so that the slots of cancelled jobs do not go to jobs that are cancelled next."""
+
+    def still_matches(record: JobRecord) -> bool:
+        return store.index.matches(wanted, record)
+
+    async def cancel(job_id: str, _: KeyValue) -> bool:
+        return await store.cancel(job_id, only_if=still_matches)
+
+    selected = await store.index.select(wanted, UNFINISHED)
+    return len(selected) if dry_run else await _change_each(store, selected, cancel, "cancelled")
+
+
+async def _change_each(
+    store: IndexedJobStore, selected: list[KeyValue], change: Callable[[str, KeyValue], Awaitable[bool]], outcome: str
+) -> int:
+    """Returns the number of changed jobs. After an error, the transactions in flight finish, and no other begins."""
+    remaining = iter(selected)
+    errors: list[NetworkError] = []
+    count = 0
+
+    async def work() -> None:
+        nonlocal count
+        for status in remaining:
+            try:
+                with suppress(UnknownJob, WrongJobState):  # somebody else has changed the job
+                    if await change(status.key.removeprefix(store.keys.status), status):
+                        count += 1
+            except NetworkError as error:
+                errors.append(error)
+            if errors:
+                return
+
+    async with asyncio.TaskGroup() as tasks:
+        for _ in range(min(CONCURRENCY, len(selected))):
+            tasks.create_task(work())
+    if errors:
+        first = errors[0]
+        first.args = (f"{outcome} {count:,} of {len(selected):,} jobs of {store.function}, and then stopped: {first}",)
+        raise first
+    return count

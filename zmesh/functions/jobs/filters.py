@@ -1,0 +1,62 @@
+"""``JobFilter``: which jobs to list, retry or cancel.
+
+Attached clients import this module, so it must stay free of asyncio and of the strong store.
+"""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, NamedTuple
+
+from zmesh.errors import UsageError
+from zmesh.functions.decorator import check_durable_name
+from zmesh.functions.jobs.status import JobState
+
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+
+
+class JobFilter(NamedTuple):
+    """See ``Jobs.list``. A job must match all fields that are set."""
+
+    function: str | None = None
+    state: JobState | None = None
+    owner: str | None = None
+    since: datetime | None = None
+    until: datetime | None = None
+    id_prefix: str = ""
+
+    def checked(self) -> JobFilter:
+        """The same filter in plain types. Raises ``UsageError``."""
+        if self.state is not None and self.state not in tuple(JobState):
+            raise UsageError(f"the job state must be one of {', '.join(JobState)}, not {self.state!r:.60}")
+        if not (isinstance(self.owner, str | None) and isinstance(self.id_prefix, str)):
+            raise UsageError("owner and id_prefix must be strings")
+        since = None if self.since is None else in_utc("since", self.since)
+        until = None if self.until is None else in_utc("until", self.until)
+        if since is not None and until is not None and since > until:
+            raise UsageError(f"since ({since}) is later than until ({until}), so no job can match: swap them")
+        return self._replace(
+            function=None if self.function is None else check_durable_name(self.function),
+            state=None if self.state is None else JobState(self.state),
+            since=since,
+            until=until,
+        )
+
+    def as_arguments(self, **others: object) -> dict[str, Any]:
+        """The arguments of a client's request. Raises ``UsageError``."""
+        return self.checked()._asdict() | others
+
+    def includes_time(self, time_ms: int) -> bool:
+        if self.since is not None and time_ms / 1000 < self.since.timestamp():
+            return False
+        return self.until is None or time_ms / 1000 < self.until.timestamp()
+
+
+def in_utc(name: str, moment: object) -> datetime:
+    """A plain ``datetime``, since subclasses such as those of pandas cannot be serialized. Raises ``UsageError``."""
+    if not isinstance(moment, datetime) or moment.utcoffset() is None:
+        raise UsageError(f"{name}={moment!r:.100} must be a datetime with a time zone, such as datetime.now(UTC)")
+    try:
+        return _EPOCH + timedelta(seconds=moment.timestamp())
+    except OverflowError:  # ``datetime.min`` or ``datetime.max``
+        return (datetime.min if moment < _EPOCH else datetime.max).replace(tzinfo=UTC)
