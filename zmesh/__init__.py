@@ -34,6 +34,7 @@ else:
         "zmesh.base.model": "Capability Choice MessagePriority",
         "zmesh.client.async_client": "AsyncClient",
         "zmesh.client.blocking": "BlockingClient connect",
+        "zmesh.client.blocking_jobs": "BlockingJobs",
         "zmesh.client.blocking_remotes": "BlockingJob BlockingNamedRemote BlockingRemote BlockingRemoteStream",
         "zmesh.functions.callee": "CallOptions",
         "zmesh.functions.decorator": "function lifespan",

@@ -29,6 +29,7 @@ from zmesh.base.statistics import Durations, NodeActivity, Statistics
 from zmesh.base.version import __version__
 from zmesh.client.async_client import AsyncClient
 from zmesh.client.blocking import BlockingClient, connect
+from zmesh.client.blocking_jobs import BlockingJobs
 from zmesh.client.blocking_remotes import BlockingJob, BlockingNamedRemote, BlockingRemote, BlockingRemoteStream
 from zmesh.coordinator.drain import Unfinished
 from zmesh.errors import (
@@ -62,6 +63,7 @@ from zmesh.errors import (
     UnknownJob,
     UsageError,
     WrongJobState,
+    http_status,
 )
 from zmesh.functions.callee import CallOptions
 from zmesh.functions.decorator import function, lifespan
@@ -159,6 +161,7 @@ __all__ = [
     "BacklogFull",
     "BlockingClient",
     "BlockingJob",
+    "BlockingJobs",
     "BlockingNamedRemote",
     "BlockingRemote",
     "BlockingRemoteStream",
@@ -281,6 +284,7 @@ __all__ = [
     "connect",
     "event_loop_name",
     "function",
+    "http_status",
     "lifespan",
     "middleware",
     "once",

@@ -61,6 +61,10 @@ HTTP = {
     "GET /v1/jobs": (ANY_TOKEN, ""),  # test_jobs.py shows whose jobs a token has
     "GET /v1/jobs?": ("ask report", "function=report"),
     "GET /v1/job-counts": ("administer", ""),
+    "GET /v1/job-schedules": ("administer", ""),
+    "POST /v1/bulk-jobs/retry": ("ask report", "?function=report"),
+    "POST /v1/bulk-jobs/cancel": ("ask report", "?function=report"),
+    "GET /v1/jobs/{function}/{id}/attempts": ("ask report", "report/one/attempts"),
     "POST /v1/jobs/{function}": ("ask report", "report"),
     "GET /v1/jobs/{function}/{id}": ("ask report", "report/one"),
     "GET /v1/jobs/{function}/{id}/events": ("ask report", "report/one/events..."),
@@ -146,9 +150,9 @@ COMMAND = {
     "jobs list": ("ask report", "report"),
     "jobs show": ("ask report", "anna:one --function report"),
     "jobs answer": ("ask report", "anna:one --function report 7"),
-    "jobs cancel": ("ask report", "anna:one --function report"),
+    "jobs cancel": ("ask report", "anna:one --function report", "--all --function report --dry-run"),
     "jobs result": ("ask report", "anna:one --function report"),
-    "jobs retry": ("ask report", "anna:one --function report"),
+    "jobs retry": ("ask report", "anna:one --function report", "--all --function report --dry-run"),
     "jobs unblock": ("ask report", "anna:one --function report"),
     "publish": ("publish to news", "news hi"),
     "say": ("publish to news", "#news hi"),
@@ -169,7 +173,7 @@ OTHER_COMMANDS = {
     "state backup, state restore, dead-letters list, dead-letters replay, dead-letters purge, policy check, "
     "backup, restore, audit follow, audit export, authority recovery, authority restore",
     "concern only this node": "leave, dead-letters, replay, purge, maintenance, ready, help, quit",
-    "show the mesh": "functions, members, machines, agents, "
+    "show the mesh": "functions, members, machines, agents, jobs schedules, "
     "events, ping, authority list, raft status, policy show, policy explain, "
     "policy history, policy diff",
     "need a share in the authority": "invite, admit, role, revoke, reinstate, authority give, authority take, "

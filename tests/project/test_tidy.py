@@ -45,6 +45,7 @@ AWAITED_TASKS = {
     "zmesh/base/http/etcd_client.py": 1,
     "zmesh/functions/remote.py": 3,
     "zmesh/functions/jobs/index.py": 1,
+    "zmesh/functions/jobs/bulk.py": 1,
     "zmesh/functions/jobs/store.py": 1,
     "zmesh/functions/jobs/retry.py": 1,
     "zmesh/functions/jobs/workers/worker.py": 1,

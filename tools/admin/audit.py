@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 import zmesh.security
 from zmesh.base.model import now_ms
-from zmesh.errors import KeystoreError, NetworkError, UsageError
+from zmesh.errors import KeystoreError, NetworkError
 from zmesh.tools.framework.console import Incomplete, Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import (
@@ -27,11 +27,11 @@ from zmesh.tools.framework.options import (
     ClientSettings,
     Reports,
     disk_command,
-    duration,
     keystore_of,
     network_command,
 )
 from zmesh.tools.framework.output import clock_time, decision_reports, unreached_reports
+from zmesh.tools.framework.times import past_time
 
 if TYPE_CHECKING:
     from zmesh.security import AuditEntry, AuditQuery, AuditVerdict, Keystore, Reach
@@ -45,7 +45,7 @@ logger = logging.getLogger("zmesh.audit")
 NOT_AUDITED: Final = {
     *("agents", "audit export", "audit follow", "audit search", "audit verify", "authority list", "bench"),
     *("completion", "dead-letters list", "doctor", "events", "listen", "losses", "mcp", "members", "ping"),
-    *("jobs list", "jobs result", "jobs show", "policy diff", "policy history"),
+    *("jobs list", "jobs result", "jobs schedules", "jobs show", "policy diff", "policy history"),
     *("policy check", "policy explain", "policy show", "publish", "raft status", "ready", "report", "request"),
     *("revoked", "send", "state counter", "state delete", "state get", "state list", "state put", "state siblings"),
     *("state watch", "machines", "tokens", "top", "why"),
@@ -60,6 +60,7 @@ LOGGED_ARGUMENTS: Final = (
     "machine",
     "job_id",
 )  # without secrets; all switches are shown too
+LOGGED_FILTERS: Final = ("function", "state", "since", "until")  # they say what ``--all`` has changed
 SWITCH_NAMES: Final = {"every": "all", "is_strong": "strong"}  # where the flag is not the argument's name
 
 
@@ -121,6 +122,7 @@ def _append(name: str, settings: ClientSettings, arguments: Mapping[str, object]
     ]
     given += cast("list[str]", arguments.get("roles", []))
     given += [f"--{SWITCH_NAMES.get(key, key).replace('_', '-')}" for key, value in arguments.items() if value is True]
+    given += [f"--{key} {arguments[key]}" for key in LOGGED_FILTERS if arguments.get("every") and arguments.get(key)]
     act = zmesh.security.AuditEntry(
         at_ms=now_ms(),
         event=zmesh.security.AuditEvent.COMMAND,
@@ -250,22 +252,8 @@ DAY_S: Final = 86_400
 
 
 def parse_moment(text: str) -> int:
-    """Parse a time to ms since the epoch: ``2d`` ago, ``14:30``, ``today``, ``yesterday``, or a date (with a time)."""
-    with contextlib.suppress(ValueError):
-        return max(0, now_ms() - int(duration(text.removesuffix("ago")).total_seconds() * 1000))
-    today = datetime.datetime.combine(datetime.date.today(), datetime.time())  # in local time
-    days = {"today": 0, "yesterday": 1}
-    written = text
-    if clock := re.fullmatch(r"(\d\d?)(:\d\d(?::\d\d)?)", text):
-        written = f"{today.date()}T{clock[1]:0>2}{clock[2]}"
-    try:
-        is_day = text in days
-        moment = today - datetime.timedelta(days=days[text]) if is_day else datetime.datetime.fromisoformat(written)
-        return int(moment.timestamp() * 1000)
-    except ValueError:
-        raise UsageError(
-            f"{text!r} is not a time: write 2h or 3d (ago), 14:30, today, yesterday, 2026-05-31 or 2026-05-31T14:30"
-        ) from None
+    """``past_time`` in ms since the epoch."""
+    return int(past_time(text).timestamp() * 1000)
 
 
 WORDS: Final = Argument(

@@ -11,6 +11,7 @@ or JSON. A ``NetworkError`` ends it with one sentence and an exit code.
 - ``value_parser.py``: turns words such as ``max_words=10`` into the arguments of a function.
 - ``json_arguments.py``: arguments in JSON, with the digits of their numbers and a check for unknown fields.
 - ``number_tables.py``: parses numbers, and CSV files of them.
+- ``times.py``: parses points in time, such as ``tomorrow 9am``.
 - ``command_socket.py``: the path of a node's command socket, and checks of the process at its other end.
 - ``terminal.py``: line editing, reading standard input, and stopping on signals.
 - ``interrupts.py``: Ctrl-C while a program is being imported.

@@ -2,7 +2,7 @@
 
 Every request first passes ``_RequestFilter``, which checks its origin and the load. Unless its route is public, it then
 passes ``_Authenticator``, which checks its token. A ``NetworkError`` from a handler becomes a JSON response, with the
-status from ``_STATUS``.
+status from ``status_of``.
 """
 
 from __future__ import annotations
@@ -25,29 +25,13 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zmesh import (
     AgentNetwork,
-    BacklogFull,
-    ConcurrentWrites,
-    ConfigurationError,
-    HandlerFailed,
-    InvalidArguments,
-    JobCancelled,
-    JournalError,
-    MailboxFull,
-    MessageTooLarge,
-    MinorityPartition,
     NetworkError,
     NotJoined,
-    PeerError,
     Refused,
-    RequestTimeout,
-    UnknownAgent,
-    UnknownJob,
-    UsageError,
-    WrongJobState,
 )
 from zmesh.base.public import exported_from
 from zmesh.gateway.a2a import endpoint as a2a
-from zmesh.gateway.errors import KeyNotFound, Overloaded, Unauthenticated, ValueChanged
+from zmesh.gateway.errors import Overloaded, Unauthenticated, status_of
 from zmesh.gateway.http import dashboard, jobs, rest
 from zmesh.gateway.http.context import Gateway, gateway_of
 from zmesh.gateway.http.operations import OPERATIONS
@@ -60,30 +44,6 @@ from zmesh.gateway.websocket import endpoint as websocket
 ROUTES: Final = (rest, jobs, mcp, a2a, dashboard, websocket)  # modules with lists ``routes`` and ``open_routes``
 PREFLIGHT_S: Final = 600  # how long browsers cache the permissions of pages from other origins
 CLIENT_HAS_GONE: Final = 499  # not a standard status; the client has disconnected, and does not read it
-
-_STATUS: Final[tuple[tuple[type[NetworkError], int], ...]] = (  # the first match counts
-    (Unauthenticated, 401),
-    (Refused, 403),
-    (UnknownAgent, 404),
-    (KeyNotFound, 404),
-    (UnknownJob, 404),
-    (ConcurrentWrites, 409),
-    (WrongJobState, 409),
-    (JobCancelled, 409),
-    (ValueChanged, 412),
-    (MessageTooLarge, 413),
-    (InvalidArguments, 422),
-    (HandlerFailed, 502),
-    (MailboxFull, 503),
-    (BacklogFull, 503),
-    (MinorityPartition, 503),
-    (NotJoined, 503),
-    (RequestTimeout, 504),
-    (JournalError, 507),
-    (ConfigurationError, 501),  # a library is missing
-    (UsageError, 400),
-    (PeerError, 502),
-)
 
 
 @exported_from("zmesh.gateway")
@@ -205,15 +165,6 @@ class _Authenticator:
         scope["state"]["authorized"] = authorized = AuthorizedRequest(caller)
         with authorized, gateway.network.continue_trace(connection.headers if scope["type"] == "http" else {}):
             await self._app(scope, receive, send)
-
-
-def status_of(error: NetworkError) -> int:
-    """The HTTP status for an error."""
-    if isinstance(error, Overloaded):
-        return error.status
-    if isinstance(error, HandlerFailed) and error.is_expected:  # an error that the function declares in ``raises``
-        return HTTPStatus.CONFLICT
-    return next((status for kind, status in _STATUS if isinstance(error, kind)), 500)
 
 
 def _error_response(error: NetworkError) -> Response:

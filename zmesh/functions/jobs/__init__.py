@@ -17,6 +17,8 @@ The caller's side:
 - ``options``: the priority, start time and time limit of one job.
 - ``backlog``: the limit on the total size of a function's unfinished jobs.
 - ``index``: a local copy of all statuses, for lists and counts.
+- ``filters``: which jobs to list, retry or cancel.
+- ``bulk``: retries or cancels all jobs that match a filter.
 
 The worker's side:
 
