@@ -215,6 +215,20 @@ async def test_a_spared_thread_counts_only_within_its_context(pool):
     await waiting.future
 
 
+@in_pool(1)
+async def test_results_that_are_ready_together_wake_the_loop_once(pool):
+    _, may_end = await occupy(pool, 1)
+    has_run = threading.Event()
+    may_return = threading.Event()
+    calls = [pool.run(work) for work in [*[int] * 500, has_run.set, may_return.wait]]
+    with mock.patch.object(pool.loop, "call_soon_threadsafe", wraps=pool.loop.call_soon_threadsafe) as wake:
+        may_end.set()
+        has_run.wait(PATIENCE_S)
+    await calls[-2].future  # the call that still blocks holds back no earlier result
+    may_return.set()
+    assert wake.call_count == 1
+
+
 @in_pool(8)
 async def test_an_idle_thread_takes_the_next_call(pool):
     threads = []

@@ -104,7 +104,7 @@ class FunctionServer:
         # The outermost function decides: a plain decorator around an ``async def`` may block, too.
         self._yields_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
         self._is_plain = not (is_coroutine_function(function) or self._yields_async)
-        self._is_direct = not (self._is_plain or options.concurrency or signature.takes_context or middleware)
+        self._is_direct = not (options.concurrency or signature.takes_context or middleware)  # it needs no ``_run``
         self._max_running = options.concurrency or (DEFAULT_THREADS if self._is_plain else None)
         self.handler: Any = resumable(partial(self._handle)) if is_resumable(function) else self._handle
 
@@ -130,7 +130,12 @@ class FunctionServer:
             items = self._items(message, arguments)
             return items if message._is_stream or is_json(payload) else await self._listed(items)
         try:
-            result = await (self._function(**arguments) if self._is_direct else self._run(message, arguments))
+            if not self._is_direct:
+                result = await self._run(message, arguments)
+            elif self._is_plain:
+                result = await self.threads.call(partial(self._function, **arguments))
+            else:
+                result = await self._function(**arguments)
         except BaseException as error:
             self._fail(error, message, began)
             raise

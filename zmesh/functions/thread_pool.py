@@ -15,11 +15,13 @@ import contextvars
 import signal
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from queue import SimpleQueue
 from typing import Any, Final
 from weakref import WeakSet
+
+import msgspec
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 
@@ -71,24 +73,15 @@ def _may_be_ctrl_c() -> bool:
     return is_default and threading.current_thread() is threading.main_thread()
 
 
-class ThreadCall:
+class ThreadCall(msgspec.Struct, eq=False):
     """One call in a thread. ``future`` gets ``(result, error)``: a future would refuse ``StopIteration``."""
 
-    __slots__ = ("context", "ended", "future", "has_ended", "outcome", "work")
-
-    def __init__(
-        self,
-        work: Callable[[], object],
-        context: contextvars.Context,
-        future: asyncio.Future[tuple[Any, BaseException | None]],
-        ended: Callable[[], None] | None,
-    ) -> None:
-        self.work = work
-        self.context = context
-        self.future = future
-        self.ended = ended
-        self.outcome: tuple[Any, BaseException | None] = None, None
-        self.has_ended = False  # and the loop knows it
+    work: Callable[[], object]
+    context: contextvars.Context
+    future: asyncio.Future[tuple[Any, BaseException | None]]
+    ended: Callable[[], None] | None
+    outcome: tuple[Any, BaseException | None] = (None, None)
+    has_ended: bool = False  # and the loop knows it
 
     def run(self, network: object) -> None:
         """Do the work, unless nobody waits for it any more."""
@@ -142,11 +135,13 @@ class ThreadPool:
         """``run``, and return or raise the outcome. A decorator may have hidden that it is to be awaited."""
         call = self.run(work, ended)
         try:
-            result = outcome_of(*await call.future)
+            result, error = await call.future
         except asyncio.CancelledError:
             self.expect_end(call)
             raise
-        return await result if hasattr(type(result), "__await__") else result
+        if error is not None:
+            return outcome_of(result, error)
+        return await result if issubclass(type(result), Awaitable) else result
 
     def expect_end(self, call: ThreadCall) -> None:
         """Nobody waits for this call any more. Report it if it hangs: callers would only see a busy worker."""
