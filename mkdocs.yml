@@ -140,6 +140,7 @@ nav:
           - Types: reference/types.md
           - Jobs: reference/jobs.md
           - Schedules and limits: reference/scheduling.md
+          - Listing jobs, and bulk changes: reference/job-queries.md
           - reference/replay.md
           - reference/workers.md
           - reference/clients.md

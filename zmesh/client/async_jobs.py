@@ -14,8 +14,8 @@ from zmesh.client.stub import Stub, checked_wait, encoded_spawn_request
 from zmesh.errors import HandlerFailed
 from zmesh.functions.callee import Callee
 from zmesh.functions.decorator import check_durable_name
-from zmesh.functions.jobs.filters import JobFilter
 from zmesh.functions.jobs.handle import Job
+from zmesh.functions.jobs.queries.filters import JobFilter
 from zmesh.functions.jobs.results import untyped_json
 from zmesh.functions.jobs.service import Jobs, choose_job_id
 from zmesh.functions.jobs.status import JobAttempt, JobCounts, JobSchedule, JobState, JobStatus, JobStep, checked_id

@@ -13,7 +13,7 @@ from zmesh.client.blocking_remotes import BlockingJob, blocking_remote_for, shor
 from zmesh.client.request_queue import SessionSource, result_of
 from zmesh.client.stub import encoded_spawn_request
 from zmesh.functions.decorator import check_durable_name
-from zmesh.functions.jobs.filters import JobFilter
+from zmesh.functions.jobs.queries.filters import JobFilter
 from zmesh.functions.jobs.status import JobCounts, JobSchedule, JobState, JobStatus, checked_id
 from zmesh.node.clients.messages import Op, Request, decode
 

@@ -10,8 +10,8 @@ from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.callee import Callee, CallOptions, checked_call_options
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.exceptions import own_error
-from zmesh.functions.jobs.filters import in_utc
 from zmesh.functions.jobs.options import call_refusal, checked_job_options, spawn_options
+from zmesh.functions.jobs.queries.filters import in_utc
 from zmesh.functions.jobs.status import checked_id
 from zmesh.node.clients.messages import CALLS, Failure, Op, Options, Outcomes, Request, decode
 

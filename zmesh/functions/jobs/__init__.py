@@ -16,9 +16,7 @@ The caller's side:
 - ``store``: ``JobStore``, the transactions behind both, and the watch that waiting callers share.
 - ``options``: the priority, start time and time limit of one job.
 - ``backlog``: the limit on the total size of a function's unfinished jobs.
-- ``index``: a local copy of all statuses, for lists and counts.
-- ``filters``: which jobs to list, retry or cancel.
-- ``bulk``: retries or cancels all jobs that match a filter.
+- ``queries``: lists, counts and bulk changes, from a local copy of all statuses.
 
 The worker's side:
 

@@ -22,13 +22,13 @@ from zmesh.errors import InvalidArguments, Refused, UnknownJob, UsageError
 from zmesh.functions.catalog import Catalog
 from zmesh.functions.decorator import FunctionOptions, check_durable_name
 from zmesh.functions.encoding import Mismatch, is_json, read_untyped, reader_of
-from zmesh.functions.jobs.bulk import RETRYABLE, UNFINISHED, cancel_matching, check_bulk_filter, retry_matching
 from zmesh.functions.jobs.children import spawn_child
 from zmesh.functions.jobs.execution import current_scope
-from zmesh.functions.jobs.filters import JobFilter
 from zmesh.functions.jobs.handle import Job
-from zmesh.functions.jobs.index import IndexedJobStore
 from zmesh.functions.jobs.options import NO_OPTIONS, JobOptions, checked_job_options
+from zmesh.functions.jobs.queries.bulk import RETRYABLE, UNFINISHED, cancel_matching, check_bulk_filter, retry_matching
+from zmesh.functions.jobs.queries.filters import JobFilter
+from zmesh.functions.jobs.queries.index import IndexedJobStore
 from zmesh.functions.jobs.records import DIRECTORY, JobKeys, checked_size, page_at, read_record
 from zmesh.functions.jobs.replay.names import child_identity
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S

@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import Final
 
 from zmesh.errors import BacklogFull, NetworkError
-from zmesh.functions.jobs.filters import JobFilter
+from zmesh.functions.jobs.queries.filters import JobFilter
 from zmesh.functions.jobs.records import STATE_BY_TAG, JobRecord, describe_declined, read_record
 from zmesh.functions.jobs.retry import watch_forever
 from zmesh.functions.jobs.status import JobCounts, JobState, JobStatus

@@ -12,8 +12,8 @@ from contextlib import suppress
 from typing import Final
 
 from zmesh.errors import NetworkError, UnknownJob, UsageError, WrongJobState
-from zmesh.functions.jobs.filters import JobFilter
-from zmesh.functions.jobs.index import IndexedJobStore
+from zmesh.functions.jobs.queries.filters import JobFilter
+from zmesh.functions.jobs.queries.index import IndexedJobStore
 from zmesh.functions.jobs.records import JobRecord, read_record
 from zmesh.functions.jobs.status import ENDED, JobState
 from zmesh.state.protocol.kv_store import KeyValue
