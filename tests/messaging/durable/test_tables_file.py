@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -21,7 +22,7 @@ from tests.base.sqlite.makers import (
     raw,
     settle,
 )
-from zmesh.base.sqlite.journal import ROWS_A_STATEMENT
+from zmesh.base.sqlite.journal import ROWS_A_STATEMENT, wait_for
 from zmesh.errors import InternalError, JournalError
 from zmesh.messaging.durable.tables import (
     MAX_NUMBER,
@@ -425,3 +426,32 @@ def test_without_the_rule_the_second_is_stored_and_the_first_is_lost(
     """The ablation."""
     monkeypatch.setattr(MessageTable, "insert_next", MessageTable.insert)
     assert stored_after_a_failure(tmp_path / "j") == (2, 1)
+
+
+def test_a_single_row_and_both_copies_of_its_number_need_no_transaction(tmp_path: Path) -> None:
+    statements: list[str] = []
+    with opened(tmp_path / "j") as journal:
+        outbox = OutboxTable(journal)
+        inbox = InboxTable(journal)
+        journal.connection.set_trace_callback(statements.append)
+        for number in 1, 2:
+            wait_for(partial(outbox.append, [outgoing(number)]))
+            wait_for(partial(inbox.store, [incoming(number, follows=number - 1)]))
+        with pytest.raises(JournalError, match="message 3 of a stream could not be stored"):
+            wait_for(partial(inbox.store, [incoming(4, follows=3)]))
+    assert "COMMIT" not in statements
+    with opened(tmp_path / "j") as journal:
+        assert not journal.losses
+        assert numbers_of(journal) == [1, 2]
+        assert OutboxTable(journal).last_numbers[AGENT, PRIORITY] == 2
+        assert InboxTable(journal).last_numbers == {(SENDER, AGENT, PRIORITY): 2}
+
+
+def test_a_single_row_is_not_stored_if_the_copy_of_its_number_cannot_be(tmp_path: Path) -> None:
+    refuse = "CREATE TEMP TRIGGER refuse BEFORE INSERT ON outbox_streams_copy BEGIN SELECT RAISE(ABORT, 'no'); END"
+    with opened(tmp_path / "j") as journal:
+        outbox = OutboxTable(journal)
+        journal.run(lambda connection: connection.execute(refuse).fetchall())
+        with pytest.raises(JournalError):
+            wait_for(partial(outbox.append, [outgoing(1)]))
+    assert raw(tmp_path / "j", "SELECT row FROM outbox UNION SELECT last FROM outbox_streams") == []

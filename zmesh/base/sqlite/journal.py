@@ -138,12 +138,15 @@ class Journal:
         """
         self._put(JournalTask(work, done, settled=settled, may_wait=may_wait, is_atomic=is_atomic))
 
-    def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None = None) -> None:
+    def store(
+        self, sink: Sink, rows: Sequence[Row], done: Done[None] | None = None, *, is_atomic: bool = False
+    ) -> None:
         """Call ``sink`` with ``rows`` in the next transaction, together with the rows of other calls for the same sink.
 
-        The sink may be called twice for a row, after the effect of the first call was undone.
+        The sink may be called twice for a row, after the effect of the first call was undone. With ``is_atomic`` it
+        may be called outside a transaction, with these rows alone, and must then keep the promise of ``submit``.
         """
-        self._put(JournalTask(_nothing, done, sink=sink, rows=rows))
+        self._put(JournalTask(_nothing, done, sink=sink, rows=rows, is_atomic=is_atomic))
 
     def remove(
         self,

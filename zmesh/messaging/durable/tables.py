@@ -31,6 +31,7 @@ MAX_NUMBER: Final = (1 << NUMBER_BITS) - 1
 MAX_SEQUENCES: Final = (1 << (63 - NUMBER_BITS)) - 1  # 1,048,575: rows are positive signed 64-bit integers
 MAX_DEAD_LETTERS: Final = 10_000  # nobody reads more; the oldest one is deleted, and counted
 MAX_REFUSED_BYTES: Final = 256 * 1024 * 1024  # of dead letters, beyond which those that a policy refuses are not kept
+MAX_VIEW_BYTES: Final = 32 * 1024  # of a payload that is stored through a view, whose trigger copies it
 UNCHECKED: Final = (1 << 64) - 1
 SEQUENCE_TABLES: Final = ("outbox_streams", "inbox_streams")
 _CHECKSUM_BYTES: Final = 4
@@ -46,7 +47,9 @@ class MessageJournal(Protocol):
         self, work: Callable[[sqlite3.Connection], T], done: Done[T] | None = None, *, may_wait: bool = False
     ) -> None: ...
 
-    def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None = None) -> None: ...
+    def store(
+        self, sink: Sink, rows: Sequence[Row], done: Done[None] | None = None, *, is_atomic: bool = False
+    ) -> None: ...
 
     def remove(
         self,
@@ -205,7 +208,7 @@ class OutboxTable(SpanTable):
         super().__init__(journal, "outbox")
         # otherwise the clock is wrong, and would use up the numbers
         begin = wall_ms if wall_ms < MAX_NUMBER // 2 else 0
-        lasts = journal.run(self._table.sequences.read)
+        lasts = journal.run(self._table.prepare)
         self._used = lasts  # by key: the last number that a message has got
         self.last_numbers: defaultdict[tuple[int, int], int] = defaultdict(lambda: begin)
         self.last_numbers.update((_OUTBOX_KEY.unpack(key), max(last, begin)) for key, last in lasts.items())
@@ -335,7 +338,7 @@ class InboxTable(SpanTable):
     def __init__(self, journal: MessageJournal, max_dead_letters: int = MAX_DEAD_LETTERS) -> None:
         super().__init__(journal, "inbox")
         self._letters = DeadLetterTable(journal, max_dead_letters)
-        lasts = journal.run(self._table.sequences.read)
+        lasts = journal.run(self._table.prepare)
         journal.run(self._letters.begin)
         self.last_numbers: dict[tuple[bytes, int, int], int] = {
             _INBOX_KEY.unpack(key): last for key, last in lasts.items()
@@ -569,9 +572,12 @@ class ProducerTable:
             self._to_write[key] = None
 
     def store(self, sink: Sink, rows: Sequence[Row], done: Done[None] | None) -> None:
-        """Store rows, and in the same transaction the producer ids that have changed with them."""
+        """Store rows, and in the same transaction the producer ids that have changed with them.
+
+        ``sink`` must write a single row as ``MessageTable.insert`` does.
+        """
         if rows and not self._to_write:
-            self._journal.store(sink, rows, done)
+            self._journal.store(sink, rows, done, is_atomic=len(rows) == 1 and len(rows[0][2]) <= MAX_VIEW_BYTES)
             return
         written = {key: list(self._producers[key].starts) for key in self._to_write}
         self._to_write.clear()
@@ -804,16 +810,27 @@ class MessageTable:
         self.journal = journal
         self._table = table
         self._insert = f"INSERT INTO {table} VALUES (?, ?, ?)"  # noqa: S608  # one of two names, here and below
+        self._insert_into_view = f"INSERT INTO new_{table} VALUES (?, ?, ?, ?, ?, ?, ?)"  # noqa: S608  # as above
         self._inserts = BulkStatement(f"INSERT INTO {table} VALUES ", "(?, ?, ?)")  # noqa: S608  # as above
         self._update = f"UPDATE {table} SET head = ?, payload = ? WHERE row = ?"  # noqa: S608  # as above
         self._heads = f"SELECT row, head FROM {table} ORDER BY row"  # noqa: S608  # as above
         self._one = f"SELECT head, payload FROM {table} WHERE row = ?"  # noqa: S608  # as above
         self._deletes = BulkStatement(f"DELETE FROM {table} WHERE row IN (", "?", ")")  # noqa: S608  # as above
 
+    def prepare(self, connection: sqlite3.Connection) -> dict[bytes, int]:
+        """Create the view for ``insert``. Returns the result of ``SequenceNumbers.read``. Call this first."""
+        for statement in _VIEW:
+            connection.execute(statement.format(self._table))
+        return self.sequences.read(connection)
+
     def insert(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
-        """Store rows, and the last numbers of their sequences."""
-        self._inserts.run(connection, rows)
-        self.sequences.write(connection, rows)
+        """Store rows, and the last numbers of their sequences. Only a single row needs no transaction."""
+        if connection.in_transaction:
+            self._inserts.run(connection, rows)
+            self.sequences.write(connection, rows)
+        else:
+            (row,) = rows
+            connection.execute(self._insert_into_view, row + self.sequences.pack(row[0]))
 
     def insert_next(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
         """Like ``insert``, if each row ``follows`` the last number of its sequence. Raises ``JournalError`` otherwise.
@@ -893,8 +910,19 @@ class MessageTable:
 # restored from the other table.
 
 _WRITE: Final = (
-    "INSERT INTO {} VALUES (?, ?, ?, ?) ON CONFLICT (stream) DO UPDATE "
+    "INSERT INTO {} VALUES ({}) ON CONFLICT (stream) DO UPDATE "
     "SET last = excluded.last, checksum = excluded.checksum WHERE excluded.last > last"
+)
+# An INSERT into this view stores a row and both copies of its number atomically. That is one statement instead of five,
+# and saves a fifth of a commit's CPU time. The view is temporary, so it is not a part of the file's format.
+_NEW_NUMBER: Final = "new.stream, new.key, new.last, new.checksum"
+_VIEW: Final = (
+    "CREATE TEMP VIEW IF NOT EXISTS new_{0} AS SELECT * FROM {0}, {0}_streams WHERE 0",
+    (
+        "CREATE TEMP TRIGGER IF NOT EXISTS store_{0} INSTEAD OF INSERT ON new_{0} BEGIN "  # noqa: S608  # only constants
+        "INSERT INTO {0} VALUES (new.row, new.head, new.payload); "
+        f"{_WRITE.format('{0}_streams', _NEW_NUMBER)}; {_WRITE.format('{0}_streams_copy', _NEW_NUMBER)}; END"
+    ),
 )
 
 
@@ -909,7 +937,7 @@ class SequenceNumbers:
     def __init__(self, table: str) -> None:
         check(table in SEQUENCE_TABLES, "the journal's schema has no such table of streams")
         self._tables = (table, f"{table}_copy")
-        self._write = [_WRITE.format(name) for name in self._tables]
+        self._write = [_WRITE.format(name, "?, ?, ?, ?") for name in self._tables]
         self._ids: dict[bytes, int] = {}
         self._keys: dict[int, bytes] = {}
         self._next = 1
@@ -961,11 +989,17 @@ class SequenceNumbers:
 
     def write(self, connection: sqlite3.Connection, rows: Iterable[Row]) -> None:
         """Store the last number of each sequence in ``rows``. Within a sequence, numbers must ascend."""
-        lasts = {row >> NUMBER_BITS: row & MAX_NUMBER for row, _, _ in rows}
-        values = [(sequence, self._keys[sequence], last) for sequence, last in lasts.items()]
-        packed = [(*value, _sequence_checksum(*value)) for value in values]
+        last_rows = {row >> NUMBER_BITS: row for row, _, _ in rows}
+        packed = list(map(self.pack, last_rows.values()))
         for statement in self._write:
             connection.executemany(statement, packed)
+
+    def pack(self, row: int) -> tuple[int, bytes, int, int]:
+        """The columns for a sequence that ends with this row of messages."""
+        sequence = row >> NUMBER_BITS
+        last = row & MAX_NUMBER
+        key = self._keys[sequence]
+        return sequence, key, last, _sequence_checksum(sequence, key, last)
 
     def _enter(self, key: bytes, sequence: int) -> None:
         self._ids[key] = sequence
