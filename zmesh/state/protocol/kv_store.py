@@ -266,6 +266,10 @@ class KeyValueStore:
     def __len__(self) -> int:
         return len(self._items.now)
 
+    def value_bytes(self) -> int:
+        """The size of all values. This visits every key."""
+        return sum([len(item.value) for item in self._items.now.values()])
+
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
     def freeze(self) -> StoreSnapshot:
@@ -452,7 +456,8 @@ class Items:
         self._order.remove(key)
         self.history.add(KeyValue(key, b"", 0, revision, 0, 0))
         self.revision = revision
-        self._attach(key, before.lease, 0)
+        if before.lease:
+            self._attach(key, before.lease, 0)
         return before.version
 
     def _attach(self, key: str, from_lease: int, to_lease: int) -> None:
@@ -625,10 +630,11 @@ class EventHistory:
         found = []
         first = max(revision, self._sorted_to + 1)
         searched = 0
+        covers_all = isinstance(watched, Range) and not watched.prefix  # a replica asks for this after each commit
         for event in reversed(self._events):
             if event.mod_revision < first:
                 break
-            if _covers(watched, event.key):
+            if covers_all or _covers(watched, event.key):
                 found.append(event)
             else:
                 searched += 1

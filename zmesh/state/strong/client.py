@@ -185,11 +185,11 @@ class StrongClient(StrongStore):
             while True:
                 session = await self._open_session(deadline)
                 result, sent = await self._execute_in(session, command, deadline)
-                if result == CommandRefused(CommandRefusalReason.TOO_MANY_UNANSWERED) and sent == 1:
-                    await asyncio.sleep(SESSION_RETRY_S)  # wait until an earlier command is answered
-                    continue
                 if not isinstance(result, CommandRefused) or result.reason is CommandRefusalReason.NO_LEASE:
                     return result
+                if result.reason is CommandRefusalReason.TOO_MANY_UNANSWERED and sent == 1:
+                    await asyncio.sleep(SESSION_RETRY_S)  # wait until an earlier command is answered
+                    continue
                 session.end()
                 if sent > 1:
                     raise MinorityPartition(

@@ -12,7 +12,7 @@ import asyncio
 import logging
 import random
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from itertools import count
 from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeGuard
@@ -63,6 +63,7 @@ from zmesh.state.protocol.kv_store import (
     SessionCommand,
     SnapshotLoader,
     Txn,
+    TxnDone,
     Watchers,
 )
 from zmesh.state.protocol.raft import (
@@ -100,6 +101,10 @@ ROOM_S: Final = 1.0  # between two snapshots that are to make room on a full dis
 FAILED_S: Final = 1.0  # how long a failed write is given as the reason for turning requests away
 APPLIED_AT_ONCE: Final = 1024  # entries in one tick of the loop: about ten milliseconds
 KEYS_AN_ENTRY: Final = 4  # of a snapshot, at most, for each entry since the last one: else writes slow down with size
+# Under a light load, the log would grow for many minutes until a snapshot is due. So it is also checked at intervals.
+LOG_CHECK_S: Final = 30.0
+MIN_RECLAIMED_ENTRIES: Final = 500
+MAX_WRITE_AMPLIFICATION: Final = 4  # bytes of values in such a snapshot, for each byte of the log that it drops
 ELECTION: Final = (VoteRequest, VoteAnswer)
 
 
@@ -148,6 +153,7 @@ class RaftReplica:
         self._tasks = tasks
         self._needs_room = False  # a write has failed since the last snapshot began
         self._room_at = 0.0  # when that may cause the next one
+        self._log_check_at = clock() + LOG_CHECK_S
         # of the last failed write
         self._failure = ""
         self._failed_at = -NEVER
@@ -296,12 +302,14 @@ class RaftReplica:
         is_due = self.machine.is_snapshot_due(now, len(self.store) // KEYS_AN_ENTRY)
         if is_due or (self._needs_room and now >= self._room_at):
             self.store_snapshot()
+        elif now >= self._log_check_at:
+            self._log_check_at = now + LOG_CHECK_S
+            self._snapshot_if_cheap(now)
 
     def _apply_commands(self, first: int, term: int, payloads: list[bytes]) -> None:
-        commands = [decode_command(payload) for payload in payloads]
-        apply = self.store.apply
-        results = [apply(index, command) for index, command in enumerate(commands, first)]
-        self._server.applied(list(zip(commands, results, strict=True)), term)
+        commands = list(map(decode_command, payloads))
+        results = list(map(self.store.apply, count(first), commands))
+        self._server.applied(zip(commands, results, strict=True), term)
         self.pending.applied(first, term, results)
 
     def _reads_ready(self, effect: ReadsReady) -> None:
@@ -329,6 +337,12 @@ class RaftReplica:
         if not self._is_storing and not self._backlog:
             self._is_storing = True
             self._tasks.spawn(self._store_snapshot(), "Raft snapshot")
+
+    def _snapshot_if_cheap(self, now: float) -> None:
+        min_entries = max(MIN_RECLAIMED_ENTRIES, len(self.store) // KEYS_AN_ENTRY)
+        reclaimable = self.machine.reclaimable_bytes(now, min_entries)
+        if reclaimable and self.store.value_bytes() <= MAX_WRITE_AMPLIFICATION * reclaimable:
+            self.store_snapshot()
 
     async def _store_snapshot(self) -> None:
         if self._backlog:  # the store is not at the machine's point; the last entries ask again
@@ -701,13 +715,14 @@ class StrongServer:
 
     # -- reports from the member ---------------------------------------------------------------------------------------
 
-    def applied(self, done: Sequence[tuple[Command, Result]], term: int) -> None:
+    def applied(self, done: Iterable[tuple[Command, Result]], term: int) -> None:
         """Update the leases and watches after entries of one term were applied, with these results."""
         if self._leases is None and self._is_leading_in(term):
             self._leases = LeaseTimers(self._clock(), self._open_replica.store.leases)
         elif self._leases is not None:
             for command, result in done:
-                self._follow(self._leases, command, result)
+                if not isinstance(result, TxnDone):
+                    self._follow(self._leases, command, result)
         if self._watches is not None:
             self._watches.changed()
 

@@ -214,6 +214,18 @@ class Raft:
         is_due = waiting >= max(settings.snapshot_entries, min_entries) or (waiting > 0 and is_large)
         return is_due and not (isinstance(role, Leader) and role.is_sending_snapshot(now))
 
+    def reclaimable_bytes(self, now: float, min_entries: int) -> int:
+        """About how much of the log a snapshot would drop now.
+
+        Returns 0 for fewer than ``min_entries`` entries, and while a peer is receiving the last snapshot.
+        """
+        state = self.state
+        log = state.log
+        entries = state.commit - state.settings.kept_entries - log.base_index
+        if entries < max(min_entries, 1) or (isinstance(self._role, Leader) and self._role.is_sending_snapshot(now)):
+            return 0
+        return log.size_bytes * entries // (log.last_index - log.base_index)
+
     def snapshot_point(self) -> SnapshotPoint:
         """The position of the state machine once all effects are carried out, for a snapshot of it."""
         return self.state.snapshot_point()
