@@ -105,7 +105,7 @@ def test_a_claim_is_that_of_one_worker_on_one_start_of_one_job(change):
 def test_an_ended_job_is_listed_with_its_size_its_kind_and_its_parent(state):
     record = replace(NEW, state=state, changed_ms=7, parent="g/id", parent_uid="1" * 32)
     value = write_record(record)
-    ended = EndedJob("id", 100 + len(value), True, state is JobState.DONE, f"~job/g/data/{'1' * 32}/arguments")
+    ended = EndedJob("id", 1024 + 100 + len(value), True, state is JobState.DONE, f"~job/g/data/{'1' * 32}/arguments")
     assert KEYS.end_writes("id", record, 100, has_data=True) == (
         Put("~job/f/count/out/10", b""),
         Delete("~job/f/live/job/id"),

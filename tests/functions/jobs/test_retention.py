@@ -70,7 +70,7 @@ async def test_a_failed_job_is_not_removed_by_those_that_succeed(mesh):
     job = await node.remote(fetch).spawn(-1)
     await until(job, JobState.FAILED)
     for _ in range(12):
-        await (await node.remote(fetch).spawn(50 * KIB)).result()
+        await (await node.remote(fetch).spawn(48 * KIB)).result()
     await asyncio.sleep(1.0)
     assert [status.state for status in await node.jobs.list()] == ["done"] * 5 + ["failed"]
     assert await job.arguments_json() == b'{"size":-1}'

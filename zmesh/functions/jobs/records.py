@@ -35,6 +35,7 @@ from zmesh.state.strong.store import unexpected
 MAX_VALUE_BYTES: Final = VALUE_BYTES - KIB  # of arguments, a step, an answer or a result; the rest is for its header
 # A job counts as 2**size_class bytes of the backlog.
 MIN_SIZE_CLASS: Final = 10
+ENDED_JOB_BYTES: Final = 1024  # the memory that the keys of an ended job take on each replica, beside their values
 MAX_SIZE_CLASS: Final = 20
 JOB_FORMAT: Final = 5  # the storage format of a history that workers of earlier versions cannot replay
 JOB_CHILD: Final = "child "  # below a job's data, followed by "FUNCTION/ID": a link to a job that it has spawned
@@ -272,7 +273,8 @@ class JobKeys:
         value = write_record(record)
         is_done = record.state is JobState.DONE
         has_only_log = has_log and not has_data
-        ended = EndedJob(job_id, size + len(value), has_data or has_log, is_done, parent_key_of(record), has_only_log)
+        size += ENDED_JOB_BYTES + len(value)
+        ended = EndedJob(job_id, size, has_data or has_log, is_done, parent_key_of(record), has_only_log)
         return (
             Put(self.count("out", record.size_class), b""),
             Delete(self.open + job_id) if cleanup is None else Put(self.open + job_id, write_open_record(cleanup)),

@@ -12,7 +12,7 @@ import msgspec
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import NetworkError, Refused
 from zmesh.functions.jobs.diagnostics.attempts import log_key
-from zmesh.functions.jobs.records import EndedJob, JobKeys, absent, unchanged
+from zmesh.functions.jobs.records import ENDED_JOB_BYTES, EndedJob, JobKeys, absent, unchanged
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, STORE_TIMEOUT_S, delete_all
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import without_deadline
@@ -53,7 +53,7 @@ class JobRetention:
 
     def record_end(self, done: TxnDone, size: int) -> None:
         """Count a job that this node has ended. ``done`` is the reply to ``JobKeys.end_writes``."""
-        self._added_bytes += size
+        self._added_bytes += ENDED_JOB_BYTES + size
         ended_count = done.answers[0]
         is_due_by_count = isinstance(ended_count, int) and ended_count % PRUNE_EVERY_JOBS == 0
         if is_due_by_count or self._added_bytes > self._limit_bytes // PRUNE_BYTES_DIVISOR:

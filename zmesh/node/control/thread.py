@@ -56,8 +56,9 @@ from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.registry.protocol.codec import remembered_alive, remembered_record
 from zmesh.registry.protocol.handshake import DialBack, HandshakeRequest, RelayQuestion, Welcome
 from zmesh.registry.protocol.path_search import Symptom
+from zmesh.registry.protocol.view import ring_positions
 from zmesh.security import Identity, Verifier
-from zmesh.security.crypto.certificates import check_signature
+from zmesh.security.crypto.certificates import check_signature, is_ephemeral, prove
 from zmesh.security.rulings_file import Rulings
 from zmesh.transport.interfaces import ControlAddress, Loads, SharedPlaneState
 from zmesh.transport.relay.server import RelayLimits
@@ -453,6 +454,17 @@ RECONCILE_INTERVAL_S: Final = 1.0  # for unknown clients, and for connections th
 EARLY_SHARE: Final = 0.11
 
 
+def clear_caches(member_count: int) -> None:
+    """Empty the process's caches of statements, and those that are mostly about nodes that have left."""
+    # A statement comes from several nodes within seconds, and then never again.
+    remembered_alive.cache_clear()
+    remembered_record.cache_clear()
+    check_signature.cache_clear()
+    for cache in prove, is_ephemeral, ring_positions:
+        if cache.cache_info().currsize > 2 * member_count:
+            cache.cache_clear()
+
+
 class ControlLoop:
     """The control thread's loop. It creates the parts of the control plane, and owns their sockets.
 
@@ -806,12 +818,9 @@ class ControlLoop:
         self._needs_reconcile = self.zap.is_waiting or not are_all_up or is_unfinished or is_hidden
 
     def _clear_caches(self) -> None:
-        """Statements come from several nodes within seconds. The caches would keep those of all changes ever since."""
         if (now := time.monotonic()) >= ControlLoop._process_clear_at:
             ControlLoop._process_clear_at = now + RETURN_S  # at once, as the next lines let other threads run
-            remembered_alive.cache_clear()
-            remembered_record.cache_clear()
-            check_signature.cache_clear()
+            clear_caches(len(self.membership.view.members))
             ControlLoop._process_clear_at = now + return_freed_memory()
         self._clear_at = ControlLoop._process_clear_at
 

@@ -1,0 +1,49 @@
+"""Counts what zmesh holds in this process, so that a leak is reported under the name of its owner."""
+
+import gc
+import sys
+from collections import Counter, deque
+from contextlib import suppress
+
+CONTAINERS = (dict, list, set, deque)
+
+
+def census() -> Counter[str]:
+    """The instances of each class, and the entries of each container as ``Class.attribute`` or ``module.name``.
+
+    Entries are counted because the garbage collector does not list strings, numbers and most structs.
+    """
+    gc.collect()
+    counts = Counter[str]()
+    for each in gc.get_objects():
+        kind = type(each)
+        if _is_counted(str(kind.__module__)) and not isinstance(each, type):
+            counts[kind.__name__] += 1
+            _count_entries(counts, kind.__name__, _attributes(each))
+    for name, module in list(sys.modules.items()):
+        if _is_counted(name):
+            _count_entries(counts, name, dict(vars(module)))
+    return counts
+
+
+def _is_counted(module: str) -> bool:
+    return module.startswith(("zmesh", "asyncio", "_asyncio")) and not module.startswith("zmesh.testing")
+
+
+def _attributes(instance: object) -> dict[str, object]:
+    found = {}
+    with suppress(AttributeError):
+        found.update(object.__getattribute__(instance, "__dict__"))
+    for kind in type(instance).__mro__:
+        for name in vars(kind).get("__slots__", ()):
+            with suppress(AttributeError):
+                found[name] = object.__getattribute__(instance, name)
+    return found
+
+
+def _count_entries(counts: Counter[str], owner: str, attributes: dict[str, object]) -> None:
+    for name, value in attributes.items():
+        if issubclass(type(value), CONTAINERS) and not name.startswith("__"):
+            entries = list(value.values() if isinstance(value, dict) else value)
+            nested = sum(len(entry) for entry in entries if type(entry) in CONTAINERS)
+            counts[f"{owner}.{name}"] += len(entries) + nested
