@@ -89,6 +89,7 @@ nav:
           - Run scheduled and singleton tasks: guides/periodic-tasks.md
           - Run code around every call: guides/middleware.md
           - Test your application: guides/testing.md
+          - Build a retrieval service: guides/retrieval-service.md
       - Messages and state:
           - Send messages between agents: guides/agents.md
           - Use topics and queue groups: guides/publish-subscribe.md

@@ -1,7 +1,10 @@
 """The examples with functions run as their first lines say, and stay short."""
 
 import ast
+import importlib.util
 import json
+import os
+import re
 import signal
 import subprocess
 import sys
@@ -69,3 +72,25 @@ def test_web_application_answers_under_gunicorn(tmp_path):
         assert post(0) == (422, {"error": "keywords: argument `top`: expected `int` >= 1, got 0"})
         site.signal(signal.SIGTERM)
         assert site.wait()[0] == 0
+
+
+def test_retrieval_service_is_short_and_its_guide_quotes_it():
+    lines = [line for path in (ROOT / "examples/retrieval").glob("*.py") for line in path.read_text().splitlines()]
+    blocks = re.findall(r"```py\n(.*?)```", (ROOT / "docs/guides/retrieval-service.md").read_text(), re.DOTALL)
+    assert len(lines) < 200
+    assert set("".join(blocks).splitlines()) - set(lines) == {"    ..."}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("model", ["words", pytest.param("Xenova/all-MiniLM-L6-v2", marks=pytest.mark.system)])
+def test_retrieval_service_passes_its_own_tests(tmp_path, model):
+    if model != "words" and not importlib.util.find_spec("onnxruntime") and not os.environ.get("CI"):
+        pytest.skip("needs examples/retrieval/requirements-model.txt, which 'make test-all' installs")
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--basetemp", str(tmp_path / "temporary")],
+        cwd=ROOT / "examples/retrieval",
+        env=environment(tmp_path, {"MODEL": model, "HF_HOME": str(ROOT / "build/models")}),
+        capture_output=True,
+        text=True,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -270,3 +270,40 @@ async def test_invalid_middleware_is_refused(mesh):
             await node.call(node.network.serve, plain, middleware=[wrong])
     with pytest.raises(zmesh.UsageError, match="must be a list"):
         await node.call(node.network.serve, plain, middleware=passes)
+
+
+@directed
+async def test_middleware_cannot_suppress_the_cancellation_of_a_call_or_a_job(mesh):
+    cancelled = []
+
+    async def swallow(call):
+        try:
+            yield
+        except asyncio.CancelledError:
+            await asyncio.sleep(0.1)
+            cancelled.append(call.kind)
+
+    @zmesh.function(durable=True)
+    async def hang(context: zmesh.Context) -> None:
+        await context.step(asyncio.sleep, 3600)
+
+    node = await mesh.node("one")
+    await node.call(node.network.serve, hang, middleware=[swallow])
+    job = await node.call(node.network.remote(hang).spawn)
+    with pytest.raises(zmesh.RequestTimeout):
+        await node.call(node.network.remote(hang, timeout_s=5))
+    await node.call(job.cancel)
+    await asyncio.sleep(30)
+    assert sorted(cancelled) == ["call", "job", "step", "step"]
+
+
+@directed
+async def test_the_traceback_of_a_job_begins_at_its_function(mesh):
+    node = await mesh.node("one")
+    durable = zmesh.function(durable=True)(functools.partial(plain))
+    await node.call(node.network.serve, durable, middleware=[passes, Recorder().surround])
+    job = await node.call(node.network.remote(durable).spawn, True)
+    with pytest.raises(zmesh.HandlerFailed):
+        await node.call(job.result)
+    (attempt,) = await node.call(job.attempts)
+    assert attempt.traceback.splitlines()[1].endswith("in plain"), attempt.traceback
