@@ -65,7 +65,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "state/strong": frozenset({"*", "msgspec"}),
     "state/strong/etcd_store.py": frozenset({"*"}),
     "coordinator": frozenset({"*", "msgspec"}),
-    "functions": frozenset({"*", "msgspec"}),  # neither numpy nor pydantic
+    "functions": frozenset({"*", "cronsim", "msgspec"}),  # neither numpy nor pydantic
     "node": frozenset({"*", "msgspec", "zmq"}),
     "node/admin": frozenset({"*", "msgspec"}),
     "client": frozenset({"*", "msgspec"}),

@@ -6,7 +6,7 @@ import pytest
 
 import zmesh
 from tests.support.meshes import simulated
-from zmesh.functions.jobs.settings import RateLimit
+from zmesh.functions.jobs.settings import StartRate
 
 pytestmark = pytest.mark.computes
 
@@ -68,4 +68,4 @@ async def test_a_bad_schedule_or_limit_is_refused_before_the_function_is_announc
     ],
 )
 def test_a_rate_is_read_as_people_write_it(text, expected):
-    assert RateLimit.parse(text) == expected
+    assert StartRate.parse(text) == expected

@@ -26,14 +26,14 @@ _UNIT_NAMES: Final = {
 _SECONDS_BY_UNIT: Final = {name: seconds for seconds, names in _UNIT_NAMES.items() for name in names}
 
 
-class RateLimit(NamedTuple):
+class StartRate(NamedTuple):
     """At most ``starts`` attempts start in any window of ``period_s``."""
 
     starts: int
     period_s: int
 
     @classmethod
-    def parse(cls, text: object) -> RateLimit:
+    def parse(cls, text: object) -> StartRate:
         """Raises ``UsageError``."""
         match = _RATE.fullmatch(text.strip().lower()) if isinstance(text, str) else None
         if match is None or match[3] not in _SECONDS_BY_UNIT:
@@ -68,7 +68,7 @@ class JobSettings(NamedTuple):
     """See ``@zmesh.function``."""
 
     cron: Cron | None = None
-    rate_limit: RateLimit | None = None
+    rate_limit: StartRate | None = None
     key_limit: KeyLimit | None = None
     time_limit_s: float | None = None
 
@@ -78,7 +78,7 @@ def checked_settings(options: FunctionOptions, signature: Signature) -> JobSetti
     try:
         return JobSettings(
             _checked_cron(options, signature),
-            None if options.rate_limit is None else RateLimit.parse(options.rate_limit),
+            None if options.rate_limit is None else StartRate.parse(options.rate_limit),
             _checked_key_limit(options, signature),
             checked_time_limit(options.time_limit_s),
         )

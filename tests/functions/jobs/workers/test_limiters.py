@@ -14,7 +14,7 @@ from tests.support.directed import directed
 from tests.support.etcds import Etcd, need_etcd
 from tests.support.meshes import simulated
 from tests.support.real_meshes import PATIENCE_S, config
-from zmesh.functions.jobs.settings import RateLimit
+from zmesh.functions.jobs.settings import StartRate
 from zmesh.functions.jobs.workers.rate_limiter import cooldowns_s
 
 computes = pytest.mark.computes
@@ -31,7 +31,7 @@ async def three_workers(mesh, function):
 @pytest.mark.parametrize("limit", [(1, 86400), (60, 60), (61, 60), (3, 2), (1000, 1), (997, 10)])
 def test_the_permits_of_a_rate_add_up_to_it(limit):
     starts, period_s = limit
-    uses = [period_s / each for each in cooldowns_s(RateLimit(*limit))]
+    uses = [period_s / each for each in cooldowns_s(StartRate(*limit))]
     assert uses == pytest.approx([round(each) for each in uses])
     assert sum(uses) == pytest.approx(starts)
     assert max(uses) <= period_s

@@ -14,7 +14,7 @@ from msgspec import Struct
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.functions.jobs.records import unchanged
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
-from zmesh.functions.jobs.settings import RateLimit
+from zmesh.functions.jobs.settings import StartRate
 from zmesh.functions.jobs.store import JobStore
 from zmesh.state.protocol.kv_store import MAX_CLOCK_DRIFT, KeyValue, Put, Txn
 
@@ -41,7 +41,7 @@ class RateLimiter:
     """
 
     def __init__(
-        self, worker: str, store: JobStore, limit: RateLimit, workers: Container[str], wakeup: asyncio.Event
+        self, worker: str, store: JobStore, limit: StartRate, workers: Container[str], wakeup: asyncio.Event
     ) -> None:
         """``workers`` has the registered workers. ``wakeup`` is set when a permit becomes free."""
         self._worker = worker
@@ -141,7 +141,7 @@ class RateLimiter:
         self._wakeup.set()
 
 
-def cooldowns_s(limit: RateLimit) -> list[float]:
+def cooldowns_s(limit: StartRate) -> list[float]:
     """One for each permit. They are at least a second, so that the store's latency hardly lowers the rate."""
     permits = ceil(limit.starts / limit.period_s)
     share, remainder = divmod(limit.starts, permits)
