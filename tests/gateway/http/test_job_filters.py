@@ -1,7 +1,8 @@
-"""Options, filters, bulk changes and delayed jobs: over HTTP, at the prompt and in Python."""
+"""Options, filters, bulk changes, attempts and delayed jobs: over HTTP, at the prompt and in Python."""
 
 import asyncio
 import json
+import logging
 from datetime import UTC, datetime
 
 import pytest
@@ -11,6 +12,7 @@ from tests.gateway.http.test_jobs import TIDES, client, ids, open_office
 from tests.gateway.http.test_rest import check
 from tests.gateway.support.office import double, report
 from tests.gateway.support.simulated import at_desk
+from tests.gateway.test_authorization import Attempt
 from tests.gateway.test_metrics import samples
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.node import run_line
@@ -183,3 +185,35 @@ async def test_a_bulk_retry_runs_each_failed_job_once_more(desk):
     assert sorted(runs[40:]) == [*range(40)]
     with pytest.raises(zmesh.UsageError, match="at least one filter"):
         await desk.network.jobs.retry_all()
+
+
+@at_desk
+async def test_a_failure_shows_its_traceback_and_log_but_not_in_the_error_response(desk):
+    def read_price():
+        raise ValueError("none\nstate  done")
+
+    @zmesh.function(durable=True, retries=1)
+    async def bill() -> None:
+        for number in range(21):
+            logging.getLogger("shop").warning("item %d\nstate  done%s", number, "." * 100)
+        read_price()
+
+    await desk.network.serve(bill)
+    await open_office(desk)
+    anna = client(desk, "anna", "ask bill")
+    await anna("POST", "jobs/bill?id=one&priority=high")
+    status, problem = await anna("GET", "jobs/bill/one/result")
+    assert (status, "read_price" in str(problem)) == (502, False)
+    _, attempts = await anna("GET", "jobs/bill/one/attempts")
+    assert ["read_price" in each["traceback"] for each in attempts] == [True, True]
+    shown = await typed(desk, "jobs show anna:one")
+    assert "read_price" in shown.partition("traceback of attempt 2:")[2]
+    assert (shown.count("WARNING shop: item"), shown.count("\nstate "), " high\n" in shown) == (20, 1, True)
+    async with Attempt(desk, "mcp", anna.token, "job", '{"job": "one"}') as call:
+        assert ("read_price" in call.text, "item 20" in call.text, "item 0" in call.text) == (True, True, False)
+
+
+def test_http_status_needs_only_the_error():
+    errors = [zmesh.UnknownJob(), zmesh.BacklogFull(), zmesh.HandlerFailed("KeyError", ""), KeyError()]
+    assert [zmesh.http_status(error) for error in errors] == [404, 503, 502, 500]
+    assert zmesh.http_status(zmesh.HandlerFailed("SoldOut", "", is_expected=True)) == 409

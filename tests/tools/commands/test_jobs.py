@@ -42,6 +42,9 @@ def test_a_job_is_started_answered_retried_and_read_from_a_shell(tmp_path):
         assert len(json.loads(shell("jobs", "result", "one"))) == 2
         assert shell("jobs", "result", shell("call", "--spawn", "double", "21")) == "42\n"
         assert (shell("jobs", "show", "two")[0], shell("call", "--spawn", "plain")[0]) == (4, 2)
+        shell("call", "--spawn", "double", "1", "--start-at", "tomorrow 9am")
+        assert json.loads(shell("jobs", "cancel", "--all", "--state", "queued", "--json"))["functions"] == {"double": 1}
+        assert "jobs cancel --all --state queued" in shell("audit", "search", "cancel")
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ class JobFilter(NamedTuple):
         """The same filter in plain types. Raises ``UsageError``."""
         if self.state is not None and self.state not in tuple(JobState):
             raise UsageError(f"the job state must be one of {', '.join(JobState)}, not {self.state!r:.60}")
-        if not (isinstance(self.owner, str | None) and isinstance(self.id_prefix, str)):
+        if not all(isinstance(text, str) for text in ("" if self.owner is None else self.owner, self.id_prefix)):
             raise UsageError("owner and id_prefix must be strings")
         since = None if self.since is None else in_utc("since", self.since)
         until = None if self.until is None else in_utc("until", self.until)
