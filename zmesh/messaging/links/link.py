@@ -19,7 +19,7 @@ import enum
 import logging
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from math import inf
 from typing import Final
@@ -45,6 +45,7 @@ from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.receipts import EndedSessions, check_refused
 from zmesh.messaging.losses import messages_among
+from zmesh.messaging.mailboxes.interleaved import MIN_RECORD_GROUPS, InterleavedDelivery, NumberedGroup
 from zmesh.messaging.outbox import AckWaiters, Label, Origin, Outbox, PriorityLock, Route, WaitingSender
 from zmesh.messaging.protocol.frames import (
     FLAG_ACK_NOW,
@@ -1156,7 +1157,10 @@ class InboundSession:
             self.reassembly.check_total(part[0])  # before it is counted as received
         elif attachment is not None or frame.bundle is not None:
             self._unbundle(frame, attachment or b"")
-        count = (len(record_group.payloads) or 1) if len(record_groups) == 1 else sum(map(record_count, record_groups))
+        if len(record_groups) == 1:
+            count = len(record_group.payloads) or 1
+        else:
+            count = sum([len(each.payloads) for each in record_groups])
         state = self.state
         verdict = state.receive(now, frame.first, count, size)
         if verdict is not DELIVER:
@@ -1179,7 +1183,19 @@ class InboundSession:
         """Returns the bytes of credit that the records still hold."""
         held = 0
         is_large = size > 2 * FRAME_BYTES
-        for record_group, first in _urgent_first(frame):
+        numbered: Iterable[NumberedGroup] = _urgent_first(frame)
+        interleaved = None
+        if (
+            len(frame.record_groups) >= MIN_RECORD_GROUPS
+            and frame.record_groups[0].kind is Kind.MESSAGE
+            and not is_large
+        ):
+            mailboxes = self._table.dispatcher.mailboxes
+            interleaved = InterleavedDelivery(
+                self._runtime, mailboxes, outbox.origin, frame.timestamp, credit_bytes, self
+            )
+            numbered = interleaved.deliver(numbered)
+        for record_group, first in numbered:
             if is_large:  # else a mailbox would count its large messages as small, because other agents got many such
                 credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + 1
             # The record group may have waited for a connection, and for the handlers of the record groups before it in
@@ -1188,7 +1204,7 @@ class InboundSession:
             age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000) if has_ttl else 0
             if not age_ms or self.is_in_time(age_ms, record_group, first, outbox):
                 held += credit_bytes * self._deliver(outbox, record_group, first, frame.timestamp, credit_bytes, self)
-        return held
+        return held if interleaved is None else held + credit_bytes * interleaved.held
 
     def _unbundle(self, frame: ReceivedFrame, attachment: bytes | memoryview) -> None:
         """Move the payloads from the attachment to their records. Raises ``ProtocolViolation``."""
@@ -1285,9 +1301,9 @@ class InboundSession:
         return credit_bytes * self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
 
 
-def _urgent_first(frame: ReceivedFrame) -> list[tuple[RecordGroup, int]]:
+def _urgent_first(frame: ReceivedFrame) -> list[NumberedGroup]:
     """The frame's record groups, urgent messages first, and the number each record group begins with."""
-    numbered: list[tuple[RecordGroup, int]] = []
+    numbered: list[NumberedGroup] = []
     number = frame.first
     urgent = 0
     for record_group in frame.record_groups:

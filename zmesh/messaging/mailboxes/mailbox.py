@@ -239,6 +239,27 @@ class Mailbox:
             self._report_handled(batch, count)
         return in_flight
 
+    def begin_single(self, batch: Batch, work: RunningHandler) -> Coroutine[Any, Any, None] | None:
+        """Accept a batch of one plain message from a caller that runs in the ``EagerStarter`` itself.
+
+        Returns the coroutine that handles it, or None if it needs ``deliver``. Call ``end_single`` as soon as that
+        coroutine returns or suspends.
+        """
+        if self._handler is None or self._batches.length or self._is_busy or self.backlog.held:
+            return None
+        if self._watched.callbacks or self._tracing.has_spans or not self._timers.is_awake:
+            return None
+        self.delivered += 1
+        self._statistics.messages_delivered += 1
+        self._current = batch
+        self._handlers.starting = self
+        return self._run(batch, work)
+
+    def end_single(self, batch: Batch, work: RunningHandler) -> int:
+        """Returns 1 if the message of ``begin_single`` still holds credit, else 0."""
+        self._current = None
+        return 0 if work.task is None else self._hold(batch, work)
+
     def _pause(self) -> bool:
         """Leave the rest of a batch to the next tick of the loop, unless waiting could make this mailbox drop it."""
         if self.drops:

@@ -1,0 +1,138 @@
+"""Messages that alternate between agents take a fast path, which must behave like the general one."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextvars import ContextVar
+from random import Random
+
+import pytest
+
+import zmesh
+from tests.support.meshes import SimulatedMesh, simulated
+from tests.support.real_meshes import link_of, node_of, until
+from zmesh.messaging.outbox import Route
+from zmesh.messaging.protocol.frames import SEALED, Kind
+
+AGENTS = range(100, 108)
+USER: ContextVar[int | None] = ContextVar("user", default=None)
+
+
+async def connected(mesh: SimulatedMesh, handler, **settings):
+    """A sender on node a whose first messages to the agents of node b have been handled."""
+    a, b = await mesh.pair(**settings)
+    sender = await a.register_agent(1)
+    receivers = {to: await b.register_agent(to, handler=handler, concurrency=1 if to % 2 else None) for to in AGENTS}
+    await a.registry.wait_for_agent(AGENTS[-1])
+    await asyncio.sleep(5)  # a change of the mesh would discard the cached access decisions
+    for to in AGENTS:
+        await sender.request(to)
+    return sender, receivers
+
+
+async def send_any(rng: Random, network: zmesh.AgentNetwork, sender: zmesh.Agent, to: int) -> None:
+    payload = rng.choices([b"plain", b"wait", b"raise", b"set", b"cancel"], [100, 2, 1, 1, 1])[0]
+    match rng.randrange(100):
+        case 0:
+            await sender.send(to, payload, ttl_ms=60_000)
+        case 1:
+            await sender.send(to, payload, priority=zmesh.MessagePriority.HIGH)
+        case 2:
+            await network.send_message(zmesh.AgentMessage(1, to, payload, timestamp=5, message_id="own"))
+        case 3:
+            with network.continue_trace({"traceparent": f"00-{1:032x}-{1:016x}-01"}):
+                await sender.send(to, payload)
+        case 4:
+            await sender.send(to, b"first of two")
+            await sender.send(to, payload)
+        case _:
+            await sender.send(to, payload)
+
+
+@simulated
+async def observe(mesh: SimulatedMesh, seed: int, log: list[object]) -> None:
+    async def handle(message: zmesh.AgentMessage) -> None:
+        task = asyncio.current_task()
+        fields = [getattr(message, name) for name in zmesh.AgentMessage.__struct_fields__]
+        log.append((mesh.now, fields, message.trace_headers, USER.get(), task.cancelling()))
+        match message.payload:
+            case b"wait":
+                await asyncio.sleep(0.01)
+                log.append(("resumed", message.message_id))
+            case b"raise":
+                raise ValueError("as requested")
+            case b"set":
+                USER.set(message.to_agent)
+            case b"cancel":
+                task.cancel()
+            case b"close":
+                await receivers[message.to_agent].close()
+
+    sender, receivers = await connected(mesh, handle)
+    a, b = mesh.nodes
+    rng = Random(seed)
+    for burst in range(20):
+        for number in range(64):
+            await send_any(rng, a, sender, AGENTS[number % 8])
+            if (burst, number) == (19, 8):
+                await sender.send(AGENTS[2], b"close")
+        await asyncio.sleep(0.05)
+    await asyncio.sleep(1)
+    log += [a.statistics(), b.statistics()]
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", range(3))
+def test_handlers_observe_the_same_as_on_the_general_path(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    fast: list[object] = []
+    general: list[object] = []
+    observe(seed=seed, log=fast)
+    monkeypatch.setattr("zmesh.messaging.links.link.MIN_RECORD_GROUPS", sys.maxsize)
+    observe(seed=seed, log=general)
+    assert len(fast) > 1200
+    assert fast == general
+
+
+@simulated
+async def test_suspended_handlers_hold_credit_and_return_it_once(mesh: SimulatedMesh) -> None:
+    release = asyncio.Event()
+    handled = []
+
+    async def handle(message: zmesh.AgentMessage) -> None:
+        if message.payload and message.to_agent in (100, 104):
+            await release.wait()
+        handled.append(message)
+
+    async def send_all() -> None:
+        for number in range(8000):
+            await sender.send(AGENTS[number % 8], bytes(4000))
+
+    sender, _ = await connected(mesh, handle, window_bytes=256 * 1024)
+    handled.clear()
+    sending = asyncio.create_task(send_all())
+    await asyncio.sleep(2)
+    assert not sending.done()
+    release.set()
+    await sending
+    await until(lambda: len(handled) == 8000, "all messages are handled")
+    state = link_of(mesh.nodes[1], "a").inbound.state
+    assert state.consumed_bytes == state.received_bytes
+
+
+@simulated
+async def test_the_policy_and_seals_are_checked(mesh: SimulatedMesh) -> None:
+    handled: list[zmesh.AgentMessage] = []
+    sender, _ = await connected(mesh, handled.append)
+    a, b = mesh.nodes
+    handled.clear()
+    link = link_of(a, "b")
+    for to in AGENTS:
+        link.append(Route(link, Kind.MESSAGE, to, 1, SEALED, 1, 0), b"not sealed")
+    await until(lambda: b.statistics().lost_refused == 8, "the invalid seals are refused")
+    await a.apply_policy(b'[sender]\nnodes = ["a"]\nmay.administer = true\n')
+    await until(lambda: node_of(b).access.policy, "b has the policy")
+    for to in AGENTS:
+        await sender.send(to, b"forbidden")
+    await until(lambda: b.statistics().lost_refused == 16, "the forbidden messages are refused")
+    assert handled == []
