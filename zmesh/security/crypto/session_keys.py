@@ -88,18 +88,20 @@ class SessionKeyCache:
 
         opened = []
         header = b""
+        digest = b""
+        cipher = None
         for payload in payloads:
-            if not (header and payload.startswith(header)):
+            if cipher is None or not payload.startswith(header):
                 if not payload.startswith(SESSION_MAGIC):
                     opened.append(self._sealer.open_from(sender, payload, purpose))
                     continue
-                nonce_start = KEY_START + int.from_bytes(payload[len(SESSION_MAGIC) : KEY_START])
-                nonce_end = nonce_start + NONCE_BYTES
-                header = payload[:nonce_start]
+                key_length = int.from_bytes(payload[len(SESSION_MAGIC) : KEY_START])
+                header = payload[: KEY_START + key_length]
                 digest = hashlib.sha256(header).digest()
                 cipher = self._cipher_for(sender, purpose, header, digest)
+            nonce_end = len(header) + NONCE_BYTES
             try:
-                opened.append(cipher.decrypt(payload[nonce_start:nonce_end], payload[nonce_end:], digest))
+                opened.append(cipher.decrypt(payload[len(header) : nonce_end], payload[nonce_end:], digest))
             except (InvalidTag, ValueError):  # ValueError: the nonce is truncated
                 raise Refused(f"the data was modified after {sender} sealed (encrypted) it") from None
         return opened
