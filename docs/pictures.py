@@ -1,20 +1,23 @@
 """Take the manual's screenshots of the dashboard, in ``docs/images``: ``python docs/pictures.py``.
 
-It starts four nodes on loopback that call functions and run jobs, and opens the dashboard in Debian's Chromium.
+It starts five nodes on loopback that call functions and run jobs, and opens the dashboard in Debian's Chromium. The
+earlier minutes of the charts are generated, so that it need not run for an hour.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
 import random
 import shutil
 import tempfile
-from collections.abc import Callable
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Final
 
-from playwright.async_api import Browser, FloatRect, async_playwright
+from playwright.async_api import Browser, Page, Route, async_playwright
 
 import zmesh
 from zmesh.base.model import now_ms
@@ -33,6 +36,8 @@ CHROMIUM_FLAGS: Final = (
     "--no-sandbox",  # Chromium refuses to run as root without it
 )
 WARM_UP_S: Final = 10.0  # the dashboard needs some seconds of traffic to show rates
+
+logger = logging.getLogger("library")
 
 
 @zmesh.function
@@ -56,25 +61,66 @@ async def report(context: zmesh.Context, topic: str) -> str:
     return f"All about {topic}" if approved else "withheld"
 
 
-@zmesh.function(durable=True)
-async def reindex(context: zmesh.Context, documents: int) -> int:
+@zmesh.function(durable=True, schedule="0 3 * * *", timezone="Europe/Berlin")
+async def reindex() -> None:
     """Rebuild the search index."""
-    for done in range(documents):
-        await context.progress(done / documents, f"{done} of {documents} documents")
-        await asyncio.sleep(0.5)
-    return documents
+
+
+@zmesh.function(durable=True, concurrency=2)
+async def embed(page: str) -> int:
+    """Compute the embeddings of a page."""
+    await asyncio.sleep(0.3)
+    return len(page)
+
+
+async def list_pages(source: str) -> list[str]:
+    """The first step of ``ingest``."""
+    await asyncio.sleep(0.6)
+    return [f"{source}/{name}" for name in ("intro", "setup", "faq")]
+
+
+async def commit(source: str) -> None:
+    """The last step of ``ingest``, which fails."""
+    await asyncio.sleep(0.4)
+    logger.warning("the index of %s is locked", source)
+    raise TimeoutError("the index did not accept the batch")
+
+
+@zmesh.function(durable=True, retries=1)
+async def ingest(context: zmesh.Context, source: str) -> None:
+    """Add the pages of a source to the search index."""
+    pages = await context.step(list_pages, source)
+    for job in [await context.network.remote(embed).spawn(page) for page in pages]:
+        await job.result()
+    await context.step(commit, source)
 
 
 SERVED_BY: Final[dict[str, list[Callable[..., object]]]] = {
     "web": [],
-    "gpu-1": [summarize, translate],
-    "gpu-2": [summarize, translate],
-    "batch": [report, reindex],
+    "gpu": [summarize, translate],
+    "gpu/2": [summarize, translate],
+    "batch": [ingest, embed],
+    "batch/2": [report, reindex],
 }
 
 
 async def main() -> None:
-    """Start the mesh, give it work, and take the screenshots."""
+    """Take the screenshots."""
+    async with _busy_mesh() as link, async_playwright() as playwright:
+        browser = await playwright.chromium.launch(executable_path=shutil.which("chromium"), args=CHROMIUM_FLAGS)
+        page = await _open(browser, link)
+        await _capture(page, "overview", "#busiest a", "dashboard.png", 745)
+        await _capture(page, "functions/translate", ".chart", "dashboard-function.png", 720)
+        await _capture(page, "jobs/ingest/handbook", "#job-steps li", "dashboard-job.png", 1370)
+        await page.emulate_media(color_scheme="dark")
+        await _capture(page, "functions/translate", ".chart", "dashboard-phone.png", 770, width=360)
+        await page.unroute_all(behavior="ignoreErrors")
+        await browser.close()
+
+
+@asynccontextmanager
+async def _busy_mesh() -> AsyncIterator[str]:
+    """Yields the link to its dashboard."""
     async with AsyncExitStack() as stack:
         home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         nodes = {name: await stack.enter_async_context(_node(home, name)) for name in SERVED_BY}
@@ -88,11 +134,7 @@ async def main() -> None:
 
         url = await stack.enter_async_context(serving(web, ServerSettings()))
         token, _ = Tokens(home / web.info().mesh).make(None, now_ms(), 600.0)
-        async with async_playwright() as playwright:
-            browser = await playwright.chromium.launch(executable_path=shutil.which("chromium"), args=CHROMIUM_FLAGS)
-            await _capture_desktop(browser, f"{url}/#{token}")
-            await _capture_phone(browser, f"{url}/#{token}")
-            await browser.close()
+        yield f"{url}/#{token}"
 
         for task in callers:
             task.cancel()
@@ -105,10 +147,9 @@ def _node(home: Path, name: str) -> zmesh.AgentNetwork:
 
 
 async def _start_jobs(network: zmesh.AgentNetwork) -> None:
-    """Leave one job done, one running and one waiting for input."""
-    finished = await network.remote(reindex).spawn_as("catalog", 2)
-    await finished.result()
-    await network.remote(reindex).spawn_as("archive", 120)
+    """Leave one job failed, and one waiting for input."""
+    failing = await network.remote(ingest).spawn_as("handbook", "wiki/handbook")
+    await asyncio.gather(failing.result(), return_exceptions=True)
     await network.remote(report).spawn_as("weekly-42", "tides")
 
 
@@ -118,25 +159,42 @@ async def _call_repeatedly(network: zmesh.AgentNetwork) -> None:
         await network.remote(translate)(summary)
 
 
-async def _capture_desktop(browser: Browser, url: str) -> None:
-    page = await browser.new_page(viewport={"width": 1120, "height": 800}, color_scheme="light")
-    await page.goto(url)
-    await page.locator("#map .node", has_text="gpu-1").click()
-    await page.locator("#tab-jobs").click()
-    await asyncio.sleep(WARM_UP_S)
-    bottom = await page.evaluate("document.querySelector('#job-list').getBoundingClientRect().bottom + scrollY")
-    area: FloatRect = {"x": 0, "y": 0, "width": 1120, "height": bottom + 12}
-    await page.screenshot(path=IMAGES / "dashboard.png", full_page=True, clip=area)
-    await page.close()
+async def _with_earlier_minutes(route: Route) -> None:
+    """Extend each history to an hour, in which ``translate`` was overloaded once."""
+    histories = await (await route.fetch()).json()
+    for history in (each for each in histories if any(each["finished"])):
+        noise = random.Random(history["function"])
+        usual = 4000 if history["kind"] == "calls" else 4 * sum(history["finished"])
+        for minute in range(59):
+            overload = math.exp(-(((minute - 41) / 3) ** 2)) if history["function"] == "translate" else 0
+            load = noise.uniform(0.9, 1.1) + 0.2 * math.sin(minute / 7) + 0.6 * overload
+            history["finished"][minute] = round(usual * load)
+            history["errors"][minute] += int(70 * overload * load)
+            history["queued"][minute] = int(30 * overload * load)
+            for name in ("p50_ms", "p95_ms"):
+                history[name][minute] = history[f"hour_{name}"] * (noise.uniform(0.9, 1.1) + 2.5 * overload)
+    await route.fulfill(json=histories)
 
 
-async def _capture_phone(browser: Browser, url: str) -> None:
-    page = await browser.new_page(viewport={"width": 360, "height": 720}, color_scheme="dark")
-    await page.goto(url)
-    await page.locator("#map .node").last.wait_for()
+async def _without_local_paths(route: Route) -> None:
+    text = await (await route.fetch()).text()
+    await route.fulfill(body=text.replace(__file__, "/srv/app/library.py"))
+
+
+async def _open(browser: Browser, link: str) -> Page:
+    page = await browser.new_page(color_scheme="light")
+    await page.route("**/v1/function-history*", _with_earlier_minutes)
+    await page.route("**/attempts", _without_local_paths)
+    await page.goto(link)
     await asyncio.sleep(WARM_UP_S)
-    await page.screenshot(path=IMAGES / "dashboard-phone.png")
-    await page.close()
+    return page
+
+
+async def _capture(page: Page, view: str, loaded: str, name: str, height: int, width: int = 1200) -> None:
+    await page.set_viewport_size({"width": width, "height": height})
+    await page.goto(f"{page.url.partition('#')[0]}#/{view}")
+    await page.locator(loaded).first.wait_for()
+    await page.screenshot(path=IMAGES / name)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 from playwright.sync_api import Page, expect
 
-from tests.gateway.support.browsers import PATIENCE_MS, page_of_node
+from tests.gateway.support.browsers import PATIENCE_MS, chromium, open_view, page_of_node
 from tests.gateway.support.shop import FUNCTIONS
 from tests.gateway.support.strange_agent import SCRIPT
 
@@ -22,21 +22,27 @@ async def open_shop(network):
 
 
 @pytest.fixture(scope="module")
-def page(tmp_path_factory) -> Iterator[Page]:
-    with page_of_node(tmp_path_factory.mktemp("shop"), open_shop) as window:
-        window.get_by_role("tab", name="Functions").click()
+def browser():
+    with chromium() as running:
+        yield running
+
+
+@pytest.fixture
+def page(browser, tmp_path) -> Iterator[Page]:
+    with page_of_node(browser, tmp_path, open_shop) as window:
         yield window
 
 
 def call(page, function, **typed):
-    page.locator(f'#function-list [data-name="{function}"]').click()
+    open_view(page, "Functions", function)
     for name, text in typed.items():
         page.get_by_label(name, exact=True).fill(text)
     page.keyboard.press("Control+Enter")
 
 
 def test_each_value_arrives_as_it_was_typed(page):
-    page.locator('#function-list [data-name="label"]').press("Enter")
+    open_view(page, "Functions", "label")
+    page.get_by_label("name", exact=True).focus()
     for keys in ("007", "9007199254740993", "l", " ", "yes"):
         page.keyboard.type(keys)
         page.keyboard.press("Tab")
@@ -70,5 +76,6 @@ def test_items_and_progress_are_shown_as_text_until_the_call_is_cancelled(page):
 
 
 def test_metadata_does_not_pass_for_the_name_of_an_agent(page):
-    expect(page.locator("#detail")).to_contain_text("shop.reserve")
-    expect(page.locator("#detail")).not_to_contain_text("poser")
+    open_view(page, "Agents")
+    expect(page.locator("#agent-list")).to_contain_text("shop.reserve")
+    expect(page.locator("#agent-list td:first-child", has_text="poser")).to_have_count(0)

@@ -1,14 +1,16 @@
-"""The tab "Jobs" of the live page, in a real browser."""
+"""Jobs and schedules on the dashboard, in a real browser."""
 
+import asyncio
 import dataclasses
+import logging
 import os
 
 import pytest
 from playwright.sync_api import expect
 
 import zmesh
-from tests.gateway.support.browsers import PATIENCE_MS, page_of_node
-from tests.gateway.support.office import FUNCTIONS
+from tests.gateway.support.browsers import PATIENCE_MS, chromium, open_view, page_of_node
+from tests.gateway.support.office import FUNCTIONS, double
 from tests.gateway.support.strange_agent import SCRIPT
 
 pytestmark = pytest.mark.system
@@ -16,20 +18,53 @@ pytestmark = pytest.mark.system
 expect.set_options(timeout=PATIENCE_MS)
 
 
+ODD_ID = "<b>a?b#c %41"
+
+
+@zmesh.function(durable=True, retries=1)
+async def ingest(context: zmesh.Context, text: str) -> None:
+    await (await context.network.remote(double).spawn(21)).result()
+    logging.getLogger("ingest").warning("cannot parse %s", text)
+    raise ValueError(text)
+
+
+@zmesh.function(durable=True, schedule="0 3 1 1 *", timezone="Europe/Berlin")
+async def yearly() -> None:
+    pass
+
+
 async def open_office(network):
-    for function in FUNCTIONS:
+    for function in (*FUNCTIONS, ingest, yearly):
         await network.serve(function)
 
 
+async def fail_a_job(network):
+    await open_office(network)
+    job = await network.remote(ingest).spawn_as(ODD_ID, SCRIPT)
+    await asyncio.gather(job.result(), return_exceptions=True)
+
+
+async def delay_jobs(network):
+    await open_office(network)
+    for _ in range(2):
+        await network.remote(yearly, delay_s=3600).spawn()
+    await network.remote(double, delay_s=3600).spawn(1)
+
+
+@pytest.fixture(scope="module")
+def browser():
+    with chromium() as running:
+        yield running
+
+
 @pytest.fixture
-def page(tmp_path):
-    with page_of_node(tmp_path, open_office) as window:
+def page(browser, tmp_path, request):
+    with page_of_node(browser, tmp_path, getattr(request, "param", open_office)) as window:
         yield window
 
 
 def test_a_job_is_started_found_by_its_link_answered_and_shows_its_steps_and_its_error_as_text(page):
-    page.get_by_role("tab", name="Functions").click()
-    page.locator('#function-list [data-name="report"]').click()
+    open_view(page, "Functions", "report")
     page.get_by_label("topic", exact=True).fill(SCRIPT + "\u202e001" + "x" * 200)
     page.get_by_role("button", name="Start as a job").click()
     expect(page.locator("#job-asks")).to_contain_text(SCRIPT + r"\u202e001")
@@ -40,12 +75,80 @@ def test_a_job_is_started_found_by_its_link_answered_and_shows_its_steps_and_its
     page.get_by_label("copies", exact=True).fill("2")
     page.keyboard.press("Enter")
     expect(page.locator("#job-error")).to_contain_text(f"PermissionError: nobody wants a report on {SCRIPT}")
-    expect(page.locator("#job-steps .bar")).to_have_count(3)
+    expect(page.locator("#job-steps .what")).to_contain_text(["Queued", "Attempt 1: failed", "draft", "input"])
     assert page.evaluate("document.documentElement.scrollWidth <= window.innerWidth")
-    page.get_by_role("button", name="All jobs").click()
+    page.get_by_role("link", name="All jobs").click()
     expect(page.locator("#job-list")).to_contain_text(SCRIPT)
     expect(page.get_by_label("List the 1 failed jobs of report")).to_be_visible()
     assert page.locator("main img").count() == 0
+
+
+@pytest.mark.parametrize("page", [fail_a_job], indirect=True)
+def test_a_failure_leads_from_its_function_to_its_traceback_attempts_log_and_children(page):
+    open_view(page, "Functions", "ingest")
+    expect(page.locator(".chart h2")).to_have_text(["Rate", "Errors", "Latency", "Queue"])
+    expect(page.locator(".chart strong").nth(1)).to_have_text("2")
+    page.get_by_role("link", name=ODD_ID).click()
+    expect(page.locator("#job-traceback")).to_contain_text("raise ValueError(text)")
+    expect(page.locator("#job-attempts .error")).to_have_text([f"ValueError: {SCRIPT}"] * 2)
+    expect(page.locator("#job-log")).to_contain_text(f"cannot parse {SCRIPT}")
+    expect(page.locator("#job-steps")).to_contain_text("1 child job: double")
+    expect(page.locator("#job-arguments")).to_contain_text("<img")
+    assert page.locator("main :is(img, b)").count() == 0
+    assert page.evaluate("document.documentElement.scrollWidth <= window.innerWidth")
+    page.locator("#job-children a").first.click()
+    expect(page.locator("#job-result")).to_have_text("42")
+    expect(page.locator("#job-failure")).to_be_hidden()
+    page.get_by_role("link", name=f"ingest/{ODD_ID}").click()
+    expect(page.locator("#job-badge")).to_have_text("failed")
+
+
+def test_the_timeline_is_linear_and_zooms_in_on_a_step(page):
+    start = 1_700_000_000_000
+    status = zmesh.JobStatus(state=zmesh.JobState.FAILED, starts=1, created_ms=start, changed_ms=start + 660_000)
+    steps = [
+        zmesh.JobStep("early", "step", "desk", start + 2000, start + 3000).to_dict(),
+        zmesh.JobStep("late", "step", "desk", start + 495_000, start + 660_000).to_dict(),
+    ]
+    responses = {"long": status.to_dict(), "steps": steps}
+    page.route(
+        lambda url: "/v1/jobs/slow/" in url,
+        lambda route: route.fulfill(json=responses.get(route.request.url.rpartition("/")[2], [])),
+    )
+
+    def position_of(name):
+        row = page.locator("#job-steps li", has_text=name)
+        track, bar = (row.locator(part).bounding_box() for part in (".track", ".bar"))
+        return pytest.approx((bar["x"] - track["x"]) / track["width"], abs=0.01)
+
+    page.evaluate("location.hash = '#/jobs/slow/long'")
+    expect(page.locator("#job-axis")).to_contain_text("+11 min")
+    assert (position_of("early"), position_of("late")) == (2 / 660, 0.75)
+    page.get_by_role("link", name="early").click()
+    expect(page.locator("#job-axis")).to_contain_text("+3 s")
+    assert position_of("early") == 1 / 3
+
+
+def test_a_schedule_shows_its_next_run_and_links_to_its_last(page):
+    open_view(page, "Schedules")
+    cells = page.locator("#schedule-list td")
+    expect(cells).to_contain_text(["yearly", "0 3 1 1 *", "Europe/Berlin", "never", "(in "])
+    last = {"function": "ingest", "last_ms": 1, "last_job_id": ODD_ID, "last_state": "failed"}
+    page.route("**/v1/job-schedules", lambda route: route.fulfill(json=[route.fetch().json()[0] | last]))
+    cells.nth(3).get_by_role("link").click()
+    expect(page.locator("#job-title")).to_have_text(ODD_ID)
+    page.unroute_all(behavior="wait")
+
+
+@pytest.mark.parametrize("page", [delay_jobs], indirect=True)
+def test_the_jobs_that_match_the_filters_are_cancelled_after_a_confirmation(page):
+    open_view(page, "Jobs", "List the 2 queued jobs of yearly")
+    page.get_by_label("Spawned").select_option("Last hour")
+    for answer in ("No", "Yes"):
+        page.get_by_role("button", name="Cancel all").click()
+        expect(page.get_by_role("dialog")).to_contain_text("Cancel 2 queued jobs of yearly?")
+        page.get_by_role("button", name=answer, exact=True).click()
+    expect(page.locator("#bulk-result")).to_have_text("Cancelled 2 queued jobs.")
 
 
 @dataclasses.dataclass
@@ -73,14 +176,14 @@ async def block_a_job(network):
     await job.retry()
 
 
-def test_a_blocked_job_is_unblocked_and_its_question_for_a_tree_has_a_form(tmp_path):
-    with page_of_node(tmp_path, block_a_job) as page:
-        page.get_by_role("tab", name="Jobs").click()
-        page.get_by_label("List the 1 blocked jobs of plant").click()
-        page.get_by_label("Show the job oak").click()
-        expect(page.locator("#job-badge")).to_have_text("blocked")
-        expect(page.locator("#job-obstacle")).to_contain_text("getcwd")
-        page.get_by_role("button", name="Continue with the present code").click()
-        expect(page.locator("#job-fields")).to_contain_text("list of Tree")
-        page.get_by_role("button", name="Send the answer").click()  # the example
-        expect(page.locator("#job-value")).to_have_text("0")
+@pytest.mark.parametrize("page", [block_a_job], indirect=True)
+def test_a_blocked_job_is_unblocked_and_its_question_for_a_tree_has_a_form(page):
+    open_view(page, "Jobs")
+    page.get_by_label("List the 1 blocked jobs of plant").click()
+    page.get_by_role("link", name="oak").click()
+    expect(page.locator("#job-badge")).to_have_text("blocked")
+    expect(page.locator("#job-obstacle")).to_contain_text("getcwd")
+    page.get_by_role("button", name="Continue with the present code").click()
+    expect(page.locator("#job-fields")).to_contain_text("list of Tree")
+    page.get_by_role("button", name="Send the answer").click()  # the example
+    expect(page.locator("#job-result")).to_have_text("0")

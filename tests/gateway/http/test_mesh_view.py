@@ -11,8 +11,10 @@ import jsonschema
 from tests.gateway.http.test_rest import described, events
 from tests.gateway.support.gateways import gateway, new_token
 from tests.gateway.support.office import double, plain
-from tests.support.real_meshes import Mesh, in_loop
+from tests.support.real_meshes import Mesh, in_loop, node_of, until
+from zmesh.gateway.server import ServerSettings, serving
 from zmesh.gateway.services.mesh_view import MeshSampler
+from zmesh.messaging.protocol.frames import HistoryReport
 
 
 @in_loop
@@ -102,3 +104,17 @@ async def test_a_token_sees_the_history_of_its_functions_and_an_operator_that_of
         async with client.get("/v1/live", headers=guest) as answer:
             _, view = await anext(events(answer))
         assert view["functions"] == {"double": ["desk"]}
+
+
+@in_loop
+async def test_a_gateway_collects_the_history_before_anybody_reads_it(tmp_path: Path) -> None:
+    async with Mesh(tmp_path / "home") as mesh:
+        a, b = await mesh.pair()
+        await b.serve(plain)
+        await a.remote(plain)()
+        async with serving(a, ServerSettings()):
+            await until(lambda: any(reply is HistoryReport for _, reply, _ in node_of(a).rpc.pending), "the poll")
+            await a.activity("b")  # its reply follows the first report
+            await b.leave_network()
+            (history,) = await a.function_history()
+        assert sum(history.finished) == 1

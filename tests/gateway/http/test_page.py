@@ -8,14 +8,16 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 import pytest
 from msgspec.structs import replace
-from playwright.sync_api import Browser, Page, expect
+from playwright.sync_api import Browser, Page, Route, expect
 
-from tests.gateway.support.browsers import PATIENCE_MS, chromium, opened
+from tests.gateway.support.browsers import PATIENCE_MS, chromium, open_view, opened
 from tests.gateway.support.strange_agent import SCRIPT
 from tests.tools.programs import run, start_node
-from zmesh.base.model import now_ms
+from zmesh.base.model import MeshStatus, NodeInfo, NodeStatus, now_ms
+from zmesh.gateway.services.mesh_view import LiveMesh, LiveNode, NodeRates
 from zmesh.security import AuditEntry, AuditEvent, Keystore
 
 pytestmark = pytest.mark.system
@@ -81,7 +83,7 @@ def test_a_node_that_comes_and_goes_is_shown(served: Served, page: Page) -> None
         expect(second).to_have_attribute("data-state", "maintenance")
         node.signal(signal.SIGINT)  # a second one would end it before its graceful shutdown on a busy machine
         node.wait()
-    expect(second).to_have_attribute("data-state", "left")
+    expect(second).to_have_count(0)
     expect(page.locator("#summary")).to_contain_text("1 node,")
     with start_node(served.home, "--name", "desk/2") as node:
         expect(second).to_have_attribute("data-state", "active")
@@ -101,7 +103,7 @@ def test_a_node_that_is_cut_off_is_named_until_it_is_back(served: Served, page: 
 
 
 def test_an_agent_is_asked_by_the_form(page: Page) -> None:
-    page.get_by_role("tab", name="Request").click()
+    open_view(page, "Request")
     page.get_by_label("To", exact=True).fill("echo")
     page.get_by_label("Message", exact=True).fill("grüß dich")
     page.get_by_role("button", name="Send request", exact=True).click()
@@ -112,16 +114,16 @@ def test_an_agent_is_asked_by_the_form(page: Page) -> None:
 
 
 def test_the_agent_of_a_token_is_shown_without_a_capability(page: Page) -> None:
-    page.get_by_role("tab", name="Request").click()
+    open_view(page, "Request")
     page.get_by_label("To", exact=True).fill("echo")
     page.get_by_role("button", name="Send request", exact=True).click()
-    page.get_by_role("tab", name="Agents").click()
-    expect(page.locator("#agents tr", has_text="kind: gateway").first.locator("td").first).to_have_text("\N{EN DASH}")
+    open_view(page, "Agents")
+    expect(page.locator("#agents tr", has_text="kind: gateway").first.locator("td").first).to_have_text("unnamed agent")
 
 
 def test_shared_state_is_shown_and_changed(served: Served, page: Page) -> None:
     run("zmesh", "state", "put", "rooms/hall/light", "off", home=served.home)
-    page.get_by_role("tab", name="State").click()
+    open_view(page, "State")
     page.get_by_role("button", name="Change rooms/hall/light").click()
     page.keyboard.press("Control+A")
     page.keyboard.type("on")
@@ -133,14 +135,14 @@ def test_shared_state_is_shown_and_changed(served: Served, page: Page) -> None:
 def test_what_several_nodes_of_the_machine_have_seen_is_one_line_of_its_log(served: Served, page: Page) -> None:
     seen = AuditEntry(at_ms=now_ms(), who="phone", event=AuditEvent.MEMBER_JOINED, node="desk")
     Keystore(served.home, "default").audit().append([seen, replace(seen, node="desk/2")])
-    page.get_by_role("tab", name="Audit log").click()
+    open_view(page, "Audit log")
     expect(page.locator("#audit td", has_text="phone")).to_have_count(1)
 
 
 def test_texts_of_the_mesh_stay_text(page: Page) -> None:
-    page.get_by_role("tab", name="Agents").click()
+    open_view(page, "Agents")
     expect(page.get_by_role("cell", name=SCRIPT, exact=True)).to_be_visible()
-    page.get_by_role("button", name="Request to agent 13", exact=True).click()
+    page.locator("#agents tr", has_text=SCRIPT).get_by_role("link", name="Request").click()
     page.get_by_role("button", name="Send request", exact=True).click()
     expect(page.locator("#answer pre")).to_have_text(SCRIPT)
     assert page.locator("main img").count() == 0
@@ -157,7 +159,8 @@ def test_an_agent_that_fails_is_a_problem_with_its_last_error_as_text(served: Se
         ask("fail")
     expect(page.locator("#problems")).to_contain_text(f"ValueError: {SCRIPT}")
     expect(page.locator("#summary")).to_contain_text("1 problem")
-    page.get_by_role("tab", name="Incidents").click()
+    expect(page.locator("#problems")).not_to_contain_text("agent 13")
+    open_view(page, "Incidents")
     expect(page.locator("#failures")).to_contain_text(f"ValueError: {SCRIPT}")
     assert page.locator("main img").count() == 0
     visit(page, f"{served.url}/#{new_token(served.home, 'onlooker', '--may', 'ask echo')}")
@@ -174,24 +177,108 @@ def test_a_keyboard_is_enough(served: Served, window: Page) -> None:
     page = visit(window, served.url)
     page.keyboard.type(served.token)
     page.keyboard.press("Enter")
-    node = page.get_by_role("button", name="desk: active")
+    node = page.get_by_role("link", name="desk: active")
     expect(node).to_be_visible()
     while not node.evaluate("node => node === document.activeElement"):
         page.keyboard.press("Tab")
     page.keyboard.press("Enter")
-    expect(node).to_have_attribute("aria-pressed", "true")
-    while page.evaluate("document.activeElement.role") != "tab":
-        page.keyboard.press("Tab")
-    page.keyboard.press("End")
-    expect(page.get_by_role("tabpanel", name="Audit log")).to_contain_text("node.started")
+    expect(page.get_by_role("heading", name="desk", exact=True)).to_be_focused()
+    while page.evaluate("document.activeElement.textContent") != "Audit log":
+        page.keyboard.press("Shift+Tab")
+    page.keyboard.press("Enter")
+    expect(page.locator("#audit")).to_contain_text("node.started")
 
 
 def test_a_link_works_in_a_window_that_asks_who_you_are(served: Served, window: Page) -> None:
     page = visit(window, served.url)
     expect(page.get_by_role("heading", name="Sign in")).to_be_visible()
     page.goto(f"{served.url}/#{served.token}")  # which does not reload the page
-    expect(page.get_by_role("button", name="desk: active")).to_be_visible()
+    expect(page.get_by_role("link", name="desk: active")).to_be_visible()
     assert served.token not in page.url
+
+
+def test_a_shared_address_has_its_filter_but_no_token(served: Served, page: Page) -> None:
+    open_view(page, "Agents")
+    page.get_by_role("searchbox").fill(f"echo{served.token}")
+    expect(page).to_have_url(f"{served.url}/#/agents?q=echo")
+    visit(page, page.url)
+    page.get_by_label("Token", exact=True).fill(served.token)
+    page.keyboard.press("Enter")
+    expect(page.locator("#agent-list td:first-child")).to_contain_text(["echo"])
+    open_view(page, "Nodes")
+    page.go_back()
+    expect(page.get_by_role("searchbox")).to_have_value("echo")
+    page.get_by_role("button", name="Sign out").click()
+    expect(page.locator("#agent-list td")).to_have_count(0)
+
+
+def test_former_and_damaged_addresses_lead_to_a_view(served: Served, page: Page) -> None:
+    views = {"constructor": "Overview", "ask": "Request", "trouble": "Incidents", "jobs/a/%E0%A": "Jobs"}
+    for path, title in views.items():
+        page.goto(f"{served.url}/#/{path}")
+        expect(page.get_by_role("heading", level=1)).to_have_text(title)
+
+
+def test_all_requests_stay_below_the_prefix_of_a_reverse_proxy(served: Served) -> None:
+    requested = []
+
+    def proxy(route: Route) -> None:
+        requested.append(route.request.url)
+        route.continue_(url=route.request.url.replace("/prefix/", "/"))
+
+    with opened(served.browser) as page:
+        page.route("**", proxy)
+        page.goto(f"{served.url}/prefix/#{served.token}")
+        open_view(page, "Audit log")
+        expect(page.locator("#audit")).to_contain_text("node.started")
+        expect(page).to_have_url(f"{served.url}/prefix/#/audit")
+    assert all("/prefix/" in url for url in requested)
+
+
+def snapshot_of_200_nodes() -> LiveMesh:
+    """25 machines with 8 workers each, of which one is silent, and three processes that have ended."""
+    now = now_ms()
+    rates = NodeRates(**dict.fromkeys(NodeRates.__struct_fields__, 12))
+
+    def node(name: str, status: NodeStatus = NodeStatus.ACTIVE, **fields: object) -> LiveNode:
+        info = NodeInfo(node_id=name, status=status, address="", port=0, incarnation=now, last_heartbeat=now)
+        return LiveNode(replace(info, **fields), rates if status is NodeStatus.ACTIVE else None, [])
+
+    names = [f"host-{machine}/{worker}" for machine in range(1, 26) for worker in range(1, 9)]
+    ended = [
+        node("host-1/left", NodeStatus.DISCONNECTED, has_left=True),
+        node("host-1/crashed", NodeStatus.DISCONNECTED, last_heartbeat=now - 61_000),
+        node("container", NodeStatus.DISCONNECTED, last_heartbeat=now - 61_000, is_ephemeral=True),
+    ]
+    return LiveMesh(
+        at_ms=now,
+        node_id=names[0],
+        mesh="default",
+        version="",
+        status=MeshStatus(),
+        nodes=[*map(node, names[:-1]), node(names[-1], NodeStatus.INACTIVE), *ended],
+        agents=[],
+        agent_count=0,
+        traffic=[],
+        jobs_without_worker=[],
+        functions={"embed": names, "search": names[:80]},
+    )
+
+
+def test_200_nodes_fit_one_screen_by_machine_without_those_that_have_departed(served: Served) -> None:
+    event = b"event: mesh\ndata: " + msgspec.json.encode(snapshot_of_200_nodes()) + b"\n\n"
+    with opened(served.browser, viewport={"width": 1280, "height": 800}) as page:
+        page.route("**/v1/live", lambda route: route.fulfill(body=event))
+        page.goto(f"{served.url}/#{served.token}")
+        expect(page.locator("#map .node")).to_have_count(200)
+        expect(page.locator("#map .node").last).to_be_in_viewport()
+        expect(page.locator(".machine h3 a")).to_have_text([f"host-{number}" for number in (25, *range(1, 25))])
+        expect(page.locator(".machine").first).to_contain_text("embed")
+        open_view(page, "Nodes")
+        expect(page.locator("#node-list tr.member td:first-child")).to_have_text(["host-25/8"])
+        expect(page.locator("#departed")).to_contain_text("3 departed nodes")
+        page.get_by_role("link", name="host-2", exact=True).click()
+        expect(page.locator("#node-list tr.member")).to_have_count(8)
 
 
 def test_all_that_the_command_prints_can_be_pasted(served: Served, window: Page) -> None:
@@ -199,20 +286,23 @@ def test_all_that_the_command_prints_can_be_pasted(served: Served, window: Page)
     made = run("zmesh", "token", home=served.home)
     page.get_by_label("Token", exact=True).fill((made.stdout + made.stderr).decode())
     page.get_by_role("button", name="Open the dashboard").click()
-    expect(page.get_by_role("button", name="desk: active")).to_be_visible()
+    expect(page.get_by_role("link", name="desk: active")).to_be_visible()
 
 
-def test_a_telephone_shows_it_without_scrolling_sideways(page: Page) -> None:
+def test_each_view_has_the_page_to_itself_and_fits_a_phone(page: Page) -> None:
     page.set_viewport_size({"width": 360, "height": 740})
-    for tab in page.get_by_role("tab").all():
-        tab.click()
-        assert page.evaluate("document.documentElement.scrollWidth <= window.innerWidth"), tab.inner_text()
+    for name in page.locator("#menu a").all_text_contents():
+        open_view(page, name)
+        expect(page.locator(".view:visible")).to_have_count(1)
+        expect(page.locator("#map")).to_be_visible(visible=name == "Overview")
+        assert page.evaluate("document.documentElement.scrollWidth <= window.innerWidth"), name
+    page.set_viewport_size({"width": 1280, "height": 720})
 
 
 def test_who_may_not_see_something_gets_a_refusal(served: Served, window: Page) -> None:
     page = visit(window, f"{served.url}/#{new_token(served.home, 'guest', '--may', 'ask echo')}")
-    expect(page.get_by_role("tabpanel", name="Nodes")).to_contain_text("desk")
-    page.get_by_role("tab", name="Audit log").click()
-    expect(page.get_by_role("tabpanel")).to_contain_text("does not allow you to administer")
+    expect(page.locator("#map")).to_contain_text("desk")
+    open_view(page, "Audit log")
+    expect(page.locator("#view-error")).to_contain_text("does not allow you to administer")
     run("zmesh", "revoke-token", "guest", home=served.home)
     expect(page.locator("#refusal")).to_contain_text("invalid, expired or revoked")

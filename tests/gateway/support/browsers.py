@@ -60,8 +60,16 @@ def opened(browser: Browser, **settings: Any) -> Iterator[Page]:
     assert errors == [], f"the page has errors: {errors}"
 
 
+def open_view(page: Page, name: str, *links: str) -> None:
+    """Choose a view from the menu, and then follow links in it."""
+    page.locator("#menu").get_by_role("link", name=name).click()
+    page.get_by_role("heading", name=name, exact=True).wait_for()
+    for link in links:
+        page.get_by_role("link", name=link, exact=True).first.click()
+
+
 @contextmanager
-def page_of_node(home: Path, prepare: Callable[[AgentNetwork], Awaitable[None]]) -> Iterator[Page]:
+def page_of_node(browser: Browser, home: Path, prepare: Callable[[AgentNetwork], Awaitable[None]]) -> Iterator[Page]:
     """The live page of a node that runs in a thread, at the width of a phone."""
     link, ended = Future(), Future()
 
@@ -77,7 +85,7 @@ def page_of_node(home: Path, prepare: Callable[[AgentNetwork], Awaitable[None]])
     node = threading.Thread(target=lambda: asyncio.run(serve()))
     node.start()
     try:
-        with chromium() as browser, opened(browser, viewport={"width": 360, "height": 740}) as window:
+        with opened(browser, viewport={"width": 360, "height": 740}) as window:
             window.goto(link.result(PATIENCE_MS / 1000))
             yield window
     finally:

@@ -48,4 +48,60 @@ export const shortened = (text) => (text.length > MOST_SHOWN ? `${text.slice(0, 
 export const isText = (json) => json.startsWith('"');
 
 /** A text as it is, and any other value as JSON in lines. */
-export const valueInWords = (json) => shortened(json === '""' ? json : isText(json) ? JSON.parse(json) : indented(json));
+export const valueInWords = (json) =>
+  shortened(json === '""' ? json : isText(json) ? JSON.parse(json) : indented(json));
+
+/** Write a string, or hide its element if it is empty. */
+export function writeOrHide(target, text) {
+  write(target, text);
+  target.hidden = !text;
+}
+
+/** Give `parent` one child per item. A child lasts as long as its key, so focus and selection survive an update. */
+export function reconcile(parent, items, keyOf, create, update) {
+  const keys = items.map((item, index) => String(keyOf(item, index)));
+  const wanted = new Set(keys);
+  const existing = new Map();
+  for (const child of [...parent.children]) {
+    if (wanted.delete(child.dataset.key)) existing.set(child.dataset.key, child);
+    else child.remove();
+  }
+  let next = parent.firstElementChild;
+  items.forEach((item, index) => {
+    const child = existing.get(keys[index]) ?? create(item);
+    existing.delete(keys[index]);
+    set(child, { "data-key": keys[index] });
+    update(child, item);
+    if (child === next) next = child.nextElementSibling;
+    else parent.insertBefore(child, next);
+  });
+}
+
+export const byIndex = (_, index) => index;
+
+/** Fill an element with a comma-separated list of [text, address]. An entry without an address is plain text. */
+export function writeLinks(target, links, limit = Infinity) {
+  const shown = links.length > limit ? [...links.slice(0, limit), [`${links.length - limit} more`]] : links;
+  target.classList.add("links");
+  reconcile(
+    target,
+    shown,
+    ([, address], index) => `${index} ${address}`,
+    ([, address]) => (address ? element("a", { href: address }) : element("span")),
+    (child, [text]) => write(child, text),
+  );
+}
+
+/** Fill a description list. A value is a string or a list for `writeLinks`; empty ones are left out. */
+export function writeFacts(list, facts) {
+  reconcile(
+    list,
+    Object.entries(facts).filter(([, value]) => value?.length),
+    ([term]) => term,
+    () => element("div", {}, element("dt"), element("dd")),
+    (row, [term, value]) => {
+      write(row.firstChild, term);
+      writeLinks(row.lastChild, Array.isArray(value) ? value : [[value]], 12);
+    },
+  );
+}

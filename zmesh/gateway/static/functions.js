@@ -1,218 +1,204 @@
-// The tab "Functions" of the live page: a list, a form for the chosen function, and what its call brings.
+// The list of functions, and the page of one function with its last hour.
 
-import { $, element, isText, set, shortened, valueInWords, write } from "./elements.js";
-import { fieldsOf, linked, markField, objectOf, parsed, typeInWords } from "./fields.js";
+import { CallForm } from "./call.js";
+import { chart, drawChart, sparkline } from "./charts.js";
+import { $, byIndex, element, reconcile, set, write, writeFacts, writeOrHide } from "./elements.js";
+import { linked, parsed, typeInWords } from "./fields.js";
+import { read, readIfAllowed, readText } from "./gateway.js";
+import { fillJobs, nextRun } from "./jobs.js";
+import { compareNames, groupBy, oneLine, sum } from "./mesh.js";
+import { fillAgents, nodeLink } from "./nodes.js";
+import { functionHref, href, queryOf, withFilters } from "./routes.js";
+import { MAX_ROWS, amount, duration, fill, known, links, matches, moment, text, truncation, whole } from "./tables.js";
 
-const MOST_LISTED = 200; // functions: more would keep the browser busy
-const MOST_ITEMS = 2000; // of a stream that are shown: the last ones
-const FILTERED_FROM = 8; // functions
+const MAX_FAILURES = 5;
+const OPTION_NAMES = {
+  retries: "Retries",
+  time_limit_s: "Time limit (seconds)",
+  schedule: "Schedule",
+  timezone: "Time zone",
+  rate_limit: "Rate limit",
+  concurrency_key: "Concurrency key",
+  concurrency_per_key: "Concurrency per key",
+};
+const percent = new Intl.NumberFormat(undefined, { style: "percent", maximumSignificantDigits: 2 });
 
-const items = (count) => `${count} item${count === 1 ? "" : "s"}`;
+/** Of a function's calls and jobs, the series with more work; jobs if there is a tie. */
+const busiest = (histories) =>
+  histories.reduce((one, other) => (sum(one.finished) > sum(other.finished) ? one : other));
 
-export class FunctionsTab {
-  #gateway;
-  #showJob;
-  #listed = ""; // as the gateway has sent it
-  #functions = [];
-  #chosen = null;
-  #fields = [];
-  #running = null; // the AbortController of the call
-
-  /** `gateway` has `call` and `events`, which send the token. `showJob` gets a job that was started. */
-  constructor(gateway, showJob) {
-    this.#gateway = gateway;
-    this.#showJob = showJob;
-    $("spawn").addEventListener("click", () => this.#running || this.#spawn());
-    $("function-filter").addEventListener("input", () => this.#showList());
-    $("cancel").addEventListener("click", () => this.#running?.abort());
-    $("call").addEventListener("submit", (event) => {
-      event.preventDefault();
-      if (!this.#running) this.#call();
-    });
-    $("call").addEventListener("keydown", (event) => {
-      if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) $("call").requestSubmit();
-      if (event.key === "Escape") this.#running?.abort();
-    });
-  }
-
-  /** Look at what there is. What somebody has typed stays, unless the function has other parameters now. */
-  async load() {
-    const listed = await (await this.#gateway.call("v1/functions")).text();
-    if (listed === this.#listed) return;
-    this.#listed = listed;
-    this.#functions = parsed(listed);
-    const now = this.#chosen ? this.#functions.find(({ name }) => name === this.#chosen.name) : this.#functions[0];
-    const hasChanged = now && JSON.stringify(now.arguments) !== JSON.stringify(this.#chosen?.arguments);
-    if (hasChanged) this.#makeFields(now);
-    if (this.#chosen || now) this.#describe(now ?? { ...this.#chosen, nodes: [] });
-    this.#showList();
-  }
-
-  /** The next token may not see what this one has seen. */
-  forget() {
-    this.#leaveCall();
-    [this.#listed, this.#functions, this.#chosen] = ["", [], null];
-    $("function-list").replaceChildren();
-    $("fields").replaceChildren();
-    $("function-browser").hidden = true;
-  }
-
-  #showList() {
-    const wanted = $("function-filter").value.toLowerCase();
-    const found = this.#functions.filter((each) => `${each.name}\n${each.description}`.toLowerCase().includes(wanted));
-    const focused = document.activeElement.dataset.name;
-    $("function-browser").hidden = !this.#chosen;
-    $("no-functions").hidden = Boolean(this.#chosen);
-    $("function-filter").hidden = this.#functions.length < FILTERED_FROM && !wanted;
-    $("function-list").replaceChildren(...found.slice(0, MOST_LISTED).map((each) => this.#entry(each)));
-    [...$("function-list").querySelectorAll("button")].find((each) => each.dataset.name === focused)?.focus();
-    const more = found.length > MOST_LISTED ? `${found.length - MOST_LISTED} more: filter to find them.` : "";
-    write($("function-note"), wanted && !found.length ? "No function matches." : more);
-  }
-
-  #entry(info) {
-    const button = element(
-      "button",
-      { type: "button", "data-name": info.name, "aria-current": info.name === this.#chosen?.name },
-      element("span", { class: "code" }, info.name),
-      " ",
-      element("span", { class: "note" }, info.description.split("\n")[0]),
-    );
-    button.addEventListener("click", () => {
-      if (info.name !== this.#chosen.name) {
-        this.#leaveCall();
-        this.#makeFields(info);
-        this.#describe(info);
-        this.#showList();
-      }
-      (this.#fields[0] ?? $("start")).focus();
-    });
-    return element("li", {}, button);
-  }
-
-  #describe(info) {
-    this.#chosen = info;
-    const where = info.nodes.length ? `Served by ${info.nodes.join(", ")}.` : "No node currently serves this function.";
-    $("spawn").hidden = !info.durable;
-    write($("function-name"), info.name);
-    write($("function-text"), info.description.replace(/(?<=\S)\n(?=[^\s*-])/g, " ")); // paragraphs and lists stay
-    write($("function-facts"), `${info.stream ? "Streams" : "Returns"} ${typeInWords(linked(info.result))}. ${where}`);
-  }
-
-  #makeFields(info) {
-    this.#fields = fieldsOf(linked(info.arguments));
-    $("fields").replaceChildren(...this.#fields.map((field) => field.element));
-  }
-
-  async #call() {
-    const body = objectOf(this.#fields);
-    if (body === null) return;
-    const running = new AbortController();
-    const outcome = new Outcome();
-    const options = { method: "POST", body, signal: running.signal, headers: { Accept: "text/event-stream" } };
-    this.#setRunning(running);
-    try {
-      for await (const [name, json] of this.#gateway.events(`v1/request/${encodeURIComponent(this.#chosen.name)}`, options)) {
-        if (name === "progress") outcome.progress(JSON.parse(json));
-        if (name === "item") outcome.item(json);
-        if (name === "result") outcome.result(json);
-        if (name === "error") throw Object.assign(new Error(JSON.parse(json).text), { problem: JSON.parse(json) });
-        if (name === "end") return outcome.end("Done");
-      }
-      throw new Error("the gateway closed the connection before the call finished");
-    } catch (error) {
-      if (running.signal.aborted) outcome.end("Cancelled");
-      else this.#explain(error, outcome);
-    } finally {
-      if (this.#running === running) this.#setRunning(null);
-    }
-  }
-
-  async #spawn() {
-    const body = objectOf(this.#fields);
-    if (body === null) return;
-    const running = new AbortController();
-    const outcome = new Outcome();
-    this.#setRunning(running);
-    try {
-      const path = `v1/jobs/${encodeURIComponent(this.#chosen.name)}`;
-      const job = await (await this.#gateway.call(path, { method: "POST", body, signal: running.signal })).json();
-      $("outcome").replaceChildren();
-      this.#showJob(job);
-    } catch (error) {
-      if (running.signal.aborted) outcome.end("Stopped waiting", "The job may have started: check the Jobs tab.");
-      else this.#explain(error, outcome);
-    } finally {
-      if (this.#running === running) this.#setRunning(null);
-    }
-  }
-
-  #explain(error, outcome) {
-    if (markField(this.#fields, error)) $("outcome").replaceChildren();
-    else outcome.end(error.problem?.error === "InvalidArguments" ? "Refused" : "Failed", error.message);
-  }
-
-  #setRunning(running) {
-    if (!running && document.activeElement === $("cancel")) $("start").focus();
-    this.#running = running;
-    $("cancel").hidden = !running;
-    // A disabled button would lose the focus.
-    for (const each of [$("start"), $("spawn")]) set(each, { "aria-disabled": Boolean(running) });
-  }
-
-  #leaveCall() {
-    this.#running?.abort();
-    this.#setRunning(null);
-    $("outcome").replaceChildren();
-  }
+/** One row per function, with its calls and jobs added up. */
+export function summariesOf(histories) {
+  return [...groupBy(histories, (each) => each.function)].map(([name, own]) => {
+    const total = (field) => own[0][field].map((_, minute) => sum(own, (each) => each[field][minute]));
+    const minutes = [total("finished"), total("errors")];
+    return {
+      name,
+      minutes,
+      finished: sum(minutes[0]),
+      errors: sum(minutes[1]),
+      queued: total("queued").at(-1),
+      main: busiest(own),
+    };
+  });
 }
 
-/** What one call has brought so far. */
-class Outcome {
-  #began = performance.now();
-  #count = 0;
-  #state = element("p", { class: "note", role: "status" }, "Waiting for the result …");
-  #bar = element("progress", { "aria-label": "Progress" });
-  #value = element("pre", { tabindex: 0, hidden: "" });
-  #isScrolling = false;
+const FUNCTION_COLUMNS = [
+  (cell, { name, description }) => {
+    if (!cell.firstChild)
+      cell.append(element("a", { class: "name", href: functionHref(name) }), element("p", { class: "note" }));
+    write(cell.firstChild, name);
+    write(cell.lastChild, description?.split("\n")[0].slice(0, 200));
+  },
+  (cell, { minutes }) => sparkline(cell, ...minutes),
+  text(({ finished }) => amount(finished)),
+  (cell, { errors }) => {
+    cell.classList.toggle("bad", errors > 0);
+    write(cell, amount(errors));
+  },
+  text(({ main }) => known(main.hour_p50_ms, duration)),
+  text(({ main }) => known(main.hour_p95_ms, duration)),
+  text(({ queued }) => amount(queued)),
+];
 
-  constructor() {
-    $("outcome").replaceChildren(this.#state, this.#bar, this.#value);
-    $("outcome").scrollIntoView({ block: "nearest" });
-  }
+export const fillFunctions = (table, rows, empty) => fill(table, rows, (row) => row.name, FUNCTION_COLUMNS, empty);
 
-  progress({ fraction, text }) {
-    if (fraction !== null) this.#bar.value = fraction;
-    write(this.#state, [fraction !== null && `${Math.round(fraction * 100)} %`, text].filter(Boolean).join(": "));
-  }
+export const functionList = {
+  async load({ filters }) {
+    const [functions, histories] = await Promise.all([read("v1/functions"), read("v1/function-history")]);
+    const descriptions = new Map(functions.map((info) => [info.name, info.description]));
+    const rows = summariesOf(histories)
+      .map((row) => ({ ...row, description: descriptions.get(row.name) ?? "" }))
+      .filter((row) => matches(filters.q, row.name, row.description))
+      .sort((one, other) => compareNames(one.name, other.name));
+    const none =
+      "There is no function that this token may call. Decorate one with @zmesh.function, and run zmesh-node --agent MODULE.";
+    fillFunctions($("function-list"), rows.slice(0, MAX_ROWS), filters.q ? "No function matches." : none);
+    writeOrHide($("function-note"), truncation(rows.length, "function"));
+  },
+};
 
-  result(json) {
-    this.#value.hidden = false;
-    this.#value.append(valueInWords(json));
-  }
+const form = new CallForm();
 
-  /** Texts flow on, as the tokens of a model do. Each other value gets a line. */
-  item(json) {
-    const box = this.#value;
-    box.hidden = false;
-    if (!this.#isScrolling) {
-      const isAtEnd = box.scrollHeight - box.scrollTop - box.clientHeight < 40; // it costs a layout: once a frame
-      this.#isScrolling = true;
-      requestAnimationFrame(() => {
-        this.#isScrolling = false;
-        if (isAtEnd) box.scrollTop = box.scrollHeight;
-      });
-    }
-    box.append(element(isText(json) ? "span" : "div", {}, shortened(isText(json) ? JSON.parse(json) : json)));
-    if (!this.#count++ && this.#bar.position < 0) write(this.#state, "Receiving …");
-    if (this.#count > MOST_ITEMS) box.firstChild.remove();
-  }
+export const functionPage = {
+  reset: () => form.reset(),
 
-  end(word, reason = "") {
-    const seconds = (performance.now() - this.#began) / 1000;
-    const took = seconds < 1 ? `${Math.ceil(seconds * 1000)} ms` : `${seconds.toFixed(1)} s`;
-    const shown = this.#count > MOST_ITEMS ? `, of which these are the last ${MOST_ITEMS}` : "";
-    write(this.#state, `${word} after ${took}${this.#count ? ` and ${items(this.#count)}${shown}` : ""}.`);
-    this.#bar.replaceWith(reason ? element("p", { class: "failure", role: "alert" }, reason) : "");
-  }
+  update({ agents }, { parts: [, name] }) {
+    const workers = agents.filter(({ info }) => info.capabilities[0] === name);
+    const errors = workers.flatMap(({ info, errors }) =>
+      errors.map(([at, message]) => ({ at, message, node: info.node_id })),
+    );
+    const columns = [
+      links((each) => [nodeLink(each.node)]),
+      text((each) => moment(each.at)),
+      text((each) => oneLine(each.message)),
+    ];
+    errors.sort((one, other) => other.at - one.at);
+    write($("function-title"), name);
+    $("function-errors").hidden = !errors.length;
+    fill($("function-errors").querySelector("table"), errors.slice(0, MAX_FAILURES), byIndex, columns, "");
+    fillAgents($("function-workers"), workers, "No workers are listed for this function.");
+  },
+
+  async load({ parts: [, name], filters }) {
+    const [functions, histories] = await Promise.all([
+      readText("v1/functions"),
+      read(`v1/function-history${queryOf({ function: name })}`),
+    ]);
+    const info = parsed(functions).find((each) => each.name === name);
+    const hasJobs = info?.durable || histories.some((each) => each.kind === "jobs");
+    const missing = histories[0]?.missing_nodes.slice(0, 10).join(", ");
+    const incomplete =
+      missing &&
+      `The numbers may be too low, because these workers are unreachable or run an earlier version: ${missing}.`;
+    writeOrHide(
+      $("function-warning"),
+      info ? incomplete : "No node currently serves this function, or this token may not call it.",
+    );
+    writeOrHide($("function-text"), info?.description.replace(/(?<=\S)\n(?=[^\s*-])/g, " ")); // paragraphs and lists stay
+    if (info) form.show(info);
+    showHistory(histories, filters.kind);
+    writeFacts($("function-facts"), {
+      ...(info && {
+        [info.stream ? "Streams" : "Returns"]: typeInWords(linked(info.result)),
+        Workers: whole.format(info.nodes.length),
+      }),
+      ...Object.fromEntries(
+        Object.entries(info?.job_options ?? {}).map(([option, value]) => [
+          OPTION_NAMES[option] ?? option,
+          String(value),
+        ]),
+      ),
+      ...(hasJobs && (await loadJobs(name))),
+    });
+  },
+};
+
+/** List the function's failed jobs. Returns the facts about its jobs. */
+async function loadJobs(name) {
+  const failedPath = `v1/jobs${queryOf({ function: name, state: "failed", count: MAX_FAILURES })}`;
+  const [failed, counts, schedules] = await Promise.all(
+    [failedPath, "v1/job-counts", "v1/job-schedules"].map(readIfAllowed),
+  );
+  const count = counts?.find((each) => each.function === name);
+  const schedule = schedules?.find((each) => each.function === name);
+  const link = (label, state) => [label, href(["jobs"], { function: name, state })];
+  const states = ["queued", "running", "asking", "blocked", "failed"].filter((state) => count?.[state]);
+  $("function-failures").hidden = !failed?.length;
+  fillJobs($("function-failures").querySelector("table"), failed ?? [], "");
+  writeOrHide($("function-obstacle"), count?.obstacle);
+  return {
+    "Next run": schedule && [[nextRun(schedule), href(["schedules"])]],
+    Jobs: [...states.map((state) => link(`${whole.format(count[state])} ${state}`, state)), link("all")],
+  };
+}
+
+function showHistory(histories, kind) {
+  const history = histories.length ? (histories.find((each) => each.kind === kind) ?? busiest(histories)) : null;
+  reconcile(
+    $("function-kinds"),
+    histories.length > 1 ? histories : [],
+    (each) => each.kind,
+    (each) => element("a", { href: withFilters({ kind: each.kind }) }, each.kind === "jobs" ? "Jobs" : "Calls"),
+    (link, each) => set(link, { "aria-current": each === history }),
+  );
+  reconcile($("charts"), history ? chartsOf(history) : [], byIndex, chart, drawChart);
+}
+
+function chartsOf(history) {
+  const unit = history.kind === "jobs" ? "job attempts" : "calls";
+  const finished = sum(history.finished);
+  const errors = sum(history.errors);
+  const charts = [
+    {
+      title: "Rate",
+      headline: amount(finished),
+      note: `${unit} in the last hour, by minute`,
+      series: [{ name: unit, tone: "accent", values: history.finished }],
+    },
+    {
+      title: "Errors",
+      headline: amount(errors),
+      note: errors ? `in the last hour, ${percent.format(errors / finished)} of all ${unit}` : "in the last hour",
+      series: [{ name: "failed", tone: "bad", values: history.errors }],
+    },
+    {
+      title: "Latency",
+      headline: known(history.hour_p50_ms, duration),
+      note: `p50, and ${known(history.hour_p95_ms, duration)} p95 (faint bars)`,
+      format: duration,
+      minTop: 0.2,
+      series: [
+        { name: "p95", tone: "light", values: history.p95_ms },
+        { name: "p50", tone: "accent", values: history.p50_ms },
+      ],
+    },
+    {
+      title: "Queue",
+      headline: amount(Math.max(...history.queued)),
+      note: "at its longest in the last hour",
+      series: [{ name: "queued", tone: "warn", values: history.queued }],
+    },
+  ];
+  return charts.map((each) => ({ format: amount, startMs: history.start_ms, ...each }));
 }

@@ -1,6 +1,6 @@
-// Tables of the live page, and the numbers and times in them.
+// Tables of the dashboard, and the numbers and times in them.
 
-import { element, set, write } from "./elements.js";
+import { element, reconcile, set, write, writeLinks } from "./elements.js";
 
 // -- numbers and times ----------------------------------------------------------------------------------------------
 
@@ -19,31 +19,62 @@ export function moment(ms) {
   return at.toDateString() === new Date().toDateString() ? at.toLocaleTimeString() : at.toLocaleString();
 }
 
+const UNITS = [
+  [172_800_000, 86_400_000, "days"],
+  [7_200_000, 3_600_000, "h"],
+  [120_000, 60_000, "min"],
+  [1000, 1000, "s"],
+];
+
+export function duration(ms) {
+  if (ms > 0 && ms < 0.1) return `${whole.format(1000 * ms)} µs`;
+  const [, size, unit] = UNITS.find(([from]) => ms >= from) ?? [0, 1, "ms"];
+  return `${amount(Math.max(0, ms) / size)} ${unit}`;
+}
+
 export function plural(count, noun) {
   return `${whole.format(count)} ${noun}${count === 1 ? "" : "s"}`;
 }
 
 // -- tables ---------------------------------------------------------------------------------------------------------
 
+export const MAX_ROWS = 200; // more would keep the browser busy
+
+export const truncation = (count, noun) =>
+  count > MAX_ROWS ? `Showing ${MAX_ROWS} of ${plural(count, noun)}: filter to find others.` : "";
+export const matches = (filter = "", ...values) =>
+  values.some((value) => String(value).toLowerCase().includes(filter.trim().toLowerCase()));
+
 /** Fill a table. A column is a function that writes a cell; rows stay as long as their keys do, with the focus. */
 export function fill(table, items, keyOf, columns, nothing) {
   const body = table.tBodies[0];
-  const classes = [...table.tHead.rows[0].cells].map((cell) => cell.className);
-  const rows = new Map([...body.rows].map((row) => [row.dataset.key, row]));
-  items.forEach((item, number) => {
-    const key = String(keyOf(item));
-    const row =
-      rows.get(key) ?? element("tr", { "data-key": key }, ...classes.map((name) => element("td", { class: name })));
-    rows.delete(key);
-    columns.forEach((column, place) => column(row.cells[place], item));
-    if (body.rows[number] !== row) body.insertBefore(row, body.rows[number] ?? null);
-  });
-  for (const row of rows.values()) row.remove();
-  if (!items.length)
-    body.append(element("tr", { "data-key": "" }, element("td", { class: "none", colspan: classes.length }, nothing)));
+  const headings = [...table.tHead.rows[0].cells];
+  const newRow = () =>
+    element(
+      "tr",
+      {},
+      ...headings.map((each) => element("td", { class: each.className, "data-label": each.textContent })),
+    );
+  const emptyRow = () => element("tr", {}, element("td", { class: "none", colspan: headings.length }));
+  if (items.length)
+    reconcile(body, items, keyOf, newRow, (row, item) =>
+      columns.forEach((column, index) => column(row.cells[index], item)),
+    );
+  else
+    reconcile(
+      body,
+      [nothing],
+      () => "",
+      emptyRow,
+      (row) => write(row.firstChild, nothing),
+    );
 }
 
 export const text = (of) => (cell, item) => write(cell, of(item));
+export const links =
+  (of, limit = 6) =>
+  (cell, item) =>
+    writeLinks(cell, of(item), limit);
 
 /** A cell with a button, which is made once. */
 export function button(of, label, press, look = "plain") {
