@@ -167,7 +167,8 @@ nav:
           - Policy files: reference/policy.md
           - Files and backups: reference/files.md
           - Incidents: reference/incidents.md
-          - Metrics, spans and the dashboard: reference/metrics.md
+          - Metrics and spans: reference/metrics.md
+          - The dashboard: reference/dashboard.md
       - Python API:
           - Overview: reference/api/README.md
           - reference/api/functions.md
