@@ -144,6 +144,49 @@ def test_a_vote_is_taken_away_only_when_another_node_can_have_it() -> None:
     assert group.after(1, "a b d") == "a b d"
 
 
+@pytest.mark.parametrize(
+    "phases",
+    [
+        pytest.param([(50, "a b"), (70, "a b d")], id="on probation"),
+        pytest.param([(55, "a b d"), (55, "a b"), (70, "a b d")], id="restarting"),
+        pytest.param([(55, "a b d"), (15, "a b ^d"), (30, "a b d")], id="briefly relayed"),
+        pytest.param([(70, "a b ^c d")], id="for a relayed voter"),
+    ],
+)
+def test_three_voters_remain_until_a_spare_node_is_eligible(phases: list[tuple[int, str]]) -> None:
+    group = Group("a b c")
+    group.after(100, "a b c")
+    assert {group.after(1, there) for seconds, there in phases for _ in range(seconds)} == {"a b c", "a b d"}
+
+
+def test_each_wait_for_a_spare_node_ends_after_five_minutes() -> None:
+    group = Group("a b c")
+    for _ in range(2):
+        assert group.after(100, "a b c") == "a b c"
+        assert group.after(360, "a b d", are_ready=False) == "a b c"
+        assert group.after(1, "a b d", are_ready=False) == "a"
+
+
+def test_a_spare_node_that_is_down_for_a_minute_is_not_awaited() -> None:
+    group = Group("a b c")
+    group.after(30, "a b d", are_ready=False)
+    assert group.after(59, "a b") == "a b c"
+    assert group.after(1, "a b") == "a"
+
+
+@pytest.mark.parametrize(("damaged", "choices"), [(["c"], {}), ([], {"c": False})])
+def test_a_damaged_or_removed_voter_does_not_wait_for_a_spare(damaged: list[str], choices: dict[str, bool]) -> None:
+    assert Group("a b c", choices).after(2, "a b c d", damaged, are_ready=False) == "a"
+
+
+def test_a_reelected_leader_does_not_add_up_separate_outages() -> None:
+    group = Group("a b c")
+    group.after(5, "a b")
+    group.now += 100
+    group.planner.see(group.now, nodes_of("a b c"), group.present.voters)  # as a follower
+    assert group.after(59, "a b") == "a b c"
+
+
 def test_a_vote_returns_to_the_machine_that_had_it() -> None:
     group = Group("a b c")
     assert group.after(20, "a b d") == "a b d"

@@ -182,6 +182,23 @@ async def test_five_machines_vote_and_outlast_the_loss_of_two(mesh: SimulatedMes
 
 @pytest.mark.slow
 @simulated
+async def test_three_voters_remain_while_the_replacement_of_a_lost_one_restarts(mesh: SimulatedMesh) -> None:
+    _, survivor, _, spare = [await mesh.node(name) for name in "abcd"]
+    await survivor.state.strong("plan").put(b"go")
+    await voters_become(survivor, "abc")
+    await spare.leave_network()
+    mesh.simulation.cut("a")
+    await asyncio.sleep(40.0)  # the spare's probation now ends after the lost voter's minute
+    await spare.join_network(survivor.info().addresses)
+    voters: set[str] = set()
+    while voters != set("bcd"):
+        await asyncio.sleep(1.0)
+        voters = {voter.node_id for voter in (await survivor.state.strong_status()).voters}
+        assert len(voters) >= 3
+
+
+@pytest.mark.slow
+@simulated
 async def test_the_choice_of_an_operator_outlasts_its_leader(mesh: SimulatedMesh) -> None:
     a, _, _, d = [await mesh.node(name, voter_count=3 if name == "a" else 1) for name in "abcd"]
     await a.state.strong("plan").put(b"go")

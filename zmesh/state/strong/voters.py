@@ -43,6 +43,7 @@ class VoterSettings(Struct, frozen=True):
     stay_s: float = 60.0  # and, at most, before it gets a vote, since it may be a short program
     replace_after_s: float = 10.0  # how long a member must be gone before a spare node replaces it,
     drop_after_s: float = 60.0  # and before it is removed without a replacement, if there is no spare node
+    await_spare_s: float = 300.0  # how long a reduction to one voter can be postponed; scripts may come and go forever
     together_s: float = 5.0  # a voter that leaves trusts a node that has started no later than this after it
     relayed_s: float = 20.0  # how long a voter keeps its vote with relays: those outlast a short fault by some seconds
 
@@ -201,6 +202,39 @@ class _RelayedNodes:
         ]
 
 
+class _SpareNodes:
+    """The nodes without a vote that may soon be able to get one, and how long the leader has waited for them.
+
+    A spare node counts during its probation and while it catches up. It also counts for ``drop_after_s`` after it was
+    last directly reachable, since it may only be restarting.
+    """
+
+    def __init__(self, settings: VoterSettings) -> None:
+        self._settings = settings
+        self._last_seen: dict[str, tuple[AvailableNode, float]] = {}
+        self._waiting_since = -inf
+        self._last_waited_at = -inf
+
+    def see(self, now: float, available: Sequence[AvailableNode], voters: Container[str]) -> None:
+        self._last_seen |= {node.name: (node, now) for node in available if not node.is_relayed}
+        self._last_seen = {
+            name: (node, seen_at)
+            for name, (node, seen_at) in self._last_seen.items()
+            if name not in voters and now - seen_at < self._settings.drop_after_s
+        }
+
+    @property
+    def nodes(self) -> list[AvailableNode]:
+        return [node for node, _ in self._last_seen.values()]
+
+    def keep_waiting(self, now: float) -> bool:
+        """Record that the leader is waiting for a spare node. Returns False once that wait has timed out."""
+        if now - self._last_waited_at > self._settings.replace_after_s:  # the previous wait has ended
+            self._waiting_since = now
+        self._last_waited_at = now
+        return now - self._waiting_since < self._settings.await_spare_s
+
+
 class VoterPlanner:
     """Decides for the leader which nodes should be in the group. It plans one change at a time, as Raft requires.
 
@@ -222,6 +256,7 @@ class VoterPlanner:
             str, tuple[int, float]
         ] = {}  # by node: the number that it asks for, and when it last did
         self._relayed = _RelayedNodes(settings)
+        self._spares = _SpareNodes(settings)
 
     # -- on every node, since it may become the leader -----------------------------------------------------------------
 
@@ -231,6 +266,7 @@ class VoterPlanner:
             self._began_at = now
         began_at = self._began_at
         self._relayed.see(now, available, voters)
+        self._spares.see(now, available, voters)
         for name in voters:
             self._voted.setdefault(name, began_at)
         # The last call may be long ago, and the nodes that were up then have been up until now.
@@ -251,6 +287,8 @@ class VoterPlanner:
             self._away_s.pop(oldest, None)
         self._up_since = {node.name: self._up_since.get(node.name, now) for node in available}
         names = self._up_since
+        # A member may return while another node leads. Its next outage must not count from the previous one.
+        self._gone_since = {name: since for name, since in self._gone_since.items() if name not in names}
         lately = now - self._settings.drop_after_s
         self._requested_counts = {
             name: requested_count
@@ -321,7 +359,11 @@ class VoterPlanner:
             voters = [node.name for node in fit if node.name in present.voters][:1]
             if not voters:
                 return None
-        elif not voters or self._should_wait(now, present, voters, soon, damaged, voter_plan):
+        elif (
+            not voters
+            or self._should_wait(now, present, voters, soon, damaged, voter_plan)
+            or (len(voters) < MIN_VOTERS and self._awaits_spare(now, present, fit, damaged, voter_plan))
+        ):
             voters = list(present.voters)
         elif len(present.voters) == 1 and len(voters) > MIN_VOTERS and successors is None:
             # The majority of five would be three nodes that have never voted. With three, one of those is enough.
@@ -357,6 +399,23 @@ class VoterPlanner:
         # Three voters that are all up outlast a failure, and three of five do not.
         is_safer = len(voters) >= MIN_VOTERS and 2 * (len(gone) + 1) > len(present.voters)
         return gone_s < (self._settings.drop_after_s if is_fewer and not is_safer else self._settings.replace_after_s)
+
+    def _awaits_spare(
+        self,
+        now: float,
+        present: Configuration,
+        fit: Sequence[AvailableNode],
+        damaged: Container[str],
+        voter_plan: VoterPlan,
+    ) -> bool:
+        """Whether to postpone a reduction to one voter, which would commit each write on a single disk."""
+        is_urgent = any(name in damaged or voter_plan.is_removed(name) for name in present.voters)
+        if is_urgent or len(present.voters) < MIN_VOTERS:
+            return False
+        candidates = [node for node in fit if node.name in present.voters]
+        candidates += [node for node in self._spares.nodes if node.name not in damaged]
+        expected = choose_voters(candidates, voter_plan, self._max_voters(present.voters))
+        return len(expected) >= MIN_VOTERS and self._spares.keep_waiting(now)
 
     def _members(
         self,
