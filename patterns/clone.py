@@ -806,6 +806,58 @@ class CloneServerMachine(PatternMachine[Any]):
 
 # -- the machine of a server that has a peer ---------------------------------------------------------------------------
 
+UNCONFIRMED_S: Final = 1.0  # an active server that still publishes this long after a change has applied or dropped it
+
+
+class _PendingChanges:
+    """The changes that a passive server has received from clients, and that the active server has not published.
+
+    The Guide's clients send each change once, to both servers. The passive server applies these changes when it takes
+    over, or they would be lost. A change and its update can arrive in either order, and are matched by their UUID.
+    """
+
+    def __init__(self) -> None:
+        self._changes: OrderedDict[bytes, tuple[float, Frames]] = OrderedDict()  # by UUID, with the time of arrival
+        self._size_bytes = 0
+        self._published: OrderedDict[bytes, None] = OrderedDict()
+
+    def add(self, now: float, frames: Frames) -> None:
+        change = decode_update(frames)
+        if change is None or not change.uuid or change.uuid in self._published or change.uuid in self._changes:
+            return
+        self._changes[change.uuid] = (now, frames)
+        self._size_bytes += sum(map(len, frames))
+        while len(self._changes) > MAX_REMEMBERED or self._size_bytes > BACKLOG_BYTES:
+            self._remove(next(iter(self._changes)))
+
+    def confirm(self, now: float, frames: Frames) -> None:
+        """Handle an update or a heartbeat of the active server."""
+        update = decode_update(frames)
+        if update is not None and update.uuid:
+            self._published[update.uuid] = None
+            if len(self._published) > MAX_REMEMBERED:
+                self._published.popitem(last=False)
+            if update.uuid in self._changes:
+                self._remove(update.uuid)
+        while self._changes:
+            uuid, (arrived_at, _) = next(iter(self._changes.items()))
+            if now - arrived_at < UNCONFIRMED_S:
+                break
+            self._remove(uuid)
+
+    def take_all(self) -> list[Frames]:
+        changes = [frames for _, frames in self._changes.values()]
+        self.clear()
+        return changes
+
+    def clear(self) -> None:
+        self._changes.clear()
+        self._size_bytes = 0
+
+    def _remove(self, uuid: bytes) -> None:
+        _, frames = self._changes.pop(uuid)
+        self._size_bytes -= sum(map(len, frames))
+
 
 class ClonePairMachine(PatternMachine[Any]):
     """One of a pair. While ``star`` is active, ``server`` serves clients; else ``client`` copies the other's map."""
@@ -815,6 +867,7 @@ class ClonePairMachine(PatternMachine[Any]):
         self.star = star
         self.client = client
         self._was_active = False
+        self._pending = _PendingChanges()
 
     @property
     def is_active(self) -> bool:
@@ -829,6 +882,8 @@ class ClonePairMachine(PatternMachine[Any]):
         effects: list[Effect[Any]] = []
         if now >= self.star.next_deadline():  # a server that was suspended has to notice that before it serves anybody
             effects = self._switch_role(now, self.star.handle_timeout(now))
+        if not self.is_active:
+            self._track_pending(now, socket, frames)
         if socket not in (SNAPSHOTS, UPDATES, CHANGES):
             return [*effects, *([] if self.is_active else self.client.receive(now, socket, frames))]
         # A passive server without a copy must not take over: it would serve an empty map, and clients would delete
@@ -862,6 +917,14 @@ class ClonePairMachine(PatternMachine[Any]):
         machine = self.server if self.is_active else self.client
         return min(self.star.next_deadline(), machine.next_deadline())
 
+    def _track_pending(self, now: float, socket: str, frames: Frames) -> None:
+        if socket == CHANGES:
+            self._pending.add(now, frames)
+        elif socket == update_socket(0):
+            self._pending.confirm(now, frames)
+        elif socket == snapshot_socket(0):  # a snapshot has no UUIDs, and may have newer values of the same keys
+            self._pending.clear()
+
     def _switch_role(self, now: float, effects: list[Effect[Any]]) -> list[Effect[Any]]:
         """Begin or stop to serve if the star's state has changed. This follows each of its inputs."""
         if self.is_active == self._was_active:
@@ -871,4 +934,7 @@ class ClonePairMachine(PatternMachine[Any]):
             return [*effects, ReopenSocket(snapshot_socket(0)), *self.client.start(now)]
         if self.client.is_complete:
             self.server.take_over(self.client.values, self.client.expires_at, self.client.number)
-        return [*effects, *self.server.start(now)]
+        effects = [*effects, *self.server.start(now)]
+        for change in self._pending.take_all():
+            effects += self.server.receive(now, CHANGES, change)
+        return effects

@@ -44,7 +44,7 @@ from zmesh.patterns.clone import (
     decode_update,
     encode_update,
 )
-from zmesh.patterns.machine import DeliverItem, Effect, ReopenSocket, ReportError, SendMessage
+from zmesh.patterns.machine import BACKLOG_BYTES, DeliverItem, Effect, ReopenSocket, ReportError, SendMessage
 from zmesh.testing import Host, World, between
 
 ME = b"0123456789abcdef"
@@ -219,6 +219,50 @@ def test_a_passive_server_only_takes_over_with_a_complete_copy() -> None:
 def _pair(is_primary: bool, holds_data: bool, now: float) -> ClonePairMachine:
     star = BinaryStarMachine(is_primary=is_primary, started_at_ms=int(now * 1000), holds_data=holds_data)
     return ClonePairMachine(CloneServerMachine(), star, CloneClientMachine(1, ME, random=Random(1), is_standby=True))
+
+
+def _values_after_failover(messages: list[tuple[float, str, Update]]) -> dict[bytes, bytes]:
+    passive = _pair(False, True, 0.0)
+    passive.start(0.0)
+    passive.receive(0.0, PEER_STATUS, encode_status(ServerStatus(BinaryStarState.ACTIVE, 10, 10, 0)))
+    for now, socket, update in [(0.0, "snapshots 0", Update(b"KTHXBAI")), *messages]:
+        passive.receive(now, socket, encode_update(update))
+    for now in (2.0, 3.0, 4.0):
+        passive.handle_timeout(now)
+    passive.receive(4.5, SNAPSHOTS, [b"C", b"ICANHAZ?", b""])
+    return passive.server.values
+
+
+WRITE = (0.1, CHANGES, Update(b"k", 0, ID, b"", b"mine"))
+PUBLISHED = (0.1, "updates 0", Update(b"k", 1, ID, b"", b"mine"))
+OVERWRITTEN = (0.1, "updates 0", Update(b"k", 2, ME, b"", b"newer"))
+RELOADED = [
+    (0.2, "updates 0", Update(b"\xff" + ME)),
+    (0.2, "snapshots 0", Update(b"k", 2, value=b"newer")),
+    (0.2, "snapshots 0", Update(b"KTHXBAI", 2)),
+]
+
+
+@pytest.mark.parametrize(
+    ("messages", "value"),
+    [
+        pytest.param([WRITE], b"mine", id="unpublished"),
+        pytest.param([WRITE, (0.2, "updates 0", Update(b"HUGZ"))], b"mine", id="just before the crash"),
+        pytest.param([WRITE, PUBLISHED, OVERWRITTEN], b"newer", id="published"),
+        pytest.param([PUBLISHED, OVERWRITTEN, WRITE], b"newer", id="published first"),
+        pytest.param([WRITE, OVERWRITTEN, (1.5, "updates 0", Update(b"HUGZ"))], b"newer", id="update missed"),
+        pytest.param([WRITE, *RELOADED], b"newer", id="in a snapshot"),
+    ],
+)
+def test_a_server_that_takes_over_applies_only_unpublished_writes(messages, value):
+    assert _values_after_failover(messages) == {b"k": value}
+
+
+@pytest.mark.parametrize(("size_bytes", "kept"), [(1, 10_000), (BACKLOG_BYTES // 4, 3)])
+def test_a_passive_server_drops_the_oldest_writes_beyond_its_limits(size_bytes, kept):
+    keys = [b"%016d" % number for number in range(kept + 1)]
+    writes = [(0.1, CHANGES, Update(key, 0, key, b"", bytes(size_bytes))) for key in keys]
+    assert list(_values_after_failover(writes)) == keys[1:]
 
 
 def _exchange_statuses(one: ClonePairMachine, other: ClonePairMachine, now: float) -> None:
