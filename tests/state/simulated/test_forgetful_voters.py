@@ -97,6 +97,31 @@ async def test_voter_that_has_forgotten_elects_nobody_and_votes_again_when_it_ha
 
 @pytest.mark.slow
 @directed
+async def test_reelected_leader_does_not_remove_a_voter_that_has_been_repaired(mesh):
+    nodes = await _voters(mesh, "abcde")
+    leader, other, damaged = nodes[:3]
+    mesh.power_off("c")
+    damaged.host.restore_disk({})
+    for node in (leader, other, *nodes[3:]):
+        node.host.disk.conditions.sync_s = 0.3  # the removal is still in progress when the leader is cut off
+    await damaged.start()
+    await mesh.until(lambda: _complaint(damaged), 15)
+    await asyncio.sleep(0.2)
+    mesh.cut("a")
+    for node in nodes:
+        node.host.disk.conditions.sync_s = 0.001
+    await mesh.until(lambda: not _complaint(damaged), 30)
+    mesh.heal()
+    await asyncio.sleep(5)
+    await _until_all_vote(nodes)
+    await other.call(other.network.state.strong_transfer, "a")
+    for _ in range(20):
+        assert len((await other.call(other.network.state.strong_status)).voters) == 5
+        await asyncio.sleep(0.05)
+
+
+@pytest.mark.slow
+@directed
 async def test_rollback_that_was_noticed_is_not_forgotten_by_a_restart(mesh):
     a, b, c = await _voters(mesh)
     files_b = b.host.disk.snapshot()

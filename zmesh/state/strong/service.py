@@ -577,6 +577,8 @@ class StrongService:
                 hosted.server.handle_timeout(now)
         if replica.is_leader:
             self._reconcile_members(now, replica)
+        else:
+            self._host.damaged.clear()  # another leader may readmit them; members that are still damaged ask again
         return True
 
     def _plan_rest(self, now: float, status: RaftStatus | None) -> None:
