@@ -335,6 +335,14 @@ READ_AHEAD: Final = 64  # messages; reading in batches halves the driver's time 
 MAX_ANSWER_DELAY_S: Final = 60.0
 
 
+def _kept_size(frames: Frames) -> int:
+    """The bytes that a message counts for. For a few frames, this loop is faster than ``sum``."""
+    size_bytes = MESSAGE_BYTES
+    for frame in frames:
+        size_bytes += len(frame)
+    return size_bytes
+
+
 class NumberedSubscriberState(enum.Enum):
     ABSENT = "absent"  # the publisher is silent
     JOINING = "joining"  # learning where the topics begin
@@ -424,7 +432,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
             if is_next and subscriber.held_bytes < self._window_bytes and self.state is _LISTENING:
                 body = frames[2:]
                 subscriber.expected = subscriber.known_end = number + 1
-                subscriber.held_bytes += sum(map(len, body), MESSAGE_BYTES)
+                subscriber.held_bytes += _kept_size(body)
                 self._silent_at = now + self._pulse.silence_s
                 return [DeliverItem(Published(frames[0], body))]
         return self._receive_any(now, frames)
@@ -489,7 +497,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         subscriber = self._topics.get(item.topic)
         if subscriber is None or isinstance(item, Missed):
             return False
-        held_bytes = subscriber.held_bytes - sum(map(len, item.frames), MESSAGE_BYTES)
+        held_bytes = subscriber.held_bytes - _kept_size(item.frames)
         subscriber.held_bytes = held_bytes if held_bytes > 0 else 0
         if item.topic not in self._full:
             return False
@@ -692,7 +700,9 @@ class SeveralPublishersMachine(PatternMachine[Published | Missed]):
 
     def _translate(self, name: str, effects: SubscriberEffects) -> SubscriberEffects:
         for at, effect in enumerate(effects):
-            if isinstance(effect, SendMessage | ReopenSocket):
+            if isinstance(effect, SendMessage):
+                effects[at] = SendMessage(name, effect.frames)
+            elif isinstance(effect, ReopenSocket):
                 effects[at] = effect._replace(socket=name)
             elif isinstance(effect, DeliverItem):
                 self._origins[id(effect.item)] = self._subscribers[name]
@@ -764,9 +774,9 @@ class NumberedPublisherMachine(PatternMachine[Any]):
             entry.last = frames
         entry.kept.append(frames)
         self._kept_order.append(entry)
-        self._kept_bytes += sum(map(len, frames), MESSAGE_BYTES)
+        self._kept_bytes += _kept_size(frames)
         while self._kept_bytes > self._max_kept_bytes:
-            self._kept_bytes -= sum(map(len, self._kept_order.popleft().kept.popleft()), MESSAGE_BYTES)
+            self._kept_bytes -= _kept_size(self._kept_order.popleft().kept.popleft())
         return [SendMessage(SUBSCRIBERS, [topic, _HEADER.pack(_MESSAGE, self._run, number), *frames])]
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[Any]]:

@@ -6,6 +6,8 @@ import enum
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
+from msgspec import Struct
+
 from zmesh.errors import InternalError, NetworkError, check
 
 Frames = Sequence[bytes]  # a ZeroMQ message; on a ROUTER the first frame is the peer's routing id
@@ -13,7 +15,8 @@ Frames = Sequence[bytes]  # a ZeroMQ message; on a ROUTER the first frame is the
 Item = TypeVar("Item")  # what a machine delivers to its user
 
 
-class SendMessage(NamedTuple):
+# Every message creates a SendMessage or a DeliverItem, and a Struct is much cheaper to create than a NamedTuple.
+class SendMessage(Struct, frozen=True):
     """Send this message on the socket with this name."""
 
     socket: str
@@ -30,7 +33,7 @@ class ReopenSocket(NamedTuple):
     lingers: bool = False
 
 
-class DeliverItem(NamedTuple, Generic[Item]):
+class DeliverItem(Struct, Generic[Item], frozen=True):
     """Give this to the user: as the result of the call with this ticket, or with ticket 0 as something that arrived."""
 
     item: Item
