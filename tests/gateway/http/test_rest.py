@@ -143,7 +143,7 @@ async def test_every_operation_answers_as_it_is_described(tmp_path: Path) -> Non
                 data = await answer.json() if is_json else await answer.read()
                 check(description, operation, answer.status, answer.content_type, data)
                 answers[method, url] = answer.status, data
-        others = [path for name, path in description["paths"].items() if "/job" not in name]  # see test_jobs.py
+        others = [path for name, path in description["paths"].items() if "job" not in name]  # see test_job*.py
         assert {operation for operation, *_ in calls} | {"events", "live", "stream", "listen", "watch"} == {
             each["operationId"] for path in others for each in path.values()
         }
