@@ -12,6 +12,7 @@ from tests.support.meshes import simulated
 from zmesh import MessagePriority
 
 pytestmark = pytest.mark.computes
+TEN_YEARS_S = 315_360_000
 
 
 @zmesh.function(durable=True)
@@ -129,7 +130,7 @@ async def test_the_time_limit_of_a_job_replaces_that_of_its_function(mesh, how):
 async def test_an_option_that_does_not_apply_is_an_error(mesh):
     node = await serving(mesh, started_at)
     for options, reason in [
-        *[({"delay_s": each}, "from 0 to 10 years") for each in (-1, 1.8e9, "5", True, float("nan"))],
+        *[({"delay_s": each}, "from 0 to 10 years") for each in (-1, TEN_YEARS_S + 1, "5", True, float("nan"))],
         *[({"start_at": each}, "with a time zone") for each in (datetime.fromisoformat("2030-01-01"), "2030-01-01")],
         ({"delay_s": 0, "start_at": datetime(2030, 1, 1, tzinfo=UTC)}, "only one of them"),
         ({"time_limit_s": 0}, "positive"),
@@ -138,7 +139,7 @@ async def test_an_option_that_does_not_apply_is_an_error(mesh):
     ]:
         with pytest.raises(zmesh.UsageError, match=reason):
             await node.remote(started_at, **options).spawn()
-    remote = node.remote("started_at", delay_s=1)
+    remote = node.remote("started_at", delay_s=TEN_YEARS_S, time_limit_s=TEN_YEARS_S)
     for call in remote(), remote.all(), anext(aiter(remote())):
         with pytest.raises(zmesh.UsageError, match="delay_s= applies only to jobs"):
             await call

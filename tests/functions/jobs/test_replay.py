@@ -12,6 +12,7 @@ import time
 import uuid
 from collections import Counter
 
+import msgspec
 import pytest
 
 import zmesh
@@ -20,6 +21,7 @@ from tests.functions.jobs.test_store import Stored
 from tests.support.directed import directed
 from zmesh import JobState
 from zmesh.functions.jobs.records import JobKeys
+from zmesh.state.protocol.kv_store import Delete, Put
 
 pytestmark = pytest.mark.computes
 
@@ -269,6 +271,30 @@ def telling(rig, *words):
         return "done"
 
     return job
+
+
+@on_rig
+async def test_a_changed_step_blocks_a_job_of_format_3_until_it_is_unblocked_once(rig):
+    async def keep_only_what_format_3_has():
+        stored = Stored(rig.store.network)
+        entries, _ = await stored.strong.items(JobKeys("job").data_by_uid(rig.job.id), 5.0)
+        for entry in entries:
+            if "/step " in entry.key:
+                await stored.write(Put(entry.key, msgspec.msgpack.encode(msgspec.msgpack.decode(entry.value)[:2])))
+            elif "/event " in entry.key:
+                await stored.write(Delete(entry.key))
+
+    await rig.start(telling(rig, "mail", "?"))
+    await rig.until(JobState.ASKING)
+    await rig.store.call(keep_only_what_format_3_has)
+    await rig.restart(telling(rig, "sms", "?", "fax"))
+    await rig.until(JobState.BLOCKED)
+    assert rig.effects == ["mail"]
+    await rig.do("unblock")
+    await rig.until(JobState.ASKING)
+    await rig.restart()
+    assert await rig.finish() == "done"
+    assert rig.effects == ["mail", "sms", "fax"]
 
 
 @pytest.mark.parametrize("way", ["rollback", "unblock"])

@@ -265,3 +265,9 @@ def test_value_without_a_canonical_form_is_refused():
     for value, said in ((circle, "contains itself"), ([object()], "cannot be serialized"), (lambda: 1, "a lambda")):
         with pytest.raises(Mismatch, match=said):
             canonical(value)
+
+
+def test_of_subclasses_with_one_name_that_of_the_recorded_module_is_restored():
+    base = dataclasses.make_dataclass("Payment", [("cents", int)])
+    for cls in [type("Refund", (base,), {"__module__": module}) for module in ("bank", "shop", "tax")]:
+        assert type(recorded(base, cls(5))) is cls

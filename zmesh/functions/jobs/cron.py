@@ -15,7 +15,6 @@ from msgspec.structs import replace
 from zmesh.errors import UsageError
 
 DAY_MS: Final = 24 * 3600 * 1000
-NEVER_MS: Final = 1 << 53
 FIELDS_WITH_SECONDS: Final = 6
 MAX_SPANS: Final = 32  # each outage or clock step adds one
 MAX_COUNTED_SKIPS: Final = 1000  # of one gap: counting blocks the event loop
@@ -46,21 +45,19 @@ class Cron:
         self._minutes = " ".join(fields)
         try:
             self._seconds = sorted(CronSim(f"{seconds} * * * * *", datetime.fromtimestamp(0, UTC)).seconds)
-            first_ms = self.next_after(DAY_MS)
+            self.next_after(DAY_MS)
         except CronSimError as error:
             reason = str(error).lower()
             raise UsageError(f"schedule={expression!r:.100} is not a cron expression ({reason}): {_FORMAT}") from None
-        if first_ms == NEVER_MS:
-            raise UsageError(f"schedule={expression!r:.100} matches no date: check its day, month and weekday")
 
     def next_after(self, time_ms: int) -> int:
-        """The first occurrence after a time, or ``NEVER_MS``."""
+        """The first occurrence after a time."""
         for minute in CronSim(self._minutes, datetime.fromtimestamp(time_ms // 1000 - 60, self._zone)):
             minute_s = int(minute.timestamp())
             for second in self._seconds:
                 if (minute_s + second) * 1000 > time_ms:
                     return (minute_s + second) * 1000
-        return NEVER_MS
+        raise UsageError(f"schedule={self.expression!r:.100} matches no date: check its day, month and weekday")
 
     def latest(self, now_ms: int) -> int:
         """The last occurrence that is not after a time; 0 if there is none.
