@@ -81,7 +81,7 @@ class SeriesRecorder:
         self._durations: dict[int, int] = {}  # of the last record
         self._refresh_at = -inf
         self._queued = 0
-        self._mailbox_queue: Callable[[], int] = int
+        self._sampled_queues: dict[object, Callable[[], int]] = {}  # by owner
 
     def record(self, began: float, deadline: float | None = None) -> None:
         """Count a call or an attempt that has just ended; after its deadline, as an error. Times are by ``clock``."""
@@ -107,9 +107,15 @@ class SeriesRecorder:
     def add_queued(self, change: int) -> None:
         self.set_queued(self._queued + change)
 
-    def sample_queue_with(self, mailbox_queue: Callable[[], int]) -> None:
+    def add_sampled_queue(self, owner: object, length: Callable[[], int]) -> None:
         """Include a queue that changes too often for ``set_queued``."""
-        self._mailbox_queue = mailbox_queue
+        self._sampled_queues[owner] = length
+
+    def remove_sampled_queue(self, owner: object) -> None:
+        self._sampled_queues.pop(owner, None)
+
+    def _queue_length(self) -> int:
+        return self._queued + sum(length() for length in self._sampled_queues.values())
 
     def mark_read(self) -> None:
         """Give the next change a new revision."""
@@ -117,7 +123,7 @@ class SeriesRecorder:
 
     def sample_queue(self) -> None:
         """Waiting calls count as a change, so that they are reported even if none ends."""
-        if self._key[1] == "calls" and (self._queued or self._mailbox_queue()):
+        if self._key[1] == "calls" and self._queue_length():
             self._refresh()
 
     def _refresh(self) -> None:
@@ -126,7 +132,7 @@ class SeriesRecorder:
             self._durations = defaultdict(int)
             self.records.append(MinuteRecord(*self._key, minute, self._durations))
         self._refresh_at = self.clock() + min(QUEUE_SAMPLE_S, (MINUTE_MS - elapsed_ms) / 1000)
-        self._note_queue(self._queued + self._mailbox_queue())
+        self._note_queue(self._queue_length())
         self.records[-1].revision = self._owner.note_change()
 
     def _note_queue(self, length: int) -> None:

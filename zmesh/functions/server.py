@@ -221,6 +221,7 @@ class FunctionServer:
         """Threads end when their calls do."""
         self.threads.close()
         self.step_threads.close()
+        self.history.remove_sampled_queue(self)
 
     async def _run(self, message: ReceivedMessage, arguments: dict[str, Any]) -> Any:
         call, context = self._bound(message, arguments)

@@ -88,6 +88,30 @@ async def test_calls_that_wait_at_their_caller_are_queued_and_their_timeouts_are
 
 
 @simulated
+async def test_calls_that_wait_in_a_mailbox_are_queued(mesh):
+    a = await mesh.node("a", handler_concurrency=1)
+    await a.serve(work)
+    await asyncio.gather(*(call(a, 0.1) for _ in range(10)))
+    assert max((await history_of(a)).queued) == 9
+
+
+@pytest.mark.parametrize("cut_s", [0, 80])
+@simulated
+async def test_calls_during_a_partition_count_once_after_it(mesh, cut_s):
+    a, b = await mesh.pair()
+    await b.serve(work)
+    await call(b)
+    await history_of(a)
+    with mesh.simulation.partition("b"):
+        await call(b)
+        await asyncio.sleep(cut_s)
+        assert sum((await history_of(a)).finished) == 1
+    await a.registry.wait_for_nodes(2, 60)
+    await asyncio.sleep(REPORTED_S)
+    assert sum((await history_of(a)).finished) == 2
+
+
+@simulated
 async def test_the_queue_of_jobs_counts_once_for_all_workers(mesh):
     gate = asyncio.Event()
 

@@ -57,12 +57,11 @@ export function chart() {
   );
 }
 
-/** Update a `chart` of one hour. The pointer or the arrow keys select a minute, whose values then replace the note. */
+/** Update a `chart` of one hour. The pointer or the arrow keys select a minute, whose values then replace the totals. */
 export function drawChart(figure, { title, headline, note, series, format, startMs, minTop = 2 }) {
   const [caption, yAxis, svg, xAxis] = figure.children;
   const top = ceiling(Math.max(minTop, ...series.flatMap(({ values }) => values)));
   write(caption.children[0], title);
-  write(caption.children[1], headline);
   set(svg, { "aria-label": `${title}: ${headline}, ${note}` });
   [format(top), format(top / 2), "0"].forEach((label, index) => write(yAxis.children[index], label));
   [minuteOf(startMs), minuteOf(startMs + (BARS / 2) * MINUTE_MS), "now"].forEach((label, index) =>
@@ -75,7 +74,8 @@ export function drawChart(figure, { title, headline, note, series, format, start
     const cursor = Array.from({ length: BARS }, (_, index) => (index === minute ? top : 0));
     const values = series.map((each) => `${known(each.values[minute], format)} ${each.name}`).join(", ");
     drawBars(svg, [{ tone: "cursor", values: cursor }, ...series], top, 0.8);
-    write(caption.children[2], minute < 0 ? note : `${minuteOf(startMs + minute * MINUTE_MS)}: ${values}`);
+    write(caption.children[1], minute < 0 ? headline : minuteOf(startMs + minute * MINUTE_MS));
+    write(caption.children[2], minute < 0 ? note : values);
   };
   const selectNearest = (minute) => select(Math.max(0, Math.min(BARS - 1, Math.floor(minute))));
   svg.onpointermove = svg.onclick = (event) =>
