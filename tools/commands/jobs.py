@@ -385,7 +385,8 @@ async def answer(
         yield Report("job_answered", [line], {"function": job.function, "id": job.id, "question_id": question})
         return
     if status.state != "asking":
-        raise WrongJobState(f"job {job.id!r} is not waiting for input: it is {status.state.value}")
+        advice = "" if status.has_ended else ". Answer when 'zmesh jobs show' has its question, or use --early"
+        raise WrongJobState(f"job {job.id!r} is not waiting for input: it is {status.state.value}{advice}")
     answer = answer_of(job.function, status.schema or {}, words, files)
     if warnings := ignored_fields(status.schema or {}, answer):
         yield Report("", warnings, beside_output=True, is_for_logs=True)
