@@ -25,30 +25,41 @@ async def retry_until_available(
     *args: object,
     backoff: Backoff = QUICK_BACKOFF,
     retry_on: type[NetworkError] = MinorityPartition,
+    except_on: tuple[type[NetworkError], ...] = (),
 ) -> T:
-    """Await ``request(*args)`` until it no longer raises ``retry_on``, and return its result."""
+    """Await ``request(*args)`` until it no longer raises ``retry_on``, and return its result.
+
+    ``except_on`` has subclasses that a retry cannot fix, such as ``LeaseGone`` for a write under a lease.
+    """
     try:
         return await request(*args)
     except retry_on as error:
         first_error = error
-    return await StoreRetry(backoff, retry_on).repeat(partial(request, *args), first_error)
+    return await StoreRetry(backoff, retry_on, except_on).repeat(partial(request, *args), first_error)
 
 
 class StoreRetry:
     """The retry loop of one request that has failed. A subclass overrides ``try_again`` to wait in another manner."""
 
-    def __init__(self, backoff: Backoff, retry_on: type[NetworkError] = MinorityPartition) -> None:
+    def __init__(
+        self,
+        backoff: Backoff,
+        retry_on: type[NetworkError] = MinorityPartition,
+        except_on: tuple[type[NetworkError], ...] = (),
+    ) -> None:
         self._backoff = backoff
         self._retry_on = retry_on
+        self._except_on = except_on
         self._pause_s = 0.0
 
     async def repeat(self, request: Callable[[], Awaitable[T]], error: NetworkError) -> T:
         """Repeat a request that has raised ``error``, until it succeeds or raises an error of another class."""
-        while True:
+        while not isinstance(error, self._except_on):
             try:
                 return await self.try_again(request, error)
             except self._retry_on as next_error:
                 error = next_error
+        raise error
 
     async def try_again(self, request: Callable[[], Awaitable[T]], error: NetworkError) -> T:
         """Wait, and make the request once. ``error`` is that of the previous attempt."""

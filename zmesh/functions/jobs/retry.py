@@ -14,7 +14,7 @@ from typing import Final, NoReturn, TypeVar
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.coordinator.retry import QUICK_BACKOFF, StoreRetry, retry_until_available
-from zmesh.errors import MinorityPartition, NetworkError, NotJoined, PeerLost, Refused
+from zmesh.errors import LeaseGone, MinorityPartition, NetworkError, NotJoined, PeerLost, Refused
 from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Txn
 from zmesh.state.strong.store import TIMEOUT_S, StrongStore
 
@@ -100,7 +100,7 @@ class _WriteRetry(StoreRetry):
         throttle: _FullDiskThrottle,
         on_full_disk: OnFullDisk | None,
     ) -> None:
-        super().__init__(QUICK_BACKOFF)
+        super().__init__(QUICK_BACKOFF, except_on=(LeaseGone,))
         self._function = function
         self._job_id = job_id
         self._incidents = incidents

@@ -13,9 +13,11 @@ from tests.functions.jobs.test_jobs import Order, serving, until
 from tests.support.directed import directed
 from tests.support.etcds import Etcd, need_etcd
 from tests.support.meshes import simulated
-from tests.support.real_meshes import PATIENCE_S, config
+from tests.support.real_meshes import PATIENCE_S, Mesh, config
+from zmesh.errors import LeaseGone
 from zmesh.functions.jobs.settings import StartRate
 from zmesh.functions.jobs.workers.rate_limiter import cooldowns_s
+from zmesh.node.network import node_of
 
 computes = pytest.mark.computes
 
@@ -191,6 +193,50 @@ async def test_a_new_worker_does_not_retry_a_job_beside_its_earlier_attempt(mesh
     assert starts[1] - starts[0] == pytest.approx(10, abs=0.5)
 
 
+@computes
+@pytest.mark.parametrize("reply_delay_s", [0, 1])
+@simulated
+async def test_a_claim_that_has_succeeded_unnoticed_does_not_strand_its_job(mesh, monkeypatch, reply_delay_s):
+    """The reply was lost, and the retry of the claim finds that the worker's lease has ended."""
+    node = await serving(mesh, review)
+    store = node_of(node).state_host.strong.client
+    transact = store.transact
+
+    async def lose_the_reply(txn, timeout_s):
+        done = await transact(txn, timeout_s)
+        if "/live/hold/" not in str(txn):
+            return done
+        monkeypatch.undo()
+        await asyncio.sleep(reply_delay_s)
+        raise LeaseGone("the lease has ended")
+
+    monkeypatch.setattr(store, "transact", lose_the_reply)
+    job = await node.remote(review).spawn("ada")
+    assert (await until(job, zmesh.JobState.ASKING)).starts == 2
+
+
+@computes
+@pytest.mark.parametrize("write", ["/live/worker/", "/live/hold/"])
+@simulated
+async def test_a_worker_whose_lease_ends_just_before_a_write_registers_again(mesh, monkeypatch, write):
+    node = await mesh.node("worker")
+    job = await node.remote(review).spawn("ada")
+    store = node_of(node).state_host.strong.client
+    transact = store.transact
+    revoked = []
+
+    async def revoke_first(txn, timeout_s):
+        if write in str(txn) and not revoked:
+            revoked.append(max(getattr(operation, "lease", 0) for operation in txn.then))
+            await store.revoke(revoked[0], timeout_s)
+        return await transact(txn, timeout_s)
+
+    monkeypatch.setattr(store, "transact", revoke_first)
+    await node.serve(review)
+    assert (await until(job, zmesh.JobState.ASKING)).starts == 1
+    assert revoked[0]
+
+
 async def waits_for_ten_minutes(mesh):
     node = await mesh.node("worker")
     await node.call(node.network.serve, review)
@@ -210,7 +256,7 @@ def test_a_key_that_keeps_jobs_waiting_for_ten_minutes_is_reported():
     directed(waits_for_ten_minutes, longest_s=700)()
 
 
-@pytest.mark.parametrize("how", ["time limit", "cancel"])
+@pytest.mark.parametrize("how", ["time limit", "cancel", "cancel and drain", "shutdown"])
 def test_a_thread_that_outlives_its_job_keeps_the_key(tmp_path, how):
     has_started = threading.Event()
     may_end = threading.Event()
@@ -221,18 +267,29 @@ def test_a_thread_that_outlives_its_job_keeps_the_key(tmp_path, how):
         return may_end.wait(PATIENCE_S) if hangs else may_end.is_set()
 
     async def main():
-        async with zmesh.AgentNetwork(config(tmp_path, "worker")) as node, asyncio.timeout(PATIENCE_S):
-            await node.serve(export)
+        async with Mesh(tmp_path) as mesh, asyncio.timeout(2 * PATIENCE_S):
+            node = await mesh.node("store")
+            worker = await mesh.node("worker", voter=False, grace_period_s=0.1)
+            agent = await worker.serve(export)
             hung = await node.remote(export, time_limit_s=1 if how == "time limit" else None).spawn("ada", True)
             waiting = await node.remote(export).spawn("ada", False)
-            await asyncio.to_thread(has_started.wait)
-            if how == "cancel":
+            await asyncio.to_thread(has_started.wait, PATIENCE_S)
+            await node.serve(export)
+            if how == "shutdown":  # as zmesh-node does before the shutdown code
+                await node_of(worker).finish_running_work()
+                await node_of(worker).hand_over_jobs()
+            elif how != "time limit":
                 await hung.cancel()
-            with pytest.raises((zmesh.HandlerFailed, zmesh.JobCancelled)):
-                await hung.result()
-            for _ in range(3):  # time enough for the waiting job to start, if it could
+            else:
+                await until(hung, zmesh.JobState.FAILED)
+            for number in range(5):  # time enough for the waiting job to start, if it could
                 assert await (await node.remote(export).spawn("bob", False)).result() is False
+                if how == "cancel and drain" and number == 1:
+                    await agent.close()
+            assert (await hung.status()).starts == 1
             may_end.set()
+            if how == "shutdown":
+                await worker.leave_network()
             assert await waiting.result() is True
 
     asyncio.run(main())

@@ -122,6 +122,8 @@ class Worker:
         self._job_tasks: dict[str, asyncio.Task[None]] = {}  # from the start of the claim
         self._executions: dict[str, Execution] = {}  # from its success
         self._interrupted: set[str] = set()  # cancelled, or taken by another worker
+        self._dropped: set[str] = set()  # without a task here, though the store may have this worker's claim
+        self._closing: dict[asyncio.Task[None], Execution] = {}  # ended, but their tasks or threads may still run
         self._deferred: set[str] = set()  # free, but an earlier attempt is still running on this node
 
         self._watchdog = QueueWatchdog(name, context.store)
@@ -172,7 +174,7 @@ class Worker:
                 task.cancel()  # if its claim still arrives, the job is free again when the lease has ended
         executions = self._executions.values()
         has_abandoned = False
-        if not (waits_for_threads and any(execution.has_threads for execution in executions)):
+        if not (self._threads_hold_keys() or (waits_for_threads and any(each.has_threads for each in executions))):
             for execution in executions:
                 if execution.is_suspended:  # the end of the lease frees it soon, without a write for each
                     execution.abandon()
@@ -188,11 +190,22 @@ class Worker:
         ending = [self._job_tasks[execution.job_id] for execution in executions if not execution.is_settled]
         if ending:
             await asyncio.wait(ending)
+        await self._unregister(waits_for_threads=waits_for_threads)
+
+    async def _unregister(self, *, waits_for_threads: bool) -> None:
+        while waits_for_threads and self._threads_hold_keys():
+            await asyncio.wait([*self._closing, *self._job_tasks.values()], return_when=asyncio.FIRST_COMPLETED)
         self._has_left = True
+        if self._threads_hold_keys():  # their holds must outlast the shutdown code, so the lease ends with the node
+            self._lease = 0
         if self._lease:
             with suppress(NetworkError):
                 await self._strong.revoke(self._lease, self._store.timeout_s)
                 self._lease = 0
+
+    def _threads_hold_keys(self) -> bool:
+        executions = *self._executions.values(), *self._closing.values()
+        return self._key_limiter is not None and any(execution.has_threads for execution in executions)
 
     def close(self) -> None:
         """Stop all executions without writing to the store. Their jobs are free when the lease has ended."""
@@ -229,7 +242,7 @@ class Worker:
                     Put(self._keys.directory_entry, b""),
                     *self._scheduler.registration(self._lease),
                 )
-                await retry_until_available(strong.transact, Txn((), writes), STORE_TIMEOUT_S)
+                await retry_until_available(strong.transact, Txn((), writes), STORE_TIMEOUT_S, except_on=(LeaseGone,))
                 self._runtime.incidents.end(IncidentKind.JOBS_WAITING, source=incident_source(self._store.function))
                 while not lease_lost.is_set():
                     self._store.retention.prune_soon()
@@ -367,6 +380,7 @@ class Worker:
             self._open_jobs[job_id] = entry
         else:
             self._open_jobs.pop(job_id, None)
+            self._dropped.discard(job_id)
             self._scheduler.note_end(job_id)
         self._enqueue_if_free(job_id)
 
@@ -387,11 +401,8 @@ class Worker:
         self._interrupted.add(job_id)
         self._watchdog.note_interruption()
 
-    def _enqueue_if_free(self, job_id: str, *, is_dropped: bool = False, at_front: bool = False) -> None:
-        """Record which worker has a job, and put the job into the ready queue if none has.
-
-        ``is_dropped`` means that this worker's execution has ended without releasing its claim in the store.
-        """
+    def _enqueue_if_free(self, job_id: str, *, at_front: bool = False) -> None:
+        """Record which worker has a job, and put the job into the ready queue if none has."""
         self._ready.discard(job_id)
         self._delayed.discard(job_id)
         self._forget_claim(job_id)
@@ -405,7 +416,8 @@ class Worker:
         if record.worker:
             self._worker_by_job[job_id] = record.worker
             self._jobs_by_worker.setdefault(record.worker, {})[job_id] = None
-            is_dropped = is_dropped or record.state is JobState.CANCELLED  # it may have no execution to clean up
+            # A cancelled job may have no execution to clean up.
+            is_dropped = job_id in self._dropped or record.state is JobState.CANCELLED
             is_held = not is_dropped if record.worker == self._name else record.worker in self._workers
             if is_held:
                 return
@@ -473,6 +485,7 @@ class Worker:
             return
         self._shared.attempts[self._store.function, job_id] = self._loop.create_future()
         self._claimed_at = self._loop.time()
+        self._dropped.discard(job_id)
         claim = _Claim(self._open_jobs[job_id], self._workers[self._name].lease)
         if self._rate_limiter is not None:
             claim.limits.append(self._rate_limiter.acquire(job_id))
@@ -487,9 +500,10 @@ class Worker:
         self._deferred.remove(job_id)
         self._enqueue_if_free(job_id)
 
-    def _end_attempt(self, job_id: str, _task: object = None) -> None:
+    def _end_attempt(self, job_id: str, closing: asyncio.Task[None] | None = None) -> None:
         self._shared.attempts.pop((self._store.function, job_id)).set_result(None)
-        if self._key_limiter is not None:
+        has_threads = closing is not None and self._closing.pop(closing).has_threads  # only when the node leaves
+        if self._key_limiter is not None and not has_threads:
             self._key_limiter.release(job_id)
 
     def _on_job_task_done(self, job_id: str, claim: _Claim, _task: object) -> None:
@@ -507,13 +521,16 @@ class Worker:
             self._end_attempt(job_id)
         else:
             closing = self._context.tasks.spawn(execution.wait_closed(), "end of a job's attempt")
+            self._closing[closing] = execution
             closing.add_done_callback(partial(self._end_attempt, job_id))
         self._interrupted.discard(job_id)
         if entry is None or self._is_leaving:
             return
+        if execution is None or not execution.is_settled:  # a claim can succeed without a reply, and its retry fail
+            self._dropped.add(job_id)
         if execution is not None and not execution.is_settled:
             self._open_jobs[job_id] = entry if entry.mod_revision >= execution.revision else claim.entry
-            self._enqueue_if_free(job_id, is_dropped=True)
+            self._enqueue_if_free(job_id)
         elif claim.is_held_elsewhere:
             self._loop.call_later(STEAL_AFTER_S, self._enqueue_if_unchanged, job_id, entry)
         elif entry.mod_revision > claim.entry.mod_revision:
