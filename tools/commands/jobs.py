@@ -88,6 +88,8 @@ async def _job(context: CommandContext, job_id: str, function: str | None, *, an
     Without ``any_prefix``, only random ids can be abbreviated. Otherwise, a command for the expired job ``order-1``
     would act on ``order-12``.
     """
+    if function is None and job_id.count("/") == 1 and job_id == job_id.strip("/"):  # as a parent is printed
+        function, job_id = job_id.split("/")
     jobs = await _jobs(context)
     try:
         return await jobs.job(job_id, function)
@@ -112,12 +114,14 @@ async def _job(context: CommandContext, job_id: str, function: str | None, *, an
     "jobs list",
     "count the jobs of each function, and list the newest; 'zmesh jobs' does the same",
     Argument("function", "only the jobs of this function", "FUNCTION", options={"nargs": "?"}),
+    Argument("--function", "the same as FUNCTION", "NAME", options={"dest": "named"}),
     *FILTERS,
     Argument("--count", f"list N jobs (default: {LISTED})", "N", whole_number, {"default": LISTED}),
 )
 async def list_jobs(
-    context: CommandContext, function: str | None, count: int, **filters: Unpack[ClientFilters]
+    context: CommandContext, function: str | None, named: str | None, count: int, **filters: Unpack[ClientFilters]
 ) -> Reports:
+    function = _one_function(function, named)
     jobs = await _jobs(context)
     before = ""
     state = filters.get("state")
@@ -148,6 +152,12 @@ async def list_jobs(
         if has_period:
             advice = " were spawned in that period"
         yield Report("", [f"no {state + ' ' if state else ''}jobs{advice}"], beside_output=True)
+
+
+def _one_function(positional: str | None, named: str | None) -> str | None:
+    if named is not None and positional not in (None, named):
+        raise UsageError(f"two functions were given, {positional!r:.100} and {named!r:.100}: name only one")
+    return positional if named is None else named
 
 
 def _counted(counts: Sequence[JobCounts]) -> Iterator[Report]:

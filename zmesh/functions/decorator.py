@@ -196,6 +196,9 @@ def _checked_raises(raises: Raises) -> tuple[type[Exception], ...]:
 
 def check_durable_name(name: object) -> str:
     """Raises ``UsageError``."""
+    if callable(name):
+        given = (function_options_of(name) or FunctionOptions()).name or getattr(name, "__name__", "NAME")
+        raise UsageError(f"expected the name of a durable function, not the function itself: pass {given!r}")
     if not (isinstance(name, str) and 0 < len(name) <= MAX_DURABLE_NAME_CHARS and name.isprintable()) or "/" in name:
         raise UsageError(
             f"the name of a durable function must have 1 to {MAX_DURABLE_NAME_CHARS} characters without '/', not "

@@ -32,6 +32,7 @@ from zmesh.functions.encoding import (
     reader_of,
     write,
 )
+from zmesh.functions.jobs.options import JobOptions
 from zmesh.functions.values import graph, wire
 from zmesh.functions.values.checks import check_constraints
 from zmesh.functions.values.constraints import is_field_info
@@ -208,6 +209,8 @@ class Signature:
             problem += f"; it takes {', '.join(self.names) or 'no arguments'}"
         if path == "timeout_s" and problem.startswith(UNKNOWN):
             problem += f". To set a timeout in Python, use remote({self.name}, timeout_s=...)"
+        elif path in JobOptions._fields and problem.startswith(UNKNOWN):
+            problem += f". To set this option of a job in Python, use remote({self.name}, {path}=...).spawn(...)"
         raise _refusal(self.name, path, problem)
 
     def record_arguments(self, arguments: Mapping[str, Any]) -> bytes:

@@ -143,6 +143,10 @@ async def test_an_option_that_does_not_apply_is_an_error(mesh):
     for call in remote(), remote.all(), anext(aiter(remote())):
         with pytest.raises(zmesh.UsageError, match="delay_s= applies only to jobs"):
             await call
+    with pytest.raises(zmesh.InvalidArguments, match=r"use remote\(started_at, priority=...\).spawn"):
+        await node.remote(started_at).spawn(priority=MessagePriority.HIGH)
+    with pytest.raises(zmesh.UsageError, match="not the function itself: pass 'started_at'"):
+        await node.jobs.list(started_at)
     assert await node.jobs.list() == []
 
 

@@ -27,6 +27,7 @@ REFUSALS = [
     ({"schedule": "@daily"}, "give the parameter invoice a default"),
     ({"schedule": "@daily", "timezone": "america/new york"}, "such as 'America/New_York'"),
     *[({"schedule": "@daily", "timezone": each}, "not a time zone") for each in ("", "../x", "Europe", "localtime", 2)],
+    ({"schedule": "@daily", "timezone": "PST"}, "such as 'Europe/Berlin'"),
     ({"timezone": "UTC"}, "add schedule="),
     *[({"rate_limit": each}, "such as '60/minute'") for each in (60, "60", "0/s", "-1/s", "1.5/s", "1/0s", "1/ms")],
     ({"rate_limit": "60001/m"}, "above 1,000 per second"),

@@ -26,6 +26,9 @@ def test_a_job_is_started_answered_retried_and_read_from_a_shell(tmp_path):
         assert shell("jobs").startswith("double: no jobs; 1 worker\nreport: 1 asking; 1 worker\n")
         shown = shell("jobs", "show", "one")
         assert ("\x1b" in shown, "\nstate  done" in shown) == (False, False)
+        assert json.loads(shell("jobs", "show", "report/one", "--json"))["id"] == "one"
+        assert shell("jobs", "list", "--function", "report").startswith("report: 1 asking")
+        assert "name only one" in shell("jobs", "list", "double", "--function", "report")[1]
         assert shown.endswith("zmesh jobs answer one is_approved=...\n")
         assert shell("jobs", "answer", "one", "is_approved=perhaps")[0] == 2
         assert shell("jobs", "answer", "one", "true", "--early")[0] == 2

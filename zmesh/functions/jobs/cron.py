@@ -101,7 +101,7 @@ def _zone_of(name: object) -> tzinfo:
     known = {each.lower(): each for each in sorted(available_timezones() - {"localtime"})}
     if not known:
         raise UsageError(f"timezone={name!r:.100} needs the time zone database: run 'pip install tzdata'")
-    similar = get_close_matches(text[:100].lower(), known, n=1)
+    similar = get_close_matches(text[:100].lower(), [each for each in known if "/" in each], n=1)
     example = known[similar[0]] if similar else "Europe/Berlin"
     raise UsageError(f"timezone={name!r:.100} is not a time zone: use an IANA name such as {example!r}")
 

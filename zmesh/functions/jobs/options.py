@@ -51,7 +51,7 @@ def checked_job_options(given: Mapping[str, Any]) -> JobOptions:
     """Pick the options of a job from those of a remote. Raises ``UsageError``."""
     priority, delay_s, start_at, time_limit_s = map(given.get, JobOptions._fields)
     if priority is not None and type(priority) is not MessagePriority:
-        raise UsageError(f"priority={priority!r:.60} must be a zmesh.MessagePriority, such as MessagePriority.HIGH")
+        raise UsageError(f"priority={priority!r:.60} must be a zmesh.MessagePriority: LOW, NORMAL, HIGH or CRITICAL")
     if delay_s is not None and not (is_number(delay_s) and 0 <= delay_s <= MAX_SECONDS):
         raise UsageError(
             f"delay_s={delay_s!r:.60} must be a number of seconds from 0 to 10 years; for a point in time, use start_at"

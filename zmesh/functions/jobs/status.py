@@ -185,6 +185,6 @@ def id_suffix(function: str) -> str:
 def checked_id(job_id: object) -> str:
     if not (isinstance(job_id, str) and 0 < len(job_id) <= MAX_ID_CHARS and job_id.isprintable() and "/" not in job_id):
         raise UsageError(
-            f"a job id must be a string of 1 to {MAX_ID_CHARS} characters without '/', not {job_id!r:.100}"
+            f"a job id must be a string of 1 to {MAX_ID_CHARS} printable characters without '/', not {job_id!r:.100}"
         )
     return str.__str__(job_id)

@@ -149,7 +149,7 @@ async function loadJobs(name) {
   writeOrHide($("function-obstacle"), count?.obstacle);
   return {
     "Next run": schedule && [[nextRun(schedule), href(["schedules"])]],
-    Jobs: [...states.map((state) => link(`${whole.format(count[state])} ${state}`, state)), link("all")],
+    Jobs: [...states.map((state) => link(`${whole.format(count[state])} ${state}`, state)), link("show all")],
   };
 }
 

@@ -29,7 +29,7 @@ export const overview = {
     fillProblems($("problems"), mesh.problems);
     writeFacts($("totals"), {
       "Messages per second": total("handled"),
-      "Queued or running": total("waiting"),
+      "Messages in progress": total("waiting"),
       "Latency (p50)": milliseconds(Math.max(0, ...rates.map((each) => each.request_ms))),
       "Lost in the last minute": amount(lostInLastMinute()),
     });
