@@ -13,6 +13,8 @@ import uuid
 from collections import Counter
 
 import msgspec
+import pydantic
+import pydantic_core
 import pytest
 
 import zmesh
@@ -966,3 +968,137 @@ async def test_ten_thousand_parallel_steps_share_their_writes_and_one_more_does_
     assert "at most 10,000 steps" in (await rig.until(JobState.FAILED)).error_text
     assert len(rig.effects) == 10_000
     assert (await rig.store.call(rig.store.network.state.strong_status)).revision < 200
+
+
+# -- close races, and changes to the code ------------------------------------------------------------------------------
+
+
+@on_rig
+async def test_a_job_that_is_cancelled_while_it_stores_a_step_cleans_up_without_a_replay(rig):
+    async def wait_until(deadline: float) -> None:
+        await asyncio.sleep(deadline - rig.mesh.now)
+
+    async def job(context: zmesh.Context, deadline: float) -> None:
+        rig.tell("started")
+        try:
+            await context.step(wait_until, deadline)
+            await context.input("Enough?")
+        finally:
+            await context.step(rig.tell, "cleaned")
+
+    deadline = rig.mesh.now + 20.0
+    await rig.start(job, deadline)
+    await wait_until(deadline - 0.0001)
+    await rig.do("cancel")
+    await asyncio.sleep(2.0)
+    assert rig.effects == ["started", "cleaned"]
+
+
+@pytest.mark.parametrize("change", ["none", "unblocked"])
+@on_rig
+async def test_a_replay_keeps_the_order_of_results_before_a_divergence(rig, change):
+    def version(word):
+        async def job(context: zmesh.Context) -> list[str]:
+            order = []
+
+            async def run(delay_s, seconds, what):
+                await asyncio.sleep(delay_s)
+                order.append(await context.step(rig.take, seconds, what))
+
+            await asyncio.gather(run(0, 2, "slow"), run(0.5, 1, "fast"))
+            await context.step(rig.tell, "both")
+            await context.step(rig.tell, word)
+            await context.input("Filed?")
+            return order
+
+        return job
+
+    await rig.start(version("mail"))
+    await rig.until(JobState.ASKING)
+    if change == "unblocked":
+        await rig.restart(version("sms"))
+        await rig.until(JobState.BLOCKED)
+        await rig.do("unblock")
+        await rig.until(JobState.ASKING)
+    await rig.restart()
+    assert await rig.finish() == ["fast", "slow"]
+
+
+@on_rig
+async def test_a_step_that_fails_just_after_losing_a_race_stays_cancelled_in_a_replay(rig):
+    outcomes = []
+
+    async def fail() -> None:
+        await asyncio.sleep(1.00001)
+        raise ConnectionError
+
+    async def job(context: zmesh.Context) -> str:
+        loser = asyncio.ensure_future(context.step(fail))
+        await context.step(rig.take, 1, "won")
+        loser.cancel()
+        (outcome,) = await asyncio.gather(loser, return_exceptions=True)
+        outcomes.append(type(outcome))
+        return await context.input("Filed?")
+
+    await rig.start(job)
+    await rig.until(JobState.ASKING)
+    await rig.restart()
+    assert await rig.finish() == "yes"
+    assert outcomes == [asyncio.CancelledError] * 2
+
+
+@on_rig
+async def test_a_replay_restores_a_validation_error_of_a_custom_type(rig):
+    seen = []
+
+    async def validate() -> None:
+        rig.tell("validated")
+        error = pydantic_core.PydanticCustomError("too_young", "must be {years}", {"years": 18})
+        raise pydantic.ValidationError.from_exception_data("User", [{"type": error, "loc": ("age",), "input": 3}])
+
+    async def job(context: zmesh.Context) -> str:
+        try:
+            await context.step(validate)
+        except pydantic.ValidationError as error:
+            seen.extend(error.errors())
+        return await context.input("Filed?")
+
+    await rig.start(job)
+    await rig.until(JobState.ASKING)
+    await rig.restart()
+    assert seen == [{"type": "too_young", "loc": ("age",), "msg": "must be 18", "input": 3, "ctx": {"years": 18}}] * 2
+    assert rig.effects == ["validated"]
+
+
+@dataclasses.dataclass
+class Visitor:
+    name: str
+    id: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4)  # so the history records the arguments
+
+
+class Customer(pydantic.BaseModel):
+    name: str
+    id: str = ""
+
+
+@on_rig
+async def test_recorded_arguments_follow_a_replaced_class_and_an_added_parameter(rig):
+    seen = []
+    users = []
+
+    async def before(context: zmesh.Context, user: Visitor, count: int = 1) -> str:
+        seen.append((str(user.id), count))
+        return await context.input("Filed?")
+
+    async def after(context: zmesh.Context, user: Customer, count: int = 2, channel: str = "sms") -> str:
+        users.append(user)
+        seen.append((str(user.id), count))
+        await context.input("Filed?")
+        return f"{user.name} {channel}"
+
+    await rig.start(before, {"name": "ada"})
+    await rig.until(JobState.ASKING)
+    await rig.restart(after)
+    assert await rig.finish() == "ada sms"
+    assert isinstance(users[0], Customer)
+    assert seen[0] == seen[1]
