@@ -74,11 +74,13 @@ async def obstacles(stored):
 
 
 @simulated
-async def test_without_a_worker_running_jobs_count_as_queued_and_all_unfinished_ones_are_stuck(mesh):
+async def test_without_a_worker_running_jobs_count_as_queued_and_all_that_are_due_are_stuck(mesh):
     stored = await stored_jobs(mesh)
     counts = await stored.counts()
     ended = {"done": 1, "failed": 1, "cancelled": 1}
-    expected = zmesh.JobCounts(function="f", queued=3, asking=1, blocked=1, stuck=5, oldest_queued_ms=2, **ended)
+    expected = zmesh.JobCounts(
+        function="f", queued=3, asking=1, blocked=1, stuck=4, delayed=1, oldest_queued_ms=2, **ended
+    )
     assert replace(counts, obstacle="") == expected
     assert counts.obstacle.startswith("no worker is accepting")
     by_state = {state.value: await stored.ids(state=state) for state in JobState}
@@ -103,7 +105,7 @@ async def test_an_obstacle_of_the_workers_applies_only_to_the_jobs_that_it_holds
     assert await seen_with(write_worker("")) == healthy
     assert await seen_with(write_worker("stalled"), write_worker("")) == healthy
     assert await seen_with(write_worker("stalled"), b"") == healthy
-    assert await seen_with(write_worker("stalled")) == ("stalled", 3, {"queued": "stalled"})
+    assert await seen_with(write_worker("stalled")) == ("stalled", 2, {"queued": "stalled"})
     assert await seen_with(b"") == (NEEDS_LATER_WORKER, 2, {"asking": NEEDS_LATER_WORKER[:13]})
     by_state = {state.value: await stored.ids(state=state) for state in JobState}
     assert by_state == {name: [name] for name in by_state} | {"queued": ["backoff", "queued"]}

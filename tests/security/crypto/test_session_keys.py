@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from tests.security.crypto.test_sealing import DATA, Claim, Members
@@ -97,7 +99,8 @@ def test_a_key_is_invalid_once_its_reader_is_revoked_or_has_another_certificate(
 
 @pytest.mark.slow
 def test_the_cache_is_bounded_and_an_evicted_key_still_works(members: Members) -> None:
-    cache = SessionKeyCache(members.sealer("lamp"))
+    sealer = Mock(wraps=members.sealer("lamp"))
+    cache = SessionKeyCache(sealer)
     sealed = [new_key(members).seal(DATA) for _ in range(MAX_CACHED_KEYS + 1)]
-    assert set(cache.open("desk", [*sealed, sealed[0]], "notes")) == {DATA}
-    assert len(cache._ciphers) == MAX_CACHED_KEYS
+    assert set(cache.open("desk", [*sealed, sealed[1], sealed[0]], "notes")) == {DATA}
+    assert sealer.open_from.call_count == len(sealed) + 1  # only the oldest key was decrypted again

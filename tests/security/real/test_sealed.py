@@ -10,12 +10,13 @@ from pathlib import Path
 import pytest
 
 import zmesh
+from tests.coordinator.simulated.test_departed_nodes import components_of
 from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, link_of, node_of, read, until
 from zmesh import Capability, ConsistencyLevel, MessageFailed, Refused, UsageError
 from zmesh.messaging.context import unsealed
 from zmesh.security import Keystore
 from zmesh.security.crypto.sealing import purpose_of_message
-from zmesh.security.crypto.session_keys import SESSION_MAGIC
+from zmesh.security.crypto.session_keys import SESSION_MAGIC, SessionKey
 from zmesh.tools.commands.state import get as state_get
 from zmesh.tools.framework import context as commands
 
@@ -61,6 +62,10 @@ async def sealed_header(node: zmesh.AgentNetwork, agent: zmesh.Agent, to: int | 
     return payload[:100]
 
 
+def holds_a_key(node):
+    return any(isinstance(each, SessionKey) for each in components_of(node_of(node)))
+
+
 @in_loop
 async def test_messages_share_a_key_until_it_is_discarded(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("zmesh.messaging.agent.KEY_LIFETIME_S", 0.01)  # simulated nodes have no keys
@@ -75,7 +80,8 @@ async def test_messages_share_a_key_until_it_is_discarded(home: Path, monkeypatc
         for expected in (1, 2):
             headers |= {await sealed_header(a, agent, to) for to in (2, 2, Capability("door"))}
             assert len(headers) == expected
-            await until(lambda: not agent._routes.sealed, "the idle sender has discarded the key")
+            assert holds_a_key(a)
+            await until(lambda: not holds_a_key(a), "the idle sender has discarded the key")
 
 
 @in_loop

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from math import inf
 from typing import Final, NamedTuple
 
@@ -215,8 +215,9 @@ class _SpareNodes:
         self._waiting_since = -inf
         self._last_waited_at = -inf
 
-    def see(self, now: float, available: Sequence[AvailableNode], voters: Container[str]) -> None:
-        self._last_seen |= {node.name: (node, now) for node in available if not node.is_relayed}
+    def see(self, now: float, available: Sequence[AvailableNode], voters: Collection[str]) -> None:
+        if len(voters) >= MIN_VOTERS:  # otherwise there is no reduction to postpone
+            self._last_seen |= {node.name: (node, now) for node in available if not node.is_relayed}
         self._last_seen = {
             name: (node, seen_at)
             for name, (node, seen_at) in self._last_seen.items()
