@@ -62,8 +62,8 @@ async def sealed_header(node: zmesh.AgentNetwork, agent: zmesh.Agent, to: int | 
     return payload[:100]
 
 
-def holds_a_key(node):
-    return any(isinstance(each, SessionKey) for each in components_of(node_of(node)))
+def holds_a_key(agent):
+    return any(isinstance(each, SessionKey) for each in components_of(agent))
 
 
 @in_loop
@@ -80,8 +80,8 @@ async def test_messages_share_a_key_until_it_is_discarded(home: Path, monkeypatc
         for expected in (1, 2):
             headers |= {await sealed_header(a, agent, to) for to in (2, 2, Capability("door"))}
             assert len(headers) == expected
-            assert holds_a_key(a)
-            await until(lambda: not holds_a_key(a), "the idle sender has discarded the key")
+            assert holds_a_key(agent)
+            await until(lambda: not holds_a_key(agent), "the idle sender has discarded the key")
 
 
 @in_loop
