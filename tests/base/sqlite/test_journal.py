@@ -15,7 +15,7 @@ from tests.base.sqlite.makers import Told, in_a_child, numbers_of, opened, outgo
 from zmesh.base.sqlite import files
 from zmesh.base.sqlite import journal as journals
 from zmesh.base.sqlite.files import JournalLoss
-from zmesh.base.sqlite.journal import Journal, wait_for
+from zmesh.base.sqlite.journal import BulkStatement, Journal, wait_for
 from zmesh.base.sqlite.reserve import JournalReserve
 from zmesh.errors import JournalError, NetworkError
 from zmesh.messaging.durable.tables import MESSAGES_FILE, OutboxTable
@@ -145,6 +145,21 @@ def test_a_group_without_failures_needs_no_savepoints_and_an_atomic_task_no_tran
         journal.connection.set_trace_callback(None)
         assert notes(journal) == ["a", "b"]
     assert statements == ["BEGIN", "INSERT", "COMMIT", "INSERT"]
+
+
+@pytest.mark.parametrize("count", [1, 3, 16, 23, 255])
+def test_rows_take_one_statement_whose_padding_has_no_effect(count: int) -> None:
+    statements: list[str] = []
+    rows = [(number, b"x") for number in range(1, count + 1)]
+    insert = BulkStatement("INSERT OR REPLACE INTO t VALUES ", "(?, ?)")
+    delete = BulkStatement("DELETE FROM t WHERE n IN (", "?", ")")
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
+        connection.executescript("CREATE TABLE t (n INTEGER PRIMARY KEY, v); INSERT INTO t VALUES (0, 'kept')")
+        connection.set_trace_callback(statements.append)
+        assert insert.run(connection, rows) == count
+        assert delete.run(connection, [row[:1] for row in rows]) == count
+        assert len(statements) == 2
+        assert connection.execute("SELECT * FROM t").fetchall() == [(0, "kept")]
 
 
 def test_rows_that_fail_together_are_stored_one_by_one(tmp_path: Path) -> None:

@@ -440,11 +440,20 @@ def test_a_single_row_and_both_copies_of_its_number_need_no_transaction(tmp_path
         with pytest.raises(JournalError, match="message 3 of a stream could not be stored"):
             wait_for(partial(inbox.store, [incoming(4, follows=3)]))
     assert "COMMIT" not in statements
+    assert sum(text.startswith("SELECT last") for text in statements) == 1
     with opened(tmp_path / "j") as journal:
         assert not journal.losses
         assert numbers_of(journal) == [1, 2]
         assert OutboxTable(journal).last_numbers[AGENT, PRIORITY] == 2
         assert InboxTable(journal).last_numbers == {(SENDER, AGENT, PRIORITY): 2}
+
+
+def test_single_rows_and_transactions_continue_each_others_sequence(tmp_path: Path) -> None:
+    with opened(tmp_path / "j") as journal:
+        inbox = InboxTable(journal)
+        for numbers in [1], [2, 3], [4]:
+            wait_for(partial(inbox.store, [incoming(number, follows=number - 1) for number in numbers]))
+        assert [span.last for span in inbox.load_now()] == [1, 2, 3, 4]
 
 
 def test_a_single_row_is_not_stored_if_the_copy_of_its_number_cannot_be(tmp_path: Path) -> None:

@@ -750,20 +750,34 @@ ROWS_A_STATEMENT: Final = (256, 64, 16, 4, 1)  # few enough for SQLite to keep t
 
 
 class BulkStatement:
-    """One statement for many rows. ``row`` is the part that is repeated for each row, with a ? for each value.
+    """One statement for up to 256 rows. ``row`` is the part that is repeated for each row, with a ? for each value.
 
-    ``executemany`` releases the interpreter's lock for each row, and must wait for the event loop to get it back.
+    ``executemany`` releases the interpreter's lock for each row, and must wait for the event loop to get it back. A
+    statement for each number of rows would waste memory, since a prepared statement keeps its last values. So the rows
+    are padded to one of a few sizes, and a LIMIT drops the padding. ``begin`` must end with "VALUES " or "IN (".
     """
 
     def __init__(self, begin: str, row: str, end: str = "") -> None:
-        self._statements = [(count, begin + ", ".join([row] * count) + end) for count in ROWS_A_STATEMENT]
+        self._padding = [0] * row.count("?")
+        self._exact: dict[int, str] = {}
+        self._padded: dict[int, str] = {}
+        for size in ROWS_A_STATEMENT:
+            self._exact[size] = begin + ", ".join([row] * size) + end
+            table = ", ".join([f"({row.strip('()')})"] * size)
+            self._padded[size] = f"{begin.removesuffix('VALUES ')}SELECT * FROM (VALUES {table}) LIMIT ?{end}"  # noqa: S608  # only constants
 
     def run(self, connection: sqlite3.Connection, rows: Sequence[tuple[Any, ...]]) -> int:
-        """Execute it for all rows, in as few statements as possible. Returns the number of changed rows."""
-        first = changed = 0
-        for count, statement in self._statements:
-            while len(rows) - first >= count:
-                values = tuple(chain.from_iterable(rows[first : first + count]))
-                changed += connection.execute(statement, values).rowcount
-                first += count
+        """Execute it for all rows, in order. Returns the number of changed rows."""
+        changed = 0
+        for first in range(0, len(rows), ROWS_A_STATEMENT[0]):
+            part = rows[first : first + ROWS_A_STATEMENT[0]]
+            count = len(part)
+            values = list(chain.from_iterable(part))
+            statement = self._exact.get(count)
+            if statement is None:
+                size = min(size for size in ROWS_A_STATEMENT if size > count)
+                statement = self._padded[size]
+                values += self._padding * (size - count)
+                values.append(count)
+            changed += connection.execute(statement, values).rowcount
         return changed

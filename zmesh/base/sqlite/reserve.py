@@ -28,6 +28,7 @@ HEADROOM_BYTES: Final = 2 * MIB  # stays free for the other files of the node; a
 MIN_BYTES: Final = 256 * KIB  # of a journal's reserve: deleting one row changes about ten pages
 MAX_DELETING_BYTES: Final = 4 * MIB
 MAX_AHEAD_BYTES: Final = 2 * MIB  # allowed at once, so that few commits have to check the disk
+WRITES_AHEAD: Final = 8  # as large as the present one: a busy journal may be small, since its rows are soon deleted
 MAX_WASTE_BYTES: Final = 256 * KIB  # of one write: its pages may stay half empty
 SHARED_NAME: Final = "reserve"  # in the directory of a mesh
 SHARED_BYTES: Final = 256 * KIB  # a start writes about ten blocks
@@ -137,7 +138,7 @@ class JournalReserve:
 
     def _extend(self, size: int, may_use_headroom: bool) -> bool:
         pages, free, length = self._sizes()
-        ahead = min(max(pages // 4, STEP_BYTES), MAX_AHEAD_BYTES)
+        ahead = min(max(pages // 4, STEP_BYTES, WRITES_AHEAD * size), MAX_AHEAD_BYTES)
         for allowance in (ahead, 0):
             logged = size + allowance
             needed = _for_deleting(pages) + max(0, pages - length + max(0, logged - free))

@@ -809,6 +809,7 @@ class MessageTable:
         self.sequences = SequenceNumbers(f"{table}_streams")
         self.journal = journal
         self._table = table
+        self._newest_row = 0  # if it is certain that this row was committed, and none after it
         self._insert = f"INSERT INTO {table} VALUES (?, ?, ?)"  # noqa: S608  # one of two names, here and below
         self._insert_into_view = f"INSERT INTO new_{table} VALUES (?, ?, ?, ?, ?, ?, ?)"  # noqa: S608  # as above
         self._inserts = BulkStatement(f"INSERT INTO {table} VALUES ", "(?, ?, ?)")  # noqa: S608  # as above
@@ -825,12 +826,14 @@ class MessageTable:
 
     def insert(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
         """Store rows, and the last numbers of their sequences. Only a single row needs no transaction."""
+        self._newest_row = 0
         if connection.in_transaction:
             self._inserts.run(connection, rows)
             self.sequences.write(connection, rows)
         else:
             (row,) = rows
             connection.execute(self._insert_into_view, row + self.sequences.pack(row[0]))
+            self._newest_row = row[0]
 
     def insert_next(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
         """Like ``insert``, if each row ``follows`` the last number of its sequence. Raises ``JournalError`` otherwise.
@@ -838,7 +841,7 @@ class MessageTable:
         If a transaction fails, later messages in the queue must not be stored. Otherwise the sequence's last number
         would be beyond the missing messages, which would be dropped as duplicates when they are sent again.
         """
-        lasts: dict[int, int] = {}
+        lasts = {self._newest_row >> NUMBER_BITS: self._newest_row & MAX_NUMBER}  # no sequence has the number 0
         for row, head, _ in rows:
             sequence = row >> NUMBER_BITS
             follows = int.from_bytes(head[_FOLLOWS], "little")
