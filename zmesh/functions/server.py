@@ -7,7 +7,7 @@ import inspect
 import logging
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
 from contextlib import aclosing
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import partial
 from typing import Any, Final
 
@@ -22,10 +22,10 @@ from zmesh.functions.encoding import Mismatch, is_json, write
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.middleware import CallInfo, MiddlewareChain
 from zmesh.functions.signatures import Signature
-from zmesh.functions.thread_pool import PinnedThread, ThreadPool, outcome_of, raise_as_failure
+from zmesh.functions.thread_pool import SERVED, PinnedThread, ThreadPool, outcome_of, raise_as_failure
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.mailboxes.handlers import EARLY_S, is_coroutine_function, is_resumable, resumable
-from zmesh.messaging.mailboxes.mailbox import Mailbox
+from zmesh.messaging.mailboxes.mailbox import DeferredReply, Mailbox, OnDone, RunningHandler
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.routes.router import CONCURRENCY_KEY
 from zmesh.messaging.rpc.slots import Slots
@@ -105,6 +105,7 @@ class FunctionServer:
         self._yields_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
         self._is_plain = not (is_coroutine_function(function) or self._yields_async)
         self._is_direct = not (options.concurrency or signature.takes_context or middleware)  # it needs no ``_run``
+        self.can_defer = self._is_plain and self._is_direct and not signature.is_stream
         self._max_running = options.concurrency or (DEFAULT_THREADS if self._is_plain else None)
         self.handler: Any = resumable(partial(self._handle)) if is_resumable(function) else self._handle
 
@@ -137,9 +138,9 @@ class FunctionServer:
             else:
                 result = await self._function(**arguments)
         except BaseException as error:
-            self._fail(error, message, began)
+            self.fail(error, message, began)
             raise
-        try:
+        try:  # the hot path: ``reply_with`` inlined
             reply = signature.write_result(result, is_json(payload))
         except Exception:
             self.history.record_error(began)
@@ -147,7 +148,35 @@ class FunctionServer:
         self.history.record(began, message._deadline)
         return reply
 
-    def _fail(self, error: BaseException, message: ReceivedMessage, began: float) -> None:
+    def defer(self, work: RunningHandler, context: Context, on_done: OnDone) -> bytes | DeferredReply:
+        """``_handle`` without a task, for a function that ``can_defer``. ``perf/functions.py`` measures the gain."""
+        message = work.message
+        payload = message.payload
+        if payload[:1] == DESCRIBE:
+            return context.run(self._answer_about_function, payload)
+        began = self._clock()
+        try:
+            arguments = context.run(self.signature.read_arguments, payload)
+        except BaseException:
+            self.history.record_error(began)
+            raise
+        if self._access.policy is not None:
+            context.run(SERVING.set, self)
+        call = _DeferredCall(self, self._function, arguments, context, message, began, on_done, work)
+        self.threads.submit(call)
+        return call
+
+    def reply_with(self, result: object, message: ReceivedMessage, began: float) -> bytes:
+        """Serialize a result, and count its call."""
+        try:
+            reply = self.signature.write_result(result, is_json(message.payload))
+        except Exception:
+            self.history.record_error(began)
+            raise
+        self.history.record(began, message._deadline)
+        return reply
+
+    def fail(self, error: BaseException, message: ReceivedMessage, began: float) -> None:
         """Count a call that has raised, and raise what its caller should get instead, if anything."""
         if isinstance(error, (asyncio.CancelledError, GeneratorExit)):
             self.history.record(began, None if message._deadline is None else message._deadline - EARLY_S)
@@ -262,7 +291,7 @@ class FunctionServer:
                         context.stop()
                     raise
         except BaseException as error:
-            self._fail(error, message, began)
+            self.fail(error, message, began)
             raise
         else:
             self.history.record(began)
@@ -316,6 +345,79 @@ class FunctionServer:
                         "'async for'"
                     )
         return msgspec.msgpack.encode(parts)
+
+
+class _DeferredCall(msgspec.Struct, eq=False, weakref=True):
+    """A call of a plain function: a ``WorkItem`` for its thread, and a ``DeferredReply`` for its mailbox."""
+
+    server: FunctionServer
+    function: Callable[..., Any]
+    arguments: dict[str, Any]
+    context: Context
+    message: ReceivedMessage
+    began: float
+    on_done: OnDone
+    work: RunningHandler | None  # None once the mailbox has been notified, which also ends a reference cycle
+    outcome: tuple[Any, BaseException | None] = (None, None)
+    ended: Callable[[], None] | None = None
+    has_ended: bool = False
+    is_cancelled: bool = False
+
+    def run(self, network: object) -> None:
+        if self.is_cancelled:
+            return
+        context = self.context.copy()
+        context.run(SERVED.set, (network, self))
+        try:
+            self.outcome = context.run(self.function, **self.arguments), None
+        except BaseException as error:  # noqa: BLE001  # it is for the caller
+            self.outcome = None, error
+
+    def __call__(self) -> None:
+        self.has_ended = True
+        work = self.work
+        if work is not None:
+            self.work = None
+            self.on_done(work, self)
+        if self.ended is not None:
+            self.ended()
+
+    def cancel(self) -> None:
+        if self.work is not None:
+            self.is_cancelled = True
+            self.get_loop().call_soon(self.on_done, self.work, self)
+            self.work = None
+            self.server.threads.expect_end(self)
+
+    def cancelled(self) -> bool:
+        return self.is_cancelled
+
+    def get_loop(self) -> asyncio.AbstractEventLoop:
+        return self.server.threads.loop
+
+    def result(self) -> bytes | Awaitable[bytes]:
+        result, error = self.outcome
+        try:
+            if self.is_cancelled:
+                raise asyncio.CancelledError
+            if error is not None:
+                outcome_of(result, error)
+        except BaseException as failure:
+            self.server.fail(failure, self.message, self.began)
+            raise
+        if issubclass(type(result), Awaitable):  # a decorator has hidden an ``async def``
+            return self._await_result(result)
+        return self.context.run(self.server.reply_with, result, self.message, self.began)
+
+    async def _await_result(self, awaitable: Awaitable[object]) -> bytes:
+        for variable, value in self.context.items():
+            variable.set(value)
+        try:
+            result = await awaitable
+        except BaseException as error:
+            self.server.fail(error, self.message, self.began)
+            raise
+        return self.server.reply_with(result, self.message, self.began)
 
 
 class _CallSlot:

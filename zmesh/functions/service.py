@@ -146,6 +146,8 @@ class FunctionService:
             agent_id, [server.name], server.handler, server.metadata, health, 1, concurrency=handlers
         )
         server.history.add_sampled_queue(server, partial(server.waiting_in, node.plane.mailboxes[agent.agent_id]))
+        if server.can_defer:
+            node.plane.mailboxes[agent.agent_id].defer_requests(server.defer)
         if server.slots is not None:
             node.agent_manager.slot_server.add(agent.agent_id, server.slots)
         for closed in [each for each, own in self._servers.items() if own.agent_id not in node.plane.mailboxes]:

@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from queue import SimpleQueue
-from typing import Any, Final
+from typing import Any, Final, Protocol
 from weakref import WeakSet
 
 import msgspec
@@ -27,11 +27,21 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 
 IDLE_S: Final = 10.0  # without a call, after which a thread ends
 OVERDUE_S: Final = 10.0  # for which a thread may keep running after its call was cancelled, before that is reported
-# Within a plain function: the network that serves it, and the future that is cancelled with its call.
-SERVED: Final[contextvars.ContextVar[tuple[object, asyncio.Future[Any]] | None]] = contextvars.ContextVar(
+
+
+class Cancellable(Protocol):
+    """The part of a future by which a thread follows its call."""
+
+    def cancelled(self) -> bool: ...
+
+    def get_loop(self) -> asyncio.AbstractEventLoop: ...
+
+
+# Within a plain function: the network that serves it, and what is cancelled with its call.
+SERVED: Final[contextvars.ContextVar[tuple[object, Cancellable] | None]] = contextvars.ContextVar(
     "zmesh_served", default=None
 )
-_already_raised: Final[WeakSet[asyncio.Future[Any]]] = WeakSet()  # by ``check_cancelled``
+_already_raised: Final[WeakSet[Cancellable]] = WeakSet()  # by ``check_cancelled``
 
 
 def check_cancelled() -> None:
@@ -71,6 +81,20 @@ def raise_as_failure(error: BaseException) -> None:
 def _may_be_ctrl_c() -> bool:
     is_default = signal.getsignal(signal.SIGINT) is signal.default_int_handler
     return is_default and threading.current_thread() is threading.main_thread()
+
+
+class WorkItem(Protocol):
+    """What a ``ThreadPool`` runs."""
+
+    outcome: tuple[Any, BaseException | None]
+    ended: Callable[[], None] | None
+    has_ended: bool
+
+    def run(self, network: object) -> None:
+        """In a thread: do the work, and set ``outcome``."""
+
+    def __call__(self) -> None:
+        """Afterwards, in the event loop: set ``has_ended``, hand the outcome over, and call ``ended``."""
 
 
 class ThreadCall(msgspec.Struct, eq=False):
@@ -121,7 +145,7 @@ class ThreadPool:
         self._limit = limit
         self.network = network
         self.is_simulated: bool = getattr(loop, "is_simulated", False)
-        self._calls: deque[ThreadCall] = deque()
+        self._calls: deque[WorkItem] = deque()
         self._posted: deque[Callable[[], None]] = deque()
         self._is_posting = False  # the loop is scheduled to run what is posted
         self._is_starting = False  # the loop will wake a thread at the end of this tick
@@ -143,7 +167,7 @@ class ThreadPool:
             return outcome_of(result, error)
         return await result if issubclass(type(result), Awaitable) else result
 
-    def expect_end(self, call: ThreadCall) -> None:
+    def expect_end(self, call: WorkItem) -> None:
         """Nobody waits for this call any more. Report it if it hangs: callers would only see a busy worker."""
         if call.has_ended:
             return
@@ -180,15 +204,18 @@ class ThreadPool:
     def run(self, work: Callable[[], object], ended: Callable[[], None] | None = None) -> ThreadCall:
         """Call ``work`` with this task's context variables. The loop calls ``ended`` then, even if none waits."""
         call = ThreadCall(work, contextvars.copy_context(), self.loop.create_future(), ended)
+        self.submit(call)
+        return call
+
+    def submit(self, call: WorkItem) -> None:
         if self.is_simulated:
             call.run(self.network)
             self.loop.call_soon(call)
-            return call
+            return
         self._calls.append(call)
         if not self._is_starting:
             self._is_starting = True
             self.loop.call_soon(self._start)
-        return call
 
     @contextmanager
     def spare_thread(self) -> Iterator[None]:

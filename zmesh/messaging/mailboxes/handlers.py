@@ -139,6 +139,10 @@ class EagerStarter:
         self.call_soon = loop.call_soon
         self.is_closing = False  # the node leaves: handlers that are cancelled now have not failed
 
+    def new_context(self) -> contextvars.Context:
+        """The context variables with which a handler begins."""
+        return self._context.copy()
+
     def step(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
         """Run a coroutine until it ends or waits. If it waits, returns the task that continues it.
 

@@ -12,10 +12,11 @@ import inspect
 import logging
 import sys
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextvars import Context
 from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -87,8 +88,9 @@ class Mailbox:
     limit is reached, or the credit is scarce, the rest goes to the ``Backlog``. An agent without a handler reads the
     backlog with ``next_message``.
 
-    The control plane recognizes a running handler on the stack by this file's name and the names ``_run`` and
-    ``_answer``.
+    A handler that would only wait for a thread needs no task: see ``defer_requests``.
+
+    The control plane recognizes a running handler on the stack by this file's name.
     """
 
     def __init__(
@@ -109,6 +111,7 @@ class Mailbox:
         self.agent_id = agent_id
         self.takes_views = takes_views  # of large payloads, in place of copies
         self._handler = handler
+        self._deferring_handler: DeferringHandler | None = None
         self._handlers = handlers
         self._starter = handlers.starter
         self._timers = handlers.timers
@@ -216,6 +219,8 @@ class Mailbox:
         begin = self._run if batch.reply_to is None else self._answer
         if self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans):
             begin = partial(self._trace, begin)
+        elif self._deferring_handler is not None and batch.reply_to and not (batch.is_stream or batch.is_durable):
+            return self._start_deferred(self._deferring_handler, batch, batch.reply_to)
         if batch.deadline is not None and batch.reply_to is None:
             batch.messages = self._failures.in_time(batch.messages, batch.deadline, self.clock)
         while True:
@@ -280,10 +285,13 @@ class Mailbox:
         there is room for in the ``BufferedBytes``. After that, an agent may hold some of the credit that is left, and
         must finish messages before it starts others.
         """
-        if work.reply_to is None:
-            self._handlers.unlisted[work] = None
+        handlers = self._handlers
+        if work.message._stream_state is None:
+            handlers.unlisted[work] = None
         else:
-            self._handlers.began(work)
+            handlers.began(work)
+        if (deadline := work.message._deadline) is not None and deadline < handlers.earliest_deadline:
+            handlers.wake_at(deadline)
         self._waiting += 1
         room = 0
         if batch.is_of_link or self._is_multiplexed:
@@ -506,6 +514,82 @@ class Mailbox:
             self._finished(batch, work)
             raise error
         if not isinstance(error, asyncio.CancelledError):
+            raise error
+
+    # -- requests without a task ---------------------------------------------------------------------------------------
+
+    def defer_requests(self, handler: DeferringHandler) -> None:
+        """Pass requests to ``handler``, which must answer as the agent's handler does, but needs no task to wait.
+
+        Other messages, streams, and requests in a trace still go to the agent's handler.
+        """
+        self._deferring_handler = handler
+
+    def _start_deferred(self, handler: DeferringHandler, batch: Batch, reply_to: Outbox) -> int:
+        """The rest of ``_start``. ``STARTS_PER_TICK`` does not apply: deferred replies leave little garbage."""
+        in_flight = 0
+        count = batch.left
+        context = self._starter.new_context()
+        context.run(DEADLINE.set, batch.deadline)
+        on_done = partial(self._send_deferred, batch, reply_to)
+        for message in batch.messages:
+            if not self._failures.admit(batch, message, self.clock()):
+                continue
+            work = RunningHandler(reply_to, message)
+            try:
+                reply = handler(work, context.copy(), on_done)
+            except (KeyboardInterrupt, SystemExit) as error:
+                self._failures.failed(batch, message, error)
+                raise
+            except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
+                self._failures.failed(batch, message, error)
+                continue
+            if isinstance(reply, bytes):
+                self._answers.answer(reply_to, message, reply)
+                continue
+            work.task = reply
+            in_flight += self._hold(batch, work)
+            if self._is_busy:
+                break
+        self._current = None
+        self.backlog.put_back(batch)
+        if self._watched.callbacks:
+            self._report_handled(batch, count)
+        return in_flight + batch.left
+
+    def _send_deferred(self, batch: Batch, reply_to: Outbox, work: RunningHandler, reply: DeferredReply) -> None:
+        try:
+            result = reply.result()
+        except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
+            self._fail_deferred(batch, work, error)
+            return
+        if isinstance(result, bytes):
+            self._answers.answer(reply_to, work.message, result)
+            self._finished(batch, work)
+        else:
+            work.task = self._starter.step(self._await_deferred(batch, reply_to, work, result))
+
+    async def _await_deferred(
+        self, batch: Batch, reply_to: Outbox, work: RunningHandler, result: Awaitable[bytes]
+    ) -> None:
+        try:
+            payload = await result
+        except GeneratorExit:  # its event loop has ended, so nothing can be sent
+            raise
+        except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
+            self._fail_deferred(batch, work, error)
+            return
+        if not work.is_orphan:
+            self._answers.answer(reply_to, work.message, payload)
+        self._finished(batch, work)
+
+    def _fail_deferred(self, batch: Batch, work: RunningHandler, error: BaseException) -> None:
+        if isinstance(error, asyncio.CancelledError) and self._was_stopped(work):
+            self._failures.cancelled(batch, work.message, work)
+        else:
+            self._raised(batch, work.message, error, work)
+        self._finished(batch, work)
+        if isinstance(error, KeyboardInterrupt | SystemExit):
             raise error
 
     # -- requests that were given up -----------------------------------------------------------------------------------
@@ -1092,11 +1176,11 @@ class RunningHandlers:
         self._mailboxes = mailboxes
         self.waiting = WaitingBatches()  # for their handlers to begin, or to be read
         self.starting: Mailbox | None = None  # the last that has begun to call handlers
-        self.unlisted: dict[RunningHandler, None] = {}  # of plain messages, until somebody looks one up: few do
+        self.unlisted: dict[RunningHandler, None] = {}  # not indexed until somebody looks one up: few do
         self._running: dict[RunningHandler, None] = {}  # in order: a simulation repeats itself
         self._works: dict[tuple[Origin | None, int], RunningHandler] = {}  # a published message may have several more
         self.watched: dict[tuple[Origin | None, int], RunningHandler] = {}  # their requesters want PROGRESS records
-        self._earliest_deadline = inf  # no handler has an earlier deadline
+        self.earliest_deadline = inf  # no handler has an earlier deadline
         self._earliest_progress = inf  # no PROGRESS record is due earlier
 
     def began(self, work: RunningHandler) -> None:
@@ -1105,13 +1189,13 @@ class RunningHandlers:
         self._running[work] = None
         work.key = key = message._origin, message._number
         self._works[key] = work
-        if work.reply_to is None:
-            return
         if message._stream_state is not None:
             self.watch(work)
-        if message._deadline is not None and message._deadline < self._earliest_deadline:
-            self._earliest_deadline = message._deadline
-            self.timers.wake()
+
+    def wake_at(self, deadline: float) -> None:
+        """Set a new ``earliest_deadline``."""
+        self.earliest_deadline = deadline
+        self.timers.wake()
 
     def _list_all(self) -> None:
         for work in self.unlisted:
@@ -1157,7 +1241,12 @@ class RunningHandlers:
         self._list_all()
         tasks = [work.task for work in self._running if work.task is not None and work.task is not sparing]
         self._running = {work: None for work in self._running if work.task is sparing}
-        await self.starter.close(sparing, tasks)
+        deferred = [each for each in tasks if not isinstance(each, asyncio.Task)]
+        for reply in deferred:
+            reply.cancel()
+        await self.starter.close(sparing, [each for each in tasks if isinstance(each, asyncio.Task)])
+        if deferred:
+            await asyncio.sleep(0)  # they end in the next tick of the loop
 
     # -- records about requests ----------------------------------------------------------------------------------------
 
@@ -1214,6 +1303,7 @@ class RunningHandlers:
 
         The requesters get ``reason`` if the node returns. It is empty if the session is over for good.
         """
+        self._list_all()
         for work in [work for work in self._works.values() if work.reply_to is outbox]:
             self._give_up(work, reason)
             work.is_orphan |= not reason
@@ -1222,6 +1312,7 @@ class RunningHandlers:
 
     def refuse(self, is_allowed: Callable[[ReceivedMessage], bool], explain: Callable[[str, int], str]) -> None:
         """End the streams of requesters that the policy no longer allows. Other handlers may finish."""
+        self._list_all()
         for work in list(self._works.values()):
             message = work.message
             if work.reply_to is None or message._stream_state is None or is_allowed(message):
@@ -1247,13 +1338,13 @@ class RunningHandlers:
 
     def handle_timeout(self, now: float) -> float:
         """Cancel the handlers whose deadline has passed, and send keepalives. Returns when the next is due."""
-        if now > self._earliest_deadline:
+        if now > self.earliest_deadline:
             self._stop_late(now)
         if now >= self._earliest_progress:
             self._earliest_progress = inf
             for work in self.watched.values():
                 self._send_progress_if_due(work, now)
-        return min(self._earliest_deadline, self._earliest_progress)
+        return min(self.earliest_deadline, self._earliest_progress)
 
     def _send_progress_if_due(self, work: RunningHandler, now: float) -> None:
         stream_state = work.message._stream_state
@@ -1266,15 +1357,16 @@ class RunningHandlers:
         self._earliest_progress = min(self._earliest_progress, stream_state.progress_at)
 
     def _stop_late(self, now: float) -> None:
-        self._earliest_deadline = inf
+        self.earliest_deadline = inf
+        self._list_all()
         for work in list(self._works.values()):
             deadline = work.message._deadline
             if deadline is None or work.is_given_up:
                 continue
             if deadline < now:
                 self._give_up(work)
-            elif deadline < self._earliest_deadline:
-                self._earliest_deadline = deadline
+            elif deadline < self.earliest_deadline:
+                self.earliest_deadline = deadline
 
 
 class RunningHandler(msgspec.Struct, eq=False):
@@ -1282,7 +1374,7 @@ class RunningHandler(msgspec.Struct, eq=False):
 
     reply_to: Outbox | None  # None unless it is a request
     message: ReceivedMessage = None  # type: ignore[assignment]  # set before a handler can wait
-    task: asyncio.Task[Any] | None = None  # None until it waits
+    task: asyncio.Task[Any] | DeferredReply | None = None  # None until it waits
     key: tuple[Origin | None, int] | None = None  # of the message, once it is listed
     is_buffered: bool = False  # its credit was returned early
     is_given_up: bool = False  # the request was given up, and the task cancelled
@@ -1290,6 +1382,21 @@ class RunningHandler(msgspec.Struct, eq=False):
     is_orphan: bool = False  # the requester's session is over: an answer would be matched with another request
     is_refused: bool = False  # the policy no longer allows the request
 
+
+class DeferredReply(Protocol):
+    """A reply that is computed outside the event loop. It takes the place of a handler's task."""
+
+    def cancel(self) -> None:
+        """Unless it is done: be done by the next tick of the loop, with a ``result`` that raises ``CancelledError``."""
+
+    def result(self) -> bytes | Awaitable[bytes]:
+        """Return or raise what the handler would have. It is called once, when the reply is done."""
+
+
+OnDone = Callable[[RunningHandler, DeferredReply], None]
+# Starts on ``RunningHandler.message`` with a context of its own. If it defers the reply, the loop must call ``OnDone``
+# once, in a later callback.
+DeferringHandler = Callable[[RunningHandler, Context, OnDone], bytes | DeferredReply]
 
 UNKNOWN_S: Final = 5.0  # for a node's record: heartbeats bring it within 1 s, in a large mesh within 3 s
 RECHECK_POLICY_S: Final = 0.25
