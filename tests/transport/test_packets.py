@@ -51,7 +51,7 @@ class Pipe:
 
     def _take(self, data, attachment):
         self.frames.append((data,) if attachment is None else (data, bytes(attachment)))
-        self.on_frame()
+        return self.on_frame()
 
     def share_memory(self):
         self.writer.share_memory()
@@ -105,6 +105,17 @@ async def test_large_frames_use_the_shared_memory_again_and_again(parts):
             assert pipe.next_kind() == "in memory"
             pipe.reader.read()
             assert pipe.frames.pop() == parts
+
+
+@pytest.mark.parametrize(("expects_more", "count"), [(False, 1), (True, FRAMES_PER_TICK)])
+@in_loop
+async def test_small_frames_are_read_together_if_their_receiver_expects_more(expects_more, count):
+    with closing(Pipe()) as pipe:
+        pipe.on_frame = lambda: expects_more
+        for _ in range(FRAMES_PER_TICK + 1):
+            pipe.writer.send((b"\x90",))
+        pipe.reader.read()
+        assert len(pipe.frames) == count
 
 
 @in_loop

@@ -249,13 +249,13 @@ class IncomingConnection(ABC):
             )
             self.end()
 
-    def _take_frame(self, data: bytes, attachment: bytes | memoryview | None) -> None:
-        """Pass a frame to the data plane. Raises ``ProtocolViolation``."""
+    def _take_frame(self, data: bytes, attachment: bytes | memoryview | None) -> bool:
+        """Pass a frame to the data plane. Returns and raises as ``FrameReceiver.receive_frame`` does."""
         connections = self._connections
         if connections.expelled and self._is_expelled():
-            return
+            return False
         connections.heard[self.node_id] = None
-        connections.receive_frame(self.node_id, data, attachment)
+        return connections.receive_frame(self.node_id, data, attachment)
 
     def _is_expelled(self) -> bool:
         """Whether the node is revoked. If so, this closes the connection."""

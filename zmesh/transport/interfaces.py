@@ -95,10 +95,11 @@ class FrameReceiver(Protocol):
 
     statistics: Counters
 
-    def receive_frame(self, node_id: str, data: bytes, attachment: bytes | memoryview | None) -> None:
+    def receive_frame(self, node_id: str, data: bytes, attachment: bytes | memoryview | None) -> bool:
         """Handle a frame from the peer authenticated as ``node_id``. Raises ``ProtocolViolation``.
 
-        An attachment may be a view of memory that is reused once nothing refers to the view any more.
+        An attachment may be a view of memory that is reused once nothing refers to the view any more. Returns True
+        as a hint that further frames should be read before the loop runs the tasks that this frame has woken.
         """
 
     def refuse(self, node_id: str, violation: ProtocolViolation) -> None:

@@ -116,14 +116,15 @@ class PacketReader:
         self,
         connection: socket.socket,
         memory: SharedMemoryReader | None,
-        take_frame: Callable[[bytes, bytes | memoryview | None], None],
+        take_frame: Callable[[bytes, bytes | memoryview | None], bool | None],
         take_control: Callable[[int, int, bytes], None],
         refuse: Callable[[ProtocolViolation], None],
         ended: Callable[[], None],
     ) -> None:
         """``take_control`` gets the kind, the number and the rest of packets that are not frames.
 
-        Both callbacks may raise ``ProtocolViolation``. These, and violations found here, are passed to ``refuse``.
+        ``take_frame`` returns True if it expects another frame. Both callbacks may raise ``ProtocolViolation``. These,
+        and violations found here, are passed to ``refuse``.
         """
         self._recv = connection.recv
         self._memory = memory
@@ -178,9 +179,9 @@ class PacketReader:
             return False
         try:
             if data[0] and not self._left:
-                self._take_frame(data, None)
+                expects_more = self._take_frame(data, None)
                 # A small packet is usually alone, and looking for the next one would delay the answer.
-                return (to_the_end or len(data) > MANY_BYTES) and not self._is_paused
+                return (expects_more or to_the_end or len(data) > MANY_BYTES) and not self._is_paused
             self._take_large(data)
         except ProtocolViolation as violation:
             self._refuse(violation)

@@ -469,6 +469,7 @@ class RouterInbound:
         self._router = router
         self._router_fd = int(router.getsockopt(zmq.FD))
         self._recv: Callable[..., Any] = router.recv  # the attributes of a socket are slow, ``closed`` most of all
+        self._getsockopt: Callable[[int], Any] = router.getsockopt
         self._is_closed = False
         self._receiver = receiver
         self._receive_frame = receiver.receive_frame
@@ -509,7 +510,7 @@ class RouterInbound:
     def _continue_reading(self) -> None:
         self._is_read_scheduled = False
         for _ in range(FRAMES_PER_TICK):
-            if self._router.closed or not has_input(self._router):
+            if self._is_closed or not self._getsockopt(EVENTS) & POLLIN:
                 return
             self._recv(NOBLOCK)
             self._read_frame()

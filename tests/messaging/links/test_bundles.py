@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from tests.messaging.links.test_link import Bench, run
-from zmesh.base.limits import FRAME_BYTES, WIRE_VERSION
+from zmesh.base.limits import FRAME_BYTES, KIB, MAX_PART_BYTES, MIB, WIRE_VERSION
 from zmesh.base.model import Overflow
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.links.link import BURST_AFTER, BURST_FRAME_BYTES, MAX_PINNED_BUNDLES
@@ -26,8 +28,8 @@ class Pinned(bytearray):
 class Pair:
     """A sender, and a receiver whose agent 9 takes views and whose agent 8 does not."""
 
-    def __init__(self, sender: Bench) -> None:
-        self.sender, self.receiver = sender, Bench()
+    def __init__(self, sender: Bench, window_bytes: int = MIB) -> None:
+        self.sender, self.receiver = sender, Bench(window_bytes)
         opened = self.receiver.plane.mailboxes.open
         self.mailboxes = {to: opened(to, None, 1, 100, Overflow.BLOCK, takes_views=to == 9) for to in (8, 9)}
         self.link = sender.send(b"first")
@@ -179,6 +181,54 @@ def test_a_bundle_ends_where_the_credit_does() -> None:
         while pair.link.add_to_bundle(route, bytes(SIZE)):
             assert pair.link.sending.room_bytes > -2 * SIZE
         assert pair.link.sending.room_bytes <= 0
+
+    run(steps)
+
+
+@pytest.mark.parametrize(
+    ("is_local", "sizes_kib", "bundled"),
+    [
+        (True, [64] * 33, [16, 16, 1]),
+        (False, [64] * 21, [10, 10, 1]),
+        (True, [400] * 4, [2, 2]),
+        (True, [64] * 15 + [512], [15, 0]),
+    ],
+    ids=["local", "remote", "large payloads", "a payload that would exceed the limit"],
+)
+def test_bundles_grow_to_one_mib_only_within_a_machine(
+    is_local: bool, sizes_kib: list[int], bundled: list[int]
+) -> None:
+    async def steps(bench: Bench) -> None:
+        pair = Pair(bench, 4 * MIB)
+        bench.cables[0].is_local = is_local
+        await pair.send(BURST_AFTER)
+        route = Route(pair.link, Kind.MESSAGE, 8, 7, 1, 1, 0)
+        for size_kib in sizes_kib:
+            await pair.link.send_large(route, bytes(size_kib * KIB))
+        assert all(sum(map(len, parts)) <= MAX_PART_BYTES for parts in bench.cables[0].parts)
+        assert pair.carry()[BURST_AFTER:] == bundled
+        assert [len(each) // KIB for each in await pair.read()][BURST_AFTER:] == sizes_kib
+        assert pair.link.budget <= BURST_FRAME_BYTES
+
+    run(steps)
+
+
+def test_the_transport_reads_further_acknowledgements_before_a_waiting_sender_continues() -> None:
+    async def steps(bench: Bench) -> None:
+        def grant(limit: int) -> bool:
+            return bench.plane.links.receive_frame("b", encode(Frame(WIRE_VERSION, 5, 1, 0, 1, limit, 0, 0, [])), None)
+
+        link = bench.send(b"first")
+        bench.cables[0].plug_in()
+        assert not grant(MIB)
+        route = Route(link, Kind.MESSAGE, 8, 7, 1, 1, 0)
+        await link.send_large(route, bytes(MIB))
+        waiting = asyncio.create_task(link.send_large(route, bytes(MIB)))
+        await asyncio.sleep(0)
+        assert grant(2 * MIB)
+        assert grant(3 * MIB)
+        await waiting
+        assert link.budget > 0
 
     run(steps)
 

@@ -56,7 +56,7 @@ class Cable:
 class Bench:
     """The data plane of node "a", and a clock that the test moves."""
 
-    def __init__(self) -> None:
+    def __init__(self, window_bytes: int = 1 << 20) -> None:
         self.now = 0.0
         self.cables: list[Cable] = []
         transports: Any = SimpleNamespace(
@@ -67,7 +67,7 @@ class Bench:
             transports=transports,
             node_id="a",
             incarnation=1,
-            window_bytes=1 << 20,
+            window_bytes=window_bytes,
             max_message_bytes=1 << 20,
             idle_link_s=60.0,
             incidents=IncidentLog(lambda incident: None),

@@ -46,7 +46,7 @@ from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.receipts import EndedSessions, check_refused
 from zmesh.messaging.losses import messages_among
 from zmesh.messaging.mailboxes.interleaved import MIN_RECORD_GROUPS, InterleavedDelivery, NumberedGroup
-from zmesh.messaging.outbox import AckWaiters, Label, Origin, Outbox, PriorityLock, Route, WaitingSender
+from zmesh.messaging.outbox import PRIORITIES, AckWaiters, Label, Origin, Outbox, PriorityLock, Route, WaitingSender
 from zmesh.messaging.protocol.frames import (
     FLAG_ACK_NOW,
     FLAG_PROBE,
@@ -90,7 +90,7 @@ ACK_TICK_S: Final = 0.001
 OVERSIZE: Final = "oversize_message"
 CLOCKS_APART_MS: Final = 300_000  # longer than a busy machine leaves a frame unread
 HIGH: Final = int(MessagePriority.HIGH)
-URGENT: Final = (MessagePriority.HIGH, MessagePriority.CRITICAL)
+CRITICAL: Final = int(MessagePriority.CRITICAL)
 # In a burst, each frame costs more than copying 64 KiB, so frames grow to this size. The default window then still fits
 # into the large slots of the shared memory.
 BURST_FRAME_BYTES: Final = 640 * 1024
@@ -98,6 +98,9 @@ BURST_RECORD_BYTES: Final = 512  # frames of smaller records do not grow: they w
 # A large payload leaves at once, in a frame of its own. But after ``BURST_AFTER`` of them, each within ``BURST_GAP_S``
 # of the one before, those up to ``BUNDLED_BYTES`` wait for the flush as small ones do, and share its frame.
 BUNDLED_BYTES: Final = 512 * 1024
+MAX_BUNDLE_BYTES: Final = BURST_FRAME_BYTES + BUNDLED_BYTES  # with the payload that overfills its frame
+# In shared memory, a frame costs as much as copying several payloads. Encrypted bundles gain nothing from this size.
+LOCAL_BUNDLE_BYTES: Final = 1024 * 1024
 BURST_AFTER: Final = 4
 BURST_GAP_S: Final = 0.0002
 # A view that a handler keeps holds the shared memory of its whole bundle. From this many on, the peer sends no more.
@@ -149,7 +152,6 @@ class Link(Outbox):
         "_dispatcher",
         "_has_been_connected",
         "_is_budget_open",
-        "_is_waking",
         "_last_used",
         "_leaving",
         "_peer_takes_bundles",
@@ -163,6 +165,7 @@ class Link(Outbox):
         "_wall_ns",
         "controls",
         "inbound",
+        "is_waking",
         "node_id",
         "remote_incarnation",
         "repairs",
@@ -197,7 +200,7 @@ class Link(Outbox):
         self.session = session
         self.sending = SendSession(INITIAL_CREDIT_BYTES)
         self._congestion = self.sending.congestion
-        self._is_waking = False  # until the last of the woken senders has run
+        self.is_waking = False  # until the last of the woken senders has run
         self._is_budget_open = True  # not until the first of them runs, and not after ``close``
         self._plain_frame_bytes = FRAME_BYTES  # less on a slow path
         self._reserve_used: dict[int, int] = {}  # by urgent priority: bytes sent since the window was last open
@@ -242,6 +245,7 @@ class Link(Outbox):
             if self._bundle:
                 bundle = self._bundle
                 self._bundle = []
+                self.frame_bytes = min(self.frame_bytes, BURST_FRAME_BYTES)
                 sizes = list(map(len, bundle))
                 data = self._encode(first, record_groups, bundle=sizes)
                 self._commit(count, len(data) + sum(sizes), (data, *bundle))
@@ -347,17 +351,18 @@ class Link(Outbox):
         would overtake theirs. It opens directly before them, and senders that came meanwhile are woken directly after.
         """
         waiters = self._waiters
-        if not waiters.length or self._is_waking:
+        if not waiters.length or self.is_waking:
             return
-        heads = (waiters.first(priority) for priority in MessagePriority)
-        is_ordered = self._chunk_lock.is_taken or any(head is not None and head.mailbox is not None for head in heads)
         room = self._room_bytes - self.pending_bytes
-        is_ordered = is_ordered and (room > 0 or any(self._may_wake(priority, room) for priority in URGENT))
+        if room <= 0 and not self._may_wake(CRITICAL, room) and not self._may_wake(HIGH, room):
+            return
+        heads = filter(None, map(waiters.first, PRIORITIES))
+        is_ordered = self._chunk_lock.is_taken or any(head.mailbox is not None for head in heads)
         if is_ordered:
             self._call_soon(self._open_budget)
         self.wake_waiters(room)
         if is_ordered:
-            self._is_waking = True
+            self.is_waking = True
             self._is_budget_open = False
             self._refill()
             self._call_soon(self._end_waking)
@@ -370,7 +375,7 @@ class Link(Outbox):
         self._refill()
 
     def _end_waking(self) -> None:
-        self._is_waking = False
+        self.is_waking = False
         self._wake_senders()
 
     def _take_reserve(self, priority: int, size: int) -> bool:
@@ -508,7 +513,7 @@ class Link(Outbox):
         now = self._clock()
         if number != self._bundle_end or self.budget <= 0 or now > self._burst_until or size > BUNDLED_BYTES:
             return 0
-        if size > self._congestion.whole_bytes:
+        if size > self._congestion.whole_bytes or self._base - self.budget + size > MAX_BUNDLE_BYTES:
             return 0
         (route.payloads or self.open_record_group(route)).append(b"")
         if correlation is not None:
@@ -516,11 +521,23 @@ class Link(Outbox):
         self._bundle.append(payload)
         self._bundle_end = self.next_record = number + 1
         self.budget -= size
-        if self.budget <= 0:
+        if self.budget <= 0 and not self._grow_bundle(size):
             self.flush()
             now = self._clock()
         self._burst_until = now + BURST_GAP_S
         return number
+
+    def _grow_bundle(self, size: int) -> bool:
+        """Make room in a full bundle for more payloads of this size. Returns whether there is room now.
+
+        The frame grows only when bundled payloads have filled it, so that small records never get all of the room.
+        """
+        if self.frame_bytes != BURST_FRAME_BYTES or not self.transport.is_local:
+            return False
+        if self.pending_bytes >= BURST_FRAME_BYTES:
+            self.frame_bytes = min(LOCAL_BUNDLE_BYTES, MAX_BUNDLE_BYTES - size)
+            self._refill()
+        return self.budget > 0
 
     async def _send_chunks(
         self, route: Route, payload: bytes, correlation: int | None, label: Label | None, priority: int
@@ -1438,8 +1455,12 @@ class LinkTable:
 
     # -- receiving -----------------------------------------------------------------------------------------------------
 
-    def receive_frame(self, node_id: str, data: bytes, attachment: bytes | memoryview | None) -> None:
-        """Process a frame from the peer authenticated as ``node_id``. Raises ``ProtocolViolation``."""
+    def receive_frame(self, node_id: str, data: bytes, attachment: bytes | memoryview | None) -> bool:
+        """Process a frame from the peer authenticated as ``node_id``. Raises ``ProtocolViolation``.
+
+        Returns whether it was an acknowledgement for waiting senders. More of those have probably arrived, and senders
+        that continue with the credit of only one would have to wait again after each frame.
+        """
         if not self._timers.is_awake:
             self._timers.wake()
         frame = decode_frame(data)
@@ -1451,7 +1472,7 @@ class LinkTable:
         if link is None or frame.sender_session != link.inbound.number or frame.flags & FLAG_RESET:
             link = self._link_of(str(node_id), frame)
             if link is None:
-                return
+                return False
         now = self.runtime.clock()
         try:
             is_settled = link.receive(now, frame, size, attachment)
@@ -1461,6 +1482,7 @@ class LinkTable:
             raise
         if not is_settled:
             self.settle_later(link)
+        return link.is_waking and not frame.record_groups
 
     def refuse(self, node_id: str, violation: ProtocolViolation) -> None:
         """Count a forbidden frame, and report it once."""
