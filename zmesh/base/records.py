@@ -161,6 +161,7 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     replicas: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] | None = None
     supports_unicast_repairs: bool = False  # it accepts a whole published frame as the body of a unicast message
     supports_session_keys: bool = False  # it decrypts sealed messages that share a session key
+    supports_durable_spans: bool = False  # it accepts durable messages in spans, and their outcomes in ranges
 
     def changed(self, **changes: Unpack[RecordChanges]) -> NodeRecord:
         """The next version, with these changes."""

@@ -139,6 +139,7 @@ class Agent:
         self._timeout_s = messenger.request_timeout_s
         self._max_bytes = messenger.max_message_bytes
         self._groups = messenger.groups
+        self._durable = messenger.durable
         self._tracing = messenger.tracing
         senders.add(self)
 
@@ -178,7 +179,11 @@ class Agent:
                 self, to, payload, priority, ttl_ms, message_type, durable
             )
         if durable:
-            return await self._manager.send_durable(self, to, payload, priority, ttl_ms, message_type)
+            journal = self._durable.outbox
+            storing = None
+            if journal is not None and not (self._mailbox.closed or (self._tracing.is_on and self._tracing.applies())):
+                storing = journal.append(self.agent_id, to, payload, priority, ttl_ms, message_type)
+            return await (storing or self._manager.send_durable(self, to, payload, priority, ttl_ms, message_type))
         if self._tracing.is_on and self._tracing.applies():
             return await self._manager.send_traced(self, to, payload, priority, ttl_ms, message_type)
         try:
@@ -598,7 +603,7 @@ class AgentManager:
         self.thread = LoopThread(runtime.loop)
         self._peers = peers
         self._registry = registry
-        self._durable = durable
+        self.durable = durable
         self.local = plane.local
         loads = LoadReports(runtime, plane.mailboxes, control, self._choosable)
         self.router = Router(runtime, plane.links, registry, self.local, loads)
@@ -668,7 +673,7 @@ class AgentManager:
         agent = self._agents[agent_id] = Agent(self, mailbox, names, metadata or {}, weight, is_lasting=is_lasting)
         self.health.watch(agent_id, health)
         self.announce(agent_id)
-        self._durable.serve(agent_id, is_present=not self.health.is_starting(agent_id))
+        self.durable.serve(agent_id, is_present=not self.health.is_starting(agent_id))
         return agent
 
     def begin_startup(self, agent_id: int) -> None:
@@ -679,7 +684,7 @@ class AgentManager:
         self.health.end_startup(agent_id)
         if agent_id in self._agents:
             self.announce(agent_id)
-            self._durable.serve(agent_id, is_present=True)
+            self.durable.serve(agent_id, is_present=True)
 
     async def unregister(self, agent_id: int) -> None:
         """Take an agent off the mesh. Raises ``UnknownAgent``."""
@@ -690,7 +695,7 @@ class AgentManager:
         agent.forget_routes()
         self.slot_server.close(agent_id)
         self.slot_requester.fail(UnknownAgent(f"{agent!r} is closed: register it again"), agent_id)
-        self._durable.serve(agent_id, is_present=False)
+        self.durable.serve(agent_id, is_present=False)
         groups = self.recipients.groups_of(agent)
         self.groups.forget_agent(agent_id)
         mailbox = self._mailboxes.pop(agent_id)
@@ -817,7 +822,7 @@ class AgentManager:
             home_of = self._registry.home_of
             self._newcomers = {one: where for one, where in self._newcomers.items() if home_of(one) is None}
         self.router.mesh_changed()
-        self._durable.mesh_changed()
+        self.durable.mesh_changed()
 
     def policy_changed(self) -> None:
         """Apply the new policy to routes, groups, and messages that wait in mailboxes."""
@@ -1014,7 +1019,7 @@ class AgentManager:
         if is_durable:  # without a session key: the reader may be downgraded while the message is stored
             data = sealer.seal(data, [node_id], purpose)
             checked_payload(data, ATTACHMENT_BYTES, "the limit for durable messages")
-            return await self._durable.send(from_agent, to_agent, data, message_type, priority, ttl_ms, is_sealed=True)
+            return await self.durable.send(from_agent, to_agent, data, message_type, priority, ttl_ms, is_sealed=True)
         key = None
         # The header of a session key is larger, and must not push a message over the size limit.
         if len(data) <= min(self.max_message_bytes // 2, MAX_SESSION_PAYLOAD_BYTES):
@@ -1060,7 +1065,7 @@ class AgentManager:
         data = checked_payload(payload, ATTACHMENT_BYTES, "the limit for durable messages")
         if isinstance(to, Capability):
             return self._send_durable_to_one_of(agent, to, data, priority, ttl_ms, message_type)
-        return self._durable.send(agent.agent_id, to, data, message_type, priority, ttl_ms)
+        return self.durable.send(agent.agent_id, to, data, message_type, priority, ttl_ms)
 
     async def _send_durable_to_one_of(
         self,
@@ -1073,7 +1078,7 @@ class AgentManager:
     ) -> Receipt:
         await self._until_known(agent, to)
         chosen = self.router.choose(to, agent.agent_id).agent_id
-        return await self._durable.send(agent.agent_id, chosen, data, message_type, priority, ttl_ms, to)
+        return await self.durable.send(agent.agent_id, chosen, data, message_type, priority, ttl_ms, to)
 
     def send_message(self, message: AgentMessage) -> Awaitable[Receipt]:
         """Send a message that the caller has made, with its own id and timestamp."""

@@ -69,7 +69,13 @@ class OwnRecord:
             voter_count=self._config.voter_count or 0,
             replicas=(),
         )
-        record = replace(record, supports_rulings=True, supports_unicast_repairs=True, supports_session_keys=True)
+        record = replace(
+            record,
+            supports_rulings=True,
+            supports_unicast_repairs=True,
+            supports_session_keys=True,
+            supports_durable_spans=True,
+        )
         self.current = replace(record, max_unicast_bytes=self._config.max_message_bytes)
         host = self.current.hosts[0] if self.current.hosts else ""
         self._registry.table.add_self(self.current, host, self._home.identity.fingerprint)

@@ -10,8 +10,8 @@ import zmesh
 from tests.messaging.durable.test_sender import WORK, Sender, Worker, fill_disk, free_disk, numbers, work_at_b
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
+from zmesh.messaging.durable.batches import MESSAGE_BYTES
 from zmesh.messaging.durable.dispatch import DispatchedSpan
-from zmesh.messaging.durable.receiver import MESSAGE_BYTES
 from zmesh.messaging.durable.spans import MAX_UNCOMMITTED
 from zmesh.messaging.durable.tables import InboxTable
 from zmesh.messaging.mailboxes.handlers import CANCEL_GRACE_S

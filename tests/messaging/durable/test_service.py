@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 import zmesh
 from tests.support.real_meshes import Mesh, in_loop, until
-from zmesh.messaging.durable.receiver import spans_of
+from zmesh.messaging.durable.batches import spans_of
 from zmesh.messaging.durable.service import PendingBatch, PendingBatches, report_from_journal
 from zmesh.messaging.protocol.durable import SPAN_BYTES
 from zmesh.messaging.protocol.frames import DurableBatch, DurableRecord

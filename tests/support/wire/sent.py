@@ -52,6 +52,4 @@ def topic_frame_as_sent(frame: TopicFrame) -> TopicFrame:
 
 
 def batch_as_sent(batch: DurableBatch) -> DurableBatch:
-    return DurableBatch(
-        batch.journal_id, [_plain(message) for message in batch.messages], batch.producer_id, batch.options
-    )
+    return DurableBatch(*astuple(replace(batch, messages=[_plain(message) for message in batch.messages])))

@@ -20,6 +20,7 @@ The modules, in the order of a message's path:
 - ``recipients``: who gets the copies of a message to a group, and where agents are
 - ``sender``: ``DurableOutbox`` numbers and commits messages, and processes acks
 - ``shipping``: ``Shipper`` sends committed spans over the links
+- ``batches``: converts batches into the spans of the inbox, and into the form that earlier versions accept
 - ``receiver``: ``DurableInbox`` deduplicates and commits batches, and decides what becomes of each message
 - ``dispatch``: hands messages to mailboxes, and collects their outcomes
 - ``acks``: what the inbox reports to senders

@@ -8,14 +8,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from itertools import repeat
 from typing import Final
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.errors import NetworkError, PeerLost
 from zmesh.messaging.context import NodeContext
+from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.tables import NewDeadLetter, StoredSpan
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.protocol.durable import AckStored, DurableReceiver, Gap, ReceivedSpan, SequenceKey
@@ -32,7 +32,7 @@ from zmesh.messaging.protocol.frames import (
 
 # For a sender to learn of an attempt, before a handler starts that may kill this process.
 REPORT_TIMEOUT_S: Final = 1.0
-OUTCOMES_S: Final = 0.002  # for more outcomes to share an ack, while further messages wait for the same handler
+OUTCOMES_S: Final = 0.002  # for outcomes to share an ack, if more messages wait or the sender allows it
 
 
 class DurableBatchAcks:
@@ -43,16 +43,22 @@ class DurableBatchAcks:
     """
 
     def __init__(
-        self, runtime: NodeContext, link_to: Callable[[str], Outbox], loopback: Callable[[DurableBatchAck], None]
+        self,
+        runtime: NodeContext,
+        locator: AgentLocator,
+        link_to: Callable[[str], Outbox],
+        loopback: Callable[[DurableBatchAck], None],
     ) -> None:
         """``loopback`` takes the place of a link for the acks to this node itself."""
         self._runtime = runtime
+        self._locator = locator
         self._link_to = link_to
         self._loopback = loopback
         self.senders: dict[bytes, str] = {}  # by journal id: the node that used the journal last
         self._open: dict[bytes, DurableBatchAck] = {}
         self._ended_up_to: dict[SequenceKey, int] = {}
         self._is_scheduled = False  # for the next tick
+        self._timer: asyncio.TimerHandle | None = None  # for outcomes that may wait
 
     def add_stored(self, effect: AckStored) -> None:
         key = effect.sequence
@@ -92,16 +98,10 @@ class DurableBatchAcks:
     def add_outcome(self, span: ReceivedSpan, outcome: str, error: str, producer_id: int, *, may_wait: bool) -> None:
         """Report the outcome of each message of a span."""
         key = span.sequence
-        outcomes = self._ack_for(key.journal_id, may_wait=may_wait).handled
-        outcomes += map(  # a loop in C: this is on the path of every message
-            DurableOutcome,
-            repeat(key.to_agent),
-            repeat(key.priority),
-            range(span.first, span.last + 1),
-            repeat(outcome),
-            repeat(error[:MAX_ERROR_CHARS]),
-            repeat(producer_id),
+        report = DurableOutcome(
+            key.to_agent, key.priority, span.first, outcome, error[:MAX_ERROR_CHARS], producer_id, span.length
         )
+        self._ack_for(key.journal_id, may_wait=may_wait).handled.append(report)
 
     async def wait_until_received(self, node_id: str) -> None:
         """Wait until a node has the acks of earlier ticks, for at most ``REPORT_TIMEOUT_S``."""
@@ -114,7 +114,7 @@ class DurableBatchAcks:
     def _ack_for(self, journal_id: bytes, *, may_wait: bool = False) -> DurableBatchAck:
         """The open ack to the owner of a journal. It is sent in the next tick, or after ``OUTCOMES_S``."""
         if may_wait and not self._open:
-            self._runtime.loop.call_later(OUTCOMES_S, self._send_all)
+            self._timer = self._runtime.loop.call_later(OUTCOMES_S, self._send_all)
         elif not may_wait and not self._is_scheduled:
             self._is_scheduled = True
             self._runtime.loop.call_soon(self._send_all)
@@ -134,6 +134,9 @@ class DurableBatchAcks:
             self._send_all()
 
     def _send_all(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
         acks = self._open
         self._open = {}
         self._is_scheduled = False
@@ -152,6 +155,8 @@ class DurableBatchAcks:
             return
         link = self._link_to(node_id)
         route = Route(link, Kind.DURABLE_ACK, 0, 0, 0, 0, 0)
+        if ack.handled and not self._locator.supports_spans(node_id):
+            ack = replace(ack, handled=_one_by_one(ack.handled))
         for part in _parts(ack):
             payload = encode_durable(part)
             if len(payload) > INLINE_BYTES:
@@ -167,6 +172,15 @@ async def _send_large(route: Route, payload: bytes) -> None:
         await route.outbox.send_large(route, payload)
     except PeerLost:
         return  # the batch is sent again, and acknowledged again
+
+
+def _one_by_one(outcomes: list[DurableOutcome]) -> list[DurableOutcome]:
+    """An outcome for each message, as earlier versions need."""
+    return [
+        replace(each, number=number, count=1)
+        for each in outcomes
+        for number in range(each.number, each.number + each.count)
+    ]
 
 
 def _parts(ack: DurableBatchAck) -> list[DurableBatchAck]:

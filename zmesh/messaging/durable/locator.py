@@ -71,6 +71,9 @@ class AgentLocator(Protocol):
     def supports_reassignment(self, node_id: str) -> bool:
         """Whether the node supports messages that their sender keeps too. Earlier versions do not."""
 
+    def supports_spans(self, node_id: str) -> bool:
+        """Whether the node accepts batches of spans, and outcomes of several messages."""
+
     def lacks_producer_ids(self, agent_id: int) -> bool:
         """Whether the agent is, or was last, on a node of a version up to 0.3.0."""
 

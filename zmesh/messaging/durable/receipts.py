@@ -18,6 +18,7 @@ from zmesh.messaging.links.receipts import Receipt, message_failure
 from zmesh.messaging.protocol.durable import OutboxKey, SentSpan
 
 SPARE: Final = 512  # spans without receipts, or agents without messages, that may collect before they are removed
+UNAWAITED_SPANS: Final = 16  # stored since the last call of ``Receipt.handled``; then receivers may defer outcomes
 HANDLED: Final = "handled"
 SENT, ACKED, ENDED = range(3)  # the stages that a receipt can wait for
 
@@ -67,6 +68,7 @@ class SpanProgress:
 
     def handled(self, number: int) -> asyncio.Future[None]:
         """Wait until a handler has returned. Raises ``MessageFailed``."""
+        self._receipts.outcome_awaited()
         return self._wait(ENDED, number, False)
 
     def cause_of(self, number: int) -> str:
@@ -159,9 +161,19 @@ class DurableReceipts:
         self._tracked: dict[OutboxKey, list[TrackedRange]] = {}  # by sequence, in the order of their numbers
         self._count = 0
         self._prune_at = SPARE
+        self._unawaited_spans = 0
+
+    @property
+    def ignores_outcomes(self) -> bool:
+        """Whether the program has not waited for an outcome lately."""
+        return self._unawaited_spans > UNAWAITED_SPANS
+
+    def outcome_awaited(self) -> None:
+        self._unawaited_spans = 0
 
     def add(self, span: SentSpan, receipt_prefix: str) -> SpanProgress:
         """Track a span that was stored."""
+        self._unawaited_spans += 1
         progress = SpanProgress(self, span, receipt_prefix)
         self._track(span, 0, progress)
         return progress

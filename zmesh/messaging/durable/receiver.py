@@ -10,7 +10,6 @@ import asyncio
 import random
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from operator import attrgetter
 from typing import Final
 
 from zmesh.base.incidents import IncidentKind
@@ -19,17 +18,16 @@ from zmesh.base.process.timers import earliest
 from zmesh.errors import JournalError, Refused
 from zmesh.messaging.context import NodeContext, unsealed
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
+from zmesh.messaging.durable.batches import MESSAGE_BYTES, spans_of
 from zmesh.messaging.durable.dispatch import DispatchedSpan, InboxDispatcher
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.spans import MAX_UNCOMMITTED, InboxSpans, InboxUpdates, expiry_of
-from zmesh.messaging.durable.tables import DeadLetter, FailedAttempts, InboxTable, MessageJournal, StoredSpan, part_of
+from zmesh.messaging.durable.tables import DeadLetter, FailedAttempts, InboxTable, MessageJournal, StoredSpan
 from zmesh.messaging.durable.work_queue import ReceivedWork
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.protocol.durable import (
     ENDED,
-    RECORD_BYTES,
-    SPAN_BYTES,
     AckStored,
     DeleteMessages,
     DeliverSpan,
@@ -42,131 +40,16 @@ from zmesh.messaging.protocol.durable import (
     SequenceKey,
     parts_by_attempts,
 )
-from zmesh.messaging.protocol.frames import SEALED, DurableBatch, DurableBatchAck, DurableBatchOptions, trace_of
+from zmesh.messaging.protocol.frames import SEALED, DurableBatch, DurableBatchAck
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.security.policy.enforcer import NOBODY
 
-MESSAGE_BYTES: Final = 64  # what each message takes of an inbox's limit beside its payload
 SLOTS: Final = 256  # sequences that one agent's handlers may work on at once
 MAX_OUTCOMES: Final = 10_000  # messages that were reassigned or replayed, and whose outcome is remembered
 SENDER_UNKNOWN: Final = "the mesh policy cannot be checked, because the sender's node is currently unknown"
-DEFAULT_OPTIONS: Final = DurableBatchOptions(0, UNKNOWN, 0)  # for batches of earlier versions
-_PAYLOAD: Final = attrgetter("payload")
 
-MaySend = Callable[[str, int, int, str, bool], bool | None]  # as ``AgentLocator.may_send``
 Checked = list[tuple[SequenceKey, int | None]]  # results of ``DurableReceiver.first_new``
-
-
-def size_of(batch: DurableBatch) -> int:
-    """How much of the inbox's limit a batch takes, if all of its messages are new."""
-    return sum(map(len, map(_PAYLOAD, batch.messages))) + MESSAGE_BYTES * len(batch.messages)
-
-
-def spans_of(
-    batch: DurableBatch, node_id: str, wall_ms: int, may_send: MaySend, *, is_own: bool = False
-) -> Iterator[tuple[StoredSpan, int]]:
-    """Divide a batch into spans as they are stored, each with the number before it that the sender still has.
-
-    Messages that were sent together differ only in their numbers, senders, ids and payloads. The policy of the mesh
-    decides the same for all messages of a span, so that those which it refuses become dead letters at once.
-    """
-    span: StoredSpan | None = None
-    before = room = ttl_ms = sender = 0
-    is_refused = False
-    ids: list[str] = []
-    options = DEFAULT_OPTIONS
-    changes = {each.at: each for each in batch.options}
-    for at, message in enumerate(batch.messages):
-        number = message.number
-        after = message.after
-        payload = message.payload
-        if (
-            span is not None
-            and at not in changes
-            and after == span.last == number - 1
-            and room >= len(payload)
-            and message.to_agent == span.to_agent
-            and message.timestamp == span.timestamp_ms
-            and message.ttl_ms == ttl_ms
-            and message.priority == span.priority
-            and message.message_type == span.message_type
-            and trace_of(message) is None
-            and span.trace is None
-            and message.group == span.group
-            and message.is_reassignable == span.is_reassignable
-            and (
-                message.from_agent == sender
-                or (
-                    span.message_type < SEALED
-                    and not span.origin
-                    and (may_send(node_id, message.from_agent, span.to_agent, span.group, False) is False) == is_refused
-                )
-            )
-        ):
-            span.last = number
-            span.senders.append(message.from_agent)
-            span.payloads.append(payload)  # type: ignore[union-attr]  # the span was made with a list
-        else:
-            if span is not None:
-                yield from _with_ids(span, ids, before)
-            before = after
-            ttl_ms = message.ttl_ms
-            room = SPAN_BYTES
-            ids = []
-            is_sealed = message.message_type >= SEALED
-            options = changes.get(at, options)
-            origin = options.origin
-            if origin and not is_own:
-                origin = node_id  # no peer speaks for another node
-            is_refused = (
-                may_send(origin or node_id, message.from_agent, message.to_agent, message.group, is_sealed) is False
-            )
-            span = StoredSpan(
-                message.to_agent,
-                message.priority,
-                number,
-                number,
-                [message.from_agent],
-                message.message_type,
-                message.message_id,
-                message.timestamp,
-                wall_ms + ttl_ms if ttl_ms else 0,
-                [payload],
-                0,
-                from_node=node_id,
-                journal_id=batch.journal_id,
-                trace=trace_of(message),
-                group=message.group,
-                is_reassignable=message.is_reassignable,
-                producer_id=options.producer_id,
-                oldest=options.oldest,
-                target=options.target,
-                earlier_attempts=options.attempts,
-                is_poison_candidate=options.is_poison_candidate,
-                origin=origin,
-            )
-        sender = message.from_agent
-        ids.append(message.message_id)
-        room -= len(payload) + RECORD_BYTES
-    if span is not None:
-        yield from _with_ids(span, ids, before)
-
-
-def _with_ids(span: StoredSpan, ids: list[str], before: int) -> Iterator[tuple[StoredSpan, int]]:
-    """The span, if its messages have consecutive ids.
-
-    Messages that were reassigned from another agent may not have them: then each gets a span of its own.
-    """
-    payloads = span.payloads or []
-    span.payload_bytes = sum(map(len, payloads))
-    if len(ids) == 1 or (not span.earlier_attempts and span.has_ids(ids)):
-        yield span, before
-        return
-    for number, message_id in enumerate(ids, span.first):
-        span.message_id = message_id
-        yield part_of(span, number, message_id), before
-        before = number
 
 
 def received_span(stored: StoredSpan, now: float, wall_ms: int) -> ReceivedSpan:
@@ -604,8 +487,9 @@ class DurableInbox:
             self._progress.report_ended(span.sequence)
 
     def _report_outcome(self, span: ReceivedSpan, outcome: str, error: str) -> None:
-        may_wait = span.last < self.machine.last(span.sequence) and not self._is_leaving
-        self._acks.add_outcome(span, outcome, error, self.spans.by_row[span.row].producer_id, may_wait=may_wait)
+        stored = self.spans.by_row[span.row]
+        may_wait = (stored.may_defer_outcome or span.last < self.machine.last(span.sequence)) and not self._is_leaving
+        self._acks.add_outcome(span, outcome, error, stored.producer_id, may_wait=may_wait)
 
     def _record_loss(self, cause: LossCause, span: ReceivedSpan, detail: str) -> None:
         stored = self.spans.by_row[span.row]

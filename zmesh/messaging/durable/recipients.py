@@ -107,6 +107,10 @@ class Recipients:
     def supports_reassignment(self, node_id: str) -> bool:
         return self._registry.table.supports_policies(node_id)
 
+    def supports_spans(self, node_id: str) -> bool:
+        node = self._registry.table.nodes.get(node_id)
+        return node is not None and node.record.supports_durable_spans
+
     def lacks_producer_ids(self, agent_id: int) -> bool:
         node_id = self.home_of(agent_id) or self._registry.table.last_home_of(agent_id)
         return node_id is not None and self._registry.table.lacks_voter_preference(node_id)

@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from itertools import groupby, pairwise
-from operator import attrgetter, sub
+from itertools import groupby
+from operator import attrgetter
 from typing import Final
 
 import msgspec
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.model import MessageState, message_sources
+from zmesh.base.model import MessagePriority, MessageState, MessageType, message_sources
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.timers import earliest
 from zmesh.base.sqlite.journal import Done
@@ -31,7 +31,7 @@ from zmesh.messaging.durable.spans import RETRY_S, OutboxSpans, expiry_of, read_
 from zmesh.messaging.durable.tables import MAX_NUMBER, MessageJournal, OutboxTable, StoredSpan
 from zmesh.messaging.durable.work_queue import MAX_QUEUE_SPAN, MOVED_AT_ONCE, Reassignment, WorkQueue
 from zmesh.messaging.links.receipts import Receipt
-from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Outbox
 from zmesh.messaging.protocol.durable import RECORD_BYTES, SPAN_BYTES, OutboxKey, SentSpan
 from zmesh.messaging.protocol.frames import SEALED, DurableBatch, DurableBatchAck, DurableOutcome
 from zmesh.messaging.protocol.work_queue import Reachability
@@ -103,6 +103,8 @@ class DurableOutbox:
         self._renumberer = Renumberer(runtime, self._spans, self._shipper, self._producer_id)
         self._submitted: list[SubmittedSpan] = []  # in this tick
         self._open: dict[OutboxKey, SubmittedSpan] = {}  # the last of them for each sequence
+        # By agent: its last span, if ``append`` may extend it, with the priority and the type as callers pass them.
+        self._extendable: dict[int, tuple[SubmittedSpan, MessagePriority, MessageType]] = {}
         self._ack_arrived = asyncio.Event()
         self._restored = self.table.load_now()
 
@@ -194,11 +196,40 @@ class DurableOutbox:
             )
             span = self._open[to_agent, priority] = SubmittedSpan(stored, ttl_ms)
             self._submit(span)
+            if target or group or trace is not None or message_type >= SEALED:
+                self._extendable.pop(to_agent, None)
+            else:
+                self._extendable[to_agent] = span, PRIORITIES[priority], MESSAGE_TYPES[message_type]
         if target:
             self._backlog.reserve(to_agent, 1)
         span.room -= size + RECORD_BYTES
         span.stored.senders.append(from_agent)
         span.stored.payloads.append(payload)  # type: ignore[union-attr]  # a span has its payloads until it is stored
+        future: asyncio.Future[Receipt] = self._runtime.loop.create_future()
+        span.futures.append(future)
+        return future
+
+    def append(
+        self, from_agent: int, to: object, payload: object, priority: object, ttl_ms: object, message_type: object
+    ) -> asyncio.Future[Receipt] | None:
+        """Add an untraced message to the last span for its agent. Returns None if the message needs ``submit``.
+
+        This fast path takes unchecked arguments, and saves seven calls per message. Options are valid if they are the
+        same objects as those of the span's first message. Equality would not do, because 9.0 and True equal integers.
+        """
+        if type(to) is not int or type(payload) is not bytes or to not in self._extendable:
+            return None
+        span, its_priority, its_type = self._extendable[to]
+        if priority is not its_priority or message_type is not its_type or ttl_ms is not span.ttl_ms:
+            return None
+        size = len(payload)
+        held_bytes = self._spans.held_bytes + size
+        if size > span.room or held_bytes > self._limit_bytes:
+            return None
+        self._spans.held_bytes = held_bytes
+        span.room -= size + RECORD_BYTES
+        span.stored.senders.append(from_agent)
+        span.stored.payloads.append(payload)  # type: ignore[union-attr]  # as in ``submit``
         future: asyncio.Future[Receipt] = self._runtime.loop.create_future()
         span.futures.append(future)
         return future
@@ -254,6 +285,7 @@ class DurableOutbox:
         submitted = self._submitted
         self._submitted = []
         self._open.clear()
+        self._extendable.clear()
         for span in submitted:
             self._number(span)
         try:
@@ -295,7 +327,7 @@ class DurableOutbox:
         for agent_id in dict.fromkeys(each.stored.to_agent for each in work):
             self._shipper.limit_prefetch(agent_id)  # before the spans leave
         self._shipper.locate_new(span.to_agent for span, _, _ in new)
-        self._shipper.apply(self.machine.append(now, new))
+        self._shipper.apply(self.machine.append(now, new), sends_now=True)
         for each, progress in accepted:  # only now, so that the batches leave before the senders continue
             progress.give_receipts(each.futures)
         if work:  # an agent may have been lost since it was chosen
@@ -465,15 +497,17 @@ def _joined(outcomes: Iterable[DurableOutcome], producer_ids: tuple[int, ...]) -
     """The outcomes and errors of these producers' messages, with consecutive messages joined into spans."""
     for (to_agent, priority, outcome, error, producer_id), same in groupby(outcomes, _ALL_BUT_NUMBER):
         if producer_id in producer_ids:
-            numbers = list(map(_NUMBER, same))
-            steps = map(sub, numbers[1:], numbers)
-            breaks = [at for at, step in enumerate(steps, 1) if step != 1]
-            for begin, end in pairwise((0, *breaks, len(numbers))):
-                yield SentSpan(to_agent, priority, numbers[begin], numbers[end - 1]), outcome, error
+            first = end = 0
+            for each in same:
+                if each.number != end:
+                    if end:
+                        yield SentSpan(to_agent, priority, first, end - 1), outcome, error
+                    first = each.number
+                end = each.number + each.count
+            yield SentSpan(to_agent, priority, first, end - 1), outcome, error
 
 
 _ALL_BUT_NUMBER: Final = attrgetter("to_agent", "priority", "outcome", "error", "producer_id")
-_NUMBER: Final = attrgetter("number")
 
 
 def resent_span(letter: StoredSpan, to_agent: int, wall_ms: int, target: str = "") -> StoredSpan:

@@ -25,8 +25,9 @@ from zmesh.base.sqlite.files import JournalLoss, holds_messages
 from zmesh.base.sqlite.journal import Done, Journal, wait_for
 from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent, UsageError
 from zmesh.messaging.durable.acks import DurableBatchAcks
+from zmesh.messaging.durable.batches import size_of
 from zmesh.messaging.durable.locator import AgentLocator, encode_target
-from zmesh.messaging.durable.receiver import DurableInbox, size_of
+from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.durable.sender import DurableOutbox, new_producer_id, resent_span, unsent_span
 from zmesh.messaging.durable.tables import (
     MESSAGES_FILE,
@@ -116,7 +117,6 @@ class DurableMessages:
         self.outbox: DurableOutbox | None = None
         self.inbox: DurableInbox | None = None
         self._watchers: tuple[OrphanedWork, WaitingMessages] | tuple[()] = ()
-        self._acks = DurableBatchAcks(runtime, link_to, self._receive_own_ack)
         self._open_error = ""  # why the journal cannot be opened for the batches that have arrived
         self._opening = asyncio.Lock()
         self._is_closed = False
@@ -180,11 +180,12 @@ class DurableMessages:
 
     def _read(self, storage: MessageStorage) -> tuple[MessageJournal, DurableOutbox, DurableInbox]:
         journal = storage.open(self._runtime.tasks.caller(self._runtime.loop, "journal of messages"), self._on_loss)
+        acks = DurableBatchAcks(self._runtime, self.locator, self._link_to, self._receive_own_ack)
         try:
             outbox = DurableOutbox(
                 self._runtime,
                 journal,
-                self._acks,
+                acks,
                 self._limit_bytes,
                 locator=self.locator,
                 takeover_s=self._takeover_s,
@@ -195,7 +196,7 @@ class DurableMessages:
                 self._runtime,
                 self._mailboxes,
                 journal,
-                self._acks,
+                acks,
                 self._attempts,
                 self._silence_s,
                 locator=self.locator,

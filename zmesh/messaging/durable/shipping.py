@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import chain, islice, repeat
+from itertools import islice
 
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.errors import PeerLost
 from zmesh.messaging.context import NodeContext
+from zmesh.messaging.durable.batches import as_records
 from zmesh.messaging.durable.locator import AgentLocator, is_queue
 from zmesh.messaging.durable.receipts import SPARE, DurableReceipts
 from zmesh.messaging.durable.spans import OutboxSpans, Payloads
@@ -28,9 +29,8 @@ from zmesh.messaging.protocol.frames import (
     MAX_TARGET_CHARS,
     DurableBatch,
     DurableBatchOptions,
-    DurableRecord,
+    DurableSpan,
     Kind,
-    TracedDurableRecord,
     encode_durable,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
@@ -157,17 +157,24 @@ class Shipper:
 
     # -- effects -------------------------------------------------------------------------------------------------------
 
-    def apply(self, effects: Iterable[SenderEffect], assignee: str = "") -> None:
+    def apply(self, effects: Iterable[SenderEffect], assignee: str = "", *, sends_now: bool = False) -> None:
         """Carry out the machine's effects.
 
         ``assignee`` is the node whose ack has caused them, if it supports reassignment. Work items then stay here.
+        Batches leave in the next tick, unless the caller ``sends_now``, which may give the machine further inputs.
         """
         self._runtime.timers.wake()
+        ready = {}
         for effect in effects:
-            if isinstance(effect, SendDurableBatch):
-                self._enqueue(effect)
-            else:
+            if not isinstance(effect, SendDurableBatch):
                 self._forget(effect, assignee)
+            elif (queue := self._enqueue(effect)) is not None:
+                ready[effect.node_id] = queue
+        for node_id, queue in ready.items():
+            if sends_now:
+                self._send_ready(node_id, queue)
+            else:
+                self._runtime.loop.call_soon(self._send_ready, node_id, queue)
 
     def _forget(self, effect: ForgetMessages, assignee: str) -> None:
         """Remove messages that the receiving node has acknowledged, or that have expired."""
@@ -209,14 +216,16 @@ class Shipper:
 
     # -- sending batches -----------------------------------------------------------------------------------------------
 
-    def _enqueue(self, effect: SendDurableBatch) -> None:
+    def _enqueue(self, effect: SendDurableBatch) -> DurableBatchQueue | None:
+        """Returns the node's queue if it was idle, and so needs a call of ``_send_ready``."""
         queue = self._queues.get(effect.node_id)
         if queue is None:
             queue = self._queues[effect.node_id] = DurableBatchQueue()
         queue.waiting.append(effect)
-        if not queue.is_busy:
-            queue.is_busy = True
-            self._runtime.loop.call_soon(self._send_ready, effect.node_id, queue)
+        if queue.is_busy:
+            return None
+        queue.is_busy = True
+        return queue
 
     def _send_ready(self, node_id: str, queue: DurableBatchQueue) -> None:
         """Send the batches that need not wait for the journal or the link. A task, which costs more, sends the rest."""
@@ -262,7 +271,7 @@ class Shipper:
         queue.link = link
         queue.times_forgotten = link.times_forgotten
         route = Route(link, Kind.DURABLE_BATCH, 0, 0, 0, 0, 0)
-        payload = encode_durable(batch)
+        payload = encode_durable(batch if self._locator.supports_spans(node_id) else as_records(batch))
         if len(payload) > INLINE_BYTES or link.budget <= 0 or link.closed is not None:
             return route, payload
         link.append(route, payload)
@@ -278,6 +287,8 @@ class Shipper:
             else:
                 await link.wait_for_room(len(payload))
                 link.append(route, payload)
+            if not queue.waiting:
+                link.flush_soonest()  # the next tick may be long: it wakes the senders of all these messages
         except PeerLost:
             if queue.link is link:
                 self._link_lost(node_id, queue)
@@ -285,7 +296,7 @@ class Shipper:
     def _build_batch(self, effect: SendDurableBatch, payloads: Payloads) -> DurableBatch | None:
         """Returns None if all messages of the batch are acknowledged by now, or have expired."""
         wall_ms = self._runtime.wall_ms()
-        messages: list[DurableRecord] = []
+        spans: list[DurableSpan] = []
         options: list[DurableBatchOptions] = []
         in_force = None  # what the last entry of ``options`` says; a new one is added only when that changes
         for span, after in zip(effect.spans, effect.afters, strict=True):
@@ -313,25 +324,27 @@ class Shipper:
             if in_force != needed:
                 in_force = needed
                 oldest = self.oldest(span.to_agent, span.priority)
-                options.append(DurableBatchOptions(len(messages), stored.producer_id, oldest, *of_work))
-            messages += map(  # a loop in C: this is on the path of every message
-                DurableRecord if stored.trace is None else partial(TracedDurableRecord, trace=stored.trace),
-                repeat(span.to_agent),
-                repeat(span.priority),
-                range(first, span.last + 1),
-                chain((after,), range(first, span.last)),
-                stored.senders,
-                repeat(stored.message_type),
-                repeat(stored.timestamp_ms),
-                repeat(ttl_ms),
-                stored.ids(),
-                span_payloads,
-                repeat(stored.group),
-                repeat(bool(stored.target)),
+                options.append(DurableBatchOptions(len(spans), stored.producer_id, oldest, *of_work))
+            spans.append(
+                DurableSpan(
+                    span.to_agent,
+                    span.priority,
+                    first,
+                    after,
+                    stored.senders,
+                    stored.message_type,
+                    stored.timestamp_ms,
+                    ttl_ms,
+                    stored.message_id,
+                    span_payloads,
+                    stored.group,
+                    bool(stored.target),
+                    stored.trace,
+                )
             )
-        if not messages:
+        if not spans:
             return None
-        return DurableBatch(self._journal_id, messages, self._producer_id, options)
+        return DurableBatch(self._journal_id, [], self._producer_id, options, spans, self.receipts.ignores_outcomes)
 
     def _drop_damaged(self, span: SentSpan, after: int, stored: StoredSpan) -> None:
         """Drop a span whose row is damaged. The journal has set the row aside, and the spans behind it continue."""

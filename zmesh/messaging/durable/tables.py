@@ -108,6 +108,7 @@ class StoredSpan(Struct):
     origin: str = ""  # the node that sent them, if another one has taken them over
     earlier_attempts: int = 0  # that its only message has had at other agents
     is_poison_candidate: bool = False  # a node was lost while it had them
+    may_defer_outcome: bool = False  # in the inbox, and not stored: the sender is unlikely to wait for it
 
     @property
     def sender_node(self) -> str:
@@ -136,11 +137,7 @@ class StoredSpan(Struct):
 
     def ids_from(self, number: int) -> Iterator[str]:
         """The ids from this number on. Each is made when it is asked for."""
-        if self.first == self.last:
-            return iter((self.message_id,))
-        prefix, _, text = self.message_id.rpartition(":")
-        offset = int(text, 16) - self.first
-        return map(f"{prefix.replace('%', '%%')}:%x".__mod__, range(offset + number, offset + self.last + 1))
+        return consecutive_ids(self.message_id, 1 + self.last - self.first, number - self.first)
 
     def has_ids(self, ids: list[str]) -> bool:
         """Whether ``ids`` would return these."""
@@ -171,6 +168,15 @@ class StoredSpan(Struct):
             del self.senders[:gone]
             if self.payloads is not None:
                 del self.payloads[:gone]
+
+
+def consecutive_ids(first_id: str, count: int, skipped: int = 0) -> Iterator[str]:
+    """The ids of a span's ``count`` messages, without the first ``skipped``."""
+    if count == 1:
+        return iter((first_id,))
+    prefix, _, text = first_id.rpartition(":")
+    first = int(text, 16)
+    return map(f"{prefix.replace('%', '%%')}:%x".__mod__, range(first + skipped, first + count))
 
 
 class SpanTable:

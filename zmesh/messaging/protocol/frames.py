@@ -913,17 +913,40 @@ class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False
     origin: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""  # the node whose work items the sender has taken over
 
 
+class DurableSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Consecutive messages that differ only in their senders and payloads. For nodes with ``supports_durable_spans``.
+
+    The fields are those of ``DurableRecord`` for the first message. The numbers and ids of the others count upwards.
+    """
+
+    to_agent: _AgentId
+    priority: _Priority
+    first: _SequenceNumber
+    after: _Number
+    senders: list[_AgentId]
+    message_type: _MessageType
+    timestamp: _Timestamp
+    ttl_ms: _Ttl
+    message_id: Annotated[str, Meta(max_length=MESSAGE_ID_BYTES)]
+    payloads: Annotated[list[bytes], Meta(min_length=1)]
+    group: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""
+    is_reassignable: bool = False
+    trace: TraceHeaders | None = None
+
+
 class DurableBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """Messages from one sender's journal, in the order of their sequences."""
+    """Messages from one sender's journal, in the order of their sequences: either ``messages`` or ``spans``."""
 
     journal_id: _JournalId
-    messages: Annotated[list[DurableRecord], Meta(min_length=1, max_length=MAX_DURABLE_BATCH)]
+    messages: Annotated[list[DurableRecord], Meta(max_length=MAX_DURABLE_BATCH)]
     producer_id: _Number = 0  # of the sender's process. Earlier versions omit and ignore this, and the options
     options: Annotated[list[DurableBatchOptions], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    spans: Annotated[list[DurableSpan], Meta(max_length=MAX_DURABLE_BATCH)] = []  # ``options`` then index these
+    may_defer_outcomes: bool = False  # probably nobody waits for them, so they may share a later ack
 
 
 class _ReceivedDurableBatch(DurableBatch, frozen=True):
-    messages: Annotated[list[TracedDurableRecord], Meta(min_length=1, max_length=MAX_DURABLE_BATCH)]  # type: ignore[assignment]  # as in ``ReceivedFrame``
+    messages: Annotated[list[TracedDurableRecord], Meta(max_length=MAX_DURABLE_BATCH)]  # type: ignore[assignment]  # as in ``ReceivedFrame``
 
 
 class SequencePosition(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -935,7 +958,7 @@ class SequencePosition(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class DurableOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The outcome of one message; ``outcome`` is "handled", "handler_error" or "expired"."""
+    """The outcome of ``count`` messages from ``number`` on: "handled", "handler_error" or "expired"."""
 
     to_agent: _AgentId
     priority: _Priority
@@ -943,6 +966,7 @@ class DurableOutcome(msgspec.Struct, array_like=True, frozen=True, gc=False):
     outcome: Annotated[str, Meta(max_length=40)]
     error: Annotated[str, Meta(max_length=MAX_ERROR_CHARS)] = ""
     producer_id: _Number = 0  # of the message
+    count: Annotated[int, Meta(ge=1, le=MAX_DURABLE_BATCH)] = 1  # more only to nodes with ``supports_durable_spans``
 
 
 class SequenceSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -1011,9 +1035,33 @@ def encode_durable(post: DurableBatch | DurableBatchAck) -> bytes:
 def decode_durable_batch(data: bytes) -> DurableBatch:
     """Decode the payload of a DURABLE_BATCH record. Raises only ``ProtocolViolation``."""
     try:
-        return _batch_decoder.decode(data)
+        batch = _batch_decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolViolation("malformed_post", str(error)) from None
+    if bool(batch.messages) == bool(batch.spans):
+        raise ProtocolViolation("malformed_post", "a batch must have either messages or spans")
+    if sum(map(_checked_length, batch.spans)) > MAX_DURABLE_BATCH:
+        raise ProtocolViolation("malformed_post", f"a batch has more than {MAX_DURABLE_BATCH} messages")
+    return batch
+
+
+def _checked_length(span: DurableSpan) -> int:
+    count = len(span.payloads)
+    if len(span.senders) != count:
+        raise ProtocolViolation("malformed_post", f"a span has {count} payloads, but {len(span.senders)} senders")
+    if count > 1 and (span.first + count - 1 > MAX_NUMBER or not _is_countable(span.message_id, count)):
+        raise ProtocolViolation("malformed_post", "the numbers or ids of a span's messages cannot be counted upwards")
+    return count
+
+
+def _is_countable(message_id: str, count: int) -> bool:
+    """Whether an id ends with a colon and a hexadecimal number, and ``count`` ids from it on are short enough."""
+    prefix, _, digits = message_id.rpartition(":")
+    try:
+        first = int(digits, 16)
+    except ValueError:
+        return False
+    return message_id == f"{prefix}:{first:x}" and len(f"{prefix}:{first + count - 1:x}") <= MESSAGE_ID_BYTES
 
 
 def decode_durable_ack(data: bytes) -> DurableBatchAck:

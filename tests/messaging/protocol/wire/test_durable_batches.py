@@ -7,6 +7,7 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from tests.support.wire.sent import batch_as_sent
 from tests.support.wire.vectors import accepted
@@ -16,6 +17,7 @@ from zmesh.messaging.protocol.frames import (
     DurableBatchAck,
     DurableOutcome,
     DurableRecord,
+    DurableSpan,
     SequencePosition,
     decode_durable_ack,
     decode_durable_batch,
@@ -23,7 +25,13 @@ from zmesh.messaging.protocol.frames import (
 )
 
 JOURNAL = bytes(range(16))
-DECODERS = {"post": decode_durable_batch, "note": decode_durable_ack}
+DECODERS = {
+    "post": decode_durable_batch,
+    "note": decode_durable_ack,
+    "spans": decode_durable_batch,
+    "outcomes": decode_durable_ack,
+}
+SPAN = DurableSpan(9, 1, 15, 0, [7, 8], 1, 0, 0, "a:f", [b"one", b"two"])
 
 NUMBERS = st.integers(1, (1 << 63) - 1)
 AGENTS = st.integers(0, (1 << 64) - 1)
@@ -55,10 +63,15 @@ def test_vectors(name: str) -> None:
     data, meaning = VECTORS[name]
     assert msgpack.unpackb(data) == meaning
     assert msgpack.packb(meaning) == data
+    meaning = msgpack.unpackb(data)
+    if name == "post":  # these two are from earlier versions, and get the defaults of the later fields
+        meaning += [[], False]
+    elif name == "note":
+        meaning[3][0].append(1)
     said = DECODERS[name](data)
     said = batch_as_sent(said) if isinstance(said, DurableBatch) else said
     assert msgpack.unpackb(msgpack.packb(msgspec.to_builtins(said, builtin_types=(bytes,)))) == meaning
-    assert encode_durable(said) == data
+    assert encode_durable(said) == msgpack.packb(meaning)
 
 
 @given(st.lists(MESSAGES, min_size=1, max_size=5))
@@ -79,6 +92,15 @@ def test_every_control_message_comes_back(
     "wrong",
     [
         DurableBatch(JOURNAL, []),
+        DurableBatch(JOURNAL, [DurableRecord(1, 1, 1, 0, 1, 1, 0, 0, "", b"")], spans=[SPAN]),
+        DurableBatch(JOURNAL, [], spans=[SPAN] * 2049),
+        DurableBatch(JOURNAL, [], spans=[replace(SPAN, senders=[7])]),
+        DurableBatch(JOURNAL, [], spans=[replace(SPAN, senders=[], payloads=[])]),
+        DurableBatch(JOURNAL, [], spans=[replace(SPAN, first=(1 << 63) - 1)]),
+        *(
+            DurableBatch(JOURNAL, [], spans=[replace(SPAN, message_id=wrong)])
+            for wrong in ("f", "a:g", "a:0f", "x" * 198 + ":f")
+        ),
         DurableBatch(b"short", [DurableRecord(1, 1, 1, 0, 1, 1, 0, 0, "", b"")]),
         DurableBatch(JOURNAL, [DurableRecord(1, 4, 1, 0, 1, 1, 0, 0, "", b"")]),
         DurableBatch(JOURNAL, [DurableRecord(1, 1, 0, 0, 1, 1, 0, 0, "", b"")]),

@@ -1,0 +1,144 @@
+"""Spans as the unit of work: in ``send``, on the wire, and with nodes that need one record per message."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+import zmesh
+from tests.messaging.durable.test_sender import Sender, Worker, numbers
+from tests.support.directed import directed
+from zmesh.messaging.durable.batches import as_records, size_of, spans_of
+from zmesh.messaging.durable.receipts import UNAWAITED_SPANS
+from zmesh.messaging.durable.receiver import DurableInbox
+from zmesh.messaging.durable.recipients import Recipients
+from zmesh.messaging.durable.sender import DurableOutbox
+from zmesh.messaging.protocol.durable import RECORD_BYTES, SPAN_BYTES
+from zmesh.messaging.protocol.frames import SEALED, DurableBatch, DurableBatchOptions, DurableSpan
+
+pytestmark = pytest.mark.computes
+
+FORBIDDEN = 99  # a sender that the policy refuses
+
+
+@pytest.mark.parametrize(
+    ("changes", "options", "rows"),
+    [
+        ({}, {}, 1),
+        ({"senders": [7, FORBIDDEN]}, {}, 2),
+        ({"message_type": SEALED}, {}, 2),
+        ({"message_type": SEALED, "senders": [7, 7]}, {}, 1),
+        ({"trace": {"traceparent": "x"}}, {}, 2),
+        ({"payloads": [b"", bytes(SPAN_BYTES - RECORD_BYTES)]}, {}, 1),
+        ({"payloads": [b"x", bytes(SPAN_BYTES - RECORD_BYTES)]}, {}, 2),
+        ({}, {"origin": "c"}, 2),
+        ({}, {"attempts": 1}, 2),
+    ],
+)
+def test_a_span_is_stored_as_its_records_would_be(changes, options, rows):
+    def stored(batch):
+        return list(spans_of(batch, "a", 5000, lambda node, sender, *_: sender != FORBIDDEN))
+
+    usual = DurableSpan(9, 1, 15, 3, [7, 8], 1, 1000, 50, "a:f", [b"one", b"two"], "jobs", True)
+    spans = [replace(usual, to_agent=10), replace(usual, **changes)]
+    batch = DurableBatch(bytes(16), [], 77, [DurableBatchOptions(1, 77, 3, **options)], spans)
+    assert stored(batch) == stored(as_records(batch))
+    assert len(stored(batch)) == 1 + rows
+    assert size_of(batch) == size_of(as_records(batch))
+
+
+def received_by(monkeypatch, cls, method):
+    """Collects the batches or acks that a method gets."""
+    received = []
+    original = getattr(cls, method)
+
+    def collect(self, node_id, message, *others):
+        received.append(message)
+        original(self, node_id, message, *others)
+
+    monkeypatch.setattr(cls, method, collect)
+    return received
+
+
+async def sender_to(mesh, worker, **options):
+    sender = await Sender.on(await mesh.node("a", **options))
+    await (await mesh.node("b")).agent(9, handler=worker)
+    await sender.knows(9)
+    return sender
+
+
+@pytest.mark.parametrize("is_supported", [True, False])
+@directed
+async def test_spans_are_sent_only_to_nodes_that_support_them(mesh, monkeypatch, is_supported):
+    if not is_supported:
+        monkeypatch.setattr(Recipients, "supports_spans", lambda *_: False)
+    batches = received_by(monkeypatch, DurableInbox, "receive")
+    acks = received_by(monkeypatch, DurableOutbox, "receive_ack")
+    worker = Worker()
+    sender = await sender_to(mesh, worker)
+    receipts = await sender.together(9, numbers(20))
+    await sender.handled(*receipts)
+    assert worker.done == numbers(20)
+    assert [each.message_id for each in worker.messages] == [each.message_id for each in receipts]
+    assert [(len(each.spans), len(each.messages)) for each in batches] == [(1, 0) if is_supported else (0, 20)]
+    assert [each.count for ack in acks for each in ack.handled] == ([20] if is_supported else [1] * 20)
+
+
+@directed
+async def test_outcomes_are_deferred_only_while_the_sender_waits_for_none(mesh):
+    handled_at = []
+    sender = await sender_to(mesh, lambda _: None)
+    await sender.node.agent(8, handler=lambda _: handled_at.append(asyncio.get_running_loop().time()))
+
+    async def delay_of_outcome():
+        await (await sender.agent.send(8, b"", durable=True)).handled()
+        return asyncio.get_running_loop().time() - handled_at[-1]
+
+    for _ in range(UNAWAITED_SPANS):
+        await sender.send(9)
+    assert await sender.node.call(delay_of_outcome) == pytest.approx(0.002, abs=0.0005)
+    assert await sender.node.call(delay_of_outcome) == pytest.approx(0, abs=0.0005)
+
+
+@directed
+async def test_a_message_behind_others_of_its_tick_is_checked_like_the_first(mesh):
+    worker = Worker()
+    sender = await sender_to(mesh, worker, durable_limit_bytes=1 << 20)
+    closed = await sender.node.agent(8)
+    await sender.node.call(closed.close)
+    send = sender.agent.send
+    first, *errors = await sender.node.call(
+        lambda: asyncio.gather(
+            send(9, b"first", durable=True),
+            send(9.0, b"", durable=True),
+            send(9, "text", durable=True),
+            send(9, b"", durable=True, ttl_ms=0.0),
+            send(9, b"", durable=True, priority=17),
+            send(9, b"", durable=True, message_type=17),
+            closed.send(9, b"", durable=True),
+            send(10, bytes((1 << 20) - 10), durable=True),
+            send(9, b"beyond the limit", durable=True),
+            return_exceptions=True,
+        )
+    )
+    assert list(map(type, errors)) == [
+        zmesh.UnknownAgent,
+        *[zmesh.UsageError] * 4,
+        zmesh.UnknownAgent,
+        zmesh.Receipt,
+        zmesh.JournalError,
+    ]
+    await sender.handled(first)
+    assert worker.done == [b"first"]
+
+
+@directed
+async def test_a_direct_message_does_not_overtake_a_work_item_of_its_tick(mesh):
+    a = await mesh.node("a")
+    worker = Worker()
+    await a.agent(9, handler=worker, capabilities=["work"])
+    sender = await Sender.on(a)
+    sends = zip((9, zmesh.Capability("work"), 9), numbers(3), strict=True)
+    receipts = await a.call(lambda: asyncio.gather(*(sender.agent.send(*each, durable=True) for each in sends)))
+    await sender.handled(*receipts)
+    assert worker.done == numbers(3)

@@ -1,0 +1,232 @@
+"""Converts between the two forms of a batch on the wire, and from both into the spans that the inbox stores.
+
+A span travels as a unit, so neither side runs code for each of its messages. Nodes without ``supports_durable_spans``
+send and expect one record per message instead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import chain, repeat
+from operator import attrgetter
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.messaging.durable.sender_epochs import UNKNOWN
+from zmesh.messaging.durable.tables import StoredSpan, consecutive_ids, part_of
+from zmesh.messaging.protocol.durable import RECORD_BYTES, SPAN_BYTES
+from zmesh.messaging.protocol.frames import (
+    SEALED,
+    DurableBatch,
+    DurableBatchOptions,
+    DurableRecord,
+    DurableSpan,
+    TracedDurableRecord,
+    trace_of,
+)
+
+MESSAGE_BYTES: Final = 64  # what each message takes of an inbox's limit beside its payload
+DEFAULT_OPTIONS: Final = DurableBatchOptions(0, UNKNOWN, 0)  # for batches of earlier versions
+_PAYLOAD: Final = attrgetter("payload")
+
+MaySend = Callable[[str, int, int, str, bool], bool | None]  # as ``AgentLocator.may_send``
+
+
+def size_of(batch: DurableBatch) -> int:
+    """How much of the inbox's limit a batch takes, if all of its messages are new."""
+    payloads = list(map(_PAYLOAD, batch.messages))
+    for span in batch.spans:
+        payloads += span.payloads
+    return sum(map(len, payloads)) + MESSAGE_BYTES * len(payloads)
+
+
+def as_records(batch: DurableBatch) -> DurableBatch:
+    """A batch of spans in the form that every version accepts."""
+    records: list[DurableRecord] = []
+    starts = []
+    for span in batch.spans:
+        starts.append(len(records))
+        numbers = range(span.first, span.first + len(span.payloads))
+        records += map(  # a loop in C: this is on the path of every message
+            DurableRecord if span.trace is None else partial(TracedDurableRecord, trace=span.trace),
+            repeat(span.to_agent),
+            repeat(span.priority),
+            numbers,
+            chain((span.after,), numbers),
+            span.senders,
+            repeat(span.message_type),
+            repeat(span.timestamp),
+            repeat(span.ttl_ms),
+            consecutive_ids(span.message_id, len(numbers)),
+            span.payloads,
+            repeat(span.group),
+            repeat(span.is_reassignable),
+        )
+    options = [replace(each, at=starts[each.at]) for each in batch.options]
+    return DurableBatch(batch.journal_id, records, batch.producer_id, options)
+
+
+def spans_of(
+    batch: DurableBatch, node_id: str, wall_ms: int, may_send: MaySend, *, is_own: bool = False
+) -> Iterator[tuple[StoredSpan, int]]:
+    """Divide a batch into spans as they are stored, each with the number before it that the sender still has.
+
+    Messages that were sent together differ only in their numbers, senders, ids and payloads. The policy of the mesh
+    decides the same for all messages of a span, so that those which it refuses become dead letters at once.
+    """
+    if batch.messages:
+        yield from _join_records(batch, node_id, wall_ms, may_send, is_own=is_own)
+    options = DEFAULT_OPTIONS
+    changes = {each.at: each for each in batch.options}
+    for at, span in enumerate(batch.spans):
+        options = changes.get(at, options)
+        stored = _stored_span(batch, span, options, node_id, wall_ms, is_own=is_own)
+        if stored.first == stored.last or _may_share_row(stored, may_send):
+            yield stored, span.after
+        else:
+            alone = replace(batch, spans=[span], options=[replace(options, at=0)])
+            yield from _join_records(as_records(alone), node_id, wall_ms, may_send, is_own=is_own)
+
+
+def _stored_span(
+    batch: DurableBatch, span: DurableSpan, options: DurableBatchOptions, node_id: str, wall_ms: int, *, is_own: bool
+) -> StoredSpan:
+    origin = options.origin
+    if origin and not is_own:
+        origin = node_id  # no peer speaks for another node
+    return StoredSpan(
+        span.to_agent,
+        span.priority,
+        span.first,
+        span.first + len(span.payloads) - 1,
+        span.senders.copy(),  # the inbox shortens its lists, and those of a batch to this node belong to the outbox
+        span.message_type,
+        span.message_id,
+        span.timestamp,
+        wall_ms + span.ttl_ms if span.ttl_ms else 0,
+        span.payloads.copy(),
+        sum(map(len, span.payloads)),
+        from_node=node_id,
+        journal_id=batch.journal_id,
+        trace=span.trace,
+        group=span.group,
+        is_reassignable=span.is_reassignable,
+        producer_id=options.producer_id,
+        oldest=options.oldest,
+        target=options.target,
+        earlier_attempts=options.attempts,
+        is_poison_candidate=options.is_poison_candidate,
+        origin=origin,
+        may_defer_outcome=batch.may_defer_outcomes,
+    )
+
+
+def _may_share_row(span: StoredSpan, may_send: MaySend) -> bool:
+    """Whether ``_join_records`` would keep these messages together."""
+    if span.trace is not None or span.earlier_attempts:
+        return False
+    if span.payload_bytes + RECORD_BYTES * (span.last - span.first) > SPAN_BYTES:
+        return False
+    senders = span.senders
+    if senders.count(senders[0]) == len(senders):
+        return True
+    if span.message_type >= SEALED or span.origin:
+        return False
+    refused = [
+        may_send(span.from_node, each, span.to_agent, span.group, False) is False for each in dict.fromkeys(senders)
+    ]
+    return all(refused) or not any(refused)
+
+
+def _join_records(
+    batch: DurableBatch, node_id: str, wall_ms: int, may_send: MaySend, *, is_own: bool
+) -> Iterator[tuple[StoredSpan, int]]:
+    """``spans_of`` for a batch of records."""
+    span: StoredSpan | None = None
+    before = room = ttl_ms = sender = 0
+    is_refused = False
+    ids: list[str] = []
+    options = DEFAULT_OPTIONS
+    changes = {each.at: each for each in batch.options}
+    for at, message in enumerate(batch.messages):
+        number = message.number
+        after = message.after
+        payload = message.payload
+        if (
+            span is not None
+            and at not in changes
+            and after == span.last == number - 1
+            and room >= len(payload)
+            and message.to_agent == span.to_agent
+            and message.timestamp == span.timestamp_ms
+            and message.ttl_ms == ttl_ms
+            and message.priority == span.priority
+            and message.message_type == span.message_type
+            and trace_of(message) is None
+            and span.trace is None
+            and message.group == span.group
+            and message.is_reassignable == span.is_reassignable
+            and (
+                message.from_agent == sender
+                or (
+                    span.message_type < SEALED
+                    and not span.origin
+                    and (may_send(node_id, message.from_agent, span.to_agent, span.group, False) is False) == is_refused
+                )
+            )
+        ):
+            span.last = number
+            span.senders.append(message.from_agent)
+            span.payloads.append(payload)  # type: ignore[union-attr]  # the span was made with a list
+        else:
+            if span is not None:
+                yield from _with_ids(span, ids, before)
+            before = after
+            ttl_ms = message.ttl_ms
+            room = SPAN_BYTES
+            ids = []
+            is_sealed = message.message_type >= SEALED
+            options = changes.get(at, options)
+            span = _stored_span(batch, _as_span(message), options, node_id, wall_ms, is_own=is_own)
+            is_refused = may_send(span.sender_node, message.from_agent, span.to_agent, span.group, is_sealed) is False
+        sender = message.from_agent
+        ids.append(message.message_id)
+        room -= len(payload) + RECORD_BYTES
+    if span is not None:
+        yield from _with_ids(span, ids, before)
+
+
+def _with_ids(span: StoredSpan, ids: list[str], before: int) -> Iterator[tuple[StoredSpan, int]]:
+    """The span, if its messages have consecutive ids.
+
+    Messages that were reassigned from another agent may not have them: then each gets a span of its own.
+    """
+    payloads = span.payloads or []
+    span.payload_bytes = sum(map(len, payloads))
+    if len(ids) == 1 or (not span.earlier_attempts and span.has_ids(ids)):
+        yield span, before
+        return
+    for number, message_id in enumerate(ids, span.first):
+        span.message_id = message_id
+        yield part_of(span, number, message_id), before
+        before = number
+
+
+def _as_span(record: DurableRecord) -> DurableSpan:
+    return DurableSpan(
+        record.to_agent,
+        record.priority,
+        record.number,
+        record.after,
+        [record.from_agent],
+        record.message_type,
+        record.timestamp,
+        record.ttl_ms,
+        record.message_id,
+        [record.payload],
+        record.group,
+        record.is_reassignable,
+        trace_of(record),
+    )
