@@ -56,11 +56,14 @@ class Cable:
 class Bench:
     """The data plane of node "a", and a clock that the test moves."""
 
-    def __init__(self, window_bytes: int = 1 << 20) -> None:
+    def __init__(self, window_bytes: int = 1 << 20, clock: Callable[[], float] | None = None) -> None:
         self.now = 0.0
         self.cables: list[Cable] = []
         transports: Any = SimpleNamespace(
-            clock=lambda: self.now, wall_ns=lambda: 0, new_transport=self._new_cable, new_inbound=lambda receiver: None
+            clock=clock or (lambda: self.now),
+            wall_ns=lambda: 0,
+            new_transport=self._new_cable,
+            new_inbound=lambda receiver: None,
         )
         self.plane = DataPlane(
             loop=asyncio.get_running_loop(),

@@ -69,6 +69,8 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.session import (
+    ACK_DELAY_S,
+    LONG_ACK_DELAY_S,
     PROBE_WAIT,
     Reassembly,
     ReceiveSession,
@@ -106,6 +108,8 @@ BURST_GAP_S: Final = 0.0002
 # A view that a handler keeps holds the shared memory of its whole bundle. From this many on, the peer sends no more.
 MAX_PINNED_BUNDLES: Final = 3
 MAX_CLOSED_SESSIONS: Final = 16_384  # as many as a mesh can have members; most of these peers never return
+# These records have no receipts, and a frame that can carry their acknowledgement usually follows them soon.
+LONG_ACK_KINDS: Final = frozenset((Kind.REQUEST, Kind.REPLY, Kind.STATE))
 # Looked up once: they are on the hot path.
 REPLY = Kind.REPLY
 FAILURE = Kind.FAILURE
@@ -1174,12 +1178,15 @@ class InboundSession:
             self.reassembly.check_total(part[0])  # before it is counted as received
         elif attachment is not None or frame.bundle is not None:
             self._unbundle(frame, attachment or b"")
+        ack_delay_s = ACK_DELAY_S
         if len(record_groups) == 1:
             count = len(record_group.payloads) or 1
+            if record_group.kind in LONG_ACK_KINDS:
+                ack_delay_s = LONG_ACK_DELAY_S
         else:
             count = sum([len(each.payloads) for each in record_groups])
         state = self.state
-        verdict = state.receive(now, frame.first, count, size)
+        verdict = state.receive(now, frame.first, count, size, ack_delay_s)
         if verdict is not DELIVER:
             self._count_dropped(verdict)
             return False
@@ -1191,7 +1198,7 @@ class InboundSession:
             held = self._deliver_record_groups(now, frame, size, credit_bytes, outbox)
         else:
             held = credit_bytes * self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
-        state.consumed(now, size - held)
+        state.consumed(now, size - held, ACK_DELAY_S if held else ack_delay_s)
         return True
 
     def _deliver_record_groups(
@@ -1363,8 +1370,9 @@ class LinkTable:
         self._addresses: dict[str, PeerAddress] = {}
         self._incarnations: dict[str, int] = {}  # as the membership knows them
         self._awake: dict[Link, None] = {}  # links that are connected, or have something to do: ``tick`` checks these
-        self._unsettled: dict[Link, None] = {}  # links that must send an acknowledgement within a millisecond
+        self._unsettled: dict[Link, None] = {}  # links that must send an acknowledgement soon
         self._ack_timer: asyncio.TimerHandle | None = None
+        self._ack_timer_at = inf
         self._inbound: dict[str, InboundSession] = {}  # of links that were closed, by peer
         self._last_session = runtime.incarnation - 1
         self._ahead_ms: dict[str, int] = {}  # by peer: how far its clock is ahead of this one's, if it is wrong
@@ -1537,13 +1545,24 @@ class LinkTable:
             self.runtime.incidents.report(IncidentKind.WRONG_CLOCK, source=self.runtime.node_id, reason=text)
 
     def settle_later(self, link: Link) -> None:
-        """Schedule the link's acknowledgement, which must leave within a millisecond."""
+        """Schedule the link's acknowledgement, if one is due. All links share one timer."""
+        ack_at = link.inbound.state.ack_at
+        if ack_at is None:
+            return
         self._unsettled[link] = None
-        if self._ack_timer is None:
-            self._ack_timer = self.runtime.loop.call_later(ACK_TICK_S, self._send_acks)
+        if ack_at >= self._ack_timer_at:
+            return
+        now = self.runtime.clock()
+        fires_at = max(ack_at, now + ACK_TICK_S)
+        if fires_at < self._ack_timer_at:
+            if self._ack_timer is not None:
+                self._ack_timer.cancel()
+            self._ack_timer_at = fires_at
+            self._ack_timer = self.runtime.loop.call_later(fires_at - now, self._send_acks)
 
     def _send_acks(self) -> None:
         self._ack_timer = None
+        self._ack_timer_at = inf
         unsettled = self._unsettled
         self._unsettled = {}
         now = self.runtime.clock()

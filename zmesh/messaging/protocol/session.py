@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
 from zmesh.errors import ProtocolViolation, check
-from zmesh.messaging.protocol.congestion import CongestionWindow
+from zmesh.messaging.protocol.congestion import MEASURED_BYTES, CongestionWindow
 
 
 class Reassembly:
@@ -75,6 +75,9 @@ class Reassembly:
 
 
 ACK_DELAY_S: Final = 0.001  # long enough for a reply to carry the ack, short against any probe
+# For records whose sender does not wait for their ack. It covers a thread hand-off or an fsync before the reply, and is
+# short against the time after which a peer counts as late.
+LONG_ACK_DELAY_S: Final = 0.01
 ACK_WINDOW_DIVISOR: Final = 8  # once an eighth of the window can be granted again, the ack is sent at once
 
 
@@ -124,13 +127,13 @@ class ReceiveSession:
         """The absolute offset up to which the peer may send."""
         return self.consumed_bytes + self.window
 
-    def receive(self, now: float, first: int, count: int, size: int) -> Verdict:
+    def receive(self, now: float, first: int, count: int, size: int, ack_delay_s: float = ACK_DELAY_S) -> Verdict:
         """Decide what to do with a frame. Raises ``ProtocolViolation`` if it overlaps records already received."""
         if first == self.expected:
             self.expected = first + count
             self.received_bytes += size
-            if self.ack_at is None:
-                self.ack_at = now + ACK_DELAY_S
+            if self.ack_at is None:  # ``consumed`` follows, and may shorten the delay
+                self.ack_at = now + ack_delay_s
             return DELIVER
         if first > self.expected:
             self._ask_rewind(now)
@@ -155,16 +158,18 @@ class ReceiveSession:
         """Acknowledge the last frame at once, because its sender waits for that."""
         self.ack_at = now
 
-    def consumed(self, now: float, size: int) -> None:
+    def consumed(self, now: float, size: int, ack_delay_s: float = ACK_DELAY_S) -> None:
         """Record that handlers have taken ``size`` bytes, which can be granted as credit again."""
         self.consumed_bytes += size
         if self.consumed_bytes > self.received_bytes:
             check(False, "flow control consumed more data than was received")
         self._unreported_bytes += size
         if self._unreported_bytes >= self._ack_bytes:
-            self.ack_at = now
-        elif self.ack_at is None:
-            self.ack_at = now + ACK_DELAY_S
+            ack_delay_s = 0.0
+        elif self._unreported_bytes >= MEASURED_BYTES:
+            ack_delay_s = ACK_DELAY_S  # the sender's congestion control times this ack
+        if self.ack_at is None or now + ack_delay_s < self.ack_at:
+            self.ack_at = now + ack_delay_s
 
     def ack_due(self, now: float) -> bool:
         """Whether an ack must leave now, in a frame of its own."""

@@ -1,0 +1,99 @@
+"""When a node acknowledges records in a frame of their own. The loop's clock is virtual."""
+
+import asyncio
+
+import pytest
+
+from tests.messaging.links.test_link import Bench
+from tests.support.meshes import simulated
+from zmesh.base.limits import KIB, MIB, WIRE_VERSION
+from zmesh.base.model import Overflow
+from zmesh.messaging.protocol.frames import Frame, Kind, RecordGroup, encode
+
+STEP_S = 0.0001
+
+
+class Receiver(Bench):
+    """A connected node, whose agent 9 replies when ``may_reply`` is set. Its agent 8 has no handler."""
+
+    def __init__(self):
+        super().__init__(clock=asyncio.get_running_loop().time)
+        self.may_reply = asyncio.Event()
+        self.plane.mailboxes.open(9, self._handle, 100, 100, Overflow.BLOCK)
+        self.plane.mailboxes.open(8, None, 1, 100, Overflow.BLOCK)
+        self.link = self.plane.links.link_to_incarnation("b", 1)
+        self.link.open()
+        self.cables[0].plug_in()
+        self.sent = self.cables[0].sent = []
+
+    async def _handle(self, message):
+        await self.may_reply.wait()
+
+    def get(self, *kinds, size=0, to=9):
+        groups = [
+            RecordGroup(kind, to, 7, 1, 1, 0, [bytes(size)], [1] if kind is Kind.REPLY else None) for kind in kinds
+        ]
+        frame = Frame(WIRE_VERSION, 5, 1, self.link.received_below, 1, MIB, 0, 0, groups)
+        asyncio.get_running_loop().call_soon(self.plane.links.receive_frame, "b", encode(frame), None)
+
+    async def acknowledges_after(self, delay_s):
+        await asyncio.sleep(delay_s - STEP_S)
+        assert not self.sent
+        await asyncio.sleep(2 * STEP_S)
+        assert [frame.ack for frame in self.sent] == [self.link.received_below]
+        self.sent.clear()
+
+
+@pytest.mark.parametrize(
+    ("kinds", "delay_s"),
+    [
+        ([Kind.REQUEST], 0.01),
+        ([Kind.REPLY], 0.01),
+        ([Kind.STATE], 0.01),
+        ([Kind.MESSAGE], 0.001),
+        ([Kind.STATE, Kind.MESSAGE], 0.001),
+    ],
+)
+@simulated
+async def test_only_records_without_receipts_have_the_long_delay(mesh, kinds, delay_s):
+    receiver = Receiver()
+    for _ in range(2):
+        receiver.get(*kinds)
+        await receiver.acknowledges_after(delay_s)
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "delay_s"),
+    [
+        (Kind.STATE, {"size": 3 * KIB}, 0.007),
+        (Kind.STATE, {"size": 4 * KIB}, 0.001),
+        (Kind.MESSAGE, {}, 0.001),
+        (Kind.REQUEST, {"size": 4 * KIB, "to": 8}, 0.001),
+    ],
+    ids=["below 8 KiB", "8 KiB", "a message", "8 KiB that wait in a mailbox"],
+)
+@simulated
+async def test_a_later_record_can_only_shorten_the_delay(mesh, kind, options, delay_s):
+    receiver = Receiver()
+    receiver.get(Kind.STATE, size=4 * KIB)
+    await asyncio.sleep(0.003)
+    receiver.get(kind, **options)
+    await receiver.acknowledges_after(delay_s)
+
+
+@simulated
+async def test_requests_that_take_milliseconds_need_no_separate_acknowledgements(mesh):
+    async def work(message):
+        await asyncio.sleep(0.003)
+
+    a = await mesh.node("a")
+    b = await mesh.node("b")
+    await b.register_agent(9, handler=work)
+    agent = await a.register_agent(7)
+    await a.registry.wait_for_agent(9)
+    counts = []
+    for _ in range(20):
+        await agent.request(9)
+        await asyncio.sleep(0.003)
+        counts.append(a.statistics().acks_sent + b.statistics().acks_sent)
+    assert counts[-1] == counts[5]
