@@ -8,43 +8,27 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, NoReturn
 
-from msgspec.structs import replace
-
 from zmesh.base.incidents import IncidentKind
 from zmesh.coordinator.processes import ProcessDirectory
 from zmesh.coordinator.retry import retry_until_available
-from zmesh.errors import LeaseGone, MinorityPartition, NetworkError
+from zmesh.errors import LeaseGone, NetworkError
 from zmesh.functions.jobs.children import StoreOf, retry_children
 from zmesh.functions.jobs.execution import Execution
-from zmesh.functions.jobs.records import (
-    JOB_CHILD,
-    JOB_FORMAT,
-    JobRecord,
-    absent,
-    children_in,
-    is_same_claim,
-    item_at,
-    page_at,
-    read_record,
-    unchanged,
-    write_worker,
-)
+from zmesh.functions.jobs.records import JOB_CHILD, children_in, is_same_claim, read_record, write_worker
 from zmesh.functions.jobs.replay.attempt import WorkerContext
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.status import JobState
+from zmesh.functions.jobs.workers.claim_request import ClaimRequest
 from zmesh.functions.jobs.workers.delay_queue import DelayQueue
 from zmesh.functions.jobs.workers.key_limiter import KeyLimiter
 from zmesh.functions.jobs.workers.rate_limiter import RateLimiter
 from zmesh.functions.jobs.workers.ready_queue import STEAL_AFTER_S, ReadyQueue
 from zmesh.functions.jobs.workers.scheduler import Scheduler
 from zmesh.functions.jobs.workers.watchdog import QueueWatchdog, WorkerActivity
-from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Operation, Put, Range, Txn
+from zmesh.state.protocol.kv_store import KeyValue, Put, Txn
 
 LEASE_S: Final = 60.0  # for how long an event loop may be blocked; others revoke the lease of a dead worker at once
 UNKNOWN_NODE_GRACE_S: Final = 5.0  # until a worker counts as dead whose node this node has never heard of
-POISON_CRASHES: Final = 2  # after so many crashes, a job does not share its node with another poison candidate
-MAX_ISOLATION_S: Final = 30.0  # for how long one poison candidate keeps the next one waiting
-SLOW_CLAIM_S: Final = 0.5  # during a longer claim, the other workers may have presumed this one dead
 PRUNE_INTERVAL_S: Final = 3600.0
 LOAD_BATCH: Final = 5000  # jobs that are loaded without yielding to the event loop
 
@@ -454,16 +438,18 @@ class Worker:
         while True:
             self._wakeup.clear()
             delay_s = self._claim_delay_s()
-            if delay_s != 0:
+            if delay_s is None:
+                await self._wakeup.wait()
+            elif delay_s:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(delay_s):
                         await self._wakeup.wait()
-                continue
-            await slots.take()
-            if self._claim_delay_s() == 0:
-                self._start_job(self._ready.pop())
-            else:  # another worker has claimed the job meanwhile
-                slots.leave()
+            else:
+                await slots.take()
+                if self._claim_delay_s() == 0:
+                    self._start_job(self._ready.pop())
+                else:  # another worker has claimed the job meanwhile
+                    slots.leave()
 
     def _claim_delay_s(self) -> float | None:
         """How long until a job can be claimed: 0 for now, None for not before the next wakeup."""
@@ -486,12 +472,14 @@ class Worker:
         self._shared.attempts[self._store.function, job_id] = self._loop.create_future()
         self._claimed_at = self._loop.time()
         self._dropped.discard(job_id)
-        claim = _Claim(self._open_jobs[job_id], self._workers[self._name].lease)
+        entry = self._open_jobs[job_id]
+        lease = self._workers[self._name].lease
+        claim = ClaimRequest(self._context, job_id, entry, self._name, lease, self._workers, self._shared.isolation)
         if self._rate_limiter is not None:
-            claim.limits.append(self._rate_limiter.acquire(job_id))
+            claim.add_limit(self._rate_limiter.acquire(job_id))
         if self._key_limiter is not None:
-            claim.concurrency_key, limit = self._key_limiter.acquire(job_id, claim.entry.mod_revision, claim.lease)
-            claim.limits.append(limit)
+            concurrency_key, limit = self._key_limiter.acquire(job_id, entry.mod_revision, lease)
+            claim.add_limit(limit, concurrency_key)
         task = self._context.tasks.spawn(self._claim_and_run(job_id, claim), "job")
         self._job_tasks[job_id] = task
         task.add_done_callback(partial(self._on_job_task_done, job_id, claim))
@@ -506,7 +494,7 @@ class Worker:
         if self._key_limiter is not None and not has_threads:
             self._key_limiter.release(job_id)
 
-    def _on_job_task_done(self, job_id: str, claim: _Claim, _task: object) -> None:
+    def _on_job_task_done(self, job_id: str, claim: ClaimRequest, _task: object) -> None:
         del self._job_tasks[job_id]
         execution = self._executions.pop(job_id, None)
         entry = self._open_jobs.get(job_id)
@@ -536,145 +524,39 @@ class Worker:
         elif entry.mod_revision > claim.entry.mod_revision:
             self._loop.call_later(0.0, self._enqueue_if_unchanged, job_id, entry)
 
-    async def _claim_and_run(self, job_id: str, claim: _Claim) -> None:
+    async def _claim_and_run(self, job_id: str, claim: ClaimRequest) -> None:
         try:
-            is_cleanup = claim.record.state is JobState.CANCELLED
-            if is_cleanup and claim.record.crashes >= self._context.max_crashes:  # it keeps crashing its workers
-                txn = Txn((unchanged(claim.entry.key, claim.entry.mod_revision),), (Delete(claim.entry.key),))
-                await retry_until_available(self._strong.transact, txn, STORE_TIMEOUT_S)
+            record = await claim.write()
+            if record is None:
                 return
-            record = await self._claimed_record(job_id, claim)
-            if claim.concurrency_key:
-                record = replace(record, concurrency_key=claim.concurrency_key)
-            claim.confirmed_at = self._loop.time()
-            data = await self._write_claim(job_id, claim, record)
-            if data is not None:
-                await self._run(self._executions[job_id], claim, data)
-        except LeaseGone:  # that of a hold
-            claim.is_held_elsewhere = True
+            execution = Execution(self._context, job_id, record, claim.entry.mod_revision, claim.release_isolation)
+            self._executions[job_id] = execution
+            data = await claim.read_data()
+            known = self._open_jobs.get(job_id)
+            if known is None:  # the watch was faster than the reply
+                execution.abandon()
+            else:
+                self._check_claim(execution, known)
+            if not execution.is_stopped:
+                await self._run(execution, claim, data)
         except NetworkError as error:  # a refusal, or a full etcd
             if not self._store_error.done():
                 self._store_error.set_result(error)
 
-    async def _run(self, execution: Execution, claim: _Claim, data: Sequence[KeyValue]) -> None:
+    async def _run(self, execution: Execution, claim: ClaimRequest, data: Sequence[KeyValue]) -> None:
         record = execution.record
         if record.generation and record.state is not JobState.CANCELLED:
             handled = execution.handled_children(data)
             unhandled = (entry for entry in data if entry.key not in handled)
             links = children_in(unhandled, self._keys.data(record) + JOB_CHILD)
             await retry_children(self._shared.store_of, execution, links)
-        if (claim.limits and not await self._holds_limits(claim)) or execution.is_stopped:
+        if not await claim.holds_limits() or execution.is_stopped:
             return
         if self._rate_limiter is not None:
             self._rate_limiter.release(execution.job_id)
         await execution.run(data)
         if not (execution.job_id in self._interrupted or self._is_leaving):
             self._watchdog.note_end(execution.progressed_at)
-
-    async def _holds_limits(self, claim: _Claim) -> bool:
-        """Whether the worker is still registered as it was for the claim. If not, others may be using its limits."""
-        allowed_s = SLOW_CLAIM_S
-        while self._loop.time() - claim.confirmed_at > allowed_s:
-            claim.confirmed_at = self._loop.time()
-            own = await retry_until_available(self._strong.value, self._keys.worker + self._name, STORE_TIMEOUT_S)
-            if own is None or own.lease != claim.lease:
-                return False
-            allowed_s += SLOW_CLAIM_S  # or no job would start over a slow link
-        return True
-
-    async def _claimed_record(self, job_id: str, claim: _Claim) -> JobRecord:
-        """The record that assigns a job to this worker. A job of a dead worker continues from its last status."""
-        record = claim.record
-        if record.state is JobState.CANCELLED:
-            return replace(record, worker=self._name, starts=record.starts + 1, crashes=record.crashes + 1)
-        if record.worker:
-            status = await retry_until_available(self._strong.value, self._keys.status + job_id, STORE_TIMEOUT_S)
-            stored = None if status is None else read_record(status.value)
-            last = stored or record
-            crashes = last.crashes if last.is_suspended else last.crashes + 1
-            record = replace(last if last.uid == record.uid else record, crashes=crashes)
-            if record.crashes >= POISON_CRASHES and not last.is_suspended:
-                await self._isolate_poison_candidate(claim)
-        if record.starts:
-            claim.attempt_writes = await self._store.interrupted_attempt_writes(record)
-        now_ms = self._runtime.wall_ms()
-        declined_by = record.declined_by if record.is_declined else ()  # else the job has moved on since
-        will_start = record.crashes < self._context.max_crashes  # else the execution only fails the job
-        return replace(
-            record,
-            state=JobState.ASKING if record.question_id else JobState.RUNNING,
-            worker=self._name,
-            node=self._runtime.node_id,
-            starts=record.starts + 1 if will_start else record.starts,
-            changed_ms=now_ms,
-            began_ms=now_ms if will_start else 0,
-            cancelled_ms=0,
-            is_suspended=False,
-            wakes_ms=0,
-            obstacle="",
-            is_blocked=False,
-            worker_format=JOB_FORMAT,
-            declined_by=tuple(name for name in declined_by if name in self._workers),
-        )
-
-    async def _isolate_poison_candidate(self, claim: _Claim) -> None:
-        """Wait, without a slot, until no other job that may crash its node runs here. So the innocent ones finish."""
-        claim.has_slot = False
-        self._context.slots.leave()
-        await self._shared.isolation.acquire()
-        claim.isolation = self._shared.isolation, self._loop.call_later(MAX_ISOLATION_S, claim.release_isolation)
-        await self._context.slots.take()
-        claim.has_slot = True
-
-    async def _write_claim(self, job_id: str, claim: _Claim, record: JobRecord) -> Sequence[KeyValue] | None:
-        """Claim a job and create its execution. Returns the job's data, or None if another worker was faster."""
-        keys = self._keys
-        entry = claim.entry
-        previous_worker = claim.record.worker
-        conditions = [unchanged(entry.key, entry.mod_revision)]
-        if previous_worker not in ("", self._name):
-            conditions.append(absent(keys.worker + previous_worker))
-        writes = keys.open_writes(job_id, record)
-        put_open = writes[0]
-        data_prefix = keys.data(record)
-        is_cleanup = record.state is JobState.CANCELLED  # its status is final
-        operations: list[Operation] = [
-            *claim.attempt_writes,
-            Range(data_prefix),
-            *(writes[:1] if is_cleanup else writes),
-        ]
-        for limit in claim.limits:
-            conditions += limit.compares
-            operations += limit.then
-        txn = Txn(tuple(conditions), tuple(operations), (Get(entry.key),))
-        write = partial(self._strong.transact, txn, STORE_TIMEOUT_S)
-        try:
-            done = await write()
-        except MinorityPartition as error:
-            done = await self._context.stalled_writes.retry_write(self._store.function, job_id, error, write)
-
-        # A failed transaction that finds this very claim is the retry of one that succeeded without a reply.
-        stored = (
-            replace(entry, value=put_open.value, mod_revision=done.revision) if done.succeeded else item_at(done, 0)
-        )
-        if stored is None or stored.value != put_open.value:
-            claim.is_held_elsewhere = stored is not None and stored.mod_revision == entry.mod_revision
-            return None
-        claim.entry = stored
-        execution = Execution(self._context, job_id, record, stored.mod_revision, claim.release_isolation)
-        self._executions[job_id] = execution
-
-        page = page_at(done, len(claim.attempt_writes)) if done.succeeded else None
-        if page is not None and not page.more:
-            data: Sequence[KeyValue] = page.items
-        else:
-            data, _ = await retry_until_available(self._strong.items, data_prefix, STORE_TIMEOUT_S)
-        known = self._open_jobs.get(job_id)
-        if known is None:  # the watch was faster than the reply
-            execution.abandon()
-        else:
-            self._check_claim(execution, known)
-        return None if execution.is_stopped else data
 
     # -- stalls --------------------------------------------------------------------------------------------------------
 
@@ -699,43 +581,3 @@ class Worker:
             is_healthy=self._is_healthy(),
             running_job=next(iter(running), None),
         )
-
-
-class _Claim:
-    """A worker's hold on one job, from the decision to claim it until its task has ended."""
-
-    __slots__ = (
-        "attempt_writes",
-        "concurrency_key",
-        "confirmed_at",
-        "entry",
-        "has_slot",
-        "is_held_elsewhere",
-        "isolation",
-        "lease",
-        "limits",
-        "record",
-    )
-
-    def __init__(self, entry: KeyValue, lease: int) -> None:
-        record = read_record(entry.value)
-        if record is None:
-            raise LookupError(entry.key)  # unreachable: only valid records are queued
-        self.entry = entry  # the job's open key: as it was queued, and then as it was claimed
-        self.record = record  # as it was queued
-        self.has_slot = True  # meaningless once an execution owns the slot
-        self.is_held_elsewhere = False  # the job or a limit was not as free as the watch had shown
-        self.lease = lease  # of the worker's registration
-        self.limits: list[Txn] = []  # what the function's limits add to the claim's transaction
-        self.attempt_writes: tuple[Put, ...] = ()  # of the attempt before, if that was lost or cancelled
-        self.concurrency_key = ""
-        self.confirmed_at = 0.0  # when the worker sent the last request that has shown it to be registered
-        self.isolation: tuple[asyncio.Lock, asyncio.TimerHandle] | None = None  # of a poison candidate
-
-    def release_isolation(self) -> None:
-        """Let the next poison candidate run."""
-        if self.isolation is not None:
-            lock, timer = self.isolation
-            self.isolation = None
-            timer.cancel()
-            lock.release()
