@@ -249,6 +249,45 @@ def test_a_silent_follower_delays_one_write_and_becomes_a_spare() -> None:
     assert group.members["a"].applied == [b"x", b"y"]
 
 
+def test_a_series_of_writes_postpones_the_catch_up_for_at_most_10_ms() -> None:
+    group = Group("abc")
+    group.elect("a")
+    group.pass_time(0.05)
+    for _ in range(5):
+        assert group.members["c"].applied == []
+        group.write("a", "x")
+        group.run()
+        group.pass_time(0.0021)
+    assert group.members["c"].applied == [b"x"] * 5
+
+
+def test_new_writes_do_not_postpone_the_catch_up_that_replaces_a_silent_follower() -> None:
+    group = Group("abc")
+    group.elect("a")
+    group.cut = {"b": None}
+    for command in "xy":
+        group.write("a", command)
+        group.pass_time(0.002)
+    assert group.members["a"].applied == [b"x", b"y"]
+
+
+def test_a_follower_with_a_slow_disk_learns_of_a_commit_before_the_next_heartbeat() -> None:
+    group = Group("abc")
+    group.elect("a")
+    group.write("a", "x")
+    for _ in range(2):  # c gets the entry before its commit, and is still writing at the next catch-up
+        group.time_out("a")
+        group.run(lambda to, sender, _: (to, sender) != ("c", ""))
+    group.pass_time(0.01)
+    assert group.members["c"].applied == [b"x"]
+
+
+def test_a_read_asks_no_learner() -> None:
+    group = Group("abc", learners="d")
+    _, effects = group.elect("a").read(group.now)
+    assert [effect.to for effect in effects] == ["b", "c"]
+
+
 def test_an_entry_is_committed_when_a_majority_has_it_on_its_disks() -> None:
     group = Group("abc")
     raft = group.elect("a")

@@ -58,6 +58,7 @@ class Leader:
         self._update_peers(now)
         self.first_index = state.log.last_index + 1  # of this term
         self._catch_up_at: float | None = None  # when to send all peers the entries and the commit index that they lack
+        self._catch_up_by = 0.0  # the limit for postponing that
         self._released = 0  # spare peers get the log up to here
         self._successor = ""  # the next leader,
         self._successor_until = 0.0  # if it has the whole log by then
@@ -102,7 +103,7 @@ class Leader:
     def propose(self, now: float, payloads: list[bytes]) -> range:
         """Append commands to the log, and send them to as many voters as a majority needs. Returns their indexes.
 
-        The spare peers get all new commands together, within ``catch_up_s``. That saves them most of their writes.
+        The spare peers get all new commands together, at the next catch-up. That saves them most of their writes.
         """
         first = self.state.log.last_index + 1
         self.state.append(self.state.term, EntryKind.COMMAND, payloads)
@@ -110,8 +111,9 @@ class Leader:
         self._choose_spares()
         for peer in self.peers.values():
             self._replicate_to(peer)
-        if self.peers:
-            self._catch_up_soon(now)
+        is_behind_uncommitted = self.state.commit < first - 1  # which may need a spare, if a voter is silent
+        if self.peers and (self._catch_up_at is None or not is_behind_uncommitted):
+            self._schedule_catch_up(now)
         return range(first, first + len(payloads))
 
     def _choose_spares(self) -> None:
@@ -124,9 +126,12 @@ class Leader:
                 needed -= 1
             peer.is_spare = not is_needed and not configuration.outgoing
 
-    def _catch_up_soon(self, now: float) -> None:
+    def _schedule_catch_up(self, now: float) -> None:
+        """Debounce the catch-up, so that it does not compete with a series of writes that wait for each other."""
+        settings = self.state.settings
         if self._catch_up_at is None:
-            self._catch_up_at = now + self.state.settings.catch_up_s
+            self._catch_up_by = now + settings.max_catch_up_s
+        self._catch_up_at = min(now + settings.catch_up_s, self._catch_up_by)
 
     @property
     def has_committed(self) -> bool:
@@ -146,7 +151,7 @@ class Leader:
             return
         self._uncommitted_bytes = max(self._uncommitted_bytes - state.commit_to(reached), 0)
         if self.peers:
-            self._catch_up_soon(now)
+            self._schedule_catch_up(now)
         self._finish_change(now)
         self._confirm_leadership()
 
@@ -218,9 +223,10 @@ class Leader:
         state.send(peer.name, Append(state.group_id, state.term, self.round, previous, term, state.commit, ()))
 
     def _send_commit(self) -> None:
-        """Send the commit index to peers that have not received it with entries."""
+        """Send the commit index to peers that have not received it with entries, even if they are still writing."""
         for peer in self.peers.values():
-            if peer.commit < min(peer.match, self.state.commit):
+            sent = peer.next - 1 if peer.state is PeerState.REPLICATE else peer.match
+            if peer.commit < min(sent, self.state.commit):
                 self._send_heartbeat(peer)
 
     # -- answers -------------------------------------------------------------------------------------------------------
@@ -395,11 +401,13 @@ class Leader:
         return self.reads.ticket
 
     def _confirm_leadership(self) -> None:
-        """Ask all peers whether they still follow, if reads wait for that."""
+        """Ask the voters whether they still follow, if reads wait for that."""
         if self.reads.are_waiting and self.has_committed:
             self.round += 1
+            configuration = self.state.configuration
             for peer in self.peers.values():
-                self._send_heartbeat(peer)
+                if configuration.is_voter(peer.name):
+                    self._send_heartbeat(peer)
             self.reads.asked(self.round)
             self._answer_reads()
 

@@ -396,6 +396,7 @@ class RaftSettings(Struct, frozen=True):
     heartbeat_s: float = 0.2
     # until followers that a majority does not need get new entries, and all hear of a commit unless entries report it
     catch_up_s: float = 0.003
+    max_catch_up_s: float = 0.01  # each commit postpones that, but only up to this time
     disk_retry_s: float = 0.1  # after a failed write
     append_bytes: int = 63 * KIB  # of entries in one message, with their headers: one frame of the data plane
     window_messages: int = 64  # with entries, sent to one follower and unanswered
