@@ -280,6 +280,25 @@ async def test_a_watch_that_returns_to_a_member_skips_no_change_for_a_late_one()
 
 
 @in_loop
+async def test_a_watch_that_prefers_the_leader_follows_the_latest_claim() -> None:
+    sent: list[tuple[str, WatchKeys | CancelWatch]] = []
+    watches = WatchClient(asyncio.get_running_loop(), lambda *each: sent.append(each), lambda: "abc", own="a")
+    watches.update_leaders(["c"])
+    async with aclosing(watches.watch(Get("boss"), 1, prefers_leader=True)) as changes:
+        first = asyncio.create_task(anext(changes))
+        await asyncio.sleep(0)
+        assert sent == [("c", WatchKeys(1, "boss", False, 1))]
+        watches.receive("c", KeyEvents(1, 1, [_event(1)]))
+        await first
+        watches.update_leaders(["b", "c"])  # c is stalled
+        assert sent[1:] == [("c", CancelWatch(1)), ("b", WatchKeys(2, "boss", False, 2))]
+        watches.node_lost("b")
+        watches.update_leaders(["b", "c"])
+        watches.update_leaders([])
+        assert [node_id != "b" for node_id, _ in sent[3:]] == [True]
+
+
+@in_loop
 async def test_a_member_is_notified_that_nobody_watches_any_more() -> None:
     """It lets a node have so many watches, and no more."""
     told: list[WatchKeys | CancelWatch] = []

@@ -131,6 +131,8 @@ class Job(Generic[R]):
     async def _finished(self, timeout_s: float | None) -> tuple[JobRecord, bytes]:
         store = await self._store_of(self.function)
         began = store.strong.clock()
+        if timeout_s is None or timeout_s >= MIN_READ_TIMEOUT_S:
+            await store.wait_if_just_spawned(self.id)
         seen = None
         with suppress(MinorityPartition):  # a job that has ended gives its result at once, however short the timeout
             longest_s = float(store.timeout_s)  # not a ``DefaultTimeout``, which could outlast ``timeout_s``

@@ -149,7 +149,7 @@ async def watch_forever(
     while True:
         try:
             done = await retry_until_available(store.read, (Get(prefix),), STORE_TIMEOUT_S)
-            async with aclosing(store.watch_prefix(prefix, done.revision + 1)) as batches:
+            async with aclosing(store.watch_promptly(prefix, done.revision + 1)) as batches:
                 first_batch = asyncio.ensure_future(anext(batches))
                 try:
                     await reload()

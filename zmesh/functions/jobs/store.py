@@ -97,6 +97,7 @@ REGISTRATION_S: Final = (
 VALIDATION_TIMEOUT_S: Final = 2.0  # for the worker to accept or reject an answer
 TRACEBACK_TIMEOUT_S: Final = 2.0  # after which a job's error is raised without its traceback
 DEPARTURE_TIMEOUT_S: Final = 1.0  # by which an unavailable store may delay a worker's shutdown
+SHORT_JOB_S: Final = 0.05  # for how long the first read of a job that was just spawned waits for its end
 # Early answers are not a part of the backlog's size, so they have limits of their own.
 MAX_EARLY_ANSWERS: Final = 100  # of one job
 MAX_EARLY_ANSWER_BYTES: Final = 16 * KIB
@@ -192,6 +193,7 @@ class JobStore(ABC):
         self._watch_task: asyncio.Task[None] | None = None
         self._is_watching = False  # the watch is established
         self._watch_revision = inf  # of the watch's last change, once it has had one
+        self._last_spawn = "", 0  # the id and the revision of the job that this node has queued last
         self._watch_error: NetworkError | None = None  # the error that has ended the watch
 
     def record_revision(self, revision: int) -> None:
@@ -296,6 +298,7 @@ class JobStore(ABC):
             done = await self.strong.transact(txn, self.timeout_s)
             if done.succeeded:
                 self.record_revision(done.revision)
+                self._last_spawn = job_id, done.revision
                 return True
             if _revision_at(done, 0) != revision:
                 return False
@@ -521,8 +524,7 @@ class JobStore(ABC):
             while True:
                 await waiter.wakeup.wait()
                 waiter.wakeup.clear()
-                if self._watch_error is not None:
-                    raise type(self._watch_error)(*self._watch_error.args)
+                self._check_watch()
                 if waiter.must_read:
                     waiter.must_read = False
                     record, status = await retry_until_available(self.read, job_id, STORE_TIMEOUT_S)
@@ -534,6 +536,25 @@ class JobStore(ABC):
                     latest = self._decode(job_id, None if is_deleted else waiter.status)
                 if latest is not None:
                     yield latest
+
+    async def wait_if_just_spawned(self, job_id: str) -> None:
+        """Wait up to ``SHORT_JOB_S`` for the end of a job that has not changed since this node has queued it.
+
+        A read at that time would find nothing new, and would compete with the worker's claim at the leader.
+        """
+        last_id, revision = self._last_spawn
+        if job_id != last_id or not self._is_watching or self._watch_revision > revision:
+            return
+        with self._waiting_for(self.keys.status + job_id) as waiter, suppress(TimeoutError):
+            async with asyncio.timeout(SHORT_JOB_S):
+                while waiter.status is None or not _has_ended(waiter.status):
+                    waiter.wakeup.clear()
+                    await waiter.wakeup.wait()
+                    self._check_watch()
+
+    def _check_watch(self) -> None:
+        if self._watch_error is not None:
+            raise type(self._watch_error)(*self._watch_error.args)
 
     @contextmanager
     def _waiting_for(self, status_key: str) -> Iterator[_StatusWaiter]:
@@ -780,6 +801,11 @@ class JobStore(ABC):
         if done.succeeded:
             self.record_revision(done.revision)
         return done.succeeded
+
+
+def _has_ended(status: KeyValue) -> bool:
+    record = read_record(status.value)
+    return record is None or record.has_ended
 
 
 def _is_interrupted(record: JobRecord) -> bool:

@@ -417,6 +417,9 @@ class StrongClient(StrongStore):
     def watch(self, watched: Read, since: int) -> AsyncGenerator[list[KeyValue], None]:
         return self._watches.watch(watched, since)
 
+    def watch_promptly(self, prefix: str, since: int) -> AsyncGenerator[list[KeyValue], None]:
+        return self._watches.watch(Range(prefix), since, prefers_leader=True)
+
     def rights_changed(self) -> None:
         """Continue the watches that have paused, and the calls that wait after a refusal."""
         self._watches.rights_changed()
@@ -1027,7 +1030,11 @@ CONFIRMATION: Final = Backoff(3.0, 60.0)  # for a member's first answer to a wat
 
 
 class WatchClient:
-    """The watches of this node on strong keys. If the member that serves a watch is lost, another one continues it."""
+    """The watches of this node on strong keys. If the member that serves a watch is lost, another one continues it.
+
+    Followers learn of a commit some milliseconds after the leader, so a watch can prefer the leader, and move with the
+    leadership. If the leader fails to serve it, it stays at another member until there is a new leader.
+    """
 
     def __init__(
         self,
@@ -1044,6 +1051,7 @@ class WatchClient:
         """
         self._pauses = pauses
         self._own = own
+        self._leaders: list[str] = []  # the nodes that claim to lead, the latest claim last
         self._unconfirmed: dict[int, float] = {}  # by watch: until when its member must answer
         self._asked: dict[str, None] = {}  # the members that may have watches
         self._loop = loop
@@ -1058,13 +1066,13 @@ class WatchClient:
         self._closed: NetworkError | None = None
 
     async def watch(
-        self, watched: Read, since: int, *, may_pause: bool = False
+        self, watched: Read, since: int, *, may_pause: bool = False, prefers_leader: bool = False
     ) -> AsyncGenerator[list[KeyValue], None]:
         """Yield all changes from a revision on. Raises ``NetworkError`` if some are gone, or the reader is too slow."""
         self._thread.check()
         if self._closed is not None:
             raise type(self._closed)(*self._closed.args)
-        watch = _Watch(next(self._numbers), watched, since)
+        watch = _Watch(next(self._numbers), watched, since, prefers_leader)
         self._watches[watch.number] = watch
         self._begin(watch.number)
         watch.may_pause = may_pause
@@ -1114,8 +1122,7 @@ class WatchClient:
             watch.node_id = ""
             self._loop.call_later(WATCH_RETRY_S, self._begin, number)
             return
-        self._next_index += 1
-        watch.node_id = self._own if watch.is_new and self._own in members else members[self._next_index % len(members)]
+        watch.node_id = self._choose_member(watch, members)
         watch.is_new = False
         self._asked[watch.node_id] = None
         is_prefix = isinstance(watch.watched, Range)
@@ -1124,6 +1131,32 @@ class WatchClient:
             self._renumber(watch)
         self._unconfirmed[watch.number] = self._loop.time() + watch.attempt_s
         self._send(watch.node_id, WatchKeys(watch.number, key, is_prefix, watch.since))
+
+    def _choose_member(self, watch: _Watch, members: Sequence[str]) -> str:
+        self._next_index += 1
+        leader = self._leader
+        if watch.prefers_leader and leader in members and leader != watch.tried_leader:
+            watch.tried_leader = leader
+            return leader
+        return self._own if watch.is_new and self._own in members else members[self._next_index % len(members)]
+
+    @property
+    def _leader(self) -> str:
+        return self._leaders[-1] if self._leaders else ""
+
+    def update_leaders(self, claimants: Sequence[str]) -> None:
+        """Move the watches that prefer the leader to the latest claimant: a stalled leader keeps its claim."""
+        before = self._leader
+        self._leaders = [name for name in dict.fromkeys([*self._leaders, *claimants]) if name in claimants]
+        leader = self._leader
+        if leader in ("", before):
+            return
+        for watch in [watch for watch in self._watches.values() if watch.prefers_leader]:
+            watch.tried_leader = ""
+            if watch.node_id not in ("", leader):
+                self._send(watch.node_id, CancelWatch(watch.number))
+                self._renumber(watch)
+                self._begin(watch.number)
 
     def _renumber(self, watch: _Watch) -> None:
         """Changes that follow ignored ones may still be on their way, and must not be taken for the new beginning."""
@@ -1161,6 +1194,7 @@ class WatchClient:
         if isinstance(message, WatchBroken):
             self._broken(message, watch)
             return
+        watch.tried_leader = ""
         # A member that takes over the watch may repeat changes.
         changes = [event for event in message.events if event.mod_revision >= watch.since]
         watch.since = max(watch.since, message.revision + 1)
@@ -1231,8 +1265,10 @@ class WatchClient:
 
 
 class _Watch:
-    def __init__(self, number: int, watched: Read, since: int) -> None:
+    def __init__(self, number: int, watched: Read, since: int, prefers_leader: bool) -> None:
         self.number = number
+        self.prefers_leader = prefers_leader
+        self.tried_leader = ""  # until some member has accepted the watch
         self.watched = watched
         self.ignored: tuple[str, ...] = ()  # members whose changes under this number came while it was elsewhere
         self.since = since  # the first revision that has not arrived

@@ -36,6 +36,8 @@ class ReplicaPlacement:
             for member in _replicas_of(record):
                 if _may_list(record, member, access):
                     self.hosts[member] = (*self.hosts.get(member, ()), record.node_id)
+        listed = map(self._record_as, self.hosts)
+        self._members = [each for each in listed if each.strong is StrongPart.MEMBER and not self._is_superseded(each)]
 
     def hosts_of(self, member: str) -> tuple[str, ...]:
         """Where to send messages for a member. If no node lists it, that is its owner."""
@@ -52,13 +54,12 @@ class ReplicaPlacement:
     def supports_hosting(self, node_id: str) -> bool:
         return node_id in self.nodes and self.nodes[node_id].replicas is not None
 
-    def member_records(self) -> list[NodeRecord]:
+    def member_records(self) -> Sequence[NodeRecord]:
         """For each running replica, the record of its host under the member's name.
 
         After a recovery, these are only the members of the latest group: a former voter that returns has outdated keys.
         """
-        records = (self._record_as(member) for member in self.hosts)
-        return [record for record in records if record.strong is StrongPart.MEMBER and not self._is_superseded(record)]
+        return self._members
 
     def _is_superseded(self, record: NodeRecord) -> bool:
         """Earlier versions do not name their group. A store that was restored from a backup has an unrelated one."""

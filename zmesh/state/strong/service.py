@@ -85,6 +85,7 @@ ERASE_LATE_S: Final = 30.0  # then it is reported
 STRONG_STORE: Final = "strong store"  # the source of that incident
 LEAVING_PREFIX: Final = "~leaving-store/"  # then comes the name of a voter that leaves
 LEAVING_S: Final = 10.0  # by then the other nodes have noticed that it is gone
+MAX_NODES_WATCHING_LEADER: Final = 16  # in a larger mesh, all members share the work of sending each change to watchers
 ANSWERS: Final = (CommandResults, WatchBroken, GroupDescription, NotLeader, KeyEvents, LeasesRenewed, StrongRefused)
 
 
@@ -264,7 +265,7 @@ class StrongService:
         return self.replica.store.keys_of(lease) if self.replica is not None else []
 
     def _exists(self) -> bool:
-        return self.replica is not None or bool(self._quorum_monitor.members_up())
+        return self.replica is not None or bool(self._placement.current.member_records())
 
     def _may_hold(self, member: str) -> bool:
         return self._access.may_replicate_state(self._host_of(member))
@@ -558,6 +559,7 @@ class StrongService:
             self._incidents.end(IncidentKind.STRONG_FOUNDER_ABSENT, source=self._absent_founder)
             self._absent_founder = ""
         self._requests.reconcile()
+        self._watches.update_leaders(self._leaders_for_watches())
         has_unconfirmed = self._watches.reconcile()
         self._planner.see(now, available, status.configuration.voters if status is not None else ())
         self._report_differing_counts()
@@ -580,6 +582,12 @@ class StrongService:
         else:
             self._host.damaged.clear()  # another leader may readmit them; members that are still damaged ask again
         return True
+
+    def _leaders_for_watches(self) -> list[str]:
+        placement = self._placement.current
+        if len(placement.records) > MAX_NODES_WATCHING_LEADER:
+            return []
+        return [placement.host_of(record.node_id) for record in placement.member_records() if record.voters]
 
     def _plan_rest(self, now: float, status: RaftStatus | None) -> None:
         """A leader that has no other member, and no recent write, needs no timer except for its leases."""

@@ -181,6 +181,10 @@ class StrongStore(ABC):
         """See ``watch``: all keys with a prefix."""
         return self.watch(Range(prefix), since)
 
+    def watch_promptly(self, prefix: str, since: int) -> AsyncGenerator[list[KeyValue], None]:
+        """``watch_prefix`` with the lowest latency. The caller must handle ``ChangesGone``, as the watch may move."""
+        return self.watch_prefix(prefix, since)
+
     def is_held(self, lease: HeldLease) -> bool:
         """Whether the holder can rely on a lease now."""
         return lease.is_held(self.clock())
