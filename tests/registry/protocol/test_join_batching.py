@@ -94,3 +94,24 @@ def test_of_two_that_take_each_other_for_newcomers_one_connects_first() -> None:
     before = NAMES[:8]
     assert not begins("n8", [*before, "n8"], NAMES[:10], "n9")
     assert begins("n9", [*before, "n9"], NAMES[:10], "n8")
+
+
+def batches_of_stream(gap_s: float, timeout_scale: float) -> list[int]:
+    """The sizes of the batches in which 40 nodes are admitted that arrive one by one."""
+    batcher = JoinBatcher(lambda: 0, timeout_scale)
+    sizes = []
+    for number in range(40):
+        now = number * gap_s
+        if batcher.due <= now:
+            sizes.append(len(batcher.release(now)))
+        batcher.introduced(now, f"n{number}")
+        if not batcher.holds(now, f"n{number}", REQUEST):
+            sizes.append(1)
+    sizes.append(len(batcher.release(now + 0.26 * timeout_scale)))
+    return [size for size in sizes if size]
+
+
+@pytest.mark.parametrize("timeout_scale", [1, 10])
+def test_more_than_eight_single_joins_per_second_share_a_view(timeout_scale: float) -> None:
+    assert batches_of_stream(0.12 * timeout_scale, timeout_scale) == [1] * 8 + [32]
+    assert batches_of_stream(0.13 * timeout_scale, timeout_scale) == [1] * 40

@@ -8,6 +8,7 @@ connects first.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Mapping
 from math import inf
 from typing import Final
@@ -23,14 +24,18 @@ MAX_QUIET_S: Final = 2.0
 FEW_MISSING_S: Final = 1.0  # without an arrival, while only a few are missing: they may never come
 MANY_MISSING_S: Final = 8.0  # the same while many are
 MAX_WAIT_S: Final = 30.0  # of one request's wait, however many keep coming
+STREAM_SIZE: Final = 8  # so many requests within the next time are a burst too, even if each was admitted at once
+STREAM_WINDOW_S: Final = 1.0
+STREAM_QUIET_S: Final = 0.25  # without an arrival, which ends such a burst
 
 
 class JoinBatcher:
     """Collects the requests to join that arrive at this node in a burst, and releases them as one batch.
 
     A node is *expected* from its handshake until it asks to join. While more than ``BURST_SIZE`` nodes are expected,
-    requests are held. They are released when no new one has arrived for a while, and after ``MAX_WAIT_S`` at the
-    latest. Times are in seconds.
+    requests are held. So they are after a *stream* of single requests: nodes that share a CPU start one after the
+    other, and a view for each would slow the rest down. Requests are released when no new one has arrived for a while,
+    and after ``MAX_WAIT_S`` at the latest. Times are in seconds.
     """
 
     def __init__(self, in_progress: Callable[[], int], timeout_scale: float = 1.0) -> None:
@@ -43,6 +48,7 @@ class JoinBatcher:
         self._expected: dict[str, float] = {}  # nodes that were introduced and have not asked yet, the oldest first
         self._waiting: dict[str, MembershipMessage] = {}  # the latest request of each
         self._first_at = self._last_at = -inf
+        self._passed_at = deque([-inf] * STREAM_SIZE, maxlen=STREAM_SIZE)  # of the last requests that were not held
         self.due = inf
 
     @property
@@ -68,8 +74,10 @@ class JoinBatcher:
     def holds(self, now: float, node_id: str, request: MembershipMessage) -> bool:
         """Whether this request to join must wait for ``release``."""
         self._forget_late(now)
-        is_held = self.is_active and len(self._waiting) < MAX_MEMBERS
+        is_held = (self.is_active or self._is_stream(now)) and len(self._waiting) < MAX_MEMBERS
         is_new = self._expected.pop(node_id, None) is not None
+        if is_new and not is_held:
+            self._passed_at.append(now)
         if not is_held or not (is_new or node_id in self._waiting):
             return False  # one that asks again has waited for an earlier batch
         if not self._waiting:
@@ -80,6 +88,9 @@ class JoinBatcher:
         self._waiting[node_id] = request
         return True
 
+    def _is_stream(self, at: float) -> bool:
+        return at - self._passed_at[0] < STREAM_WINDOW_S * self._timeout_scale
+
     def forget(self, node_id: str) -> None:
         """Forget a node that is a member now, or has given up."""
         self._expected.pop(node_id, None)
@@ -89,9 +100,12 @@ class JoinBatcher:
         """The requests that wait, by their senders, if their wait is over. Call this at ``due``."""
         missing = len(self._expected) + self._in_progress()
         quiet_s = min(QUIET_EACH_S * len(self._waiting), MAX_QUIET_S)
+        if self._is_stream(self._first_at):
+            quiet_s = max(quiet_s, STREAM_QUIET_S)
         if missing:
             missing_s = MANY_MISSING_S if missing > BURST_SIZE else FEW_MISSING_S
-            quiet_s = max(quiet_s, missing_s * self._timeout_scale)
+            quiet_s = max(quiet_s, missing_s)
+        quiet_s *= self._timeout_scale
         if self._waiting and now < min(self._last_at + quiet_s, self._first_at + MAX_WAIT_S * self._timeout_scale):
             self.due = now + CHECK_INTERVAL_S
             return {}

@@ -520,6 +520,9 @@ MAX_ASKED: Final = 64  # records requested at once, which limits the memory that
 MAX_WAITING: Final = 16
 ANSWER_BYTES: Final = 1024 * 1024  # an answer is sent when it reaches this size; a single record may be larger
 REQUEST_TIMEOUT: Final = Backoff(2.0, 32.0)  # for an answer
+# In a wide view, between two batches of forwarded records while more are expected. A leader gets each changed record
+# from its own node, and each would otherwise reach every member in a message of its own.
+FORWARD_INTERVAL_S: Final = 0.2
 PRUNE_SLACK: Final = 64
 MAX_EXPECTED: Final = 1024  # joining nodes whose records are fetched before they are members
 EXPECTED_ATTEMPTS: Final = 2  # to get the record of such a node
@@ -556,6 +559,8 @@ class RecordStore:
         self._queue: dict[str, None] = {}  # wanted records that have not been requested yet
         self._asked: dict[str, None] = {}
         self.expected: dict[str, None] = {}  # nodes that are joining
+        self._to_forward: dict[str, list[tuple[str, bytes]]] = {}  # by the member that waits for them
+        self._forward_at = -FOREVER
         self.due = FOREVER
         self.put_own(record)
 
@@ -659,8 +664,9 @@ class RecordStore:
         return state.random.choice(state.view.neighbours(state.own.node_id)) if attempt % 2 == 0 else node_id
 
     def handle_timeout(self) -> None:
-        """Request overdue records from other nodes."""
+        """Forward the collected records, and request overdue ones from other nodes."""
         now = self.state.now
+        self._forward()
         for node_id in [node_id for node_id in self._asked if self.wants[node_id].deadline <= now]:
             self._ask_another(node_id)
         self._update_due()
@@ -675,29 +681,37 @@ class RecordStore:
 
     def _update_due(self) -> None:
         self.due = min((self.wants[node_id].deadline for node_id in self._asked), default=FOREVER)
+        if self._to_forward:
+            self.due = min(self.due, self._forward_at)
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
     def on_request(self, sender: str, request: RecordRequest) -> None:
         """Send the requested records that are here now, and those being fetched later. Report the others as missing."""
         answer: list[tuple[str, bytes]] = []
-        size = 0
         for node_id, record_hash in request.requested:
             want = self.wants.get(node_id)
             found_hash, found = self.records.get(node_id, (b"", b""))
             if found_hash == record_hash:
                 answer.append((node_id, found))
-                size += len(found)
             elif want is not None and want.record_hash == record_hash and self.may_wait(sender, want):
                 want.waiting[sender] = None
             else:
                 answer.append((node_id, b""))
-            if size >= ANSWER_BYTES:
-                self.state.send(sender, Records(tuple(answer)))
+        self._send(sender, answer)
+
+    def _send(self, to: str, records: list[tuple[str, bytes]]) -> None:
+        answer: list[tuple[str, bytes]] = []
+        size = 0
+        for node_id, record in records:
+            answer.append((node_id, record))
+            size += len(record)
+            if size >= ANSWER_BYTES or len(answer) >= MAX_ASKED:
+                self.state.send(to, Records(tuple(answer)))
                 answer = []
                 size = 0
         if answer:
-            self.state.send(sender, Records(tuple(answer)))
+            self.state.send(to, Records(tuple(answer)))
 
     @staticmethod
     def may_wait(sender: str, want: MissingRecord) -> bool:
@@ -706,7 +720,6 @@ class RecordStore:
 
     def on_records(self, message: Records) -> None:
         """Store the wanted records whose hash is the one that their node signed."""
-        passed_on: dict[str, list[tuple[str, bytes]]] = {}
         for node_id, record in message.records:
             want = self.wants.get(node_id)
             if want is None:
@@ -714,12 +727,24 @@ class RecordStore:
             if self.is_sound(want.record_hash, record):
                 self._take(node_id, want, record)
                 for waiting in want.waiting:
-                    passed_on.setdefault(waiting, []).append((node_id, record))
+                    self._to_forward.setdefault(waiting, []).append((node_id, record))
             elif node_id in self._asked and want.attempt < 2:
                 self._ask_another(node_id)  # after further denials only the deadline counts, which grows
-        for waiting, records in passed_on.items():  # together they are no larger than the message that brought them
-            self.state.send(waiting, Records(tuple(records)))
+        self._forward()
         self._update_due()
+
+    def _forward(self) -> None:
+        """Send the collected records to each member that waits for no others, and to all if that is due."""
+        if not self._to_forward:
+            return
+        state = self.state
+        incomplete: set[str] = set()
+        if state.now >= self._forward_at or state.view.is_small_mesh:
+            self._forward_at = state.now + FORWARD_INTERVAL_S * state.settings.timeout_scale
+        else:
+            incomplete.update(*(self.wants[node_id].waiting for node_id in self._asked))
+        for member in [member for member in self._to_forward if member not in incomplete]:
+            self._send(member, self._to_forward.pop(member))
 
     def is_sound(self, record_hash: bytes, record: bytes) -> bool:
         """Whether the record has the hash that its node signed."""

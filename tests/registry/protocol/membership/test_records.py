@@ -263,3 +263,25 @@ def test_the_first_view_of_a_node_that_was_alone_names_its_present_record() -> N
     pair.wait(0.02)
     assert list(pair.machine.view.members) == ["n0", "n1"]
     assert pair.machine.record_of("n0") == NEW
+
+
+def waiting_for_changes(names: Sequence[str]) -> Pair:
+    """A wide view, in which n0 fetches the new records of these members, and n40 waits for them there."""
+    pair = Pair(others=40)
+    pair.tell(*(alive(name, NEW, 2) for name in names))
+    assert answers(pair.take("n40", RecordRequest(tuple((name, record_hash_of(NEW)) for name in names)))) == []
+    return pair
+
+
+def test_records_that_arrive_one_by_one_are_forwarded_together_in_a_wide_view() -> None:
+    names = [f"n{number}" for number in range(2, 32)]
+    pair = waiting_for_changes(names)
+    sent = [message for name in names for _, message in answers(pair.take("n1", Records(((name, NEW),))))]
+    assert [[name for name, _ in message.records] for message in sent] == [names[:1], names[1:]]
+
+
+def test_a_missing_record_delays_the_others_by_a_fifth_of_a_second() -> None:
+    pair = waiting_for_changes(["n2", "n3", "n4"])
+    pair.take("n1", Records((("n2", NEW),)))
+    assert answers([*pair.take("n1", Records((("n3", NEW),))), *pair.wait(0.19)]) == []
+    assert answers(pair.wait(0.2)) == [("n40", Records((("n3", NEW),)))]
