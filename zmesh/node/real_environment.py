@@ -315,6 +315,7 @@ class OpenZmqEnvironment:
     def start_control(self, record: NodeRecord, timers: Timers) -> None:
         def count_tick(now: float) -> float:
             self._plane_state.loop_ticks += 1
+            timers.set_slowdown(self.control.slowdown)
             return timers.next_idle_check(now)
 
         timers.add(count_tick)

@@ -10,7 +10,7 @@ import pytest
 import zmesh
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import link_of
-from zmesh.base.process.timers import IDLE_INTERVAL_S, TICK_S
+from zmesh.base.process.timers import IDLE_INTERVAL_S, TICK_S, Timers
 from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind
 from zmesh.transport.interfaces import PeerAddress
 
@@ -97,3 +97,18 @@ async def test_a_link_that_cannot_send_a_control_message_after_an_idle_period_is
     link.add_topic_control(TopicControl(TopicControlKind.TAIL, b"gnews\0", 1, 1))
     await asyncio.sleep(5.0)
     assert link.closed is not None
+
+
+@pytest.mark.parametrize("slowdown", [1, 10])
+@simulated
+async def test_checks_that_poll_are_called_less_often_under_overload(mesh: SimulatedMesh, slowdown: int) -> None:
+    loop = asyncio.get_running_loop()
+    timers = Timers(loop, loop.time, lambda name, error: None)
+    calls: list[float] = []
+    timers.add(lambda now: calls.append(now) or now)
+    timers.set_slowdown(slowdown)
+    timers.start()
+    await asyncio.sleep(2.0)
+    timers.close()
+    assert len(calls) == pytest.approx(2.0 / TICK_S / slowdown, rel=0.1)
+    assert timers.polling_scale == pytest.approx(slowdown)

@@ -372,6 +372,19 @@ def path_of_bytes(data: bytes) -> Iterator[str]:
             yield file.name
 
 
+def run_queue_waits() -> tuple[float, int]:
+    """For how many seconds, and how often, this thread has waited for a CPU. Zeros if the system does not tell."""
+    try:
+        descriptor = os.open(f"{PROC}/thread-self/schedstat", os.O_RDONLY)
+        try:
+            _, waited_ns, waits = os.read(descriptor, 128).split()
+        finally:
+            os.close(descriptor)
+        return int(waited_ns) / 1e9, int(waits)
+    except (OSError, ValueError):
+        return 0.0, 0
+
+
 def trim_heap() -> None:
     """Return the free pages of the heap to the system. Only glibc needs to be asked."""
     if (trim := c_function("malloc_trim")) is not None:

@@ -58,6 +58,7 @@ class Timers:
         self.idle_interval_s = idle_interval_s
         self.is_awake = True  # hot paths read it to save the call of ``wake``
         self.on_fire: list[Callable[[float, float], None]] = []  # called first, with the time and how late that is
+        self._tick_s = TICK_S
         self._loop = loop
         self._clock = clock
         self._failed = failed
@@ -80,11 +81,20 @@ class Timers:
         """Call ``check`` no more. Does nothing if it was not added."""
         self._checks.pop(check, None)
 
+    def set_slowdown(self, slowdown: float) -> None:
+        """Make ticks longer by this factor. Under overload many checks poll, since what they wait for is slow."""
+        self._tick_s = TICK_S * slowdown
+
+    @property
+    def polling_scale(self) -> float:
+        """The factor for the intervals of polling that nobody waits for. Rare heartbeats and overload raise it."""
+        return self.idle_interval_s / IDLE_INTERVAL_S * self._tick_s / TICK_S
+
     def wake(self) -> None:
         """Call all checks within a tick, or as soon as their spacing allows, because something has happened."""
         if not self.is_awake:
             self.is_awake = True
-            self._fire_by(self._clock() + TICK_S)
+            self._fire_by(self._clock() + self._tick_s)
 
     def wake_event(self) -> asyncio.Event:
         """An event that is set after each ``wake``, for a task that has nothing to do until something happens."""
@@ -161,7 +171,8 @@ class Timers:
             first = min(first, schedule.due)
         if not self._is_closed:
             self._fires_at = inf
-            self._fire_by(now + TICK_S if self.is_awake else max(now + TICK_S, first + TIMER_STEP_S))
+            next_tick = now + self._tick_s
+            self._fire_by(next_tick if self.is_awake else max(next_tick, first + TIMER_STEP_S))
 
     def _call(self, check: TimerCheck, now: float) -> float:
         try:

@@ -123,7 +123,7 @@ class LinkWatch:
         return link.sending.acked == stall.acked
 
     def _wait(self, node_id: str, stall: _Stall) -> None:
-        if all(record.node_id != node_id for record in self._registry.records_up()):
+        if self._registry.table.is_suspected(node_id):
             return  # it sends no heartbeats either
         stall.waited_s += CHECK_INTERVAL_S
         if stall.waited_s >= CHECK_PATH_S:
@@ -235,7 +235,7 @@ class LoopWatch:
             return idle_at
         ended_at, late_s = self._blocks[-1]
         if now - ended_at < ALERT_FACTOR * late_s:
-            return min(idle_at, now + late_s / CHECKS_PER_BLOCK)
+            return min(idle_at, now + late_s / CHECKS_PER_BLOCK * self._runtime.timers.polling_scale)
         return idle_at
 
     def _update_problem(self, now: float) -> None:

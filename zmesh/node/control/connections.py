@@ -342,12 +342,15 @@ class ControlLinks:
     def reconcile(self) -> bool:
         """Report connections that have been down for ``CONNECT_TIMEOUT_S``. Call this once per second until all are up.
 
-        Returns whether they are.
+        Returns whether they are. A slow CURVE handshake is not reported: probes would add to the peer's work.
         """
         now = self._clock()
         for node_id, link in list(self.open_links.items()):
             link.connector.reconnect_if_given_up()
-            if not link.is_connected and link.connect_deadline <= now:
+            if link.is_connected or now < link.connect_deadline:
+                continue
+            self._on_events(node_id, link)  # a busy thread may not have read them yet
+            if not (link.is_connected or link.is_accepted):
                 link.connect_deadline = now + CONNECT_TIMEOUT_S
                 self._on_down(node_id)
         return all(link.is_connected for link in self.open_links.values())

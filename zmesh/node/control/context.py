@@ -31,7 +31,7 @@ class ControlContext(Struct, frozen=True, kw_only=True):
     timings: Timings
     settings: MembershipSettings  # derived from ``timings``
     random: random.Random
-    clock: Callable[[], float]  # monotonic, in seconds
+    clock: Callable[[], float]  # monotonic, in seconds; slower under overload (``DilatedClock``)
     reactor: Reactor
     links: ControlLinks
     allowed: AllowList

@@ -334,6 +334,10 @@ class MembershipDriver:
             self._report_data_traffic()
             self._do(self.machine.handle_timeout(self._clock()))
 
+    def set_slowdown(self, slowdown: float) -> None:
+        """See ``Membership.set_slowdown``."""
+        self._do(self.machine.set_slowdown(self._clock(), slowdown))
+
     def loads_appeared(self) -> None:
         """Report the loads soon, although an idle node may send its heartbeats rarely."""
         self._do(self.machine.hurry(self._clock()))

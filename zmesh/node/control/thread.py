@@ -28,6 +28,7 @@ from zmesh.base.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.base.process.memory import RETURN_S, return_freed_memory
 from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
+from zmesh.base.process.portability import run_queue_waits
 from zmesh.base.process.timers import IDLE_INTERVAL_S, earliest, idle_interval_s
 from zmesh.base.records import (
     Contact,
@@ -47,6 +48,7 @@ from zmesh.node.control.connections import ControlLinks, Reactor
 from zmesh.node.control.context import ControlContext
 from zmesh.node.control.dial_back import DialBackService
 from zmesh.node.control.dial_probes import DirectChecks
+from zmesh.node.control.dilated_clock import DilatedClock
 from zmesh.node.control.handshake import FindAuthority, HandshakeClient, HandshakeServer
 from zmesh.node.control.membership import MembershipDriver
 from zmesh.node.control.nat_traversal import NatTraversal
@@ -268,6 +270,11 @@ class ControlPlane:
         loop = self.loop
         return set() if loop is None else set(loop.handshakes.stalled_seeds)
 
+    @property
+    def slowdown(self) -> float:
+        """The factor by which overload stretches the timeouts; 1 on a healthy machine."""
+        return 1.0 if self.loop is None else self.loop.clock.slowdown
+
     def problems(self) -> list[Incident]:
         """The lasting faults that the control thread has found."""
         return self._incidents.problems()
@@ -471,6 +478,9 @@ class ControlLoop:
     Each iteration handles the timers that are due, and then polls until the next deadline. An error in one callback is
     reported, and the loop continues: without heartbeats the node would be dead to all others. Only ``call`` and the
     counters may be used from other threads.
+
+    The parts that have the ``ControlContext`` measure time by ``clock``. The loop's own deadlines are in real time, and
+    so are those that must agree with the timers of libzmq.
     """
 
     _process_clear_at: ClassVar[float] = 0.0  # the nodes of a process share the caches and the heap
@@ -501,11 +511,12 @@ class ControlLoop:
         self.zap = zap
         self._incidents = incidents
         self._reactor = Reactor()
+        self.clock = DilatedClock(time.monotonic, run_queue_waits, timeout_scale_of(timings))
         self.links = ControlLinks(
             context,
             identity,
             self._reactor,
-            time.monotonic,
+            self.clock.now,
             lambda node_id: self.membership.disconnected(node_id),
             incidents,
         )
@@ -516,7 +527,7 @@ class ControlLoop:
             timings=timings,
             settings=membership_settings(timings),
             random=random,
-            clock=time.monotonic,
+            clock=self.clock.now,
             reactor=self._reactor,
             links=self.links,
             allowed=allowed,
@@ -748,20 +759,23 @@ class ControlLoop:
         membership = self.membership
         began = time.monotonic()
         heartbeats = [membership.handle_frames]
-        due = earliest(
+        parts_due = earliest(
             membership.own_deadline(),
             self.handshakes.next_deadline(),
-            self.server.next_deadline(),
             self._checks.next_deadline(),
             self.nat_traversal.next_deadline(),
             self.path_repair.next_deadline(),
+        )
+        due = earliest(
+            self.clock.real_time_of(parts_due),
+            self.server.next_deadline(),
             self._reconcile_at if self._needs_reconcile or membership.needs_reconcile else None,
             self._idle_check_at + self._idle_interval_s * EARLY_SHARE,
             self._ends_at,
         )
         while True:
             beat_at = membership.machine.next_deadline()
-            until = due if beat_at is None or due < beat_at else beat_at
+            until = due if beat_at is None else min(due, self.clock.real_time_of(beat_at))
             actions = self._reactor.wait(max(0.0, until - time.monotonic()))
             if actions and actions != heartbeats:
                 self._needs_reconcile = True
@@ -771,13 +785,16 @@ class ControlLoop:
                 return max(0.0, until - began)
 
     def _handle_timeouts(self) -> None:
+        if self.clock.adjust():
+            self.membership.set_slowdown(self.clock.slowdown)
         now = time.monotonic()
+        dilated_now = self.clock.now()
         due = self.membership.next_deadline()
-        is_awake = due is None or due <= now
+        is_awake = due is None or due <= dilated_now
         if is_awake:
             self.membership.handle_timeout()
         due = self.handshakes.next_deadline()
-        if due is not None and due <= now:
+        if due is not None and due <= dilated_now:
             self._needs_reconcile = True
             self.handshakes.handle_timeout()
         due = self.server.next_deadline()
@@ -805,9 +822,10 @@ class ControlLoop:
         self._reconcile_at = now + RECONCILE_INTERVAL_S
         is_hidden = False
         if self.membership.next_deadline() is not None:
-            self.membership.reconcile(now)
-            self.dial_back.reconcile(now)
-            is_hidden = self.nat_traversal.reconcile(now)
+            dilated_now = self.clock.now()
+            self.membership.reconcile(dilated_now)
+            self.dial_back.reconcile(dilated_now)
+            is_hidden = self.nat_traversal.reconcile(dilated_now)
             self.path_repair.reconcile()
         self.zap.reconcile()
         are_all_up = self.links.reconcile()

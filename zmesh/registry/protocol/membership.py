@@ -338,6 +338,15 @@ class Membership:
         self._heartbeats.hurry()
         return self._end()
 
+    def set_slowdown(self, now: float, slowdown: float) -> Sequence[MembershipEffect]:
+        """From now on, a second of the driver's clock lasts ``slowdown`` real seconds.
+
+        All timeouts grow by that factor. Heartbeats keep their real rate, because the neighbours have other clocks.
+        """
+        self.begin(now)
+        self._heartbeats.set_slowdown(slowdown)
+        return self._end()
+
     def leave(self, now: float) -> Sequence[MembershipEffect]:
         """Announce that this node leaves. No effects follow."""
         self.begin(now)

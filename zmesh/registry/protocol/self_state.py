@@ -325,6 +325,7 @@ class HeartbeatSender:
         self._self_state = self_state
         self._rulings = rulings
         self._number = 0
+        self._slowdown = 1.0
         self._accused_until = -FOREVER
         self._refutations: dict[str, Refutation] = {}  # by leader, while this node is accused
         self._slow_due = -FOREVER  # of the next heartbeat for the neighbours on this machine
@@ -335,13 +336,25 @@ class HeartbeatSender:
     def answer_accusation(self, leader: str, refutation: Refutation) -> None:
         """Answer a leader that asks whether this node lives: refute the accusation, and send extra heartbeats."""
         self._refutations[leader] = refutation
-        self._accused_until = self.state.now + ACCUSED_S
+        self._accused_until = self.state.now + ACCUSED_S / self._slowdown
         self.due = self.state.now
+
+    def set_slowdown(self, slowdown: float) -> None:
+        """See ``Membership.set_slowdown``. The planned heartbeats keep their real times."""
+        now = self.state.now
+        ratio = self._slowdown / slowdown
+        self._slowdown = slowdown
+        self.due = now + (self.due - now) * ratio
+        self._slow_due = now + (self._slow_due - now) * ratio
+
+    @property
+    def _interval_s(self) -> float:
+        return self._detector.timings.interval_s / self._slowdown
 
     def hurry(self) -> None:
         """Beat within the short interval, because there may be new neighbours or loads."""
         if self.due < FOREVER:  # else the protocol has not started
-            self.due = min(self.due, self.state.now + self._detector.timings.interval_s)
+            self.due = min(self.due, self.state.now + self._interval_s)
 
     def beat(self) -> None:
         state = self.state
@@ -357,7 +370,7 @@ class HeartbeatSender:
         for leader, refutation in self._refutations.items():
             state.send(leader, refutation)
         detector.after_heartbeat()
-        interval_s = detector.timings.interval_s
+        interval_s = self._interval_s
         if is_accused:
             interval_s /= ACCUSED_RATE
         else:
@@ -371,9 +384,9 @@ class HeartbeatSender:
         detector = self._detector
         now = self.state.now
         # A beat that comes before the slow one is due takes it along, unless another one will be in time too.
-        is_slow_due = now + detector.timings.interval_s > self._slow_due
+        is_slow_due = now + self._interval_s > self._slow_due
         if is_slow_due:
-            self._slow_due = now + detector.local_timings.interval_s
+            self._slow_due = now + detector.local_timings.interval_s / self._slowdown
         if not (self.loads or self._load_readers or is_accused):
             return detector.all_contacts if is_slow_due else detector.contacts
         readers = [

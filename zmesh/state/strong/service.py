@@ -533,7 +533,8 @@ class StrongService:
         """Returns when to call this again."""
         has_requests = self._requests.handle_timeout(now)
         is_idle = not (has_requests or self._is_used or self._host.hosted or self._host.is_waiting)
-        later_s = max(0.0, IDLE_RECONCILE_S * self._registry.table.count() - RECONCILE_S) if is_idle else 0.0
+        idle_s = IDLE_RECONCILE_S * self._registry.table.count() * self._timers.polling_scale
+        later_s = max(0.0, idle_s - RECONCILE_S) if is_idle else 0.0
         if now >= self._reconcile_at + later_s:
             self._reconcile_at = now + RECONCILE_S
             if not self._reconcile(now) and not has_requests:

@@ -1,0 +1,128 @@
+"""Overload stretches the control plane's timeouts, but not its heartbeats; a healthy machine notices nothing."""
+
+from __future__ import annotations
+
+import itertools
+import socket
+import time
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+import zmq
+
+from tests.node.control.mesh import PATIENCE_S, Mesh, Node, wait_for, wait_until_all_see_all, wait_until_connected
+from zmesh.base.incidents import IncidentLog
+from zmesh.base.process.portability import run_queue_waits
+from zmesh.node.control.connections import CONNECT_TIMEOUT_S, ControlLinks, Reactor
+from zmesh.node.control.dilated_clock import DilatedClock
+from zmesh.transport.interfaces import ControlAddress
+
+
+class Scheduler:
+    """A virtual clock, and a thread that waits for a CPU at each wake-up."""
+
+    def __init__(self, timeout_scale: float = 1.0) -> None:
+        self.now = 100.0
+        self.waited_s = 0.0
+        self.waits = 0
+        self.clock = DilatedClock(lambda: self.now, lambda: (self.waited_s, self.waits), timeout_scale)
+
+    def run(self, seconds: float, latency_s: float, step_s: float = 0.25) -> float:
+        """Returns how far the dilated clock has advanced."""
+        began = self.clock.now()
+        for _ in range(round(seconds / step_s)):
+            self.now += step_s
+            self.waited_s += latency_s
+            self.waits += 1
+            before = self.clock.now()
+            self.clock.adjust()
+            assert self.clock.now() == before
+        return self.clock.now() - began
+
+
+@pytest.mark.parametrize(("latency_s", "slowdown"), [(0.0, 1), (0.009, 1), (0.02, 2), (0.1, 10), (0.2, 10)])
+def test_the_clock_slows_down_in_proportion_to_the_latency(latency_s: float, slowdown: float) -> None:
+    scheduler = Scheduler()
+    scheduler.run(30, latency_s)
+    assert scheduler.run(20, latency_s) == pytest.approx(20 / slowdown)
+    assert scheduler.clock.real_time_of(scheduler.clock.now() + 1) == pytest.approx(scheduler.now + slowdown)
+
+
+def test_the_clock_reacts_in_two_seconds_and_recovers_in_ten() -> None:
+    scheduler = Scheduler()
+    scheduler.run(3600, 0.001, step_s=10)
+    scheduler.run(2, 0.2)
+    assert scheduler.clock.slowdown > 7
+    scheduler.run(30, 0.2)
+    scheduler.run(5, 0.0)
+    assert scheduler.clock.slowdown > 2
+    scheduler.run(5, 0.0)
+    assert scheduler.clock.slowdown == 1
+
+
+def test_a_suspension_is_no_overload() -> None:
+    scheduler = Scheduler()
+    assert scheduler.run(180, 0.001, step_s=60) == 180
+
+
+def test_longer_timeouts_tolerate_more_latency() -> None:
+    assert Scheduler(timeout_scale=10).run(60, 0.09) == 60
+
+
+def test_the_clock_runs_in_real_time_if_the_system_reports_no_waits() -> None:
+    scheduler = Scheduler()
+    scheduler.now += 5
+    assert not scheduler.clock.adjust()
+    assert scheduler.clock.now() == scheduler.now
+
+
+@pytest.mark.skipif(not Path("/proc/thread-self/schedstat").exists(), reason="the system has no scheduler statistics")
+def test_the_kernel_counts_the_waits_of_a_thread() -> None:
+    began = time.monotonic()
+    before_s, before = run_queue_waits()
+    wait_for(lambda: run_queue_waits()[1] > before, "the thread was scheduled again")
+    assert 0 <= run_queue_waits()[0] - before_s <= time.monotonic() - began
+
+
+def test_an_overloaded_node_admits_a_healthy_one_and_detects_its_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mesh = Mesh(tmp_path, "lab")
+    waits = ((0.04 * count, count) for count in itertools.count(1))
+    with Node(mesh.identity("healthy")) as healthy:
+        monkeypatch.setattr("zmesh.node.control.thread.run_queue_waits", lambda: next(waits))
+        with Node(mesh.identity("busy")) as busy:
+            wait_for(lambda: busy.plane.slowdown > 2, "its clock is slower")
+            healthy.dial(busy)
+            wait_until_all_see_all(healthy, busy)
+            wait_until_connected(healthy, busy)
+            healthy.stop(goodbye=False)
+            wait_for(lambda: busy.kinds("healthy")[-1] == "died", "it is dead")
+            assert busy.plane.loop.membership.machine.state.now <= busy.plane.loop.clock.now() < time.monotonic()
+
+
+def test_a_connection_is_not_reported_as_down_during_a_slow_handshake(tmp_path: Path) -> None:
+    identity = Mesh(tmp_path, "lab").identity("a")
+    down: list[str] = []
+    now = 0.0
+    with zmq.Context() as context, closing(Reactor()) as reactor, socket.create_server(("127.0.0.1", 0)) as listener:
+        links = ControlLinks(context, identity, reactor, lambda: now, down.append, IncidentLog(lambda notice: None))
+
+        def is_shaking_hands() -> bool:
+            for action in reactor.wait(0):
+                action()
+            return links.is_shaking_hands("b")
+
+        try:
+            links.set_route("b", ControlAddress(*listener.getsockname(), identity.curve_public))
+            links.send("b", "kind", b"frame")
+            wait_for(is_shaking_hands, "the kernel has accepted the connection")
+            now += CONNECT_TIMEOUT_S
+            assert (links.reconcile(), down) == (False, [])
+            listener.settimeout(PATIENCE_S)
+            listener.accept()[0].close()
+            wait_for(lambda: not is_shaking_hands(), "the handshake has failed")
+            assert (links.reconcile(), down) == (False, ["b"])
+        finally:
+            links.close_all(flush=False)

@@ -1,0 +1,78 @@
+"""The control plane's clock, which runs slower while the CPUs are overloaded (docs/design/03-membership.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+# The shortest timeouts of the control plane are about a second, and cover a handshake with dozens of wake-ups.
+TOLERATED_LATENCY_S: Final = 0.01
+MAX_SLOWDOWN: Final = 10.0  # so that an overloaded node still detects failures
+SAMPLE_INTERVAL_S: Final = 0.5  # at least
+RISE_HALF_LIFE_S: Final = 1.0
+FALL_HALF_LIFE_S: Final = 3.0  # longer: when this node has caught up, its neighbours on the machine may not have
+
+
+class DilatedClock:
+    """A monotonic clock in seconds that slows down in proportion to the scheduling latency of the control thread.
+
+    Every timeout that expires causes work: a probe, an accusation, another connection or another view. If it has
+    expired only because the CPUs are overloaded, that work makes further timeouts expire, and the mesh never recovers.
+    Measuring all timeouts by this clock breaks those feedback loops together.
+
+    The *scheduling latency* is the mean time for which the thread waits for a CPU when it is ready to run. Neither a
+    suspension nor a wait for the interpreter lock counts. ``now`` and ``slowdown`` are safe in any thread.
+    """
+
+    def __init__(
+        self, real_clock: Callable[[], float], cpu_waits: Callable[[], tuple[float, int]], timeout_scale: float = 1.0
+    ) -> None:
+        """``cpu_waits``: see ``run_queue_waits``. A greater ``timeout_scale`` tolerates more latency."""
+        self._real_clock = real_clock
+        self._cpu_waits = cpu_waits
+        self._tolerated_s = TOLERATED_LATENCY_S * timeout_scale
+        # The real time of the last change of speed, this clock's time then, and the slowdown. Replaced as a whole.
+        self._anchor = (0.0, 0.0, 1.0)
+        self._sampled_at = real_clock()
+        self._waited_s = 0.0
+        self._waits = 0
+        self._latency_s = 0.0  # an exponentially weighted moving average
+
+    @property
+    def slowdown(self) -> float:
+        """Real seconds per second of this clock."""
+        return self._anchor[2]
+
+    def now(self) -> float:
+        real_at, own_at, slowdown = self._anchor
+        return own_at + (self._real_clock() - real_at) / slowdown
+
+    def real_time_of(self, at: float) -> float:
+        """The real time at which this clock reaches ``at``, at its present speed."""
+        real_at, own_at, slowdown = self._anchor
+        return real_at + (at - own_at) * slowdown
+
+    def adjust(self) -> bool:
+        """Measure the latency if that is due, always on the same thread. Returns whether ``slowdown`` has changed."""
+        elapsed_s = self._real_clock() - self._sampled_at
+        if elapsed_s < SAMPLE_INTERVAL_S:
+            return False
+        self._sampled_at += elapsed_s
+        sample_s = min(self._sample_latency_s(), MAX_SLOWDOWN * self._tolerated_s)
+        half_life_s = RISE_HALF_LIFE_S if sample_s > self._latency_s else FALL_HALF_LIFE_S
+        self._latency_s = sample_s + (self._latency_s - sample_s) * 0.5 ** (elapsed_s / half_life_s)
+        slowdown = max(self._latency_s / self._tolerated_s, 1.0)
+        if slowdown == self.slowdown:
+            return False
+        own_now = self.now()
+        self._anchor = (self._real_clock(), own_now, slowdown)
+        return True
+
+    def _sample_latency_s(self) -> float:
+        waited_s, waits = self._cpu_waits()
+        if waits <= self._waits:  # the system does not tell
+            return 0.0
+        latency_s = (waited_s - self._waited_s) / (waits - self._waits)
+        self._waited_s = waited_s
+        self._waits = waits
+        return latency_s
