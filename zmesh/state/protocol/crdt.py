@@ -559,21 +559,29 @@ class KeyItems:
 
     def __init__(self) -> None:
         self.items: dict[Dot, CrdtItem] = {}
-        self._index: dict[tuple[ItemKind, bytes], dict[Dot, None]] | None = None
+        # By kind and name. Most names have one dot, which is stored bare: a dict would double the size of a set.
+        self._index: dict[ItemKind, dict[bytes, Dot | dict[Dot, None]]] | None = None
 
     def put(self, item: CrdtItem) -> None:
         """Add an item. It replaces one with the same dot, which has the same kind and name."""
         self.items[item.dot] = item
         if self._index is not None:
-            self._index.setdefault((item.kind, item.name), {})[item.dot] = None
+            by_name = self._index.setdefault(item.kind, {})
+            dots = by_name.setdefault(item.name, item.dot)
+            if isinstance(dots, dict):
+                dots[item.dot] = None
+            elif dots != item.dot:
+                by_name[item.name] = {dots: None, item.dot: None}
 
     def drop(self, dot: Dot) -> CrdtItem | None:
         item = self.items.pop(dot, None)
         if item is not None and self._index is not None:
-            alike = self._index[item.kind, item.name]
-            del alike[dot]
-            if not alike:
-                del self._index[item.kind, item.name]
+            by_name = self._index[item.kind]
+            dots = by_name[item.name]
+            if isinstance(dots, dict) and len(dots) > 1:
+                del dots[dot]
+            else:
+                del by_name[item.name]
         return item
 
     def alike(self, kind: ItemKind, name: bytes) -> list[CrdtItem]:
@@ -581,9 +589,10 @@ class KeyItems:
             if len(self.items) <= FEW:
                 return [item for item in self.items.values() if item.kind == kind and item.name == name]
             self._index = {}
-            for dot, item in self.items.items():
-                self._index.setdefault((item.kind, item.name), {})[dot] = None
-        return [self.items[dot] for dot in self._index.get((kind, name), ())]
+            for item in self.items.values():
+                self.put(item)
+        dots = self._index.get(kind, {}).get(name, {})
+        return [self.items[dot] for dot in dots] if isinstance(dots, dict) else [self.items[dots]]
 
 
 class PartChanges:
