@@ -31,6 +31,7 @@ from zmesh.transport.zeromq import (
     GIVEN_UP_S,
     UNACKED_MS,
     ZAP_DOMAINS,
+    AcceptedConnection,
     DealerTransport,
     SocketMonitor,
     SubSocket,
@@ -64,6 +65,19 @@ def test_a_connection_is_shut_down_only_if_its_peer_is_still_the_same() -> None:
         assert shut_down(client.fileno(), "::ffff:127.0.0.1")
         with pytest.raises(BrokenPipeError):
             client.send(b"shut down")
+
+
+def test_a_later_connection_from_the_same_address_is_not_mistaken_for_an_earlier_one() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()):
+        port = server.getsockname()[1]
+        accepted, (host, peer_port) = server.accept()
+        with accepted:
+            AcceptedConnection(accepted.fileno(), port, (host, peer_port + 1)).shut_down()
+            AcceptedConnection(accepted.fileno(), port + 1, (host, peer_port)).shut_down()
+            accepted.send(b"still open")
+            AcceptedConnection(accepted.fileno(), port, (host, peer_port)).shut_down()
+            with pytest.raises(BrokenPipeError):
+                accepted.send(b"shut down")
 
 
 @pytest.mark.parametrize("number", ["an eventfd's", "a directory's", "a Unix socket's", "nobody's"])

@@ -77,6 +77,8 @@ class MemberEventHandler:
         self._is_scheduled = False  # whether the loop is going to handle them
         # by node: the timer that gives up or forgets an absent node
         self._removals: dict[str, asyncio.TimerHandle] = {}
+        # Listed nodes that have shut down gracefully. Any other may only be suspended, and resend its messages later.
+        self._shut_down: set[str] = set()
         self._unreachable_s: dict[Link, float] = {}  # by link: how long it has had data to send and no connection, in s
         self._timers = plane.runtime.timers
         self._timers.add(self._close_unreachable_links, LINK_CHECK_INTERVAL_S)
@@ -143,6 +145,10 @@ class MemberEventHandler:
         host = ("" if relay else notice.host) or next(iter(record.hosts), "")
         self._registry.table.apply(event, host, notice.fingerprint, 0 if relay else notice.shift, relay)
         self._partitions.take(event)
+        if event.kind is MemberEventKind.LEFT and event.has_ended:
+            self._shut_down.add(record.node_id)
+        else:
+            self._shut_down.discard(record.node_id)
         if event.kind not in (MemberEventKind.SUSPECTED, MemberEventKind.DIED, MemberEventKind.LEFT):
             self._connect(record, notice)
             if was_dead:  # the same process is back
@@ -239,7 +245,10 @@ class MemberEventHandler:
     def _forget(self, node_id: str) -> None:
         """Keep no data by the name of a node that is no longer listed: containers and clients seldom reuse one."""
         del self._removals[node_id]
+        self._links.expire_closed_session(node_id, may_return=node_id not in self._shut_down)
+        self._shut_down.discard(node_id)
         self._links.forget_address(node_id)
+        self._agent_manager.groups.publisher.disconnect(node_id)
         self._registry.forget(node_id)
 
     def _close_link(self, node_id: str, reason: str) -> None:

@@ -16,6 +16,7 @@ import heapq
 from abc import ABC, abstractmethod
 from asyncio import Future
 from collections.abc import Callable, Iterable, Iterator
+from copy import copy
 from itertools import chain, count, repeat
 from math import inf
 from operator import add
@@ -490,6 +491,14 @@ class Outbox(SendQueue):
             return
         await self.wait_for_room(len(payload), route.priority)
         self.append(route, payload, correlation)
+
+    def break_reference_cycles(self) -> None:
+        """Let a closed outbox be freed with its last message. A full garbage collection can be an hour away."""
+        self.end_record_group()
+        self._control_route = None
+        self._about = None
+        self.origin = copy(self.origin)
+        self.origin.outbox = None
 
     def append_about(self, kind: Kind, request: Route, number: int, payload: bytes = b"") -> None:
         """Send a record about request ``number`` to the agent that has it, even without credit."""

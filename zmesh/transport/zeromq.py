@@ -17,7 +17,7 @@ import socket
 import struct
 from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final, Protocol
 
 import zmq
@@ -150,6 +150,45 @@ def shut_down(descriptor: int, address: str) -> bool:
         except OSError:
             return False
     return True
+
+
+class AcceptedConnection(Struct, frozen=True):
+    """Identifies a TCP connection that libzmq has accepted, even long after its descriptor has been reused."""
+
+    descriptor: int
+    local_port: int
+    peer: tuple[str, int]
+
+    @classmethod
+    def of(cls, frame: zmq.Frame, local_port: int) -> AcceptedConnection | None:
+        """The connection on which a frame arrived at this port, or None if it has been closed since."""
+        try:
+            descriptor = int(frame.get(zmq.SRCFD))
+            borrowed = socket.socket(fileno=descriptor)  # not a duplicate, which would fail at the limit of open files
+        except (zmq.ZMQError, OSError):
+            return None
+        try:
+            peer = _peer_at(borrowed, local_port)
+        finally:
+            borrowed.detach()
+        return None if peer is None else cls(descriptor, local_port, peer)
+
+    def shut_down(self) -> None:
+        """Shut the connection down if it is still open."""
+        connection = own_connection(self.descriptor)
+        if connection is not None:
+            with connection, suppress(OSError):
+                if _peer_at(connection, self.local_port) == self.peer:
+                    connection.shutdown(socket.SHUT_RDWR)
+
+
+def _peer_at(connection: socket.socket, local_port: int) -> tuple[str, int] | None:
+    """The peer's address and port, if the socket is a TCP connection that was accepted at this port."""
+    with suppress(OSError):
+        if connection.family in (socket.AF_INET, socket.AF_INET6) and connection.getsockname()[1] == local_port:
+            host, port = connection.getpeername()[:2]
+            return host.removeprefix("::ffff:"), port
+    return None
 
 
 def own_connection(descriptor: int) -> socket.socket | None:
@@ -295,11 +334,8 @@ def peer_address(descriptor: int, port: int) -> str:
     if connection is None:
         return ""
     with connection:
-        try:
-            is_accepted = connection.getsockname()[1] == port
-            return str(connection.getpeername()[0]).removeprefix("::ffff:") if is_accepted else ""
-        except (OSError, IndexError):
-            return ""
+        peer = _peer_at(connection, port)
+    return "" if peer is None else peer[0]
 
 
 # -- the sockets of the data plane -------------------------------------------------------------------------------------
@@ -583,8 +619,9 @@ class XpubSocket:
         self._loop = loop
         self._xpub = xpub
         self._xpub_fd = int(xpub.getsockopt(zmq.FD))
+        self._port = int(xpub.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2])
         self._receiver = receiver
-        self._heard: dict[str, zmq.Frame] = {}  # the last message of each subscriber, which identifies its connection
+        self._connections: dict[str, AcceptedConnection] = {}  # by subscriber: the one that it last subscribed on
 
     def start(self) -> None:
         """Start reading subscriptions."""
@@ -618,14 +655,16 @@ class XpubSocket:
         except zmq.ZMQError:
             self._receiver.refuse_subscription()
             return False
-        self._heard[node_id] = part
+        connection = AcceptedConnection.of(part, self._port)
+        if connection is not None:
+            self._connections[node_id] = connection
         return self._receiver.subscribed(node_id, topic)
 
     def cut(self, node_id: str) -> None:
         """Close the peer's connection. It reconnects, and subscribes again."""
-        part = self._heard.pop(node_id, None)
-        if part is not None:
-            cut_connection(part)
+        connection = self._connections.pop(node_id, None)
+        if connection is not None:
+            connection.shut_down()
 
 
 class SubSocket:

@@ -284,6 +284,16 @@ def test_only_so_many_requests_and_strangers_are_remembered(gate):
     assert gate.ask(gate.admit("b")) == [(OK, "b")]
 
 
+def test_the_addresses_of_forgotten_nodes_are_dropped(gate):
+    member = gate.admit("member")
+    departed = gate.admit("departed")
+    gate.ask(departed)
+    gate.allowed.forget("departed")
+    gate.ask(member)
+    assert gate.zap.take_addresses_of(departed) == set()
+    assert gate.zap.take_addresses_of(member) == {HERE}
+
+
 def test_the_addresses_of_a_key_are_known_until_they_are_taken(gate):
     """The connections of a revoked node are found by them."""
     key = gate.admit("b")

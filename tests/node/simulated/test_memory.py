@@ -20,11 +20,6 @@ OF_WRITES = {"Log._payloads", "EventHistory._events"}
 OF_DEPARTED_NODES = {
     "EndedSessions._received",
     "EndedSessions._sent",
-    "LinkTable._inbound",
-    "InboundSession",
-    "ReceiveSession",
-    "Reassembly",
-    "MembershipState.strangers",
     "View.members",
 }
 # The simulator keeps each host's rulings, and the statements that it has checked.
@@ -87,7 +82,7 @@ async def test_jobs_leave_only_the_raft_log_and_the_event_history_behind(mesh):
 
 @pytest.mark.slow
 @simulated
-async def test_clients_leave_only_their_closed_sessions_behind(mesh):
+async def test_clients_leave_only_their_last_message_numbers_behind(mesh):
     worker, _ = await serving_pair(mesh)
 
     async def visit(number):

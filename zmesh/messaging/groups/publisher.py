@@ -920,7 +920,7 @@ class Publisher:
         groups = self._granted.setdefault(node_id, {})
         groups[group if group in groups or len(groups) < MAX_GRANTED else ">"] = None
         if len(self._granted) > MAX_GRANTED_NODES:
-            self._cut(next(iter(self._granted)))
+            self.disconnect(next(iter(self._granted)))
 
     def _granted_too_much(self) -> list[str]:
         """The nodes whose sockets may still get a forbidden group. They may have left it, so nothing is counted."""
@@ -933,8 +933,8 @@ class Publisher:
             if not all(policy.find(access.actor_of(node_id), Act.SUBSCRIBE, group) for group in groups)
         ]
 
-    def _cut(self, node_id: str) -> None:
-        """The node reconnects, and subscribes to everything again."""
+    def disconnect(self, node_id: str) -> None:
+        """Close a subscriber's connection. If the node still runs, it reconnects and subscribes again."""
         self._granted.pop(node_id, None)
         self._publish_socket.cut(node_id)
 
@@ -952,7 +952,7 @@ class Publisher:
         for node_id, group in self._end_forbidden():
             changed[node_id] = self._forbidden.setdefault(node_id, {})[group] = None
         for node_id in changed | dict.fromkeys(self._granted_too_much()):
-            self._cut(node_id)
+            self.disconnect(node_id)
 
     def _end_forbidden(self) -> list[tuple[str, str]]:
         """Returns the nodes, each with a group or a pattern that it has lost."""

@@ -34,6 +34,7 @@ from zmesh.base.limits import (
     INITIAL_CREDIT_BYTES,
     INLINE_BYTES,
     LAST_CHUNK_BYTES,
+    MAX_PART_BYTES,
     RECORD_OVERHEAD_BYTES,
     RESERVE_BYTES,
     WIRE_VERSION,
@@ -107,6 +108,7 @@ BURST_AFTER: Final = 4
 BURST_GAP_S: Final = 0.0002
 # A view that a handler keeps holds the shared memory of its whole bundle. From this many on, the peer sends no more.
 MAX_PINNED_BUNDLES: Final = 3
+MAX_UNANSWERED_BYTES: Final = INITIAL_CREDIT_BYTES + MAX_PART_BYTES  # what a peer can send without any answer
 MAX_CLOSED_SESSIONS: Final = 16_384  # as many as a mesh can have members; most of these peers never return
 # These records have no receipts, and a frame that can carry their acknowledgement usually follows them soon.
 LONG_ACK_KINDS: Final = frozenset((Kind.REQUEST, Kind.REPLY, Kind.STATE))
@@ -217,7 +219,9 @@ class Link(Outbox):
         self.controls: list[TopicControl] = []
         self.repairs: list[bytes] = []
         self._address = address
-        self.transport = runtime.transports.new_transport(self.connected, partial(table.link_disconnected, node_id))
+        self.transport = runtime.transports.new_transport(
+            partial(table.link_connected, node_id), partial(table.link_disconnected, node_id)
+        )
         self._receipts = AckWaiters(runtime.loop)  # for records that the peer has not acknowledged
         self._leaving = AckWaiters(runtime.loop)  # for records that have not left
         self._chunk_lock = PriorityLock()  # the receiver joins the chunks of one message at a time
@@ -1142,6 +1146,7 @@ class Link(Outbox):
         self._end_receiving()
         self._dispatcher.mailboxes.handlers.requester_lost(self)
         self.transport.close(linger_ms)
+        self.break_reference_cycles()
 
 
 class InboundSession:
@@ -1454,6 +1459,12 @@ class LinkTable:
         """Ask for the address of a node. Repeated calls ask less and less often: returns when the next one does."""
         return self._finder.want(node_id)
 
+    def link_connected(self, node_id: str) -> None:
+        """Report a new connection. A transport calls this instead of its link, to avoid a reference cycle."""
+        link = self.by_node.get(node_id)
+        if link is not None:
+            link.connected()
+
     def link_disconnected(self, node_id: str) -> None:
         """Report that the connection to a node was lost, which is a hint for the membership."""
         self._timers.wake()
@@ -1625,6 +1636,19 @@ class LinkTable:
         """Forget the sessions of a peer whose clock was set back: its new sessions have lower numbers."""
         self.close(node_id, reason)
         self._inbound.pop(node_id, None)
+
+    def expire_closed_session(self, node_id: str, *, may_return: bool) -> None:
+        """Drop the session of a peer that has long been gone, unless it is needed to recognize duplicates.
+
+        An unfinished message can take 64 MiB, so its session is dropped too, if the peer has had an acknowledgement.
+        That peer cannot resend from the start: if it returns, it is refused, and reports ``PeerLost``.
+        """
+        inbound = self._inbound.get(node_id)
+        if inbound is None:
+            return
+        was_acknowledged = inbound.state.received_bytes > MAX_UNANSWERED_BYTES
+        if not may_return or (inbound.reassembly.held_bytes and was_acknowledged):
+            del self._inbound[node_id]
 
     def replace(self, link: Link) -> Link:
         """Replace a link whose session the peer has refused, and report what was not acknowledged."""

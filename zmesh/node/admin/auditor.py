@@ -107,7 +107,6 @@ class Auditor:
         self._rulings = home.open_rulings() if files is not None else None
         self._known: dict[bytes, Ruling] = {}
         self._is_reading_rulings = False  # whether the rulings are being read
-        self._lost: dict[str, None] = {}  # nodes that have fallen silent
         self._written: Counter[str] = Counter()  # by kind: the incidents that the entries cover
         self._counts: Mapping[str, int] = {}  # the result of ``counted`` at the last summary
         # by node and request: the refusals of the policy that the entries cover
@@ -184,11 +183,6 @@ class Auditor:
         kind = notice.event.kind
         record = notice.event.record
         name = record.node_id
-        was_lost = name in self._lost
-        if kind is MemberEventKind.DIED:
-            self._lost[name] = None
-        elif kind is not MemberEventKind.CHANGED:
-            self._lost.pop(name, None)
         if kind in _MEMBER_EVENTS:
             detail = notice.event.reason or ("a command" if record.client else record.software)
             is_new = kind in (MemberEventKind.JOINED, MemberEventKind.RESTARTED)
@@ -201,10 +195,13 @@ class Auditor:
                 rule="certificate" if is_new else "",
                 detail=detail,
             )
-        elif kind is MemberEventKind.RECOVERED and was_lost:
+        elif kind is MemberEventKind.RECOVERED and self._is_listed_as_dead(name):
             self.record(AuditEvent.MEMBER_RETURNED, name, notice.host)
         elif kind is MemberEventKind.CHANGED and self._registry.certificate_of(name) not in (None, record.certificate):
             self.record(AuditEvent.CERTIFICATE_RENEWED, name)
+
+    def _is_listed_as_dead(self, node_id: str) -> bool:
+        return node_id in self._registry.table.nodes and not self._registry.is_alive(node_id)
 
     def own_record_changed(self, before: NodeRecord, now: NodeRecord) -> None:
         """Handle a change of this node's own record."""

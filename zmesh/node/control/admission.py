@@ -61,6 +61,10 @@ class AllowList:
         self._callbacks: list[Callable[[AdmittedNode], None]] = []
         self._on_expelled: list[Callable[[AdmittedNode, str], None]] = []
 
+    def count(self) -> int:
+        """The number of admitted nodes."""
+        return len(self._by_key)
+
     def when_admitted(self, callback: Callable[[AdmittedNode], None]) -> None:
         """Add a callback for each node that is admitted from now on."""
         self._callbacks.append(callback)
@@ -162,7 +166,6 @@ MAX_HELD: Final = 1024
 STRANGER_GRACE_S: Final = 10.0
 MAX_STRANGERS: Final = 1024
 MAX_ADDRESSES: Final = 1024
-MAX_KEYS: Final = 16_384  # the maximum number of members
 
 
 class _UnknownClient(Struct, frozen=True):
@@ -335,8 +338,8 @@ class ZapHandler:
             self._incidents.report(IncidentKind.EXPIRED_CERTIFICATE, source=admitted.node_id, reason=reason)
             return self._retry_later()  # the certificate may be renewed, or this machine's clock corrected
         self._addresses_of.setdefault(admitted.curve_public, set()).add(address)
-        if len(self._addresses_of) > MAX_KEYS:
-            del self._addresses_of[next(iter(self._addresses_of))]
+        if len(self._addresses_of) > 1.25 * self.allowed.count():  # the margin makes the search cheap on average
+            self._addresses_of = {key: known for key, known in self._addresses_of.items() if self.allowed.by_key(key)}
         return self._accept(address, admitted.node_id.encode())
 
     def _accept(self, address: str, user_id: bytes) -> tuple[bytes, bytes]:

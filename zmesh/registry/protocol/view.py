@@ -444,7 +444,11 @@ class MembershipState:
         """Forget departures after ``forget_after_s``; earlier if there are too many."""
         for node_id, at in list(self.gone_at.items()):
             if self.now - at >= self.settings.forget_after_s or len(self.gone) > MAX_MEMBERS:
-                del self.gone[node_id], self.gone_at[node_id]
+                gone = self.gone.pop(node_id)
+                del self.gone_at[node_id]
+                stranger = self.strangers.get(node_id)
+                if isinstance(gone, Left) and stranger is not None and stranger.incarnation <= gone.incarnation:
+                    del self.strangers[node_id]
                 self.unverified.pop(node_id, None)
                 self.lost.pop(node_id, None)
 

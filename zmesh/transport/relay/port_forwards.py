@@ -75,6 +75,7 @@ class PortForwards:
                 if forward.accepting is not None and not (forward.is_used or has_calls):
                     del self._open[target]
                     forward.accepting.cancel()
+                    forward.accepting = None  # its traceback refers to the forward, which would be a reference cycle
                 forward.is_used = has_calls  # its socket may be about to connect again
         self._sweep_timer = self._pipes.loop.call_later(UNUSED_S, self.sweep) if self._open else None
 
