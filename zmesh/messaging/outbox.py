@@ -327,6 +327,7 @@ class Outbox(SendQueue):
         "_gathered_from",
         "_gathering",
         "_ids",
+        "_lone_request",
         "_open_route",
         "_timestamps",
         "correlations",
@@ -350,6 +351,7 @@ class Outbox(SendQueue):
         self.origin = origin  # of the messages that come from the other side
         self.receipt_prefix = receipt_prefix  # with a record's number behind it: the id of a message sent
         self._flush_scheduled = False
+        self._lone_request = 0  # the number of the last record that came alone: a reply to it is sent at once
         self._open_route: Route | None = None
         self._control_route: Route | None = None
         self.refused: dict[int, tuple[str, str]] = {}  # records that the receiver refused: cause and detail
@@ -481,7 +483,8 @@ class Outbox(SendQueue):
         self.correlations.append(correlation)
         self.next_record += 1
         self.budget = budget = self.budget - size - RECORD_OVERHEAD_BYTES
-        if self._base - budget > self.frame_bytes or len(payloads) >= ANSWERS_IN_FRAME:
+        is_full = self._base - budget > self.frame_bytes or len(payloads) >= ANSWERS_IN_FRAME
+        if is_full or correlation == self._lone_request:
             self.flush()
 
     async def send_item(self, route: Route, payload: bytes, correlation: int) -> None:

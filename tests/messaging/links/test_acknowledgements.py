@@ -1,4 +1,4 @@
-"""When a node acknowledges records in a frame of their own. The loop's clock is virtual."""
+"""When a node acknowledges records in a frame of their own, and when its replies leave. The loop's clock is virtual."""
 
 import asyncio
 
@@ -79,6 +79,19 @@ async def test_a_later_record_can_only_shorten_the_delay(mesh, kind, options, de
     await asyncio.sleep(0.003)
     receiver.get(kind, **options)
     await receiver.acknowledges_after(delay_s)
+
+
+@pytest.mark.parametrize(("requests", "frames_at_once"), [(1, 1), (3, 0)])
+@simulated
+async def test_only_the_reply_to_a_lone_request_leaves_before_the_next_iteration(mesh, requests, frames_at_once):
+    receiver = Receiver()
+    receiver.get(*[Kind.REQUEST] * requests)
+    await asyncio.sleep(STEP_S)
+    receiver.may_reply.set()
+    await asyncio.sleep(0)
+    assert len(receiver.sent) == frames_at_once
+    await asyncio.sleep(1)
+    assert [len(frame.record_groups[0].payloads) for frame in receiver.sent] == [requests]
 
 
 @simulated

@@ -857,6 +857,8 @@ class Link(Outbox):
         finally:
             is_settled = self.settle(now)
         # Done last, because nothing waits for it: the answers are sent.
+        if not is_settled and frame.first + 1 == self.inbound.state.expected:
+            self._lone_request = frame.first
         has_changed = frame.ack != self.sending.acked or frame.limit != self.sending.limit
         if concerns_us and has_changed and self.closed is None:
             self._receive_ack(now, frame.ack, frame.limit, False, frame.timestamp)
