@@ -3,6 +3,7 @@
 import gc
 import sys
 from collections import Counter, deque
+from collections.abc import Iterator
 from contextlib import suppress
 
 CONTAINERS = (dict, list, set, deque)
@@ -24,6 +25,31 @@ def census() -> Counter[str]:
         if _is_counted(name):
             _count_entries(counts, name, dict(vars(module)))
     return counts
+
+
+def components_of(root: object) -> Iterator[object]:
+    """The objects of zmesh that ``root`` refers to, directly or not, without those of the simulator."""
+    seen = {id(root)}
+    waiting = [root]
+    while waiting:
+        for each in gc.get_referents(waiting.pop()):
+            module = str(type(each).__module__)
+            is_component = module.startswith("zmesh.") and not module.startswith("zmesh.testing")
+            if id(each) not in seen and (is_component or isinstance(each, (*CONTAINERS, tuple))):
+                seen.add(id(each))
+                waiting.append(each)
+                if is_component:
+                    yield each
+
+
+def tables_with(names: set[str], root: object) -> set[str]:
+    """The dicts and sets in the components of ``root`` that contain all these names, as ``Class.attribute``."""
+    return {
+        f"{type(component).__name__}.{name}"
+        for component in components_of(root)
+        for name, value in _attributes(component).items()
+        if isinstance(value, dict | set) and all(each in value for each in names)
+    }
 
 
 def _is_counted(module: str) -> bool:

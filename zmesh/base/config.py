@@ -95,7 +95,7 @@ class NetworkConfig:
     mesh: str | None = _unless_set(None)  # the mesh's name in the home directory; None: last joined, or the only one
     node_id: str | None = _unless_set(None)  # the node's name; None: the host's name, with a number if that is taken
     home: Path = field(default=_unless_set(DEFAULT_HOME))  # the directory of keys and certificates
-    # "tcp://HOST:PORT", the first of the node's four ports. None: all interfaces, and the first free ports from 7650.
+    # "tcp://HOST:PORT", the first of up to ten ports. None: all interfaces, and the first free ports from 7650.
     listen: str | None = _unless_set(None)
     # Addresses to advertise to other nodes: "HOST", or "HOST:PORT" if that port is forwarded to the node's first one.
     # By default, this machine's own addresses.
@@ -897,7 +897,7 @@ def _validated_by(parse: Callable[[str], object]) -> Callable[[str], str]:
 _FILE = Setting("config", "read settings from this TOML file", metavar="FILE.toml", in_file=False)
 LISTEN = Setting(
     "listen",
-    "address to listen on; the node uses four consecutive ports (default: all interfaces, from port 7650)",
+    "address to listen on; the node uses up to ten consecutive ports (default: all interfaces, from port 7650)",
     metavar="tcp://HOST:PORT",
     parse=_validated_by(parse_address),
 )

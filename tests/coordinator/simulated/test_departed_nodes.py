@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections import deque
-from collections.abc import Iterator
 
 import pytest
 from msgspec.structs import replace
 
+from tests.support.census import components_of, tables_with
 from tests.support.meshes import SimulatedMesh, simulated
 from zmesh import AgentMessage, AgentNetwork, PeerLost, Timings
 from zmesh.messaging.links.link import Link
@@ -18,22 +17,6 @@ from zmesh.node.network import node_of
 
 TIMINGS = Timings(forget_after_s=40.0)
 RUNNERS = {f"runner{number}" for number in range(4)}
-CONTAINERS = (dict, list, tuple, set, deque)
-
-
-def components_of(root: object) -> Iterator[object]:
-    """The objects of zmesh that ``root`` refers to, directly or not, without those of the simulator."""
-    seen = {id(root)}
-    waiting = [root]
-    while waiting:
-        for each in gc.get_referents(waiting.pop()):
-            module = str(type(each).__module__)
-            is_component = module.startswith("zmesh.") and not module.startswith("zmesh.testing")
-            if id(each) not in seen and (is_component or isinstance(each, CONTAINERS)):
-                seen.add(id(each))
-                waiting.append(each)
-                if is_component:
-                    yield each
 
 
 @simulated
@@ -51,13 +34,7 @@ async def test_no_table_keeps_the_names_of_nodes_that_are_no_longer_listed(mesh:
         await (await agent.send(1, b"result", durable=True)).handled(10.0)
         await runner.leave_network()
     await asyncio.sleep(2 * TIMINGS.forget_after_s)
-    tables = {
-        f"{type(component).__name__}.{name}"
-        for component in components_of(node_of(server))
-        for name, value in getattr(component, "__dict__", {}).items()
-        if isinstance(value, dict | set) and RUNNERS.issubset(value)
-    }
-    assert tables == set()
+    assert tables_with(RUNNERS, node_of(server)) == set()
 
 
 @simulated

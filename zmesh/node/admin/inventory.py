@@ -136,6 +136,8 @@ class MeshInventory:
         kind = notice.event.kind
         if record.authority and not record.client and kind in (MemberEventKind.JOINED, MemberEventKind.RESTARTED):
             self._to_ask.add(name)
+        elif kind is MemberEventKind.LEFT:
+            self._to_ask.discard(name)
         if kind in (MemberEventKind.DIED, MemberEventKind.LEFT):
             self._certificates.pop(name, None)
             self._record_contact(record, self._registry.table.last_heartbeat_of(name))
