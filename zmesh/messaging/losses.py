@@ -7,7 +7,7 @@ handled or lost. ``Undeliverable`` drops messages that do not reach an agent her
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -15,7 +15,14 @@ from msgspec.structs import replace
 from zmesh.base.statistics import Counters
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, answer_route
 from zmesh.messaging.pending_requests import UNKNOWN_AGENT
-from zmesh.messaging.protocol.frames import Kind, RecordGroup, RefusalReport, encode_failure, record_count
+from zmesh.messaging.protocol.frames import (
+    Kind,
+    RecordGroup,
+    RefusalReport,
+    encode_failure,
+    record_count,
+    split_interleaved,
+)
 from zmesh.messaging.protocol.loss_log import Loss, LossCause, LossLog, shortened
 
 logger = logging.getLogger("zmesh.data")
@@ -117,6 +124,14 @@ class Losses:
         )
 
 
+def _without_interleaving(records: Iterable[tuple[int, RecordGroup]]) -> Iterator[tuple[int, RecordGroup]]:
+    for number, record_group in records:
+        if record_group.kind is Kind.INTERLEAVED:
+            yield from ((number + index, run) for run, index in split_interleaved(record_group))
+        else:
+            yield number, record_group
+
+
 def messages_among(records: Iterable[tuple[int, RecordGroup]]) -> list[tuple[int, int, int | None, int | None]]:
     """The users' messages among these record groups, each with the number of its first record.
 
@@ -124,7 +139,7 @@ def messages_among(records: Iterable[tuple[int, RecordGroup]]) -> list[tuple[int
     differs within the range is None.
     """
     ranges: list[tuple[int, int, int | None, int | None]] = []
-    for number, record_group in records:
+    for number, record_group in _without_interleaving(records):
         if record_group.kind not in USERS_KINDS:
             continue
         count = record_count(record_group)

@@ -37,6 +37,8 @@ from zmesh.base.process.loop import LoopThread
 from zmesh.errors import MessageTooLarge, NetworkError
 from zmesh.messaging.protocol.backpressure import FullMailbox, PriorityQueue, TicketQueue
 from zmesh.messaging.protocol.frames import (
+    ADDRESS_FIELDS,
+    SEALED,
     TRACEPARENT_CHARS,
     AllowanceUpdate,
     ControlMessage,
@@ -299,7 +301,10 @@ class OpenRequest(Struct, eq=False):
 Label = tuple[str, int]  # the message id and the time (ms since the epoch) that a user gave a message
 LABEL_OVERHEAD_BYTES: Final = 12  # in a frame: the timestamp, and the header of the id
 TRACE_OVERHEAD_BYTES: Final = 64  # the names of the headers, and the record group that they need
+MAX_INTERLEAVED_RUN: Final = 4  # messages in a row on one route; more are cheaper in a record group of their own
 # Looked up once: they are on the hot path.
+MESSAGE = Kind.MESSAGE
+INTERLEAVED = Kind.INTERLEAVED
 REQUEST = Kind.REQUEST
 REPLY = Kind.REPLY
 FAILURE = Kind.FAILURE
@@ -316,10 +321,13 @@ class Outbox(SendQueue):
     A record group of its own costs both nodes more than the request in it. So consecutive requests are gathered in one
     record group for each agent, however their agents alternate. They get their numbers when anything else is appended,
     or at the flush. The requests to one agent keep their order, and none passes a record of another kind.
+
+    Messages keep their order across agents too. Those whose routes alternate share an INTERLEAVED record group.
     """
 
     __slots__ = (
         "_about",
+        "_addresses",
         "_call_soon",
         "_control_route",
         "_flush_scheduled",
@@ -327,9 +335,11 @@ class Outbox(SendQueue):
         "_gathered_from",
         "_gathering",
         "_ids",
+        "_interleaved",
         "_lone_request",
         "_open_route",
         "_timestamps",
+        "_unaddressed",
         "correlations",
         "earliest_deadline",
         "full_mailboxes",
@@ -340,6 +350,7 @@ class Outbox(SendQueue):
         "record_groups",
         "refused",
         "requests",
+        "takes_interleaved",
         "thread",
         "times_forgotten",
     )
@@ -363,6 +374,11 @@ class Outbox(SendQueue):
         self._ids: list[str] = []
         self._timestamps: list[int] = []
         self.next_record = 1
+        self.takes_interleaved = False  # the other side has announced that it does
+        # Of the last INTERLEAVED record group: its payloads, its routes, and the first record without its own address.
+        self._interleaved: list[bytes] = []
+        self._addresses: dict[Route, tuple[int, int, int]] = {}
+        self._unaddressed = 0
         self.requests: dict[int, OpenRequest] = {}  # by number; ``end_record_group`` adds those that are gathered
         self._gathered: list[list[OpenRequest]] = []  # those of the last record groups, which have no numbers yet
         self._gathered_from = 0  # the number that the first of them gets
@@ -537,9 +553,21 @@ class Outbox(SendQueue):
         Schedules a flush in the next tick of the loop.
         """
         if (before := self._open_route) is not None:
+            shared = before.payloads
             before.payloads = None
+            # The hot path of alternating routes: ``_interleave`` has checked this one, and no address is implied.
+            if shared is self._interleaved and route in self._addresses and self.next_record == self._unaddressed:
+                self.correlations += self._addresses[route]
+                self._unaddressed += 1
+                self._open_route = route
+                route.payloads = shared
+                return self._interleaved
             if type(route.trace) is UnsampledTrace:
                 shared = self._extend_record_group(before, route)
+                if shared is not None:
+                    return shared
+            elif route.kind is MESSAGE and before.kind is MESSAGE and self.takes_interleaved:
+                shared = self._interleave(route)
                 if shared is not None:
                     return shared
         elif self._gathered:
@@ -549,6 +577,47 @@ class Outbox(SendQueue):
         if not self._flush_scheduled:
             self.schedule_flush()
         return payloads
+
+    def _interleave(self, route: Route) -> list[bytes] | None:
+        """Continue the open record group with the address of ``route``, if possible. Returns its payloads if so."""
+        record_group = self.record_groups[-1]
+        has_options = route.ttl_ms or route.trace is not None or route.message_type >= SEALED
+        if has_options or route.priority != record_group.priority:
+            return None
+        if record_group.kind is not INTERLEAVED and not self._make_interleaved(record_group):
+            return None
+        payloads = record_group.payloads
+        addresses = self.correlations
+        repeats = self.next_record - self._unaddressed  # of the last address, which were implied so far
+        if repeats:
+            if repeats >= MAX_INTERLEAVED_RUN:
+                return None
+            addresses += addresses[-ADDRESS_FIELDS:] * repeats
+        self._addresses[route] = route.to_agent, route.from_agent, int(route.message_type)
+        addresses += self._addresses[route]
+        self._unaddressed = self.next_record + 1
+        route.payloads = payloads
+        self._open_route = route
+        return payloads
+
+    def _make_interleaved(self, record_group: RecordGroup) -> bool:
+        """Convert a record group if it has a few messages without options. Returns whether it has."""
+        if not (
+            self.frame_bytes <= FRAME_BYTES  # in larger frames, the receiver needs each agent's share of the bytes
+            and type(record_group) is RecordGroup  # it has no trace
+            and record_group.message_type < SEALED
+            and record_group.ids is None
+            and not record_group.ttl_ms
+            and len(record_group.payloads) <= MAX_INTERLEAVED_RUN
+        ):
+            return False
+        self.correlations = [record_group.to_agent, record_group.from_agent, record_group.message_type]
+        self._interleaved = record_group.payloads
+        self._addresses.clear()
+        self._unaddressed = self.next_record - len(record_group.payloads) + 1
+        record_group.kind = INTERLEAVED
+        record_group.correlations = self.correlations
+        return True
 
     def _extend_record_group(self, before: Route, route: Route) -> list[bytes] | None:
         """Continue the open record group if only its trace differs, and neither is sampled.
@@ -609,6 +678,9 @@ class Outbox(SendQueue):
             self._number_gathered()
         record_groups = self.record_groups
         self.record_groups = []
+        if self._interleaved:  # an idle link must not keep these payloads
+            self._interleaved = []
+            self._addresses.clear()
         return record_groups
 
     def append_labelled(self, route: Route, payload: bytes, label: Label) -> int:
@@ -617,6 +689,7 @@ class Outbox(SendQueue):
         The other messages of its route must have them too.
         """
         if route.payloads is None:
+            self.end_record_group()  # its messages may have no labels, so it must not be continued
             self.open_record_group(route)
             self._ids = self.record_groups[-1].ids = []
             self._timestamps = self.record_groups[-1].timestamps = []

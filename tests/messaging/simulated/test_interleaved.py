@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from contextvars import ContextVar
 from random import Random
 
@@ -11,9 +10,9 @@ import pytest
 
 import zmesh
 from tests.support.meshes import SimulatedMesh, simulated
-from tests.support.real_meshes import link_of, node_of, until
+from tests.support.real_meshes import link_of, node_of, statistics, until
 from zmesh.messaging.outbox import Route
-from zmesh.messaging.protocol.frames import SEALED, Kind
+from zmesh.messaging.protocol.frames import SEALED, Kind, with_bundle
 
 AGENTS = range(100, 108)
 USER: ContextVar[int | None] = ContextVar("user", default=None)
@@ -28,6 +27,7 @@ async def connected(mesh: SimulatedMesh, handler, **settings):
     await asyncio.sleep(5)  # a change of the mesh would discard the cached access decisions
     for to in AGENTS:
         await sender.request(to)
+    await (await sender.send(AGENTS[0])).delivered()  # the acknowledgement says which formats b accepts
     return sender, receivers
 
 
@@ -43,9 +43,17 @@ async def send_any(rng: Random, network: zmesh.AgentNetwork, sender: zmesh.Agent
         case 3:
             with network.continue_trace({"traceparent": f"00-{1:032x}-{1:016x}-01"}):
                 await sender.send(to, payload)
-        case 4:
-            await sender.send(to, b"first of two")
-            await sender.send(to, payload)
+        case 4 | 5:
+            for _ in range(rng.randrange(2, 9)):
+                await sender.send(to, b"in a row")
+        case 6:
+            await sender.send(to, payload, message_type=zmesh.MessageType.STATE_SYNC)
+        case 7:
+            link = link_of(network, "b")
+            link.append(Route(link, Kind.MESSAGE, to, 1, SEALED, 1, 0), b"not sealed")
+        case 8:
+            await sender.send(AGENTS[0], b"urgent", priority=zmesh.MessagePriority.HIGH)
+            await sender.send(AGENTS[1], b"urgent", priority=zmesh.MessagePriority.HIGH)
         case _:
             await sender.send(to, payload)
 
@@ -71,15 +79,20 @@ async def observe(mesh: SimulatedMesh, seed: int, log: list[object]) -> None:
 
     sender, receivers = await connected(mesh, handle)
     a, b = mesh.nodes
+    second = await a.register_agent(2)
+    await asyncio.sleep(5)
     rng = Random(seed)
     for burst in range(20):
         for number in range(64):
-            await send_any(rng, a, sender, AGENTS[number % 8])
+            await send_any(rng, a, sender if number % 5 else second, AGENTS[number % 8])
             if (burst, number) == (19, 8):
                 await sender.send(AGENTS[2], b"close")
         await asyncio.sleep(0.05)
     await asyncio.sleep(1)
-    log += [a.statistics(), b.statistics()]
+    counts = statistics(a, b)
+    log.append({name: counts[name] for name in counts if name.startswith(("messages_", "lost_", "handlers_"))})
+    log.append([mailbox.delivered for mailbox in node_of(b).plane.mailboxes.values()])
+    log.append(counts["bytes_sent"])
 
 
 @pytest.mark.sweep
@@ -88,9 +101,11 @@ def test_handlers_observe_the_same_as_on_the_general_path(seed: int, monkeypatch
     fast: list[object] = []
     general: list[object] = []
     observe(seed=seed, log=fast)
-    monkeypatch.setattr("zmesh.messaging.links.link.MIN_RECORD_GROUPS", sys.maxsize)
+    # The acknowledgements of an earlier version, which does not accept interleaved messages.
+    monkeypatch.setattr("zmesh.messaging.links.link.with_features", lambda frame, **_: with_bundle(frame, []))
     observe(seed=seed, log=general)
     assert len(fast) > 1200
+    assert fast.pop() < 0.95 * general.pop()
     assert fast == general
 
 
@@ -105,8 +120,8 @@ async def test_suspended_handlers_hold_credit_and_return_it_once(mesh: Simulated
         handled.append(message)
 
     async def send_all() -> None:
-        for number in range(8000):
-            await sender.send(AGENTS[number % 8], bytes(4000))
+        for number in range(16_000):
+            await sender.send(AGENTS[number % 8], bytes(490))
 
     sender, _ = await connected(mesh, handle, window_bytes=256 * 1024)
     handled.clear()
@@ -115,7 +130,7 @@ async def test_suspended_handlers_hold_credit_and_return_it_once(mesh: Simulated
     assert not sending.done()
     release.set()
     await sending
-    await until(lambda: len(handled) == 8000, "all messages are handled")
+    await until(lambda: len(handled) == 16_000, "all messages are handled")
     state = link_of(mesh.nodes[1], "a").inbound.state
     assert state.consumed_bytes == state.received_bytes
 
@@ -136,3 +151,15 @@ async def test_the_policy_and_seals_are_checked(mesh: SimulatedMesh) -> None:
         await sender.send(to, b"forbidden")
     await until(lambda: b.statistics().lost_refused == 16, "the forbidden messages are refused")
     assert handled == []
+
+
+@simulated
+async def test_unacknowledged_messages_are_counted_as_lost_with_their_peer(mesh: SimulatedMesh) -> None:
+    sender, _ = await connected(mesh, lambda _: None)
+    a, _ = mesh.nodes
+    for number in range(40):
+        await sender.send(AGENTS[number % 8])
+    link = link_of(a, "b")
+    assert link.record_groups[-1].kind is Kind.INTERLEAVED
+    link.close(zmesh.PeerLost("as a test"))
+    assert a.statistics().lost_peer_lost == 40

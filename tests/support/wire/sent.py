@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import astuple, replace
 
 from zmesh.messaging.protocol.frames import (
+    BundleFrame,
     DurableBatch,
     DurableRecord,
     Frame,
@@ -35,8 +36,11 @@ def _record_group_as_sent(record_group: MultiTraceRecordGroup) -> RecordGroup:
 
 
 def frame_as_sent(frame: Frame) -> Frame:
-    """Without its bundle and its age, too, if it has none."""
+    """Without its features, its bundle and its age, too, if it has none."""
     fields = replace(frame, record_groups=[_record_group_as_sent(record_group) for record_group in frame.record_groups])
+    if fields.takes_interleaved:
+        return fields
+    fields = BundleFrame(*astuple(fields)[:-1])
     if fields.bundle is not None:
         return fields
     return AgedFrame(*astuple(fields)[:-1]) if fields.age_ms else Frame(*astuple(fields)[:-2])

@@ -14,6 +14,7 @@ from zmesh.messaging.links.access_check import ABOUT_REQUESTS, MessageAccessChec
 from zmesh.messaging.links.receipts import DeliveryStatus
 from zmesh.messaging.losses import Undeliverable
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
+from zmesh.messaging.mailboxes.interleaved import InterleavedDelivery
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import (
     FullMailboxes,
@@ -48,6 +49,7 @@ FAILURE = Kind.FAILURE
 REQUEST = Kind.REQUEST
 STREAM = Kind.STREAM
 QUEUED = Kind.QUEUED
+INTERLEAVED = Kind.INTERLEAVED
 
 # Processes a record group from an outbox. The third argument is the credit, in bytes, that each record has used.
 # Returns how many of the records still hold their credit, which the ``CreditWindow`` gets back later.
@@ -76,6 +78,7 @@ class RecordDispatcher:
         self._session_keys = None if runtime.sealer is None else SessionKeyCache(runtime.sealer)
         self._admitted = runtime.access.admitted
         self._access_check = MessageAccessCheck(runtime, self._undeliverable, self._deliver_to_agent)
+        self._interleaved = InterleavedDelivery(runtime, mailboxes, self.deliver)
         self.delivery_status = DeliveryStatus(runtime, mailboxes, self._access_check)
         self._receivers: list[RecordReceiver] = [self._drop] * (max(Kind) + 1)  # by kind
         self._control_receivers: dict[type[ControlMessage], Callable[[Outbox, Any], None]] = {}
@@ -107,6 +110,8 @@ class RecordDispatcher:
             if kind <= FAILURE:
                 self.requests.deliver(outbox, record_group, first, timestamp)
                 return 0
+            if kind is INTERLEAVED:
+                return self._interleaved.deliver(outbox, record_group, first, timestamp, credit_bytes, credit_window)
             if kind in ABOUT_REQUESTS:
                 held = self._access_check.follow(outbox, record_group, first, timestamp, credit_bytes, credit_window)
                 if held:

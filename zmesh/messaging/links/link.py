@@ -19,7 +19,7 @@ import enum
 import logging
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from math import inf
 from typing import Final
@@ -46,7 +46,6 @@ from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.receipts import EndedSessions, check_refused
 from zmesh.messaging.losses import messages_among
-from zmesh.messaging.mailboxes.interleaved import MIN_RECORD_GROUPS, InterleavedDelivery, NumberedGroup
 from zmesh.messaging.outbox import PRIORITIES, AckWaiters, Label, Origin, Outbox, PriorityLock, Route, WaitingSender
 from zmesh.messaging.protocol.frames import (
     FLAG_ACK_NOW,
@@ -67,6 +66,7 @@ from zmesh.messaging.protocol.frames import (
     record_count,
     traced,
     with_bundle,
+    with_features,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.session import (
@@ -452,8 +452,10 @@ class Link(Outbox):
         frame = Frame(
             WIRE_VERSION, self.session, remote, first, ack, limit, now, flags, record_groups, controls, repairs
         )
-        if bundle is not None or (not record_groups and inbound.takes_bundles()):
-            frame = with_bundle(frame, bundle or [])
+        if bundle is not None:
+            frame = with_bundle(frame, bundle)
+        elif not record_groups:
+            frame = with_features(frame, takes_bundles=inbound.takes_bundles())
         return encode(frame)
 
     def _transmit(self, parts: tuple[bytes | memoryview, ...]) -> bool:
@@ -879,6 +881,7 @@ class Link(Outbox):
         flags = frame.flags
         # No other process will accept this session.
         if not frame.record_groups and frame.receiver_session == self.session:
+            self.takes_interleaved = frame.takes_interleaved
             self._peer_takes_bundles = frame.bundle is not None
             if frame.bundle is None:
                 self._bundle_end = 0
@@ -1214,19 +1217,7 @@ class InboundSession:
         """Returns the bytes of credit that the records still hold."""
         held = 0
         is_large = size > 2 * FRAME_BYTES
-        numbered: Iterable[NumberedGroup] = _urgent_first(frame)
-        interleaved = None
-        if (
-            len(frame.record_groups) >= MIN_RECORD_GROUPS
-            and frame.record_groups[0].kind is Kind.MESSAGE
-            and not is_large
-        ):
-            mailboxes = self._table.dispatcher.mailboxes
-            interleaved = InterleavedDelivery(
-                self._runtime, mailboxes, outbox.origin, frame.timestamp, credit_bytes, self
-            )
-            numbered = interleaved.deliver(numbered)
-        for record_group, first in numbered:
+        for record_group, first in _urgent_first(frame):
             if is_large:  # else a mailbox would count its large messages as small, because other agents got many such
                 credit_bytes = sum(map(len, record_group.payloads)) // len(record_group.payloads) + 1
             # The record group may have waited for a connection, and for the handlers of the record groups before it in
@@ -1235,7 +1226,7 @@ class InboundSession:
             age_ms = frame.age_ms + int((self._runtime.clock() - now) * 1000) if has_ttl else 0
             if not age_ms or self.is_in_time(age_ms, record_group, first, outbox):
                 held += credit_bytes * self._deliver(outbox, record_group, first, frame.timestamp, credit_bytes, self)
-        return held if interleaved is None else held + credit_bytes * interleaved.held
+        return held
 
     def _unbundle(self, frame: ReceivedFrame, attachment: bytes | memoryview) -> None:
         """Move the payloads from the attachment to their records. Raises ``ProtocolViolation``."""
@@ -1332,13 +1323,13 @@ class InboundSession:
         return credit_bytes * self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
 
 
-def _urgent_first(frame: ReceivedFrame) -> list[NumberedGroup]:
+def _urgent_first(frame: ReceivedFrame) -> list[tuple[RecordGroup, int]]:
     """The frame's record groups, urgent messages first, and the number each record group begins with."""
-    numbered: list[NumberedGroup] = []
+    numbered: list[tuple[RecordGroup, int]] = []
     number = frame.first
     urgent = 0
     for record_group in frame.record_groups:
-        if record_group.priority >= HIGH and record_group.kind <= REQUEST:
+        if record_group.priority >= HIGH and (record_group.kind <= REQUEST or record_group.kind is Kind.INTERLEAVED):
             numbered.insert(urgent, (record_group, number))
             urgent += 1
         else:

@@ -7,6 +7,6 @@ makes its senders wait or drops messages, as the agent's ``Overflow`` says.
 
 - ``mailbox``: ``Mailbox``, its ``Backlog``, and the node's running handlers.
 - ``batches``: ``Batch``, and the ``CreditWindow`` that gets its credit back.
-- ``interleaved``: a fast path for frames whose messages alternate between agents.
+- ``interleaved``: the delivery of record groups whose messages alternate between agents.
 - ``handlers``: eager start of handlers, and the sending of their replies and streams.
 """

@@ -1,117 +1,96 @@
-"""A fast path for frames whose messages alternate between agents.
+"""Delivers INTERLEAVED record groups, whose messages alternate between agents.
 
-Such a frame has a record group for each message. The general path gives each record group its own ``Batch`` and its own
-eager start, which cost more than the message. Here, consecutive messages share both until a handler suspends. The order
-of messages, and what their handlers observe, are those of the general path. ``perf/cliffs.py`` measures the gain.
+The general path gives the messages of each agent their own ``Batch`` and their own eager start, which cost more than a
+single message. Here, consecutive messages share both until a handler suspends. The order of messages is that of the
+general path. ``perf/cliffs.py`` measures the gain.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Iterable, Iterator
-from contextvars import copy_context
+from collections.abc import Callable, Iterator
+from itertools import count, repeat
 from typing import Final
 
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.mailboxes.batches import Batch, CreditWindow
-from zmesh.messaging.mailboxes.mailbox import Mailbox, Mailboxes, RunningHandler
-from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, ReceivedMessage
-from zmesh.messaging.protocol.frames import SEALED, Kind, MultiTraceRecordGroup
+from zmesh.messaging.mailboxes.mailbox import InterleavedHandlers, Mailbox, Mailboxes
+from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, message_ids
+from zmesh.messaging.protocol.frames import ADDRESS_FIELDS, Kind, RecordGroup, split_interleaved
 
-MESSAGE: Final = Kind.MESSAGE  # looked up once: it is on the hot path
-MIN_RECORD_GROUPS: Final = 8  # in a frame; with fewer, the setup costs about as much as it saves
 MIN_MESSAGES_PER_START: Final = 3  # on average; with fewer, the general path is faster
 
-NumberedGroup = tuple[MultiTraceRecordGroup, int]  # with the number of its first record
+GeneralPath = Callable[[Outbox, RecordGroup, int, int, int, CreditWindow], int]
 
 
 class InterleavedDelivery:
-    """Delivers the single, plain messages of one frame from a peer, and leaves all other records to its caller."""
+    """Calls handlers directly, and passes the messages that need a check, or must wait, to the general path."""
 
-    def __init__(
+    def __init__(self, runtime: NodeContext, mailboxes: Mailboxes, general_path: GeneralPath) -> None:
+        self._runtime = runtime
+        self._mailboxes = mailboxes
+        self._general_path = general_path
+
+    def deliver(
         self,
-        runtime: NodeContext,
-        mailboxes: Mailboxes,
-        origin: Origin,
+        outbox: Outbox,
+        record_group: RecordGroup,
+        first: int,
         timestamp: int,
         credit_bytes: int,
         credit_window: CreditWindow,
-    ) -> None:
-        self._runtime = runtime
-        self._mailboxes = mailboxes
-        self._origin = origin
-        self._timestamp = timestamp
-        self._credit_bytes = credit_bytes
-        self._credit_window = credit_window
-        self._started = 0
-        self._mailbox: Mailbox  # of the last handler that was started
-        self._declined: NumberedGroup | None = None
-        self._is_done = False
-        self.held = 0  # messages whose suspended handlers still hold credit
-
-    def deliver(self, record_groups: Iterable[NumberedGroup]) -> Iterator[NumberedGroup]:
-        """Yields the record groups that need the general path. The caller must deliver each before it continues."""
-        remaining = iter(record_groups)
-        starter = self._mailboxes.handlers.starter
+    ) -> int:
+        """See ``RecordDispatcher.deliver``."""
+        runtime = self._runtime
+        mailboxes = self._mailboxes
+        direct = len(record_group.correlations or ()) // ADDRESS_FIELDS
+        if direct < len(record_group.payloads):
+            direct -= 1  # the messages that share the last address are one batch
+        if runtime.losses.watched.callbacks or runtime.tracing.has_spans:
+            direct = 0
+        messages = _messages(record_group, direct, first, timestamp, outbox.origin)
+        held = 0
+        taken = 0
         starts = 0
-        while not self._is_done and (starts - 1) * MIN_MESSAGES_PER_START <= self._started:
+        while (starts - 1) * MIN_MESSAGES_PER_START <= taken < direct:
             starts += 1
-            batch = Batch(
-                iter(()), 0, self._credit_window, None, self._credit_bytes, None, origin=self._origin, is_of_link=True
-            )
-            work = RunningHandler(None)
-            work.task = starter.step(self._call_handlers(remaining, batch, work))
-            if work.task is not None:
-                self.held += self._mailbox.end_single(batch, work)
-            elif self._declined is not None:
-                yield self._declined
-                self._declined = None
-        yield from remaining
+            batch = Batch(iter(()), 0, credit_window, None, credit_bytes, None, origin=outbox.origin, is_of_link=True)
+            work = InterleavedHandlers(None, batch=batch)
+            handling = Mailbox.run_interleaved(messages, work, mailboxes, runtime.access.admitted)
+            work.task = mailboxes.handlers.starter.step(handling)
+            number = work.message._number
+            taken = number - first + 1
+            if work.mailbox is None:
+                single = _record_group_of(work.message)
+                held += self._general_path(outbox, single, number, timestamp, credit_bytes, credit_window)
+            elif work.task is not None:
+                held += work.mailbox.hold_interleaved(work)
+        if taken == len(record_group.payloads):
+            return held
+        for run, index in split_interleaved(record_group, taken):
+            held += self._general_path(outbox, run, first + index, timestamp, credit_bytes, credit_window)
+        return held
 
-    async def _call_handlers(self, remaining: Iterator[NumberedGroup], batch: Batch, work: RunningHandler) -> None:
-        """If a handler suspends, this coroutine becomes its task, and keeps ``batch`` and ``work``."""
-        origin = self._origin
-        admitted = self._runtime.access.admitted
-        find_mailbox = self._mailboxes.get
-        context = copy_context()
-        task = asyncio.current_task()
-        for group, number in remaining:
-            mailbox = find_mailbox(group.to_agent)
-            if (
-                group.kind is not MESSAGE
-                or len(group.payloads) != 1
-                or group.message_type >= SEALED
-                or group.ttl_ms
-                or group.trace is not None
-                or group.ids is not None
-                or group.timestamps is not None
-                or (origin.node_id, group.from_agent, group.to_agent) not in admitted
-                or mailbox is None
-                or (handling := mailbox.begin_single(batch, work)) is None
-            ):
-                self._declined = (group, number)
-                return
-            message = ReceivedMessage(
-                group.from_agent,
-                group.to_agent,
-                group.payloads[0],
-                MESSAGE_TYPES[group.message_type],
-                self._timestamp,
-                0,
-                PRIORITIES[group.priority],
-                f"{origin.id_prefix}{number:x}",
-                origin,
-                number,
-            )
-            batch.messages = iter((message,))
-            batch.first = number
-            batch.end = number + 1
-            self._mailbox = mailbox
-            self._started += 1
-            await handling
-            if work.task is not None:
-                return
-            mailbox.end_single(batch, work)
-            if task is None or task.cancelling() or copy_context() != context:
-                return  # the next agent must not inherit a cancellation or a context variable
-        self._is_done = True
+
+def _messages(
+    record_group: RecordGroup, amount: int, first: int, timestamp: int, origin: Origin
+) -> Iterator[ReceivedMessage]:
+    """The first ``amount`` messages, as ``received_messages`` makes them."""
+    addresses = record_group.correlations or []
+    return map(
+        ReceivedMessage,
+        addresses[1::ADDRESS_FIELDS],
+        addresses[0::ADDRESS_FIELDS],
+        record_group.payloads,
+        [MESSAGE_TYPES[number] for number in addresses[2::ADDRESS_FIELDS]],
+        repeat(timestamp),
+        repeat(0),
+        repeat(PRIORITIES[record_group.priority]),
+        message_ids(origin.id_prefix, first, amount),
+        repeat(origin),
+        count(first),
+    )
+
+
+def _record_group_of(message: ReceivedMessage) -> RecordGroup:
+    fields = message.to_agent or 0, message.from_agent, message.message_type, message.priority
+    return RecordGroup(Kind.MESSAGE, *fields, 0, [message.payload])

@@ -12,8 +12,8 @@ import inspect
 import logging
 import sys
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from contextvars import Context
+from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator
+from contextvars import Context, copy_context
 from functools import partial
 from math import inf
 from typing import Any, Final, Protocol
@@ -244,26 +244,64 @@ class Mailbox:
             self._report_handled(batch, count)
         return in_flight
 
-    def begin_single(self, batch: Batch, work: RunningHandler) -> Coroutine[Any, Any, None] | None:
-        """Accept a batch of one plain message from a caller that runs in the ``EagerStarter`` itself.
+    @staticmethod
+    async def run_interleaved(
+        messages: Iterator[ReceivedMessage],
+        work: InterleavedHandlers,
+        mailboxes: Mailboxes,
+        admitted: Container[object],
+    ) -> None:
+        """``deliver`` and ``_run`` for messages to different agents, written out because a call for each is slow.
 
-        Returns the coroutine that handles it, or None if it needs ``deliver``. Call ``end_single`` as soon as that
-        coroutine returns or suspends.
+        It returns early at a message that needs ``deliver``, and after a handler that has changed its task or context.
+        If it suspends, the caller must call ``hold_interleaved``.
         """
-        if self._handler is None or self._batches.length or self._is_busy or self.backlog.held:
-            return None
-        if self._watched.callbacks or self._tracing.has_spans or not self._timers.is_awake:
-            return None
-        self.delivered += 1
-        self._statistics.messages_delivered += 1
-        self._current = batch
-        self._handlers.starting = self
-        return self._run(batch, work)
+        batch = work.batch
+        node_id = batch.origin and batch.origin.node_id
+        handlers = mailboxes.handlers
+        find_mailbox: Callable[[Any], Mailbox | None] = mailboxes.get
+        context = copy_context()
+        task = asyncio.current_task()
+        for message in messages:
+            work.message = message
+            mailbox = find_mailbox(message.to_agent)
+            if (
+                mailbox is None
+                or (handler := mailbox._handler) is None
+                or mailbox._batches.length
+                or mailbox._is_busy
+                or mailbox.backlog.held
+                or (node_id, message.from_agent, message.to_agent) not in admitted
+            ):
+                work.mailbox = None
+                return
+            mailbox.delivered += 1
+            mailbox._statistics.messages_delivered += 1
+            mailbox._current = batch
+            handlers.starting = work.mailbox = mailbox
+            batch.first = message._number
+            batch.end = message._number + 1
+            try:
+                result = handler(message)
+                if mailbox._always_awaitable or (result is not None and inspect.isawaitable(result)):
+                    result = await result  # type: ignore[misc]  # awaitable, as just seen
+                if result is not None and type(result) is not bytes:
+                    check_no_answer(message, result)
+            except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
+                mailbox._stopped(batch, message, error, work)
+            except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
+                mailbox._raised(batch, message, error, work)
+            if work.task is not None:
+                mailbox._finished(batch, work)
+                return
+            mailbox._current = None
+            if task is None or task.cancelling() or copy_context() != context:
+                return  # the next agent must not inherit a cancellation or a context variable
 
-    def end_single(self, batch: Batch, work: RunningHandler) -> int:
-        """Returns 1 if the message of ``begin_single`` still holds credit, else 0."""
+    def hold_interleaved(self, work: InterleavedHandlers) -> int:
+        """Count the handler at which ``run_interleaved`` has suspended. Returns 1 if it keeps its credit, else 0."""
         self._current = None
-        return 0 if work.task is None else self._hold(batch, work)
+        return self._hold(work.batch, work)
 
     def _pause(self) -> bool:
         """Leave the rest of a batch to the next tick of the loop, unless waiting could make this mailbox drop it."""
@@ -1381,6 +1419,13 @@ class RunningHandler(msgspec.Struct, eq=False):
     reason: str = ""  # the reason that the requester gets if it comes back
     is_orphan: bool = False  # the requester's session is over: an answer would be matched with another request
     is_refused: bool = False  # the policy no longer allows the request
+
+
+class InterleavedHandlers(RunningHandler, kw_only=True):
+    """The handlers of messages to different agents. ``message`` is the last one that was taken."""
+
+    batch: Batch  # without messages: it only describes their origin and credit
+    mailbox: Mailbox | None = None  # whose handler has got ``message``; None if that needs ``Mailbox.deliver``
 
 
 class DeferredReply(Protocol):

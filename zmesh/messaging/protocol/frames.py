@@ -13,6 +13,7 @@ be added at the end.
 from __future__ import annotations
 
 import enum
+from collections.abc import Iterator
 from itertools import pairwise
 from typing import Annotated, Final
 
@@ -77,6 +78,8 @@ class Kind(enum.IntEnum):
     # published messages (``zmesh.messaging.protocol.topic_codec``); only for nodes whose record has
     # ``max_unicast_bytes``
     UNICAST = 17
+    # messages between different agents: see ``split_interleaved``; only for peers that announce ``takes_interleaved``
+    INTERLEAVED = 18
 
 
 class TopicControlKind(enum.IntEnum):
@@ -176,7 +179,7 @@ class Frame(msgspec.Struct, array_like=True, gc=False):
 
 
 class BundleFrame(Frame):
-    """A frame with all its elements. Nodes that do not support bundles read a plain ``Frame``.
+    """A frame with an age and a bundle. Nodes that do not support bundles read a plain ``Frame``.
 
     ``age_ms`` is the time since it was encoded, if it had to wait or was sent again. ``bundle`` has the sizes of the
     payloads of its first records, which are in the attachment, one behind the other. In a frame without records it is
@@ -187,7 +190,13 @@ class BundleFrame(Frame):
     bundle: list[Annotated[int, Meta(ge=1)]] | None = None
 
 
-class ReceivedFrame(BundleFrame):
+class FeatureFrame(BundleFrame):
+    """A frame with all its elements. Only one without records has these, which say what its sender accepts."""
+
+    takes_interleaved: bool = False
+
+
+class ReceivedFrame(FeatureFrame):
     """A received frame, whose record groups may belong to traces."""
 
     record_groups: list[MultiTraceRecordGroup]  # type: ignore[assignment]  # a list is invariant, but nothing is added to this one
@@ -273,9 +282,13 @@ _AGE: Final = BundleFrame.__struct_fields__.index("age_ms")
 
 # Whether the record groups of a kind have correlations. A tuple by kind, because each frame is checked.
 _HAS_CORRELATIONS: Final = tuple(
-    Kind.REPLY <= kind <= Kind.FAILURE or Kind.CANCEL <= kind <= Kind.WATCH for kind in range(max(Kind) + 1)
+    Kind.REPLY <= kind <= Kind.FAILURE or Kind.CANCEL <= kind <= Kind.WATCH or kind == Kind.INTERLEAVED
+    for kind in range(max(Kind) + 1)
 )
 _STREAM = Kind.STREAM  # looked up once: an attribute of an enumeration costs 100 ns in CPython 3.11
+_MESSAGE = Kind.MESSAGE
+_INTERLEAVED = Kind.INTERLEAVED
+ADDRESS_FIELDS: Final = 3  # of an INTERLEAVED message: ``to_agent``, ``from_agent`` and ``message_type``
 
 
 def with_bundle(frame: Frame, sizes: list[int]) -> BundleFrame:
@@ -283,6 +296,34 @@ def with_bundle(frame: Frame, sizes: list[int]) -> BundleFrame:
     bundled = BundleFrame(*msgspec.structs.astuple(frame))
     bundled.bundle = sizes
     return bundled
+
+
+def with_features(frame: Frame, *, takes_bundles: bool) -> FeatureFrame:
+    """Return the same frame, which has no records, with the optional formats that this node accepts."""
+    announcing = FeatureFrame(*msgspec.structs.astuple(frame))
+    announcing.bundle = [] if takes_bundles else None
+    announcing.takes_interleaved = True
+    return announcing
+
+
+def split_interleaved(record_group: RecordGroup, start: int = 0) -> Iterator[tuple[RecordGroup, int]]:
+    """The MESSAGE record groups that an INTERLEAVED one stands for, from the record at the index ``start`` on.
+
+    Each comes with the index of its first record. ``correlations`` has the *address* of one record after the other. The
+    last address applies to all remaining records.
+    """
+    addresses = record_group.correlations or []
+    payloads = record_group.payloads
+    priority = record_group.priority
+    address = addresses[start * ADDRESS_FIELDS : (start + 1) * ADDRESS_FIELDS]
+    for end in range(start + 1, len(addresses) // ADDRESS_FIELDS + 1):
+        following = addresses[end * ADDRESS_FIELDS : (end + 1) * ADDRESS_FIELDS]
+        if following != address:
+            to_agent, from_agent, message_type = address
+            run = payloads[start:end] if following else payloads[start:]
+            yield RecordGroup(_MESSAGE, to_agent, from_agent, message_type, priority, 0, run), start
+            start = end
+            address = following
 
 
 def aged(data: bytes | memoryview, age_ms: int) -> bytes:
@@ -371,10 +412,23 @@ def _check_correlations(record_group: RecordGroup) -> None:
             "malformed_frame",
             "invalid frame: a correlation id is missing from a request or reply, or present in another kind of record",
         )
-    if len(correlations) != (len(record_group.payloads) or 1):  # a record group without payloads has a part
+    if record_group.kind is _INTERLEAVED:
+        _check_interleaved(record_group, correlations)
+    elif len(correlations) != (len(record_group.payloads) or 1):  # a record group without payloads has a part
         raise ProtocolViolation("malformed_frame", "invalid frame: the columns of a batch have different lengths")
     if record_group.kind is _STREAM and min(correlations) < 0:
         raise ProtocolViolation("malformed_frame", "invalid frame: a stream request has a negative offset")
+
+
+def _check_interleaved(record_group: RecordGroup, addresses: list[int]) -> None:
+    count, surplus = divmod(len(addresses), ADDRESS_FIELDS)
+    is_complete = 0 < count <= len(record_group.payloads) and not surplus
+    if not is_complete or min(addresses) < 0 or max(addresses[2::ADDRESS_FIELDS]) >= SEALED:
+        raise ProtocolViolation("malformed_frame", "invalid frame: interleaved messages have invalid addresses")
+    if record_group.ttl_ms or record_group.ids or record_group.timestamps or trace_of(record_group):
+        raise ProtocolViolation(
+            "malformed_frame", "invalid frame: interleaved messages have a TTL, ids, timestamps or a trace"
+        )
 
 
 def _check_part(record_group: RecordGroup, record_groups: int) -> None:

@@ -38,7 +38,7 @@ PAYLOADS = st.lists(st.binary(max_size=40), min_size=1, max_size=5)
 
 @st.composite
 def runs(draw: st.DrawFn) -> RecordGroup:
-    kind, payloads = draw(st.sampled_from(Kind)), draw(PAYLOADS)
+    kind, payloads = draw(st.sampled_from(sorted(set(Kind) - {Kind.INTERLEAVED}))), draw(PAYLOADS)
     count = len(payloads)
 
     def column(of: st.SearchStrategy[object]) -> st.SearchStrategy[list[object]]:
@@ -125,7 +125,7 @@ def test_a_small_message_costs_two_bytes_more_than_its_payload() -> None:
 
 
 def test_numbers_on_the_wire_are_those_of_the_types() -> None:
-    assert [int(kind) for kind in Kind] == [*range(14), 15, 16, 17]
+    assert [int(kind) for kind in Kind] == [*range(14), 15, 16, 17, 18]
     names = ["SUBSCRIBED", "POSITION", "REPAIR", "TAIL", "GONE", "UNSUBSCRIBED", "REPLAY", "REPLAY_MORE"]
     assert [kind.name for kind in TopicControlKind] == names
     assert [int(kind) for kind in MessageType] == [0, 1, 2, 3, 4, 5]

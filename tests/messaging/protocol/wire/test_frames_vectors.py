@@ -25,6 +25,7 @@ from zmesh.messaging.protocol.frames import (
     encode,
     encode_failure,
     encode_retained,
+    split_interleaved,
 )
 from zmesh.messaging.protocol.topic_codec import decode_unicast
 
@@ -41,8 +42,8 @@ WRONG_PAGES = refused("05-broadcast", of="retained page")
 
 
 def test_the_pages_have_every_vector() -> None:
-    assert (len(FRAMES), len(TOPICS)) == (24, 6)
-    assert (len(WRONG_FRAMES), len(WRONG_TOPIC_FRAMES), len(WRONG_PAGES)) == (35, 13, 4)
+    assert (len(FRAMES), len(TOPICS)) == (26, 6)
+    assert (len(WRONG_FRAMES), len(WRONG_TOPIC_FRAMES), len(WRONG_PAGES)) == (45, 13, 4)
 
 
 @pytest.mark.parametrize("name", FRAMES)
@@ -99,6 +100,12 @@ def test_what_others_may_send_means_the_same_as_what_we_would(name: str) -> None
     assert (theirs.first, theirs.ack, theirs.controls, theirs.repairs) == (ours.first, ours.ack, None, None)
     assert theirs.record_groups[0].payloads == [b"a", b"b"]
     assert theirs.record_groups[0].part is None
+
+
+def test_the_last_interleaved_address_applies_to_all_remaining_records() -> None:
+    (group,) = decode_frame(FRAMES["interleaved"][0]).record_groups
+    runs = [(at, run.to_agent, run.from_agent, run.message_type, run.payloads) for run, at in split_interleaved(group)]
+    assert runs == [(0, 9, 7, 1, [b"a"]), (1, 8, 6, 0, [b"b", b"c"])]
 
 
 def test_a_chunk_is_what_the_page_says() -> None:
