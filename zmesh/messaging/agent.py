@@ -201,8 +201,8 @@ class Agent:
             and type(payload) is bytes
         ):
             if (size := len(payload)) <= self._inline_bytes:
+                outbox.budget = budget - (size + RECORD_OVERHEAD_BYTES)  # first: a new record group may take more
                 (route.payloads or outbox.open_record_group(route)).append(payload)
-                outbox.budget = budget - (size + RECORD_OVERHEAD_BYTES)
                 number = outbox.next_record
                 outbox.next_record = number + 1
                 return Receipt(outbox, number)

@@ -301,6 +301,7 @@ class OpenRequest(Struct, eq=False):
 Label = tuple[str, int]  # the message id and the time (ms since the epoch) that a user gave a message
 LABEL_OVERHEAD_BYTES: Final = 12  # in a frame: the timestamp, and the header of the id
 TRACE_OVERHEAD_BYTES: Final = 64  # the names of the headers, and the record group that they need
+GROUP_OVERHEAD_BYTES: Final = 34  # the longest header of a record group
 MAX_INTERLEAVED_RUN: Final = 4  # messages in a row on one route; more are cheaper in a record group of their own
 # Looked up once: they are on the hot path.
 MESSAGE = Kind.MESSAGE
@@ -658,6 +659,8 @@ class Outbox(SendQueue):
         if trace is not None:
             record_group.trace = trace
             self.budget -= len("".join(trace.values()).encode(errors="replace")) + TRACE_OVERHEAD_BYTES
+        if self.frame_bytes > FRAME_BYTES:  # a smaller frame stays far below ``MAX_PART_BYTES`` with any headers
+            self.budget -= GROUP_OVERHEAD_BYTES
         self.record_groups.append(record_group)
         return record_group  # type: ignore[no-any-return]  # one of the three
 

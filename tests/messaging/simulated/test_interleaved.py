@@ -11,8 +11,9 @@ import pytest
 import zmesh
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import link_of, node_of, statistics, until
+from zmesh.messaging.links.link import BURST_FRAME_BYTES
 from zmesh.messaging.outbox import Route
-from zmesh.messaging.protocol.frames import SEALED, Kind, with_bundle
+from zmesh.messaging.protocol.frames import SEALED, Kind, encode, with_bundle
 
 AGENTS = range(100, 108)
 USER: ContextVar[int | None] = ContextVar("user", default=None)
@@ -163,3 +164,14 @@ async def test_unacknowledged_messages_are_counted_as_lost_with_their_peer(mesh:
     assert link.record_groups[-1].kind is Kind.INTERLEAVED
     link.close(zmesh.PeerLost("as a test"))
     assert a.statistics().lost_peer_lost == 40
+
+
+@simulated
+async def test_headers_count_towards_the_size_of_a_large_frame(mesh: SimulatedMesh) -> None:
+    sender, _ = await connected(mesh, lambda _: None)
+    link = link_of(mesh.nodes[0], "b")
+    link.frame_bytes = BURST_FRAME_BYTES
+    for number in range(100):
+        await sender.send(AGENTS[number % 2], ttl_ms=100_000)
+    assert len(link.record_groups) == 100
+    assert link.pending_bytes >= len(encode(link.record_groups))
