@@ -117,12 +117,13 @@ class Received:
         self.violations: list[str] = []
         self.kept: list[memoryview] = []
         self.keeps_views = False
+        self.expects_more = False
 
     @property
     def data(self) -> list[bytes]:
         return [data for _, data, _ in self.frames]
 
-    def receive_frame(self, node_id: str, data: bytes, attachment: bytes | memoryview | None) -> None:
+    def receive_frame(self, node_id: str, data: bytes, attachment: bytes | memoryview | None) -> bool:
         if bytes(data) == b"bad":
             raise ProtocolViolation("malformed_frame", "bad")
         if bytes(data) == b"bug":
@@ -130,6 +131,7 @@ class Received:
         if self.keeps_views and isinstance(attachment, memoryview):
             self.kept.append(attachment)
         self.frames.append((node_id, bytes(data), None if attachment is None else bytes(attachment)))
+        return self.expects_more
 
     def refuse(self, node_id: str, violation: ProtocolViolation) -> None:
         self.violations.append(f"{node_id}: {violation}")

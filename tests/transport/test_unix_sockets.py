@@ -50,6 +50,18 @@ async def test_views_that_are_kept_stay_as_they_are_and_stop_nothing(tmp_path: P
 
 
 @in_loop
+async def test_the_data_plane_gets_waiting_frames_in_one_iteration_if_it_expects_more(tmp_path: Path) -> None:
+    async with ends(tmp_path, "a", "b") as (a, b):
+        transport, _ = await a.connect(b)
+        b.received.expects_more = True
+        for _ in range(20):
+            assert transport.send((b"\x90",))
+        for _ in range(3):
+            await asyncio.sleep(0)
+        assert len(b.received.frames) == 20
+
+
+@in_loop
 async def test_a_packet_of_an_unknown_kind_ends_its_connection(tmp_path: Path) -> None:
     async with ends(tmp_path, "a", "b") as (a, b):
         connection, told = await a.direct_to(b)
