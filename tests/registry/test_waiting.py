@@ -144,3 +144,15 @@ async def test_a_client_that_knows_no_address_waits_until_it_has_found_its_mesh(
         async with mesh.network("client", mdns=True, client=True) as client:
             agent = await client.register_agent()
             assert (await agent.request(Capability("echo"), b"first")).payload == b"first"
+
+
+def test_a_node_that_waits_for_a_slow_remote_one_lists_its_machine_with_backoff():
+    async def main():
+        now = 0.0
+        counted_at = []
+        peers = InitialSync(alone(), lambda: counted_at.append(now) or (1, False), lambda: {"seed"}, lambda: now)
+        while not peers.are_met():
+            now += 0.25
+        assert counted_at == [0.0, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0]
+
+    asyncio.run(main())

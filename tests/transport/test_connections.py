@@ -5,6 +5,8 @@ The direct connections are real. The test plays ZeroMQ's part, whose threads wou
 
 from __future__ import annotations
 
+import asyncio
+import socket
 from itertools import pairwise
 
 import pytest
@@ -58,7 +60,7 @@ class Dealer:
 class Dialling:
     """An open transport from one end to another, its ``dealer``, and what it has ``told``."""
 
-    def __init__(self, a, b, least_wait_s=0.0):
+    def __init__(self, a, b, least_wait_s=0.0, timeout_scale=1.0):
         self.told = []
         self.on_disconnected = lambda: None
         self.transport = PeerTransport(
@@ -72,6 +74,7 @@ class Dialling:
             opened={},
             tasks=Tasks(IncidentLog(print)),
             least_wait_s=least_wait_s,
+            timeout_scale=timeout_scale,
         )
         a.owning(self.transport).open(b.address)
 
@@ -152,6 +155,28 @@ async def test_nobody_waits_for_a_port_that_answers_nothing(tmp_path):
             way.dealer.plug_in()
             assert way.transport.send((b"\x91",))
             assert (way.state, way.told, way.dealer.sent) == (("tcp", True), ["connected"], [b"\x91"])
+
+
+@pytest.mark.parametrize("is_dropped", [False, True])
+@in_loop
+async def test_with_slow_timings_only_a_port_that_was_dialled_in_vain_opens_zeromq(tmp_path, monkeypatch, is_dropped):
+    may_dial = asyncio.Event()
+
+    async def resolve_late(family, host, port):
+        await may_dial.wait()
+        return host, port
+
+    monkeypatch.setattr("zmesh.transport.tls._resolve", resolve_late)
+    with deaf_port() as (_, deaf), socket.create_server(("127.0.0.1", 0)) as busy:
+        async with ends(tmp_path, "a", "b", way="tls") as (a, b):
+            b.dialled_at = deaf if is_dropped else busy.getsockname()[1]
+            way = Dialling(a, b, timeout_scale=10.0)
+            await a.clock.advance(3 * TLS_FALLBACK_S)
+            assert not way.dealer.is_open
+            may_dial.set()
+            await until(lambda: not way.transport._direct.is_about_to_dial, "it has dialled")
+            await a.clock.advance(3 * TLS_FALLBACK_S)
+            assert way.dealer.is_open == is_dropped
 
 
 @in_loop

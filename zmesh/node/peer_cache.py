@@ -17,7 +17,6 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.errors import (
     ConfigurationError,
     KeystoreError,
-    RequestTimeout,
 )
 from zmesh.node.environment import NodeHome
 from zmesh.registry.registry import Registry
@@ -123,14 +122,16 @@ class PeerCache:
             while waited_s < until_s:
                 is_found_by_others = not self._dial_local_nodes() and self._is_listed
                 slice_s = until_s - waited_s if is_found_by_others else min(wait_s, SCAN_INTERVAL_S)
-                try:
-                    return await self._registry.wait_for_others(slice_s)
-                except RequestTimeout:
-                    waited_s += slice_s
+                if await self._registry.table.wait_at_most(self._has_peers, slice_s, "no other node appeared"):
+                    return
+                waited_s += slice_s
             wait_s = DIAL_WAIT.longer(wait_s)
             if waited_s >= REPORT_AFTER_S and self._remembered and not self._has_reported and not self._awaited():
                 self._has_reported = True
                 self._report_alone(waited_s)
+
+    def _has_peers(self) -> bool:
+        return not self._registry.is_alone
 
     def _dial_some(self) -> None:
         """Dial a few of the addresses, and the next ones in the next call."""

@@ -66,7 +66,8 @@ class InitialSync:
         elif not self._are_met:
             if now >= self._count_at:  # repeatedly, since some may be about to leave
                 self._expected, self._are_local = self._count_expected()
-                self._count_at = now + RECOUNT_S
+                # Counting reads files. A node that waits for a slow remote one must not add to the load.
+                self._count_at = now + (RECOUNT_S if self._are_local else max(RECOUNT_S, now - self._began_at))
             has_met = len(self._registry.records_up()) > self._expected  # this node is one of them
             self._are_met = has_met or not self._may_come(now)
             self._gossiped_at = now + GOSSIP_S if has_met and self._expected else 0.0

@@ -173,7 +173,11 @@ class PeerTransport:
 
     def _fall_back(self) -> None:
         """Use ZeroMQ until a late answer comes. A peer that is known to be slow is not helped by a second handshake."""
-        if not (self._timeout_scale > 1 and isinstance(self._direct, TlsConnection) and self._direct.is_accepted):
+        if self._timeout_scale <= 1 or not isinstance(self._direct, TlsConnection):
+            self._open_dealer()
+        elif self._direct.is_about_to_dial:
+            self._timer = self._loop.call_later(TLS_FALLBACK_S, self._fall_back)
+        elif not self._direct.is_accepted:
             self._open_dealer()
 
     def _try_again(self) -> None:

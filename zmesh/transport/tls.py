@@ -684,6 +684,14 @@ class TlsConnection:
         )
 
     @property
+    def is_about_to_dial(self) -> bool:
+        """Whether the event loop has not begun to connect yet. That takes several iterations, which may be slow."""
+        try:
+            return self._proxy is None and not self._socket.getsockname()[1]
+        except OSError:
+            return False
+
+    @property
     def is_accepted(self) -> bool:
         """Whether the peer's machine has accepted the connection, so that no firewall is in the way."""
         try:

@@ -112,3 +112,30 @@ async def test_checks_that_poll_are_called_less_often_under_overload(mesh: Simul
     timers.close()
     assert len(calls) == pytest.approx(2.0 / TICK_S / slowdown, rel=0.1)
     assert timers.polling_scale == pytest.approx(slowdown)
+
+
+@pytest.mark.parametrize(
+    ("idle_interval_s", "lags_s", "tick_s"),
+    [
+        (10.0, [0.5, 0.5], 2.0),
+        (10.0, [3.0, 3.0], 4.5),
+        (10.0, [0.0, 0.5], TICK_S),
+        (10.0, [0.5, 0.5, 0.0], TICK_S),
+        (IDLE_INTERVAL_S, [0.5, 0.5], TICK_S),
+    ],
+)
+@simulated
+async def test_with_slow_timings_ticks_grow_while_the_loop_lags(
+    mesh: SimulatedMesh, idle_interval_s: float, lags_s: list[float], tick_s: float
+) -> None:
+    loop = asyncio.get_running_loop()
+    blocked_s = 0.0
+    timers = Timers(loop, lambda: loop.time() + blocked_s, lambda name, error: None, idle_interval_s)
+    calls = asyncio.Queue[float]()
+    timers.add(lambda now: calls.put_nowait(now) or now)
+    timers.start()
+    for lag_s in lags_s:
+        blocked_s += lag_s
+        called_at = await calls.get()
+    assert await calls.get() - called_at == pytest.approx(tick_s, abs=0.005)
+    timers.close()

@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from math import floor, inf
 from typing import Final
 
-TICK_S: Final = 0.02  # the minimum time between two firings, and so the maximum by which a check is late
+TICK_S: Final = 0.02  # the minimum time between two firings, and without overload the maximum delay of a check
 IDLE_INTERVAL_S: Final = 1.0  # between checks of conditions that cause no event, such as a full disk
+LAGS_PER_TICK: Final = 4  # see ``Timers._adjust_tick``
 TIMER_STEP_S: Final = 0.001  # uvloop rounds the times of timers to this
 
 # Gets the time, and returns that of its next call: ``now`` for as soon as possible, ``inf`` for after the next wake.
@@ -59,6 +60,8 @@ class Timers:
         self.is_awake = True  # hot paths read it to save the call of ``wake``
         self.on_fire: list[Callable[[float, float], None]] = []  # called first, with the time and how late that is
         self._tick_s = TICK_S
+        self._slowdown = 1.0
+        self._last_late_s = 0.0
         self._loop = loop
         self._clock = clock
         self._failed = failed
@@ -83,12 +86,12 @@ class Timers:
 
     def set_slowdown(self, slowdown: float) -> None:
         """Make ticks longer by this factor. Under overload many checks poll, since what they wait for is slow."""
-        self._tick_s = TICK_S * slowdown
+        self._slowdown = slowdown
 
     @property
     def polling_scale(self) -> float:
         """The factor for the intervals of polling that nobody waits for. Rare heartbeats and overload raise it."""
-        return self.idle_interval_s / IDLE_INTERVAL_S * self._tick_s / TICK_S
+        return self.idle_interval_s / IDLE_INTERVAL_S * self._slowdown
 
     def wake(self) -> None:
         """Call all checks within a tick, or as soon as their spacing allows, because something has happened."""
@@ -156,6 +159,7 @@ class Timers:
         late_s = max(0.0, now - self._fires_at)
         self._fires_at = -inf
         self._timer = None
+        self._adjust_tick(late_s)
         for callback in self.on_fire:
             callback(now, late_s)
         was_awake = self.is_awake
@@ -173,6 +177,16 @@ class Timers:
             self._fires_at = inf
             next_tick = now + self._tick_s
             self._fire_by(next_tick if self.is_awake else max(next_tick, first + TIMER_STEP_S))
+
+    def _adjust_tick(self, late_s: float) -> None:
+        """With a long idle interval, many nodes may share the loop. While it lags, most iterations run no checks.
+
+        Otherwise the checks of all nodes would prolong each iteration, and so the handshakes that they wait for.
+        """
+        lag_s = min(late_s, self._last_late_s)  # a single delay is no overload
+        self._last_late_s = late_s
+        longest_s = (self.idle_interval_s - IDLE_INTERVAL_S) / 2
+        self._tick_s = max(TICK_S * self._slowdown, min(LAGS_PER_TICK * lag_s, longest_s))
 
     def _call(self, check: TimerCheck, now: float) -> float:
         try:

@@ -27,6 +27,7 @@ from zmesh.messaging.outbox import Origin, Outbox, Route
 from zmesh.messaging.protocol.frames import Kind, RecordGroup, options_of
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.plumtree import (
+    LONGEST_TRY_S,
     TRY_S,
     BroadcastFrame,
     DeliverBroadcast,
@@ -92,6 +93,7 @@ class BroadcastTrees:
             self._may_be_neighbour,
             first_try_s=runtime.with_min_wait(FIRST_TRY_S * self._timeout_scale),
             min_try_s=runtime.with_min_wait(TRY_S * self._timeout_scale),
+            longest_try_s=LONGEST_TRY_S * self._timeout_scale,
         )
         self._is_dormant = True
         self._is_client = False

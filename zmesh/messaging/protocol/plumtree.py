@@ -932,11 +932,12 @@ class Overlay:
         *,
         first_try_s: float = TRY_S,
         min_try_s: float = TRY_S,
+        longest_try_s: float = LONGEST_TRY_S,
     ) -> None:
         """``may_be`` tells whether a member can be a neighbour at all. ``first_try_s`` applies until one answers."""
         self.try_s = first_try_s
         self._min_try_s = min_try_s
-        self._longest_try_s = max(LONGEST_TRY_S, first_try_s)
+        self._longest_try_s = max(longest_try_s, first_try_s)
         self.node_id = node_id
         self._rings = rings
         self._may_be = may_be
@@ -971,6 +972,9 @@ class Overlay:
         if tried.try_s and not tried.answers:
             needed_s = min(TRY_ANSWERS * (now - tried.at), self._longest_try_s)
             self.try_s = max(needed_s, TRY_DECAY * self.try_s, self._min_try_s)
+            for other in self._tried.values():  # those that were greeted at the same time are probably as slow
+                if other.is_neighbour and not other.answers:
+                    other.try_s = max(other.try_s, needed_s)
         tried.answers = True
         self._due = now
 

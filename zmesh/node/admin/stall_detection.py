@@ -93,6 +93,7 @@ class LinkWatch:
 
     def __init__(self, runtime: NodeContext, links: LinkTable, registry: Registry, control: ControlPlaneApi) -> None:
         self._control = control
+        self._timers = runtime.timers
         self._incidents = runtime.incidents
         self._limit_s = runtime.with_min_wait(STALLED_S)
         self._links = links
@@ -126,7 +127,7 @@ class LinkWatch:
         if self._registry.table.is_suspected(node_id):
             return  # it sends no heartbeats either
         stall.waited_s += CHECK_INTERVAL_S
-        if stall.waited_s >= CHECK_PATH_S:
+        if stall.waited_s >= CHECK_PATH_S * self._timers.polling_scale:
             self._control.check(node_id)
         if stall.waited_s >= self._limit_s:
             reason = (

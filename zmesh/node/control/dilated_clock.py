@@ -31,6 +31,7 @@ class DilatedClock:
         self._real_clock = real_clock
         self._cpu_waits = cpu_waits
         self._tolerated_s = TOLERATED_LATENCY_S * timeout_scale
+        self._sample_interval_s = SAMPLE_INTERVAL_S * timeout_scale
         # The real time of the last change of speed, this clock's time then, and the slowdown. Replaced as a whole.
         self._anchor = (0.0, 0.0, 1.0)
         self._sampled_at = real_clock()
@@ -55,7 +56,7 @@ class DilatedClock:
     def adjust(self) -> bool:
         """Measure the latency if that is due, always on the same thread. Returns whether ``slowdown`` has changed."""
         elapsed_s = self._real_clock() - self._sampled_at
-        if elapsed_s < SAMPLE_INTERVAL_S:
+        if elapsed_s < self._sample_interval_s:
             return False
         self._sampled_at += elapsed_s
         sample_s = min(self._sample_latency_s(), MAX_SLOWDOWN * self._tolerated_s)

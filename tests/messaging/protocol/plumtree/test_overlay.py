@@ -141,3 +141,11 @@ def test_where_answers_are_slow_further_members_are_not_tried_as_soon() -> None:
     for name in others:
         overlay.heard(3 * TRY_S, name)
     assert overlay.reconcile(10 * TRY_S) == NeighbourChanges()
+
+
+def test_a_slow_answer_gives_the_members_that_were_greeted_with_it_more_time() -> None:
+    overlay = Overlay("n0", Rings(NAMES), first_try_s=30.0, longest_try_s=100.0)
+    first, *others = overlay.reconcile(0.0).greet
+    overlay.heard(20.0, first)
+    assert overlay.reconcile(59.0) == NeighbourChanges()
+    assert overlay.reconcile(60.0).drop == others
