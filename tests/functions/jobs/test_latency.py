@@ -58,3 +58,23 @@ async def test_the_result_of_a_new_short_job_takes_one_read(mesh, monkeypatch):
         with pytest.raises(zmesh.RequestTimeout):
             await job.result(timeout_s)
         assert mesh.now - spawned_at == pytest.approx(timeout_s, abs=0.02)
+
+
+@pytest.mark.slow
+@simulated
+async def test_the_17th_node_watches_jobs_at_its_own_replica(mesh):
+    leader = await mesh.node("a")
+    await leader.state.strong("key").put(b"")
+    workers = [await mesh.node(name) for name in "bc"]
+    for worker, nodes in zip(workers, (16, 17), strict=True):
+        while len(mesh.nodes) < nodes:
+            await mesh.node(f"n{len(mesh.nodes)}", voter=False)
+        await asyncio.sleep(1.0)
+        agent = await worker.serve(started_at)
+        await asyncio.sleep(0.5)
+        node_of(worker).state_host.strong.replica.receive = lambda node_id, message: None
+        job = await leader.remote(started_at).spawn()
+        await asyncio.sleep(0.3)
+        assert (await job.status()).has_ended == (nodes == 16)
+        del node_of(worker).state_host.strong.replica.receive
+        await agent.close()
