@@ -8,6 +8,7 @@ from tests.messaging.links.test_link import Bench
 from tests.support.meshes import simulated
 from zmesh.base.limits import KIB, MIB, WIRE_VERSION
 from zmesh.base.model import Overflow
+from zmesh.messaging.mailboxes.mailbox import BUFFERED_WINDOWS
 from zmesh.messaging.protocol.frames import Frame, Kind, RecordGroup, encode
 
 STEP_S = 0.0001
@@ -79,6 +80,17 @@ async def test_a_later_record_can_only_shorten_the_delay(mesh, kind, options, de
     await asyncio.sleep(0.003)
     receiver.get(kind, **options)
     await receiver.acknowledges_after(delay_s)
+
+
+@simulated
+async def test_a_request_that_keeps_its_credit_has_the_short_delay(mesh):
+    receiver = Receiver()
+    for _ in range(BUFFERED_WINDOWS):
+        receiver.get(Kind.REQUEST, size=MIB, to=8)
+        await asyncio.sleep(1)
+    receiver.sent.clear()
+    receiver.get(Kind.REQUEST, size=8 * KIB, to=8)
+    await receiver.acknowledges_after(0.001)
 
 
 @pytest.mark.parametrize(("requests", "frames_at_once"), [(1, 1), (3, 0)])
