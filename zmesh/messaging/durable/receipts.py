@@ -88,6 +88,8 @@ class SpanProgress:
 
     def reached(self, stage: int) -> None:
         """Wake all that wait for this stage, or for an earlier one."""
+        if self.is_acked:
+            return  # nobody has begun to wait since
         if stage == ACKED:
             self.is_acked = True
         for its_stage in range(stage + 1):

@@ -320,7 +320,7 @@ class ReceivingNode:
 
     def batches(self) -> Iterator[SendDurableBatch]:
         """The batches that can leave now."""
-        while True:
+        while any(self._queues.values()):
             spans: list[SentSpan] = []
             afters: list[int] = []
             self._fill(spans, afters)
