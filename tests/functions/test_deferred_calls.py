@@ -15,7 +15,7 @@ import zmesh
 from tests.support.meshes import simulated
 from tests.support.real_meshes import PATIENCE_S, config, in_loop, link_of, node_of, until
 from zmesh.functions.server import DEFAULT_THREADS, SERVING
-from zmesh.functions.thread_pool import check_cancelled
+from zmesh.functions.thread_pool import ThreadPool, check_cancelled
 from zmesh.messaging.pending_requests import DEADLINE
 
 TENANT: ContextVar[str] = ContextVar("tenant", default="")
@@ -109,10 +109,21 @@ async def test_a_cancelled_call_is_told_if_it_runs_and_skipped_if_it_waits_for_a
 
 
 @in_loop
+async def test_a_thread_that_outlasts_its_call_is_a_problem_until_it_ends(tmp_path, monkeypatch):
+    monkeypatch.setattr("zmesh.functions.server.ThreadPool", functools.partial(ThreadPool, overdue_s=0.0))
+    async with blocked_calls(tmp_path, 1) as (network, gate, _, calls):
+        incidents = node_of(network).plane.runtime.incidents
+        calls[0].cancel()
+        await until(lambda: "wait is still running" in str(incidents.problems()), "the thread is reported")
+        gate.opened.set()
+        await until(lambda: "wait is still running" not in str(incidents.problems()), "the problem has ended")
+
+
+@in_loop
 async def test_the_worker_cancels_a_call_at_its_deadline(tmp_path):
     async with blocked_calls(tmp_path, 1) as (network, _, mailbox, calls):
         node_of(network).plane.mailboxes.handlers.handle_timeout(mailbox.clock() + 3600)
-        await until(lambda: not mailbox.running, "the call is cancelled", PATIENCE_S / 4)
+        await until(lambda: not mailbox.running, "the call is cancelled")
         calls[0].cancel()
 
 

@@ -12,6 +12,7 @@ import zmesh
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import link_of, node_of, statistics, until
 from zmesh.messaging.links.link import BURST_FRAME_BYTES
+from zmesh.messaging.mailboxes.mailbox import STARTS_PER_TICK
 from zmesh.messaging.outbox import Route
 from zmesh.messaging.protocol.frames import SEALED, Kind, encode, with_bundle
 
@@ -121,8 +122,10 @@ async def test_suspended_handlers_hold_credit_and_return_it_once(mesh: Simulated
         handled.append(message)
 
     async def send_all() -> None:
-        for number in range(16_000):
-            await sender.send(AGENTS[number % 8], bytes(490))
+        for number in range(8000):
+            await sender.send(AGENTS[number % 8], bytes(4000))
+            if number % 8 == 7:
+                await asyncio.sleep(0)  # frames that grow in a burst are not interleaved
 
     sender, _ = await connected(mesh, handle, window_bytes=256 * 1024)
     handled.clear()
@@ -131,7 +134,7 @@ async def test_suspended_handlers_hold_credit_and_return_it_once(mesh: Simulated
     assert not sending.done()
     release.set()
     await sending
-    await until(lambda: len(handled) == 16_000, "all messages are handled")
+    await until(lambda: len(handled) == 8000, "all messages are handled")
     state = link_of(mesh.nodes[1], "a").inbound.state
     assert state.consumed_bytes == state.received_bytes
 
@@ -175,3 +178,22 @@ async def test_headers_count_towards_the_size_of_a_large_frame(mesh: SimulatedMe
         await sender.send(AGENTS[number % 2], ttl_ms=100_000)
     assert len(link.record_groups) == 100
     assert link.pending_bytes >= len(encode(link.record_groups))
+
+
+@simulated
+async def test_no_message_overtakes_the_backlog_of_its_agent(mesh: SimulatedMesh) -> None:
+    began = []
+
+    async def handle(message: zmesh.AgentMessage) -> None:
+        if message.payload:
+            began.append(message.payload[0])
+            await asyncio.sleep(0.01)
+
+    sender, _ = await connected(mesh, handle)
+    count = 2 * STARTS_PER_TICK
+    for number in range(count):
+        await sender.send(AGENTS[0], bytes([number]))
+        if number > STARTS_PER_TICK:
+            await sender.send(AGENTS[1])
+    await until(lambda: len(began) == count, "all handlers have begun")
+    assert began == list(range(count))
