@@ -94,6 +94,8 @@ def test_an_overloaded_node_admits_a_healthy_one_and_detects_its_end(
         monkeypatch.setattr("zmesh.node.control.thread.run_queue_waits", lambda: next(waits))
         with Node(mesh.identity("busy")) as busy:
             wait_for(lambda: busy.plane.slowdown > 2, "its clock is slower")
+            heartbeats = busy.plane.loop.membership.machine._heartbeats
+            wait_for(lambda: heartbeats._slowdown > 2, "its heartbeats make up for that")
             healthy.dial(busy)
             wait_until_all_see_all(healthy, busy)
             wait_until_connected(healthy, busy)

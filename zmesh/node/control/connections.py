@@ -347,10 +347,9 @@ class ControlLinks:
         now = self._clock()
         for node_id, link in list(self.open_links.items()):
             link.connector.reconnect_if_given_up()
-            if link.is_connected or now < link.connect_deadline:
-                continue
-            self._on_events(node_id, link)  # a busy thread may not have read them yet
-            if not (link.is_connected or link.is_accepted):
+            if not link.is_connected:
+                self._on_events(node_id, link)  # a busy thread may not have read them yet
+            if not (link.is_connected or link.is_accepted) and link.connect_deadline <= now:
                 link.connect_deadline = now + CONNECT_TIMEOUT_S
                 self._on_down(node_id)
         return all(link.is_connected for link in self.open_links.values())
