@@ -1185,7 +1185,7 @@ class InboundSession:
         record_group = record_groups[0]
         part = record_group.part  # ``decode_frame`` has checked that such a record group is alone
         if part is not None:
-            self.reassembly.check_total(part[0])  # before it is counted as received
+            self.reassembly.check_total(part[0], record_group.kind)  # before it is counted as received
         elif attachment is not None or frame.bundle is not None:
             self._unbundle(frame, attachment or b"")
         ack_delay_s = ACK_DELAY_S
@@ -1238,7 +1238,10 @@ class InboundSession:
                 "malformed_frame",
                 "invalid frame: the size of a message bundle differs from the size of its attached payload",
             )
-        self.reassembly.check_total(max(sizes))
+        if max(sizes) > self._runtime.max_message_bytes:
+            kinds = (record_group.kind for record_group in frame.record_groups for _ in record_group.payloads)
+            for size, kind in zip(sizes, kinds, strict=False):
+                self.reassembly.check_total(size, kind)
         left = iter(sizes)
         end = 0
         is_pinned = False
@@ -1311,7 +1314,7 @@ class InboundSession:
         """Add a chunk, and deliver the message if it is complete. Returns the bytes of credit still used."""
         record_group = frame.record_groups[0]
         total, offset = record_group.part or (0, 0)
-        payload = self.reassembly.receive(total, offset, attachment)
+        payload = self.reassembly.receive(total, offset, attachment, record_group.kind)
         if payload is None or not self.is_in_time(frame.age_ms, record_group, frame.first, outbox):
             return 0
         if not isinstance(payload, bytes) and not self._wants_views(record_group):

@@ -16,6 +16,12 @@ from msgspec import Struct
 from zmesh.base.backoff import Backoff
 from zmesh.errors import ProtocolViolation, check
 from zmesh.messaging.protocol.congestion import MEASURED_BYTES, CongestionWindow
+from zmesh.messaging.protocol.frames import Kind
+
+# zmesh fills these records with many messages or keys, whatever ``max_message_bytes`` is. Refusing one would stall its
+# sender for good.
+BATCH_KINDS: Final = frozenset({Kind.DURABLE_BATCH, Kind.DURABLE_ACK, Kind.TREE, Kind.STATE})
+MIN_BATCH_LIMIT_BYTES: Final = 8 * 1024 * 1024
 
 
 class Reassembly:
@@ -38,21 +44,23 @@ class Reassembly:
         """Bytes of the unfinished message held now."""
         return self._buffer.tell()
 
-    def check_total(self, total: int) -> None:
-        """Raise ``ProtocolViolation`` for a message above the size limit."""
-        if total > self._max_message_bytes:
+    def check_total(self, total: int, kind: int = Kind.MESSAGE) -> None:
+        """Raise ``ProtocolViolation`` for a record of this kind above the size limit."""
+        if total > self._max_message_bytes and (kind not in BATCH_KINDS or total > MIN_BATCH_LIMIT_BYTES):
             self._buffer = BytesIO()
             raise ProtocolViolation(
                 "oversize_message",
                 f"the peer announced a message of {total} bytes, but the limit is {self._max_message_bytes}",
             )
 
-    def receive(self, total: int, offset: int, chunk: bytes | memoryview) -> bytes | memoryview | None:
+    def receive(
+        self, total: int, offset: int, chunk: bytes | memoryview, kind: int = Kind.MESSAGE
+    ) -> bytes | memoryview | None:
         """Add one chunk. Returns the payload after its last chunk, else None; a message of one chunk is not copied.
 
         Raises ``ProtocolViolation``.
         """
-        self.check_total(total)
+        self.check_total(total, kind)
         if offset == 0 and len(chunk) == total:
             return chunk  # in one piece: it may arrive between the chunks of another message
         if offset == 0:

@@ -7,6 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from zmesh.errors import ProtocolViolation
+from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.protocol.session import Reassembly
 
 LIMIT = 20
@@ -134,3 +135,10 @@ def test_it_does_what_the_reference_does(traffic: list[list[tuple[int, int, byte
     for chunk in (chunk for message in traffic for chunk in message):
         assert outcome(reassembly, chunk) == outcome(reference, chunk)
         assert reassembly.held_bytes <= LIMIT
+
+
+def test_a_batch_may_have_8_mib_whatever_the_limit_for_messages_is() -> None:
+    reassembly = Reassembly(LIMIT)
+    assert reassembly.receive(8 * 2**20, 0, b"a", Kind.DURABLE_BATCH) is None
+    with pytest.raises(ProtocolViolation):
+        reassembly.receive(8 * 2**20 + 1, 0, b"a", Kind.DURABLE_BATCH)
