@@ -535,11 +535,13 @@ def file_to_write(text: str) -> Path:
 def benchmark_parser(description: str, least_runs: int = 1) -> argparse.ArgumentParser:
     """The options that all benchmarks have."""
     parser = argparse.ArgumentParser(description=description)
-    parser.add_argument("--case", default="", help="only the case whose name ends in this, such as one-way/64")
+    parser.add_argument("--case", default="", help="run only the cases whose name ends in this")
     parser.add_argument(
-        "--runs", "--rounds", type=at_least(least_runs), default=3, help="rounds of interleaved runs (default: 3)"
+        "--runs", "--rounds", type=at_least(least_runs), default=3, help="how often to measure each case (default: 3)"
     )
-    parser.add_argument("--scale", type=above_zero, default=1.0, help="multiplies every count (default: 1)")
+    parser.add_argument(
+        "--scale", type=above_zero, default=1.0, help="length of a run: 0.1 is ten times shorter (default: 1)"
+    )
     parser.add_argument("--loop", choices=["uvloop", "asyncio", "both"], help="default: uvloop where installed")
     parser.add_argument("--json", type=file_to_write, metavar="FILE", help="write the rows to FILE")
     return parser

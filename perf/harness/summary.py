@@ -90,22 +90,20 @@ def _svg_file(text: str) -> Path:
 
 
 class ProgressLine:
-    """Shows the current run on standard error: in place on a terminal, and otherwise one line per case."""
+    """Shows the current measurement on standard error: in place on a terminal, and otherwise one line for each."""
 
     def __init__(self, total: int) -> None:
         self._total = total
         self._started = 0
-        self._case = ""
 
     def start_run(self, case: str, contender: Contender) -> None:
         self._started += 1
-        line = f"run {self._started} of {self._total}: {case}"
+        line = f"[{self._started}/{self._total}] {case}, {contender.system} {contender.way}".rstrip()
         if sys.stderr.isatty():
-            line = f"{line}, {contender.system} {contender.way}"[: shutil.get_terminal_size().columns - 1]
+            line = line[: shutil.get_terminal_size().columns - 1]
             print(f"\r\x1b[K{line}", end="", file=sys.stderr, flush=True)
-        elif case != self._case:
+        else:
             print(line, file=sys.stderr, flush=True)
-        self._case = case
 
     def clear(self) -> None:
         if sys.stderr.isatty():
@@ -209,7 +207,9 @@ class Summary(Results):
         print("\n" + textwrap.fill(" ".join([*notes, explanation]), WIDTH))
         if self._is_noisy:
             print(f"* The runs differed by more than {NOISY_SPREAD:.0%}: stop other programs, or increase --runs.")
-        print("For more, use --details, --chart or --json FILE. For two machines, use --serve and --peer.")
+        if not (self._options.chart or self._options.json):
+            two_machines = "" if self._options.peer else " For two machines, use --serve and --peer."
+            print(f"For more, use --details, --chart or --json FILE.{two_machines}")
 
     def _draw(self) -> None:
         path = self._options.chart
@@ -224,13 +224,24 @@ class Summary(Results):
         for table, group in groupby(self._workloads.values(), lambda each: each.table):
             workloads = list(group)
             if all(len(each.contenders) == 1 for each in workloads):
-                for metric in table.metrics:
-                    bars = [chart.Bar(w.label, self._figure(w, w.contenders[0], metric).value) for w in workloads]
-                    yield chart.Panel(f"{_title(table)}: {HEADINGS[metric]}", bars)
+                yield from self._panels_without_baseline(table, workloads)
                 continue
             for workload in workloads:
                 title = f"{_title(table)}: {workload.label}, {HEADINGS[table.metrics[0]]}"
                 yield chart.Panel(title, list(self._bars(workload)))
+
+    def _panels_without_baseline(self, table: Table, workloads: list[Workload]) -> Iterator[chart.Panel]:
+        """Percentiles of one case share a panel. Otherwise, each metric has one that compares the cases."""
+        first = workloads[0]
+        ours = first.contenders[0]
+        title = f"{_title(table)}: {self._options.peer or 'this machine'}, {self._transport(ours)}"
+        if len(workloads) == 1 and all(metric.endswith("_us") for metric in table.metrics):
+            bars = [chart.Bar(HEADINGS[metric], self._figure(first, ours, metric).value) for metric in table.metrics]
+            yield chart.Panel(f"{title}, {first.label}", bars)
+            return
+        for metric in table.metrics:
+            bars = [chart.Bar(each.label, self._figure(each, each.contenders[0], metric).value) for each in workloads]
+            yield chart.Panel(f"{title}, {HEADINGS[metric]}", bars)
 
     def _bars(self, workload: Workload) -> Iterator[chart.Bar]:
         for baseline, group in groupby(_ours(workload), lambda ours: self._baseline(workload, ours)):

@@ -188,6 +188,11 @@ async def _run_once(case: RemoteCase, target: Target, duration_s: float) -> Meas
     try:
         await case.measure(target, payload, duration_s / 10)  # warms up, and opens the congestion window
         return await case.measure(target, payload, duration_s)
+    except (zmesh.UnknownAgent, zmesh.PeerLost):
+        raise SideFailed(
+            f"{case.case} against {target.node_id} failed: its benchmark server has stopped or is unreachable; "
+            "start it again with --serve"
+        ) from None
     except zmesh.NetworkError as error:
         raise SideFailed(f"{case.case} against {target.node_id} failed: {error}") from None
 

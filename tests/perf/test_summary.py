@@ -59,7 +59,7 @@ def test_each_transport_is_compared_with_the_fastest_comparable_baseline(report:
         "pyzmq (curve,4000) lost up to 7 messages per run",
     ]
     assert lines[-2].startswith("* The runs differed by more than 30%")
-    assert progress == "run 1 of 15: case/64\n"
+    assert [line.partition(",")[0] for line in progress.splitlines()] == [f"[{n}/15] case/64" for n in range(1, 16)]
 
 
 def test_a_lower_latency_is_faster(report: Report) -> None:
