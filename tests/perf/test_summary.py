@@ -13,7 +13,7 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
 
-from harness import summary
+from harness import summary, two_machines
 from harness.runner import CURVE, TCP, TLS, UNIX, Contender, benchmark_parser
 from latency import ROUND_TRIP_TABLE
 from throughput import ONE_WAY_TABLE
@@ -42,6 +42,7 @@ def report(capsys: pytest.CaptureFixture[str]) -> Report:
         ]
         parser = benchmark_parser("")
         summary.add_options(parser)
+        two_machines.add_options(parser)
         workload = summary.Workload("case/64", "64 B", table, contenders)
         assert summary.Summary((), parser.parse_args(arguments)).run([workload]) == 0
         out, err = capsys.readouterr()
