@@ -207,7 +207,7 @@ class Summary(Results):
         print("\n" + textwrap.fill(" ".join([*notes, explanation]), WIDTH))
         if self._is_noisy:
             print(f"* The runs differed by more than {NOISY_SPREAD:.0%}: stop other programs, or increase --runs.")
-        if not (self._options.chart or self._options.json):
+        if not self._options.chart:
             two_machines = "" if self._options.peer else " For two machines, use --serve and --peer."
             print(f"For more, use --details, --chart or --json FILE.{two_machines}")
 

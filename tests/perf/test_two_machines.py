@@ -49,6 +49,7 @@ def test_one_server_answers_both_scripts(tmp_path: Path) -> None:
                 command = [sys.executable, str(PERF / script), *options]
                 output = subprocess.check_output(command, text=True, env=alpha, timeout=TIMEOUT_S)
                 assert f"to {name} at 127.0.0.1" in " ".join(output.split())
+                assert f"is better): {name}, " in output  # the title of a chart
                 assert max(map(len, output.splitlines())) <= 100
                 rows += json.loads((tmp_path / "rows").read_text())
             server.send_signal(signal.SIGINT)
