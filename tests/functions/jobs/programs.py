@@ -76,7 +76,8 @@ class World:
         waiting = self.waiting
         waiting[label] += 1
         try:
-            while label not in self.opened:  # noqa: ASYNC110  # the test and the node have different event loops
+            # A timer that expired after the last recorded outcome runs again after a crash, and must win again.
+            while label not in self.opened or self.timers:  # noqa: ASYNC110  # the test has another event loop
                 await asyncio.sleep(0.05)
         finally:
             waiting[label] -= 1
