@@ -5,6 +5,7 @@ import contextlib
 import dataclasses
 import datetime
 import itertools
+import logging
 import pathlib
 import random
 import threading
@@ -23,6 +24,7 @@ from tests.functions.jobs.test_store import Stored
 from tests.support.directed import directed
 from zmesh import JobState
 from zmesh.functions.jobs.records import JobKeys
+from zmesh.functions.jobs.replay.claim import Claim
 from zmesh.state.protocol.kv_store import Delete, Put
 
 pytestmark = pytest.mark.computes
@@ -64,6 +66,7 @@ class Rig:
             await self.worker.leave()
         await self.worker.start()
         await (serve(self.worker, self.function) if function is None else self.serve(function))
+        await self.worker.call(self.worker.network.registry.wait_for_nodes, 2)  # it may have to dial several times
         await asyncio.sleep(1.0)
 
     def until(self, state):
@@ -824,8 +827,9 @@ async def test_the_deadline_of_a_question_survives_restarts_and_stays_passed(rig
         return await context.input("Filed?")
 
     await rig.start(job)
-    for _ in range(4):
-        assert not rig.effects
+    deadline = rig.mesh.now + 10
+    while rig.mesh.now < deadline + 2:
+        assert not rig.effects or rig.mesh.now >= deadline
         await asyncio.sleep(2.0)
         await rig.restart()
     assert (await rig.do("status")).question == "Filed?"
@@ -1102,3 +1106,25 @@ async def test_recorded_arguments_follow_a_replaced_class_and_an_added_parameter
     assert await rig.finish() == "ada sms"
     assert isinstance(users[0], Customer)
     assert seen[0] == seen[1]
+
+
+@on_rig
+async def test_a_shutdown_stores_the_log_whichever_handover_wins(rig, monkeypatch):
+    """The drain and the shutdown each send one, and etcd may apply them in either order."""
+    hand_over = Claim.hand_over
+    delays_s = [0.5]
+
+    async def delay_the_first(self, *arguments):
+        await asyncio.sleep(delays_s.pop() if delays_s else 0)
+        await hand_over(self, *arguments)
+
+    async def job(context: zmesh.Context) -> str:
+        logging.getLogger("shop").warning("started")
+        return await context.input("Filed?")
+
+    monkeypatch.setattr(Claim, "hand_over", delay_the_first)
+    await rig.start(job)
+    await rig.until(JobState.ASKING)
+    await rig.worker.leave()
+    (attempt,) = await rig.do("attempts")
+    assert [record.message for record in attempt.log] == ["started"]

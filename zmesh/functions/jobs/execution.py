@@ -112,6 +112,7 @@ class Execution(JobInvocation):
         self._root: Scope | None = None  # from the start of the function
         self._slot.hold()  # until then
         self._storing_timeout: asyncio.Task[None] | None = None
+        self._handover: tuple[JobRecord, list[Operation]] | None = None  # its record and writes
         if record.state is JobState.CANCELLED:
             self.cancel(revision)
 
@@ -486,10 +487,13 @@ class Execution(JobInvocation):
             await self._slot.drain(None)
         if self._lifecycle.state not in (AttemptState.ENDED, AttemptState.BLOCKED) and not self.is_settled:
             self.stop()
-            record = replace(self.record, worker="", is_suspended=False, wakes_ms=0, obstacle="")
-            state = JobState.ASKING if record.question_id else JobState.QUEUED
-            record, writes = self._end_attempt(replace(record, state=state), "moved")
-            await self._claim.hand_over(record, *self._journal.take_batch(), *writes)
+            if self._handover is None:  # a drain and a shutdown both get here, and either transaction may win
+                record = replace(self.record, worker="", is_suspended=False, wakes_ms=0, obstacle="")
+                state = JobState.ASKING if record.question_id else JobState.QUEUED
+                record, writes = self._end_attempt(replace(record, state=state), "moved")
+                self._handover = record, [*self._journal.take_batch(), *writes]
+            record, operations = self._handover
+            await self._claim.hand_over(record, *operations)
 
     # -- what the function calls ---------------------------------------------------------------------------------------
 
