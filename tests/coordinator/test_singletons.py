@@ -83,10 +83,13 @@ async def test_work_of_a_process_that_has_ended_is_taken_over_before_its_lease_r
     first, _, _ = await holder_and_next(mesh, work)
     ended_at = mesh.now
     mesh.kill("first")
-    if fault == "restart":
+    deadline = ended_at + 2.0
+    if fault == "restart":  # the port answers again, so only the new process can report the end of the old one
         await first.start()
+        await first.call(first.network.registry.wait_for_nodes, 2)
+        deadline = mesh.now + 1.0
     await work.until_begun("first", "hub")
-    assert VALIDITY_S < work.began_at["hub"] - ended_at < 2.0
+    assert ended_at + VALIDITY_S < work.began_at["hub"] < deadline
 
 
 @directed

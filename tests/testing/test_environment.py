@@ -346,8 +346,8 @@ def test_the_storm_finds_it_where_duplicates_are_not_dropped(monkeypatch: pytest
     """The ablation: a receiver that also delivers what its session says it has had already."""
     receive = ReceiveSession.receive
 
-    def careless(self: ReceiveSession, now: float, first: int, count: int, size: int) -> Verdict:
-        verdict = receive(self, now, first, count, size)
+    def careless(self: ReceiveSession, now: float, first: int, count: int, size: int, ack_delay_s: float) -> Verdict:
+        verdict = receive(self, now, first, count, size, ack_delay_s)
         if verdict is not Verdict.DUPLICATE:
             return verdict
         self.received_bytes += size

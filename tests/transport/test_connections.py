@@ -161,9 +161,11 @@ async def test_nobody_waits_for_a_port_that_answers_nothing(tmp_path):
 @in_loop
 async def test_with_slow_timings_only_a_port_that_was_dialled_in_vain_opens_zeromq(tmp_path, monkeypatch, is_dropped):
     may_dial = asyncio.Event()
+    resolved = asyncio.Event()
 
     async def resolve_late(family, host, port):
         await may_dial.wait()
+        resolved.set()
         return host, port
 
     monkeypatch.setattr("zmesh.transport.tls._resolve", resolve_late)
@@ -174,7 +176,8 @@ async def test_with_slow_timings_only_a_port_that_was_dialled_in_vain_opens_zero
             await a.clock.advance(3 * TLS_FALLBACK_S)
             assert not way.dealer.is_open
             may_dial.set()
-            await until(lambda: not way.transport._direct.is_about_to_dial, "it has dialled")
+            await resolved.wait()
+            await turns()  # the event loop connects within a few iterations
             await a.clock.advance(3 * TLS_FALLBACK_S)
             assert way.dealer.is_open == is_dropped
 

@@ -16,6 +16,7 @@ from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.portability import run_queue_waits
 from zmesh.node.control.connections import CONNECT_TIMEOUT_S, ControlLinks, Reactor
 from zmesh.node.control.dilated_clock import DilatedClock
+from zmesh.registry.protocol.self_state import HeartbeatSender
 from zmesh.transport.interfaces import ControlAddress
 
 
@@ -90,12 +91,19 @@ def test_an_overloaded_node_admits_a_healthy_one_and_detects_its_end(
 ) -> None:
     mesh = Mesh(tmp_path, "lab")
     waits = ((0.04 * count, count) for count in itertools.count(1))
+    slowdowns = [1.0]
+    set_slowdown = HeartbeatSender.set_slowdown
+
+    def record_slowdown(self: HeartbeatSender, slowdown: float) -> None:
+        slowdowns.append(slowdown)
+        set_slowdown(self, slowdown)
+
+    monkeypatch.setattr(HeartbeatSender, "set_slowdown", record_slowdown)
     with Node(mesh.identity("healthy")) as healthy:
         monkeypatch.setattr("zmesh.node.control.thread.run_queue_waits", lambda: next(waits))
         with Node(mesh.identity("busy")) as busy:
             wait_for(lambda: busy.plane.slowdown > 2, "its clock is slower")
-            heartbeats = busy.plane.loop.membership.machine._heartbeats
-            wait_for(lambda: heartbeats._slowdown > 2, "its heartbeats make up for that")
+            wait_for(lambda: max(slowdowns) > 2, "its heartbeats make up for that")
             healthy.dial(busy)
             wait_until_all_see_all(healthy, busy)
             wait_until_connected(healthy, busy)

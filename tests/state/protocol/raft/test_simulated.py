@@ -237,7 +237,7 @@ BUGS: dict[str, Bug] = {
     "an answer counted twice": Bug(
         {(Candidate, "count_vote"): count_each_answer, (Candidate, "is_won"): property(has_enough_answers)},
         "duplicate kill",
-        seed=53,
+        seed=18,
     ),
     "votes are told before they are on the disk": Bug(
         {(RaftState, "send_when_persisted"): say_at_once}, CRASHES, seed=55
@@ -258,7 +258,7 @@ BUGS: dict[str, Bug] = {
     "reads ask nobody": Bug({(Raft, "read"): read_at_once}, "rumour", is_patient=True, seed=15),
     "reads trust a lease": Bug({(Raft, "read"): read_within_a_lease}, "rumour", is_patient=True, seed=15),
     "reads believe older answers": Bug(
-        {(PendingReads, "asked"): believe_older_answers}, "rumour", is_patient=True, seed=238
+        {(PendingReads, "asked"): believe_older_answers}, "rumour", is_patient=True, seed=15
     ),
     "reads before the first commit": Bug({(Leader, "has_committed"): property(lambda _: True)}, seed=6),
     "members are new when committed": Bug(
