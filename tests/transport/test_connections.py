@@ -18,6 +18,7 @@ from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.tasks import Tasks
 from zmesh.node.control.admission import HOLD_S
 from zmesh.transport.connections import EXIT_S, RETRY, STEADY_S, TLS_FALLBACK_S, UNIX_FALLBACK_S, PeerTransport
+from zmesh.transport.tls import TlsConnection
 from zmesh.transport.zeromq import NoMoreFiles
 
 
@@ -161,13 +162,19 @@ async def test_nobody_waits_for_a_port_that_answers_nothing(tmp_path):
 @in_loop
 async def test_with_slow_timings_only_a_port_that_was_dialled_in_vain_opens_zeromq(tmp_path, monkeypatch, is_dropped):
     may_dial = asyncio.Event()
-    resolved = asyncio.Event()
 
     async def resolve_late(family, host, port):
         await may_dial.wait()
-        resolved.set()
         return host, port
 
+    connections = []
+
+    class RecordedConnection(TlsConnection):
+        def __init__(self, *arguments):
+            super().__init__(*arguments)
+            connections.append(self)
+
+    monkeypatch.setattr("zmesh.transport.connections.TlsConnection", RecordedConnection)
     monkeypatch.setattr("zmesh.transport.tls._resolve", resolve_late)
     with deaf_port() as (_, deaf), socket.create_server(("127.0.0.1", 0)) as busy:
         async with ends(tmp_path, "a", "b", way="tls") as (a, b):
@@ -176,8 +183,7 @@ async def test_with_slow_timings_only_a_port_that_was_dialled_in_vain_opens_zero
             await a.clock.advance(3 * TLS_FALLBACK_S)
             assert not way.dealer.is_open
             may_dial.set()
-            await resolved.wait()
-            await turns()  # the event loop connects within a few iterations
+            await until(lambda: not connections[-1].is_about_to_dial, "it has dialled")
             await a.clock.advance(3 * TLS_FALLBACK_S)
             assert way.dealer.is_open == is_dropped
 
