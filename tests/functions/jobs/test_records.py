@@ -60,7 +60,9 @@ def test_a_malformed_record_is_ignored(value):
         (NEW, b"q"),
         (replace(NEW, format=4), b"q"),
         (replace(NEW, format=5), b"Q"),
-        (replace(NEW, format=6), b"Q"),
+        (replace(NEW, format=6), b"6"),
+        (replace(NEW, format=6, concurrency_key="held"), b"Q"),
+        (declined(replace(CLAIMED, format=6), "why", is_blocked=True), b"6"),
         (replace(NEW, state=JobState.CANCELLED), b"C"),
         (declined(CLAIMED, "why", is_blocked=True), b"Q"),
         (declined(CLAIMED, "why", is_blocked=False), b"q"),
@@ -68,7 +70,7 @@ def test_a_malformed_record_is_ignored(value):
 )
 def test_only_the_open_key_hides_a_job_from_earlier_versions(record, tag):
     put_open, put_status = KEYS.open_writes("id", record)
-    assert (put_open.value[:1], put_status.value[:1]) == (tag, tag.lower())
+    assert (put_open.value[:1], put_status.value[:1]) == (tag, record.state[0].encode())
     assert read_record(put_open.value) == read_record(put_status.value) == record
 
 
@@ -115,8 +117,8 @@ def test_an_ended_job_is_listed_with_its_size_its_kind_and_its_parent(state):
 
 
 def test_the_key_of_a_worker_has_its_format_and_its_stall():
-    assert write_worker("why") == b"\x05why"
-    assert [stall_reason_of(value) for value in (b"", b"\x05", b"\x05why")] == ["", "", "why"]
+    assert write_worker("why") == b"\x06why"
+    assert [stall_reason_of(value) for value in (b"", b"\x05", b"\x06why")] == ["", "", "why"]
 
 
 def test_sizes_are_rounded_up_to_a_power_of_two_and_limited():

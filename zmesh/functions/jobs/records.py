@@ -37,7 +37,8 @@ MAX_VALUE_BYTES: Final = VALUE_BYTES - KIB  # of arguments, a step, an answer or
 MIN_SIZE_CLASS: Final = 10
 ENDED_JOB_BYTES: Final = 1024  # the memory that the keys of an ended job take on each replica, beside their values
 MAX_SIZE_CLASS: Final = 20
-JOB_FORMAT: Final = 5  # the storage format of a history that workers of earlier versions cannot replay
+JOB_FORMAT: Final = 6  # the latest storage format of a history that this version can replay
+FORMAT_5: Final = 5  # the first with ordered histories, attempts, time limits and cleanup steps
 JOB_CHILD: Final = "child "  # below a job's data, followed by "FUNCTION/ID": a link to a job that it has spawned
 MAX_OBSTACLE_CHARS: Final = 4096
 DEPARTURE_KEYS: Final = 256  # are shared by all workers. After a collision, an attempt that has moved is listed as lost
@@ -58,7 +59,7 @@ class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     data_bytes: int = 0  # the approximate size of its arguments and steps
     details: bytes | None = None  # of an error that the function lists in ``raises``
     trace: dict[str, str] = field(default_factory=dict)  # the headers that continue its trace
-    format: int = 0  # ``JOB_FORMAT`` once workers of earlier versions must leave the job alone
+    format: int = 0  # the storage format that a worker must know to run the job, if that is 5 or later
     # A blocked job is stored as queued, since earlier versions take a record with an unknown state for no job at all.
     is_blocked: bool = False
     is_unblocked: bool = False  # an operator has accepted that the code diverges from the history
@@ -85,7 +86,7 @@ class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     @property
     def is_hidden(self) -> bool:
         """Whether workers of earlier versions must not claim the job."""
-        return self.format >= JOB_FORMAT or self.state is JobState.CANCELLED
+        return self.format >= FORMAT_5 or self.state is JobState.CANCELLED
 
 
 class StepRecord(Struct, array_like=True, frozen=True):
@@ -113,6 +114,7 @@ _TAG_BY_STATE: Final[dict[JobState, bytes]] = {
     state: state.value[0].encode() for state in JobState if state is not JobState.BLOCKED
 }
 STATE_BY_TAG: Final = {tag: state for state, tag in _TAG_BY_STATE.items()}
+_FORMAT_6_TAG: Final = b"6"  # of an open key, in any state
 _STATE_BY_ANY_TAG: Final = STATE_BY_TAG | {tag.upper(): state for tag, state in STATE_BY_TAG.items()}
 
 
@@ -122,8 +124,13 @@ def write_record(record: JobRecord) -> bytes:
 
 
 def write_open_record(record: JobRecord) -> bytes:
-    """Encode a record for its open key. Workers of earlier versions ignore one whose tag is a capital letter."""
+    """Encode a record for its open key, with a tag that is unknown to the workers that cannot run the job.
+
+    Workers of format 5 must still see who holds a concurrency key. They decline such a job: see ``FORMAT_6_GUARD``.
+    """
     value = write_record(record)
+    if record.format > FORMAT_5 and not record.concurrency_key:
+        return _FORMAT_6_TAG + value[1:]
     return value[:1].upper() + value[1:] if record.is_hidden else value
 
 
@@ -133,11 +140,13 @@ def read_record(value: bytes) -> JobRecord | None:
         record = _decode_record(memoryview(value)[1:])
     except (msgspec.MsgspecError, ValueError, RecursionError):
         return None
-    return record if _STATE_BY_ANY_TAG.get(value[:1]) is record.state else None
+    tag = value[:1]
+    is_valid = _STATE_BY_ANY_TAG.get(tag) is record.state or (tag == _FORMAT_6_TAG and record.state in _TAG_BY_STATE)
+    return record if is_valid else None
 
 
 def write_worker(stall_reason: str) -> bytes:
-    """The value of a worker's key: its format as one byte, and why it is stalled. Earlier versions leave it empty."""
+    """The value of a worker's key: its format as one byte, and why it is stalled. Formats 3 and 4 leave it empty."""
     return bytes([JOB_FORMAT]) + stall_reason.encode()
 
 
@@ -161,7 +170,7 @@ def declined(record: JobRecord, reason: str, *, is_blocked: bool) -> JobRecord:
         wakes_ms=0,
         obstacle=reason[:MAX_OBSTACLE_CHARS],
         is_blocked=is_blocked,
-        format=JOB_FORMAT if is_blocked else record.format,  # earlier versions would not detect the divergence
+        format=max(record.format, FORMAT_5) if is_blocked else record.format,  # format 4 detects no divergence
         declined_by=(*record.declined_by, record.worker),
     )
 

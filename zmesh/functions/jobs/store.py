@@ -42,6 +42,7 @@ from zmesh.functions.jobs.diagnostics.attempts import (
 from zmesh.functions.jobs.diagnostics.timeline import JOB_RECENT, TIMELINE_STEPS, latest_steps
 from zmesh.functions.jobs.options import NO_OPTIONS, JobOptions
 from zmesh.functions.jobs.records import (
+    FORMAT_5,
     JOB_CHILD,
     JOB_FORMAT,
     JobKeys,
@@ -188,7 +189,7 @@ class JobStore(ABC):
         self._workers: frozenset[str] = frozenset()  # as of the last read
         self._lacks_workers = False  # that read has found none, and none was about to register
         self.stall_reason = ""  # that read has found all workers stalled
-        self.has_only_earlier_workers = False  # it has found workers, and none knows ``JOB_FORMAT``
+        self.worker_format = JOB_FORMAT  # the latest storage format that one of the workers knows, if there are any
         self._waiters: dict[str, dict[_StatusWaiter, None]] = {}  # by the key of a status
         self._watch_task: asyncio.Task[None] | None = None
         self._is_watching = False  # the watch is established
@@ -249,7 +250,7 @@ class JobStore(ABC):
             start_ms=start_ms,
             wakes_ms=start_ms,
             time_limit_s=options.time_limit_s,
-            format=JOB_FORMAT if options.time_limit_s else 0,  # earlier versions would ignore the limit
+            format=FORMAT_5 if options.time_limit_s else 0,  # earlier versions would ignore the limit
         )
 
     def _put_arguments(self, record: JobRecord, arguments: bytes) -> Put:
@@ -354,13 +355,13 @@ class JobStore(ABC):
         """Workers revoke the leases of dead workers. The last one stays listed until its lease expires: skip it."""
         names = (entry.key.removeprefix(self.keys.worker) for entry in entries)
         self._workers = frozenset(name for name in names if not self._processes.has_ended(name.rpartition(" ")[0]))
-        before = self._lacks_workers, self.stall_reason, self.has_only_earlier_workers
+        before = self._lacks_workers, self.stall_reason, self.worker_format
         values = [entry.value for entry in entries if entry.key.removeprefix(self.keys.worker) in self._workers]
         reasons = [stall_reason_of(value) for value in values]
         self.stall_reason = min(reasons, default="")
-        self.has_only_earlier_workers = bool(values) and not any(values)
+        self.worker_format = max((value[0] if value else 0 for value in values), default=JOB_FORMAT)
         self._lacks_workers = not (self._workers or self.catalog.has_new_worker(self.function, REGISTRATION_S))
-        if before != (self._lacks_workers, self.stall_reason, self.has_only_earlier_workers) and self._is_watching:
+        if before != (self._lacks_workers, self.stall_reason, self.worker_format) and self._is_watching:
             self._wake_waiters()
 
     @property
@@ -380,7 +381,7 @@ class JobStore(ABC):
             return ""
         if record.is_blocked:
             return record.obstacle
-        if self.has_only_earlier_workers and record.format >= JOB_FORMAT:
+        if record.format > self.worker_format:
             return NEEDS_LATER_WORKER
         is_in_line = record.state is JobState.QUEUED and record.wakes_ms <= self.runtime.wall_ms()
         return self.blocked_reason or record.obstacle or (self.stall_reason if is_in_line else "")
@@ -448,7 +449,7 @@ class JobStore(ABC):
 
     async def _recorded_steps(self, record: JobRecord) -> list[JobStep]:
         prefix = self.keys.data(record)
-        if record.worker_format >= JOB_FORMAT:  # else its last worker has not kept the ring up to date
+        if record.worker_format >= FORMAT_5:  # else its last worker has not kept the ring up to date
             ring, _ = await self.strong.items(prefix + JOB_RECENT, self.timeout_s)
             if ring:
                 return latest_steps(ring)
@@ -741,7 +742,7 @@ class JobStore(ABC):
             )
             cleanup = (
                 replace(ended, worker=record.worker)
-                if record.worker_format >= JOB_FORMAT and _is_interrupted(record)
+                if record.worker_format >= FORMAT_5 and _is_interrupted(record)
                 else None
             )
             writes = self.keys.end_writes(job_id, ended, record.data_bytes, has_data=True, cleanup=cleanup)

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from zmesh.functions.jobs.records import JOB_FORMAT, JobRecord
+from zmesh.functions.jobs.records import FORMAT_5, JobRecord
 from zmesh.functions.jobs.status import JobAttempt, JobLogRecord, JobState
 from zmesh.state.protocol.kv_store import KeyValue, Put
 
@@ -56,7 +56,7 @@ def read_attempt(value: bytes) -> JobAttempt | None:
 
 def has_unstored_attempt(record: JobRecord) -> bool:
     """Whether the next claim of this job must store its latest attempt."""
-    return bool(record.began_ms or (record.worker and record.worker_format < JOB_FORMAT))
+    return bool(record.began_ms or (record.worker and record.worker_format < FORMAT_5))
 
 
 def latest_attempt(record: JobRecord) -> JobAttempt:

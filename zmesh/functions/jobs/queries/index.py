@@ -15,7 +15,7 @@ from typing import Final
 
 from zmesh.errors import BacklogFull, NetworkError
 from zmesh.functions.jobs.queries.filters import JobFilter
-from zmesh.functions.jobs.records import STATE_BY_TAG, JobRecord, describe_declined, read_record
+from zmesh.functions.jobs.records import JOB_FORMAT, STATE_BY_TAG, JobRecord, describe_declined, read_record
 from zmesh.functions.jobs.retry import watch_forever
 from zmesh.functions.jobs.status import JobCounts, JobState, JobStatus
 from zmesh.functions.jobs.store import NEEDS_LATER_WORKER, JobStore
@@ -32,7 +32,7 @@ _TIMED: Final = b"timed"  # replaces ``_QUEUED`` for jobs with a start time or a
 # The buckets of jobs that workers have declined. A blocked job is in no other bucket of a state.
 _BLOCKED: Final = b"blocked"
 _UNDECODABLE: Final = b"undecodable"
-_HIDDEN: Final = b"hidden"  # the bucket of unfinished jobs that workers of earlier versions do not claim
+_OF_FORMAT: Final = b"format %d"  # the bucket of the unfinished jobs that need a worker of this storage format
 # A record without any of these fields is only in the bucket of its state, so it need not be decoded.
 _BUCKET_FIELDS: Final = re.compile(b"owner|wakes_ms|declined_by|\xa6format")  # A6 begins a string of six bytes
 
@@ -97,8 +97,9 @@ class JobIndex:
             return store.blocked_reason, waiting + counts["blocked"]
         if store.stall_reason and due:
             return store.stall_reason, due + counts["blocked"]
-        if store.has_only_earlier_workers and _HIDDEN in self._buckets:
-            return NEEDS_LATER_WORKER, len(self._buckets[_HIDDEN])
+        later_formats = range(store.worker_format + 1, JOB_FORMAT + 1)
+        if hidden := sum(len(self._buckets.get(_OF_FORMAT % number, ())) for number in later_formats):
+            return NEEDS_LATER_WORKER, hidden
         declined = [*self._buckets.get(_BLOCKED, ()), *self._buckets.get(_UNDECODABLE, ())]
         record = read_record(self._jobs[declined[0]].value) if declined else None
         if record is None:
@@ -264,7 +265,7 @@ class JobIndex:
             else:
                 del self._due_times[position - 1]
         if record.is_hidden and not record.has_ended:
-            buckets += (_HIDDEN,)
+            buckets += (_OF_FORMAT % record.format,)
         if not record.owner:
             return buckets
         if not record.has_ended:

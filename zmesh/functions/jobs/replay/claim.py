@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from zmesh.errors import MinorityPartition, NetworkError
 from zmesh.functions.jobs.records import (
-    JOB_FORMAT,
+    FORMAT_5,
     MAX_OBSTACLE_CHARS,
     JobRecord,
     is_same_claim,
@@ -35,7 +35,7 @@ class Claim:
 
     Every write is conditional on the revision of the job's open key (the fence), so nothing changes once another worker
     has claimed the job. That key is also rewritten under the same claim, when the job is cancelled or first needs
-    format 5. A write that finds this moves the fence, and is repeated.
+    a later format. A write that finds this moves the fence, and is repeated.
 
     Writes wait for as long as the store is unavailable. Once a job is cancelled, its status is no longer written.
     """
@@ -151,9 +151,9 @@ class Claim:
         return False
 
     def require_format_5(self) -> None:
-        """Hide the job from workers of earlier versions, with the next write."""
-        if self.record.format < JOB_FORMAT:
-            self.update(format=JOB_FORMAT)
+        """Hide the job from workers of the formats 3 and 4, with the next write."""
+        if self.record.format < FORMAT_5:
+            self.update(format=FORMAT_5)
 
     async def stop_on_error(self, request: Awaitable[T]) -> T:
         """Await a request to the store. Its error must not reach the job's code."""

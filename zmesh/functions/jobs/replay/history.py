@@ -33,6 +33,7 @@ class OperationKind(enum.StrEnum):
     SLEEP = "sleep"
     SPAWN = "spawn"
     CHILD = "child"  # a wait for the result of another job
+    TIMER = "timer"  # one of asyncio that has expired
     SCOPE = "scope"  # the whole scope
 
 
@@ -83,6 +84,11 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     def needs_format_5(self) -> bool:
         """Whether a worker of an earlier version, which sees only results, could take another path."""
         return self.outcome not in (EntryOutcome.RESULT, EntryOutcome.OPEN, EntryOutcome.REWOUND)
+
+    @property
+    def needs_format_6(self) -> bool:
+        """Whether a worker of format 5 would miss something in this entry that decides the job's path."""
+        return self.step.kind == OperationKind.TIMER
 
     @property
     def key(self) -> str:

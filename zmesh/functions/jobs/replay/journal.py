@@ -7,8 +7,12 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
+import msgspec
+
 from zmesh.errors import MessageTooLarge
 from zmesh.functions.jobs.diagnostics.timeline import Timeline
+from zmesh.functions.jobs.records import JOB_FORMAT
+from zmesh.functions.jobs.replay.arguments import JOB_DEFAULTS
 from zmesh.functions.jobs.replay.claim import Claim
 from zmesh.functions.jobs.replay.history import (
     JOB_EVENT,
@@ -30,6 +34,12 @@ DATA_BYTES_TOLERANCE: Final = 256 * KIB  # the stored ``data_bytes`` may lag by 
 BATCH_OPERATIONS: Final = MAX_TXN_OPERATIONS - 8  # leaves room for the status and the timeline
 BATCH_BYTES: Final = 256 * KIB  # of a transaction, unless one value is larger
 STATUS_INTERVAL_S: Final = 0.2  # between two writes that nobody waits for
+# A caller of an earlier version that retries a job makes it visible to workers of format 5 again, and those check no
+# format number. They do decline a job whose stored defaults they cannot decode. So in format 6, the value of
+# ``JOB_DEFAULTS`` is an array of five: four elements with an argument that no function has, and the real value.
+FORMAT_6_GUARD: Final = msgspec.msgpack.encode(
+    [{}, msgspec.msgpack.encode({"this job needs zmesh 0.6 or later": None}), [], b"", None]
+)[:-1]
 
 Write = Put | Delete
 
@@ -66,6 +76,8 @@ class JobJournal:
         self._lifecycle = lifecycle
         self._refresh_status = refresh_status
         self._steps = 0
+        self._defaults = b""  # the value of ``JOB_DEFAULTS``, without the guard
+        self._is_format_6 = False
         self._timeline = Timeline(prefix)
         self._entries: dict[str, dict[str, Entry]] = {}  # by scope and key, for the scopes that may run (again)
         self._groups: deque[Group] = deque()
@@ -102,10 +114,17 @@ class JobJournal:
                 self.keys[stored.key] = entry.step
                 self._timeline.add(stored.key, entry.step, len(stored.value))
                 self._steps += 1
+        self._defaults = others.pop(JOB_DEFAULTS, b"")
+        if self._defaults.startswith(FORMAT_6_GUARD):
+            self._defaults = msgspec.msgpack.decode(self._defaults.removeprefix(FORMAT_6_GUARD), type=bytes)
+            self._is_format_6 = True
+            self._claim.update(format=JOB_FORMAT)
+        if self._defaults:
+            others[JOB_DEFAULTS] = self._defaults
         return others
 
     def decode_entries(self, data: Sequence[KeyValue]) -> list[Entry]:
-        """Those of format 5."""
+        """Those of format 5 or later."""
         prefixes = self.prefix + JOB_STEP, self.prefix + JOB_EVENT
         entries = (decode_entry(stored.value) for stored in data if stored.key.startswith(prefixes))
         return [entry for entry in entries if entry.name]
@@ -144,6 +163,8 @@ class JobJournal:
             self._entries.setdefault(entry.scope, {})[name] = entry
         if entry.needs_format_5:
             self._claim.require_format_5()
+        if entry.needs_format_6:
+            self.require_format_6()
         record = self._claim.record
         if record.crashes and entry.outcome is not EntryOutcome.OPEN:
             self._claim.update(crashes=0)
@@ -151,7 +172,18 @@ class JobJournal:
             self._claim.update(data_bytes=self.data_bytes)
         return Put(self.prefix + name, value)
 
+    def require_format_6(self) -> None:
+        """Keep workers of earlier formats from running the job. Call this before adding what they would misread."""
+        if not self._is_format_6:
+            self._is_format_6 = True
+            self._claim.update(format=JOB_FORMAT)
+            self.add(self.put_value(JOB_DEFAULTS, self._defaults))
+
     def put_value(self, name: str, value: bytes) -> Put:
+        if name == JOB_DEFAULTS:
+            self._defaults = value
+            if self._is_format_6:
+                value = FORMAT_6_GUARD + msgspec.msgpack.encode(value)
         self.keys[self.prefix + name] = None
         self.data_bytes += len(value)
         return Put(self.prefix + name, value)
