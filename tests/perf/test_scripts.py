@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from tests.released.surface import RELEASES
+from tests.released.releases import RELEASES
 from tests.support.real_fixtures import source_of
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))

@@ -25,10 +25,11 @@ def unpack(tmp_path, monkeypatch):
                 else:
                     path.write_bytes(archive.extractfile(member).read())
                 path.chmod(member.mode)
-        for addresses in tmp_path.glob("*/nodes/*/addresses"):
+        if list(tmp_path.glob("*/nodes/*/addresses")):
             assert Keystore(tmp_path, MESH).remembered() == ("tcp://127.0.0.1:30975",)
-            addresses.unlink()  # it would be dialled, and anybody may have that port
-        assert list(tmp_path.rglob("addresses")) == []
+        # A node would dial the stored addresses, and any program may be listening on those ports.
+        for addresses in tmp_path.rglob("addresses"):
+            addresses.unlink()
         real = time.time_ns
         ahead_ns = (int(max(member.mtime for member in members)) + days * DAY_S) * 10**9 - real()
         monkeypatch.setattr(time, "time_ns", lambda: real() + ahead_ns)

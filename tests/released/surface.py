@@ -27,7 +27,6 @@ import msgspec
 import zmesh
 from zmesh.tools import cli, node
 
-RELEASES = [Path(__file__).with_name(commit) for commit in ("3bc55f2", "380d5272", "24b7f1a7")]  # the oldest first
 PUBLIC = (
     "zmesh",
     "zmesh.errors",
@@ -187,6 +186,14 @@ def operations() -> dict[str, list[str]]:
     }
 
 
+def client_messages() -> dict[str, list[str]]:
+    """The fields and enum values of each message between an attached client and its node."""
+    from zmesh.node.clients import messages
+
+    kinds = ("ClientHello", "Request", "ClientCredit", "Cancel", "NodeReply", "Failure")
+    return {name: list(_fields(getattr(messages, name))) for name in kinds}
+
+
 def loggers() -> dict[str, list[str]]:
     package = Path(zmesh.__file__).parent
     sources = [path for folder in ("", "patterns", "tools") for path in (package / folder).rglob("*.py")]
@@ -194,7 +201,7 @@ def loggers() -> dict[str, list[str]]:
     return {"zmesh": sorted(found)}
 
 
-LISTS = {each.__name__: each for each in (options, prompt, variables, routes, operations, loggers)}
+LISTS = {each.__name__: each for each in (options, prompt, variables, routes, operations, client_messages, loggers)}
 
 
 def surface() -> dict[str, object]:

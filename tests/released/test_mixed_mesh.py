@@ -1,4 +1,4 @@
-"""A node of the last release and one of today work together, in both directions."""
+"""A node of a release and one of today work together, in both directions."""
 
 import asyncio
 import json
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.released import peer
-from tests.released.surface import RELEASES
+from tests.released.releases import COMMITS_WITH_JOBS
 from tests.support.processes import start
 from tests.support.real_fixtures import source_of
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop
@@ -27,9 +27,10 @@ def expected_from(node_id):
 
 
 @pytest.mark.parametrize("ephemeral", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("commit", COMMITS_WITH_JOBS)
 @in_loop
-async def test_a_node_of_the_last_release_works_in_todays_mesh(tmp_path: Path, ephemeral):
-    source = source_of(RELEASES[-1].name, tmp_path)
+async def test_a_released_node_works_in_todays_mesh(tmp_path: Path, commit, ephemeral):
+    source = source_of(commit, tmp_path)
     async with Mesh(tmp_path / "new") as mesh, asyncio.timeout(2 * PATIENCE_S):
         new = peer.Peer(await mesh.node("new"), "old")
         await new.offer()
@@ -40,7 +41,9 @@ async def test_a_node_of_the_last_release_works_in_todays_mesh(tmp_path: Path, e
             assert imported.decode().startswith(str(source))
             assert await new.use() == expected_from("old")
             candidates = node_of(new.network).state_host.weak.shard_map.find_candidates()
-            assert [each.node for each in candidates] == ["new", "old"], "both versions must place shards alike"
+            # 24b7f1a7 does not know ephemeral machines, and so stores shards on them.
+            holders = ["new"] if ephemeral and commit != "24b7f1a7" else ["new", "old"]
+            assert [each.node for each in candidates] == holders, "both versions must place shards alike"
             assert json.loads(await asyncio.to_thread(old.stdout.readline)) == expected_from("new")
         finally:
             old.kill()

@@ -19,7 +19,8 @@ import pytest
 import zmesh
 import zmesh.security
 from tests.released.pickles import contents
-from tests.released.surface import PUBLIC, RELEASES, public_names
+from tests.released.releases import RELEASES
+from tests.released.surface import PUBLIC, public_names
 
 pytestmark = pytest.mark.computes
 

@@ -1,4 +1,4 @@
-"""The Raft replicas of the last release's homes, and its nodes beside a replica that another node has taken over."""
+"""The Raft replicas in the homes of 24b7f1a7, and its nodes beside a replica that another node has taken over."""
 
 import asyncio
 import sys
@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.surface import RELEASES
 from tests.state.real.test_hosting import plan, replicas_on
 from tests.support.processes import start
 from tests.support.real_fixtures import source_of
@@ -52,7 +51,7 @@ pytestmark = pytest.mark.slow
 async def test_one_node_opens_a_home_that_had_three_voters(tmp_path: Path):
     home = tmp_path / "home"
     command = [sys.executable, "-P", "-c", HEAD + THREE_VOTERS, str(home), config(home, None).mesh_name]
-    old = start(command, source_of(RELEASES[-1].name, tmp_path))
+    old = start(command, source_of("24b7f1a7", tmp_path))
     try:
         assert await asyncio.to_thread(old.stdout.readline)
     finally:
@@ -67,8 +66,8 @@ async def test_one_node_opens_a_home_that_had_three_voters(tmp_path: Path):
 
 
 @in_loop
-async def test_a_node_of_the_last_release_uses_a_replica_that_was_taken_over(tmp_path: Path):
-    source = source_of(RELEASES[-1].name, tmp_path)
+async def test_a_node_of_24b7f1a7_uses_a_replica_that_was_taken_over(tmp_path: Path):
+    source = source_of("24b7f1a7", tmp_path)
     async with Mesh(tmp_path / "new") as mesh, asyncio.timeout(2 * PATIENCE_S):
         owner = await mesh.node("desk")
         second = await mesh.node("desk/2")

@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from tests.released.surface import LISTS, PUBLIC, RELEASES, names, public_names
+from tests.released.releases import RELEASES
+from tests.released.surface import LISTS, PUBLIC, names, public_names
 
 pytestmark = pytest.mark.computes
 

@@ -163,6 +163,12 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     supports_session_keys: bool = False  # it decrypts sealed messages that share a session key
     supports_durable_spans: bool = False  # it accepts durable messages in spans, and their outcomes in ranges
 
+    @property
+    def is_truncated(self) -> bool:
+        """Whether a node older than 0.4 has forwarded this record, and dropped the fields that it does not know."""
+        version = self.software.rpartition(" ")[2]
+        return bool(version) and not version.startswith(("0.1.", "0.2.", "0.3.")) and not self.supports_rulings
+
     def changed(self, **changes: Unpack[RecordChanges]) -> NodeRecord:
         """The next version, with these changes."""
         return replace(self, version=self.version + 1, **changes)

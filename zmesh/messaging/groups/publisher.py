@@ -27,7 +27,6 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import ATTACHMENT_BYTES, GROUP_NAME_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES
 from zmesh.base.model import AgentMessage, MessagePriority, MessageState, MessageType, MissedMessages
 from zmesh.base.records import MAX_QUEUES, NodeRecord
-from zmesh.base.version import __version__
 from zmesh.base.wildcards import is_pattern, name_error
 from zmesh.errors import MessageTooLarge, NetworkError, UsageError
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
@@ -636,9 +635,7 @@ class Groups:
         )
 
     def _max_unicast_bytes_of(self, record: NodeRecord) -> int:
-        """A node of an earlier version that passes a record on leaves out the fields that it does not know."""
-        is_shortened = not record.supports_rulings and record.software.endswith(f" {__version__}")
-        return self._runtime.max_message_bytes if is_shortened else record.max_unicast_bytes
+        return self._runtime.max_message_bytes if record.is_truncated else record.max_unicast_bytes
 
     def _connect_all(self, *, is_in_groups: bool) -> None:
         for record, address in self._peers.values():
