@@ -89,6 +89,9 @@ def load_application(specs: Sequence[str]) -> Application:
     An object or a lifespan that is reached in several ways is started once. The middleware of each module applies to
     the functions of all modules.
     """
+    from zmesh.functions.decorator import declared_schedules
+
+    declared_schedules.clear()
     definitions = []
     lifespans: dict[Lifespan, None] = {}
     middleware: dict[Middleware, None] = {}
@@ -103,6 +106,7 @@ def load_application(specs: Sequence[str]) -> Application:
         _warn_of_undeclared_lifespan(module)
         middleware.update(dict.fromkeys(_middleware(module)))
     definitions = [replace(each, middleware=tuple(middleware)) for each in definitions]
+    _warn_of_unserved_schedules(definitions)
     return Application(tuple(definitions), tuple(lifespans))
 
 
@@ -229,6 +233,24 @@ def _warn_of_undeclared_lifespan(module: ModuleType) -> None:
         return
     if list(inspect.signature(function).parameters) == ["network"]:
         _log.warning("%s.lifespan() is not run: decorate it with @zmesh.lifespan", module.__name__)
+
+
+def _warn_of_unserved_schedules(definitions: Sequence[AgentDefinition]) -> None:
+    """This is no error, because a module may import a function only to spawn its jobs on other nodes."""
+    from zmesh.functions.decorator import declared_schedules, function_options_of
+
+    served = {id(function_options_of(each.handler)) for each in definitions if each.is_function}
+    declared = declared_schedules.copy()
+    served_names = {(module, name) for (module, name, _), options in declared.items() if id(options) in served}
+    for (module, name, schedule), options in declared.items():
+        if id(options) in served:
+            continue
+        if (module, name) in served_names:
+            reason = "will never run, because a function has only one schedule: define a function for each"
+        else:
+            remedy = f"assign it to a name in {module}" if "<" in name else f"add --agent {module}:{name.split('.')[0]}"
+            reason = f"will never run unless it is served elsewhere, because --agent does not serve it: {remedy}"
+        _log.warning("the schedule %r of %s.%s %s", schedule, module, name, reason)
 
 
 def _is_marked(value: object) -> bool:

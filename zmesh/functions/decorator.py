@@ -43,6 +43,9 @@ class FunctionOptions(NamedTuple):
 
 JOB_OPTIONS: Final = FunctionOptions._fields[FunctionOptions._fields.index("retries") :]  # they need ``durable``
 
+# The options of each scheduled function, by its module, name and schedule. ``zmesh-node`` reports the unserved ones.
+declared_schedules: Final[dict[tuple[str, str, str], FunctionOptions]] = {}
+
 
 @overload
 def function(marked: Marked, /) -> Marked: ...
@@ -94,7 +97,8 @@ def function(
     - ``retries``: how often a job is retried after an exception that is not in ``raises``. Retries use exponential
     backoff from 1 s to 5 minutes.
     - ``time_limit_s``: how long one attempt of a job may take, unless the job has a limit of its own.
-    - ``schedule``: a cron expression such as ``"30 2 * * *"``. Each occurrence starts one job in the whole mesh.
+    - ``schedule``: a cron expression such as ``"30 2 * * *"``, or an interval such as ``"@every 90m"``. Each
+    occurrence starts one job in the whole mesh.
     - ``timezone``: the IANA time zone of the schedule. The default is UTC.
     - ``rate_limit``: how often jobs may start in the whole mesh, such as ``"60/minute"``.
     - ``concurrency_key``: a parameter such as ``"customer"``, a field such as ``"order.customer"``, or a tuple of them.
@@ -123,11 +127,16 @@ def function(
         if not callable(inner) or inspect.isclass(inner):
             advice = f": write @zmesh.function(name={inner!r:.100})" if isinstance(inner, str) else ""
             raise UsageError(f"@zmesh.function decorates a function, not {inner!r:.100}{advice}")
+        own_options = options._replace()  # The copy identifies this function, even if the decorator is reused.
+        if schedule is not None:
+            named = inner.func if isinstance(inner, partial) else inner
+            own_name = getattr(named, "__qualname__", type(named).__qualname__)
+            declared_schedules[named.__module__, own_name, str(schedule)] = own_options
         try:
-            setattr(inner, OPTIONS_ATTRIBUTE, options)
+            setattr(inner, OPTIONS_ATTRIBUTE, own_options)
         except AttributeError:  # a bound method or a built-in function takes no attributes
             inner = partial(inner)
-            setattr(inner, OPTIONS_ATTRIBUTE, options)
+            setattr(inner, OPTIONS_ATTRIBUTE, own_options)
             return inner
         return target
 

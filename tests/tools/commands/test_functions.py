@@ -14,7 +14,7 @@ import zmesh
 from tests.tools.programs import node_here, run_here, run_via_node
 from zmesh.functions.signatures import Signature
 from zmesh.tools.framework.value_parser import arguments_of, parse_assignment
-from zmesh.tools.node_agents import load_definitions
+from zmesh.tools.node_agents import load_application, load_definitions
 
 SHOP = '''
 from collections.abc import Iterator
@@ -168,6 +168,43 @@ def test_module_that_offers_nothing_says_why(tmp_path, file, text, spec, said):
     (tmp_path / file).write_text(text)
     with pytest.raises(zmesh.ConfigurationError, match=said):
         load_definitions(spec)
+
+
+TASKS = """
+import zmesh
+daily = zmesh.function(durable=True, schedule="@daily")
+
+@daily
+def sweep() -> None: ...
+
+class Store:
+    @daily
+    def compact(self) -> None: ...
+"""
+SWEEP = "add --agent users_tasks:sweep"
+STORE = "add --agent users_tasks:Store"
+
+
+@pytest.mark.parametrize(
+    ("source", "specs", "remedies"),
+    [
+        ("from users_tasks import sweep", [], [SWEEP, STORE]),
+        ("import users_tasks", ["users_tasks:Store"], [SWEEP]),
+        ("from users_tasks import sweep\n__all__ = ['sweep']", [], [STORE]),
+        ("import users_tasks", ["users_tasks:sweep", "users_tasks:Store"], []),
+        (
+            "for each in '@daily', '@hourly': zmesh.function(durable=True, schedule=each)(share)",
+            [],
+            ["define a function for each"],
+        ),
+    ],
+)
+@pytest.mark.usefixtures("forgetting_imports")
+def test_a_schedule_that_is_not_served_is_reported(tmp_path, caplog, source, specs, remedies):
+    (tmp_path / "users_tasks.py").write_text(TASKS)
+    (tmp_path / "users_shop.py").write_text(SHOP + source)
+    load_application(["users_shop", *specs])
+    assert [each.rpartition(": ")[2] for each in caplog.messages] == remedies
 
 
 # -- values as people type them ----------------------------------------------------------------------------------------

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, tzinfo
-from difflib import get_close_matches
+from contextlib import suppress
+from datetime import UTC, datetime
 from typing import Annotated, Final
-from zoneinfo import ZoneInfo, available_timezones
 
 import msgspec
 from cronsim import CronSim, CronSimError
@@ -13,51 +12,49 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from zmesh.errors import UsageError
+from zmesh.functions.jobs.cron_syntax import FORMAT, cron_fields, interval_ms_of, pitfalls_of, zone_of
 
 DAY_MS: Final = 24 * 3600 * 1000
-FIELDS_WITH_SECONDS: Final = 6
 MAX_SPANS: Final = 32  # each outage or clock step adds one
 MAX_COUNTED_SKIPS: Final = 1000  # of one gap: counting blocks the event loop
-_ALIASES: Final = {
-    "@hourly": "0 * * * *",
-    "@daily": "0 0 * * *",
-    "@midnight": "0 0 * * *",
-    "@weekly": "0 0 * * 0",
-    "@monthly": "0 0 1 * *",
-    "@yearly": "0 0 1 1 *",
-    "@annually": "0 0 1 1 *",
-}
-_FORMAT: Final = "write 'MINUTE HOUR DAY MONTH WEEKDAY', such as '30 2 * * MON-FRI', or an alias such as '@daily'"
 
 
 class Cron:
-    """A cron expression in a time zone. Times are in ms since the epoch. Raises ``UsageError``."""
+    """A cron expression in a time zone, or a fixed interval. Times are in ms since the epoch. Raises ``UsageError``."""
 
     def __init__(self, expression: object, timezone: object) -> None:
         if not isinstance(expression, str):
-            raise UsageError(f"schedule={expression!r:.100} must be a string: {_FORMAT}")
+            raise UsageError(f"schedule={expression!r:.100} must be a string: {FORMAT}")
         self.expression = " ".join(expression.split())
-        self._zone = _zone_of(timezone)
+        self._zone = zone_of(timezone)
         self.timezone = str(self._zone)
-        fields = _ALIASES.get(self.expression.lower(), self.expression).split()
+        self.warnings: list[str] = []
+        self._interval_ms = interval_ms_of(self.expression)
+        if self._interval_ms is not None:
+            if self._zone is not UTC:
+                raise UsageError(f"timezone has no effect on the interval {expression!r:.100}: omit it")
+            return
+        fields = cron_fields(self.expression)
+        self.warnings = [f"schedule={self.expression!r:.100} {pitfall}" for pitfall in pitfalls_of(fields)]
         # cronsim applies its rules for daylight saving time only to five fields, so the seconds are added here.
-        seconds = fields.pop(0) if len(fields) == FIELDS_WITH_SECONDS else "0"
-        self._minutes = " ".join(fields)
-        try:
-            self._seconds = sorted(CronSim(f"{seconds} * * * * *", datetime.fromtimestamp(0, UTC)).seconds)
-            self.next_after(DAY_MS)
-        except CronSimError as error:
-            reason = str(error).lower()
-            raise UsageError(f"schedule={expression!r:.100} is not a cron expression ({reason}): {_FORMAT}") from None
+        self._minutes = " ".join(fields[1:])
+        self._seconds = sorted(CronSim(f"{fields[0]} * * * * *", datetime.fromtimestamp(0, UTC)).seconds)
+        self.next_after(DAY_MS)
 
     def next_after(self, time_ms: int) -> int:
-        """The first occurrence after a time."""
-        for minute in CronSim(self._minutes, datetime.fromtimestamp(time_ms // 1000 - 60, self._zone)):
-            minute_s = int(minute.timestamp())
-            for second in self._seconds:
-                if (minute_s + second) * 1000 > time_ms:
-                    return (minute_s + second) * 1000
-        raise UsageError(f"schedule={self.expression!r:.100} matches no date: check its day, month and weekday")
+        """The first occurrence after a time. Intervals count from the epoch, so all workers agree on them."""
+        if self._interval_ms is not None:
+            return (time_ms // self._interval_ms + 1) * self._interval_ms
+        with suppress(CronSimError):  # Each field is valid, so this is a date such as 30 February.
+            for minute in CronSim(self._minutes, datetime.fromtimestamp(time_ms // 1000 - 60, self._zone)):
+                minute_s = int(minute.timestamp())
+                for second in self._seconds:
+                    if (minute_s + second) * 1000 > time_ms:
+                        return (minute_s + second) * 1000
+        raise UsageError(
+            f"schedule={self.expression!r:.100} matches no date, so it would never run: check its day, month and "
+            "weekday. The last day of a month is 'L'"
+        )
 
     def latest(self, now_ms: int) -> int:
         """The last occurrence that is not after a time; 0 if there is none.
@@ -87,23 +84,6 @@ class Cron:
             if after_ms >= before_ms:
                 return count
         return MAX_COUNTED_SKIPS
-
-
-def _zone_of(name: object) -> tzinfo:
-    text = str(name).strip()
-    if name is None or text.upper() == "UTC":
-        return UTC
-    try:
-        if text != "localtime":  # it differs between machines
-            return ZoneInfo(text)
-    except (KeyError, ValueError, OSError):
-        pass
-    known = {each.lower(): each for each in sorted(available_timezones() - {"localtime"})}
-    if not known:
-        raise UsageError(f"timezone={name!r:.100} needs the time zone database: run 'pip install tzdata'")
-    similar = get_close_matches(text[:100].lower(), [each for each in known if "/" in each], n=1)
-    example = known[similar[0]] if similar else "Europe/Berlin"
-    raise UsageError(f"timezone={name!r:.100} is not a time zone: use an IANA name such as {example!r}")
 
 
 class ScheduleState(Struct, frozen=True, omit_defaults=True):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 import re
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
@@ -14,6 +15,7 @@ from zmesh.functions.jobs.options import checked_time_limit
 from zmesh.functions.signatures import Signature
 from zmesh.functions.values.canonical import canonical
 
+logger = logging.getLogger("zmesh.jobs")
 MAX_RATE_PER_S: Final = 1000  # each start of a second has a key in the store
 MAX_PER_KEY: Final = 1000  # the work for each change of a key's jobs grows with its limit
 _RATE: Final = re.compile(r"([1-9][0-9]{0,8}) *(?:/| per ) *([1-9][0-9]{0,3})? *([a-z]+)")
@@ -95,6 +97,8 @@ def _checked_cron(options: FunctionOptions, signature: Signature) -> Cron | None
     for parameter in signature.parameters:
         if parameter.default is parameter.empty:
             raise UsageError(f"a schedule passes no arguments: give the parameter {parameter.name} a default")
+    for warning in cron.warnings:
+        logger.warning("%s: %s", signature.name, warning)
     return cron
 
 

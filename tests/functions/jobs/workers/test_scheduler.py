@@ -167,3 +167,15 @@ async def test_nothing_uses_the_store_while_nothing_is_due(mesh, monkeypatch):
 def test_schedules_and_limits_hold_under_every_fault(seed):
     outcome = run_trial(draw_scenario(SchedulingSubject.settings, seed), SchedulingSubject)
     assert not outcome.is_failure, outcome.failure
+
+
+@simulated
+async def test_the_interval_that_a_warning_recommends_runs_evenly(mesh, caplog):
+    runs = asyncio.Queue()
+    node = await mesh.node("worker")
+    await (await node.serve(scheduled(runs, "*/7 * * * * *"))).close()
+    assert "tick: schedule='*/7 * * * * *' does not run every 7 seconds" in caplog.text
+    await node.serve(scheduled(runs, "@every 7s"))
+    starts = [(await runs.get()).start_ms for _ in range(10)]
+    starts.append((await node.jobs.schedules())[0].next_ms)
+    assert [each - starts[0] for each in starts] == [*range(0, 77_000, 7000)]
