@@ -1,4 +1,4 @@
-"""Formats 4 and 5, as 991073b9 wrote them: ordered job histories, schedules, limits, and the machine's name and replica.
+"""Formats 4 and 5, as 991073b9 wrote them: job histories, schedules, limits, and the machine's name and replica.
 
 The archive has the home of a node that was killed, and a backup from just before that. When it was written, the steps
 waited, raced and failed. Here they all succeed at once, so only the recorded history leads to the expected results.
