@@ -1,0 +1,44 @@
+"""Today's version differs from every released one, because pip does not replace a package of the same version."""
+
+import re
+from pathlib import Path
+
+import pytest
+from packaging.version import Version
+
+import zmesh
+from tests.released.releases import RELEASES, VERSIONS
+from zmesh.base.records import NodeRecord
+
+pytestmark = pytest.mark.computes
+
+ROOT = Path(__file__).parents[2]
+ALL_VERSIONS = [*VERSIONS.values(), zmesh.__version__]
+
+
+def test_each_version_is_higher_than_all_released_before_it():
+    versions = [Version(each) for each in ALL_VERSIONS]
+    assert versions == sorted(set(versions)), "raise the version in zmesh/base/version.py"
+
+
+def test_every_recorded_release_has_a_version():
+    assert {path.parent for path in Path(__file__).parent.glob("*/surface.json")} == set(RELEASES)
+
+
+@pytest.mark.parametrize("page", ["CHANGELOG.md", "docs/upgrading.md"])
+def test_each_version_after_the_first_has_one_section(page):
+    text = (ROOT / page).read_text(encoding="utf-8")
+    sections = re.findall(r"^## (?:Upgrading to )?(\d+\.\d+)", text, re.MULTILINE)
+    expected = [version.rpartition(".")[0] for version in reversed(ALL_VERSIONS[1:])]
+    assert sections[: len(expected)] == expected
+
+
+@pytest.mark.parametrize(
+    ("version", "has_later_fields"),
+    [("", False), ("0.1.0", False), ("0.2.0", False), ("0.3.0", False), ("0.4.0.dev0", True), ("0.10.0", True)],
+)
+def test_a_truncated_record_is_recognized_whichever_version_reads_it(version, has_later_fields):
+    fields = ("desk", 1, 1, (), b"", (), 1, 2, 3, 4)
+    software = f"zmesh-agents {version}"
+    assert NodeRecord(*fields, software=software).is_truncated == has_later_fields
+    assert not NodeRecord(*fields, software=software, supports_rulings=True).is_truncated
