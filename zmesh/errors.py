@@ -172,6 +172,7 @@ class MinorityPartition(PeerError):
     """
 
     lacks_room: bool = False  # voters could not store this large write; each try hinders other strong calls
+    has_user_timeout: bool = False  # the call had an explicit ``timeout_s``, so a job does not wait and repeat it
 
 
 class LockLost(PeerError):

@@ -26,6 +26,7 @@ from zmesh.base.extras import install_advice
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError
 
+REQUEST_TIMEOUT_S = 30.0
 DEFAULT_MESH = "default"
 DEFAULT_HOME = Path("~/.zmesh")
 JOINED_LAST = ".joined"  # the file in the home directory with the name of the mesh that was joined last
@@ -114,7 +115,7 @@ class NetworkConfig:
     timings: Timings | None = None  # replaces the timings of the preset
     window_bytes: int = 4 * MIB  # backpressure: how many unhandled bytes each peer may send to this node
     max_message_bytes: int = 64 * MIB  # use the same on all nodes: a larger message ends the session with its sender
-    request_timeout_s: float = 30.0  # for requests without a ``timeout_s``
+    request_timeout_s: float = REQUEST_TIMEOUT_S  # for requests without a ``timeout_s``
     handler_concurrency: int = 1024  # how many handlers of an agent may run at a time; further messages wait
     durable_limit_bytes: int = _unless_set(1024 * MIB)  # size of the durable outbox; when it is full, sends fail
     durable_inbox_limit_bytes: int = _unless_set(1024 * MIB)  # size of the durable inbox; when full, senders wait

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
+from math import inf
 from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
 
 from zmesh.base.config import NetworkConfig
@@ -108,6 +109,10 @@ class BaseClientRemote(BaseRemote):
             return await self._dispatcher.perform(request, stub.on_progress)
         except HandlerFailed as failure:
             raise stub.own_error(failure) from None
+
+    def _outage_limit_s(self, elapsed_s: float) -> float:
+        options = self._stub.options
+        return min(options.timeout_s or inf, options.idle_timeout_s or inf) - elapsed_s
 
     async def _names(self) -> list[str]:
         return decode(await self._dispatcher.perform(self._stub.request(Op.PARAMETERS)), type=list[str])

@@ -128,14 +128,19 @@ class JobInvocation(Invocation):
         """Whether the job still runs, and on the current event loop."""
         raise NotImplementedError
 
-    async def retry_call(self, function: str, error: NetworkError, call: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a call that has raised ``error``, for as long as its errors are those of the mesh."""
+    async def retry_call(
+        self, function: str, error: NetworkError, call: Callable[[], Awaitable[T]], limit_s: float
+    ) -> T:
+        """Repeat a call that has raised ``error``, while its errors are those of the mesh, for up to ``limit_s``."""
         raise NotImplementedError
 
     async def spawn(
-        self, function: str, job_id: str | None, payload: bytes, identity: bytes, store_job: StoreJob
+        self, function: str, job_id: str | None, payload: bytes, identity: bytes, store_job: StoreJob, limit_s: float
     ) -> tuple[str, bool]:
-        """Record a spawn. Returns the child's id and whether it is new, as ``store_job(job_id, payload)`` does."""
+        """Record a spawn. Returns the child's id and whether it is new, as ``store_job(job_id, payload)`` does.
+
+        It waits up to ``limit_s`` for the end of an outage.
+        """
         raise NotImplementedError
 
 

@@ -22,10 +22,12 @@ from collections.abc import (
 )
 from contextlib import aclosing
 from functools import partial
+from math import inf
 from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
 
+from zmesh.base.config import REQUEST_TIMEOUT_S
 from zmesh.base.lazy import load
-from zmesh.base.model import Capability, Choice
+from zmesh.base.model import Capability, Choice, NodeStatus
 from zmesh.base.public import exported_from
 from zmesh.errors import (
     HandlerFailed,
@@ -101,10 +103,12 @@ class BaseRemote(RemoteFunction):
             return args
         names: Sequence[str] = ()
         if args and self._signature is None:
+            loop = asyncio.get_running_loop()
+            began = loop.time()
             try:
                 names = await self._names()
             except UnknownAgent as error:
-                names = await self._retry_in_job(error, self._to, self._names)
+                names = await self._retry_in_job(error, self._to, loop.time() - began, self._names)
         info = await self._description() if self._callee.may_need_class_names(args, kwargs) else None
         return self._callee.pack(args, kwargs, names, info)
 
@@ -143,6 +147,23 @@ class BaseRemote(RemoteFunction):
         timeout_s: float | None = options.get("timeout_s", options.get("idle_timeout_s"))
         return self._functions.node().config.request_timeout_s if timeout_s is None else timeout_s
 
+    def _outage_limit_s(self, elapsed_s: float) -> float:
+        """How much longer a job may wait for a worker. Only a timeout that the user has set limits that."""
+        total_s: float = self._given.get("timeout_s", inf)
+        idle_s: float = self._given.get("idle_timeout_s", inf)
+        if "timeout_s" not in self._given and "idle_timeout_s" not in self._given:
+            configured_s = self._functions.node().config.request_timeout_s
+            total_s = inf if configured_s == REQUEST_TIMEOUT_S else configured_s
+        if not RESTARTS_TIMEOUT.get():  # the time that a call of ``map`` has queued does not count
+            total_s -= elapsed_s
+        return min(total_s, idle_s)
+
+    def _shortened(self, options: dict[str, Any], began: float) -> dict[str, Any]:
+        """The options for repeating a call after an outage, which has used a part of its timeout."""
+        if "timeout_s" not in options or RESTARTS_TIMEOUT.get():
+            return options
+        return options | {"timeout_s": max(options["timeout_s"] - (self._functions.clock() - began), MIN_TIMEOUT_S)}
+
     async def _answer(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
         """Make one call."""
         if self._call_refusal:
@@ -170,17 +191,30 @@ class BaseRemote(RemoteFunction):
             else:
                 return self._read(answer.payload)
             if retry_options is None:
-                return await self._retry_in_job(failure, to, partial(self._answer, to, payload, {}))
+                repeat = partial(self._repeat, to, payload, began)
+                return await self._retry_in_job(failure, to, self._functions.clock() - began, repeat)
             options = retry_options
 
-    async def _retry_in_job(self, error: Exception, to: int | Capability, call: Callable[[], Awaitable[R]]) -> R:
+    async def _repeat(self, to: int | Capability, payload: bytes, began: float) -> Any:
+        """Make a call again after an outage."""
+        try:
+            answer = await self._functions.caller().request(
+                to, payload, **self._shortened(self._request_options, began)
+            )
+        except NetworkError as error:
+            raise self._explained(error, to) from None
+        return self._read(answer.payload)
+
+    async def _retry_in_job(
+        self, error: Exception, to: int | Capability, elapsed_s: float, call: Callable[[], Awaitable[R]]
+    ) -> R:
         """Raise the error of a call, unless a job has made it. A job waits while the function has no worker."""
         job = RUNNING_JOB.get()
         if job is None or not (isinstance(to, Capability) and isinstance(error, NetworkError) and job.is_running_here):
             raise error from None
         token = RUNNING_JOB.set(None)  # ``call`` only raises, and the job repeats it
         try:
-            return await job.retry_call(self.name, error, call)
+            return await job.retry_call(self.name, error, call, self._outage_limit_s(elapsed_s))
         finally:
             RUNNING_JOB.reset(token)
 
@@ -191,6 +225,7 @@ class BaseRemote(RemoteFunction):
         options = self._stream_options
         agent = self._functions.caller()
         began = self._functions.clock()
+        has_discovered = False
         while True:
             items = agent.stream(to, payload, **options)
             try:
@@ -199,17 +234,19 @@ class BaseRemote(RemoteFunction):
                         yield self._read(item)
                 return
             except NetworkError as error:
-                is_new = options is self._stream_options and not items.count
-                retry_options = await self._wait_for_worker(error, to, options, began) if is_new else None
+                is_new = not (has_discovered or items.count)
+                retry_options = await self._wait_for_worker(error, to, self._stream_options, began) if is_new else None
                 failure = self._explained(error, to) if retry_options is None else error
             if retry_options is None:
                 if items.count or not isinstance(failure, UnknownAgent):
                     raise failure from None
-                await self._retry_in_job(failure, to, self._check_served)
-            options = retry_options or self._stream_options
+                await self._retry_in_job(failure, to, self._functions.clock() - began, self._check_served)
+            has_discovered = retry_options is not None
+            options = retry_options or self._shortened(self._stream_options, began)
 
     async def _check_served(self) -> None:
-        if not self._functions.catalog.workers(self.name):
+        agents = self._functions.node().registry.agents(self.name)
+        if all(agent.status is NodeStatus.MAINTENANCE for agent in agents):
             raise self._functions.catalog.unknown(self.name)
 
     async def _wait_for_worker(
@@ -336,7 +373,8 @@ class BaseRemote(RemoteFunction):
         payload = await self._pack(args, kwargs)
         job = RUNNING_JOB.get()
         if job is not None and job.is_running_here:
-            job_id, is_new = await job.spawn(self.name, job_id, payload, self._identity(args, kwargs), store_job)
+            identity = self._identity(args, kwargs)
+            job_id, is_new = await job.spawn(self.name, job_id, payload, identity, store_job, self._outage_limit_s(0.0))
         else:
             job_id, is_new = await store_job(job_id, payload)
         return self._job_handle(job_id, is_new=is_new)

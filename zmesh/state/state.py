@@ -53,6 +53,7 @@ from zmesh.state.strong.store import (
     StrongStore,
     StrongValue,
     Transaction,
+    marking_user_timeout,
     transact,
 )
 from zmesh.state.strong.voters import VoterSettings
@@ -176,9 +177,10 @@ class State:
         given = DistributedState(
             state_id=check_state_key(key), agent_id=agent_id, data=data, consistency_level=consistency
         )
-        return await self._level(consistency, timeout_s, Act.WRITE, key).put(
-            given, ttl_s, _checked_seen(key, seen), timeout_s
-        )
+        with marking_user_timeout(timeout_s):
+            return await self._level(consistency, timeout_s, Act.WRITE, key).put(
+                given, ttl_s, _checked_seen(key, seen), timeout_s
+            )
 
     def _sealed(self, key: str, data: bytes, readers: Sequence[str]) -> bytes:
         if self._sealer is None:
@@ -205,12 +207,14 @@ class State:
         Raises ``ConcurrentWrites`` if the key's policy is ``KEEP_ALL`` and there are several values,
         ``MinorityPartition`` as ``put`` does, and ``Refused`` if the value is encrypted for other nodes.
         """
-        found = await self._level(consistency, timeout_s, Act.READ, key).get(check_state_key(key), timeout_s)
+        with marking_user_timeout(timeout_s):
+            found = await self._level(consistency, timeout_s, Act.READ, key).get(check_state_key(key), timeout_s)
         return None if found is None else self._opened(found)
 
     async def delete(self, key: str, *, consistency: ConsistencyLevel = EVENTUAL, timeout_s: float = TIMEOUT_S) -> None:
         """Delete a key. Concurrent writes by other nodes stay. Raises the same errors as ``put``."""
-        await self._level(consistency, timeout_s, Act.WRITE, key).delete(check_state_key(key), timeout_s)
+        with marking_user_timeout(timeout_s):
+            await self._level(consistency, timeout_s, Act.WRITE, key).delete(check_state_key(key), timeout_s)
 
     async def sync(self, state: DistributedState) -> DistributedState:
         """Write a value at its own ``consistency_level``. Returns it with its version, vector clock and replicas.
@@ -281,12 +285,14 @@ class State:
         ``MinorityPartition``, ``LockLost``.
         """
         check_timeout(timeout_s, is_optional=False)
-        return await transact(self._strong, function, timeout_s, fence)
+        with marking_user_timeout(timeout_s):
+            return await transact(self._strong, function, timeout_s, fence)
 
     async def strong_items(self, prefix: str = "", *, timeout_s: float = TIMEOUT_S) -> dict[str, bytes]:
         """All strong keys with a prefix, sorted, with their values. Raises ``MinorityPartition``."""
         check_timeout(timeout_s, is_optional=False)
-        items, _ = await self._strong.items(_checked_prefix(prefix), timeout_s, skip=RESERVED_KEYS)  # such as jobs
+        with marking_user_timeout(timeout_s):
+            items, _ = await self._strong.items(_checked_prefix(prefix), timeout_s, skip=RESERVED_KEYS)  # of jobs
         return {item.key: item.value for item in items if not item.key.startswith(RESERVED_KEYS)}
 
     async def strong_status(self, *, timeout_s: float = TIMEOUT_S) -> StrongStatus:

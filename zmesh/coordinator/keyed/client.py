@@ -42,7 +42,7 @@ from zmesh.messaging.agent import Agent
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.validation import check_seconds
-from zmesh.state.strong.store import ANSWER_S, StrongStore, checked_lock_name, checked_lock_ttl
+from zmesh.state.strong.store import ANSWER_S, StrongStore, checked_lock_name, checked_lock_ttl, marking_user_timeout
 
 __all__ = ["IDLE_S", "Factory", "KeyedAgent", "KeyedAgents"]
 
@@ -131,6 +131,7 @@ class KeyedAgents:
         Without the Raft store it raises ``MinorityPartition``. Apart from that, it is like ``Agent.request``.
         """
         data = _encoded(key)
+        user_timeout_s = timeout_s
         if timeout_s is None:
             timeout_s = self._request_timeout_s
         else:
@@ -167,7 +168,8 @@ class KeyedAgents:
                 used = self._open.pop(key) - size
                 if used or self._queued:
                     self._admit(key, used)
-        return await self._ask(key, slot, request, began, timeout_s, idempotent=idempotent)
+        with marking_user_timeout(user_timeout_s):
+            return await self._ask(key, slot, request, began, timeout_s, idempotent=idempotent)
 
     async def _ask(
         self, key: str, slot: Slot, request: bytes, began: float, timeout_s: float, *, idempotent: bool

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.tasks import is_cancelled
-from zmesh.errors import HandlerFailed, InvalidArguments, MinorityPartition, NetworkError
+from zmesh.errors import HandlerFailed, InvalidArguments, NetworkError
 from zmesh.functions.context import RUNNING_JOB, JobInvocation, Question, StoreJob
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.jobs.diagnostics.attempts import JOB_ATTEMPT, latest_attempt, put_attempt
@@ -38,6 +38,7 @@ from zmesh.functions.jobs.replay.operations import (
     SleepOperation,
     SpawnOperation,
     StepOperation,
+    is_store_outage,
     thread_waiting,
 )
 from zmesh.functions.jobs.replay.scope import SCOPE, Scope
@@ -368,7 +369,7 @@ class Execution(JobInvocation):
             record, "failed", error_type=error_type, error_text=text, traceback=format_traceback(raised)
         )
         writes += attempt_writes
-        if missed or isinstance(error, MinorityPartition):  # no fault of the job, so it does not count
+        if missed or is_store_outage(error):  # no fault of the job, so it does not count
             wakes_ms = self._runtime.wall_ms() + int(OUTAGE_BACKOFF.longest_s * 1000)
             obstacle = "" if missed else encodable(f"the job is waiting to be retried: {error}"[:MAX_TEXT_CHARS])
             waiting = replace(record, state=JobState.QUEUED, wakes_ms=wakes_ms, obstacle=obstacle)
@@ -534,7 +535,7 @@ class Execution(JobInvocation):
         return self._scope().start(InputOperation(question))
 
     async def spawn(
-        self, function: str, job_id: str | None, payload: bytes, identity: bytes, store_job: StoreJob
+        self, function: str, job_id: str | None, payload: bytes, identity: bytes, store_job: StoreJob, limit_s: float
     ) -> tuple[str, bool]:
         scope = self._scope()
         spelling = None
@@ -543,7 +544,7 @@ class Execution(JobInvocation):
             job_id = scope.next_key(child_identity(function, payload))
         else:
             identity = f"id {function}/{job_id}".encode()
-        operation = SpawnOperation(function, identity, spelling, partial(store_job, job_id, payload))
+        operation = SpawnOperation(function, identity, spelling, partial(store_job, job_id, payload), limit_s)
         child: tuple[str, bool] = await scope.start(operation)
         return child
 
@@ -552,9 +553,11 @@ class Execution(JobInvocation):
         result: bytes = await self._scope().start(ChildOperation(path, form, fetch, timeout_s))
         return result
 
-    async def retry_call(self, function: str, error: NetworkError, call: Callable[[], Awaitable[T]]) -> T:
+    async def retry_call(
+        self, function: str, error: NetworkError, call: Callable[[], Awaitable[T]], limit_s: float
+    ) -> T:
         scope = self._scope()
-        outage = Outage(self._attempt, f"its call of {function}")
+        outage = Outage(self._attempt, f"its call of {function}", limit_s)
         try:
             while outage.covers(error) and not self.is_stopped:
                 async with scope.waiting():

@@ -11,8 +11,8 @@ import inspect
 import logging
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import aclosing, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import aclosing, contextmanager, suppress
 from contextvars import ContextVar
 from math import inf
 from types import TracebackType
@@ -410,6 +410,17 @@ TIMEOUT_S: Final[float] = DefaultTimeout(5.0)
 MAX_TTL_S: Final = 10 * 365 * 24 * 3600
 
 
+@contextmanager
+def marking_user_timeout(timeout_s: float | None) -> Iterator[None]:
+    """Set ``has_user_timeout`` on a ``MinorityPartition`` if the user has chosen this timeout."""
+    try:
+        yield
+    except MinorityPartition as error:
+        if timeout_s is not None and not isinstance(timeout_s, DefaultTimeout):
+            error.has_user_timeout = True
+        raise
+
+
 @exported_from("zmesh")
 class Fence(msgspec.Struct, frozen=True):
     """Makes a strong write conditional: it takes effect only while the lock, singleton or keyed agent is still held.
@@ -477,7 +488,8 @@ class StrongValue:
 
     async def item(self) -> KeyValue | None:
         """The value with its version, and the revisions that created it and changed it last."""
-        return await self._client.value(self.key, self._timeout_s)
+        with marking_user_timeout(self._timeout_s):
+            return await self._client.value(self.key, self._timeout_s)
 
     async def put(self, value: bytes, *, ttl_s: float | None = None, fence: Fence | None = None) -> int:
         """Write the value. Returns the store's revision, which grows with every write to any key.
@@ -490,7 +502,8 @@ class StrongValue:
             return (await self._change((), Put(self.key, value), fence)).revision
         deadline = self._client.clock() + self._timeout_s
         while True:
-            lease = (await self._client.grant(_checked_ttl(ttl_s), self._timeout_s, lambda: None)).lease_id
+            with marking_user_timeout(self._timeout_s):
+                lease = (await self._client.grant(_checked_ttl(ttl_s), self._timeout_s, lambda: None)).lease_id
             self._client.held_leases.stop_renewing(lease)
             try:
                 return (await self._change((), Put(self.key, value, lease), fence)).revision
@@ -514,7 +527,8 @@ class StrongValue:
     async def _change(self, compares: tuple[Compare, ...], operation: Operation, fence: Fence | None) -> TxnDone:
         if fence is None and self._fence is not None:
             fence = self._fence()
-        done = await change(self._client, compares, (operation,), self._timeout_s, fence)
+        with marking_user_timeout(self._timeout_s):
+            done = await change(self._client, compares, (operation,), self._timeout_s, fence)
         if done.succeeded:
             _record_writes([self.key])
         return done
@@ -527,7 +541,8 @@ class StrongValue:
         if since is not None and type(since) is not int:
             raise UsageError(f"since= must be a revision, as returned by put(), not {since!r:.80}")
         if since is None:
-            done = await self._client.read((Get(self.key),), self._timeout_s)
+            with marking_user_timeout(self._timeout_s):
+                done = await self._client.read((Get(self.key),), self._timeout_s)
             found = done.answers[0]
             yield found.items[0].value if not isinstance(found, int) and found.items else None
             since = done.revision + 1
@@ -762,9 +777,10 @@ class Lock:
             )
         try:
             async with asyncio.timeout(self._timeout_s or None):  # with 0, still wait for the store's answer
-                while not await self._queue():
-                    # the lease expired while waiting, and the position in the queue with it: queue again
-                    await self.release()
+                with marking_user_timeout(self._timeout_s):
+                    while not await self._queue():
+                        # the lease expired while waiting, and the position in the queue with it: queue again
+                        await self.release()
         except TimeoutError:
             reason = "the Raft store did not respond" if self.is_lost else "the lock did not become free"
             await self.release()

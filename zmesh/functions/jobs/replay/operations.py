@@ -6,7 +6,8 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final
+from math import inf
+from typing import Any, Final, TypeGuard
 
 import msgspec
 
@@ -62,12 +63,21 @@ def thread_waiting(scope: Scope) -> Iterator[None]:
         scope.attempt.slot.count_waiting_thread(-1)
 
 
+def is_store_outage(error: BaseException) -> TypeGuard[MinorityPartition]:
+    """Whether a job waits and tries again if its code lets this error escape."""
+    return isinstance(error, MinorityPartition) and not error.has_user_timeout
+
+
 class Outage:
     """The waits of one call for a mesh that cannot make it right now. The job's status has the reason meanwhile."""
 
-    def __init__(self, attempt: AttemptContext, what: str) -> None:
+    def __init__(self, attempt: AttemptContext, what: str, limit_s: float = inf) -> None:
+        """``limit_s`` is what remains of a timeout that the user has set."""
         self._attempt = attempt
         self._what = what
+        self._deadline = attempt.runtime.clock() + limit_s
+        self._left_s = limit_s
+        self._first_error: NetworkError | None = None
         self._waits = 0
         self._lost_workers = 0
 
@@ -79,9 +89,19 @@ class Outage:
         return isinstance(error, MinorityPartition | UnknownAgent)
 
     async def wait(self, error: NetworkError) -> None:
+        """Pause before the next try. At the limit, raise the first error, which a call outside a job would raise."""
+        self._first_error = self._first_error or error
         self._waits += 1
         self._attempt.set_obstacle(self, f"the job is waiting to retry {self._what}: {error}")
-        await asyncio.sleep(OUTAGE_BACKOFF.pause_s(self._waits))
+        left_s = min(self._left_s, self._deadline - self._attempt.runtime.clock())
+        pause_s = min(OUTAGE_BACKOFF.pause_s(self._waits), left_s)
+        # The pauses are counted as well as the real time, because a replay skips them.
+        self._left_s = left_s - pause_s
+        await asyncio.sleep(pause_s)
+        if self._left_s <= 0:
+            if isinstance(self._first_error, MinorityPartition):
+                self._first_error.has_user_timeout = True
+            raise self._first_error from None
 
     def end(self) -> None:
         self._attempt.clear_obstacle(self)
@@ -137,10 +157,11 @@ class StepOperation(Work):
                     await attempt.journal.flush_shielded()
                 try:
                     return await self._call(scope)
-                except MinorityPartition as error:
-                    async with attempt.slot.waiting():
-                        await outage.wait(error)
                 except Exception as error:
+                    if is_store_outage(error):
+                        async with attempt.slot.waiting():
+                            await outage.wait(error)
+                        continue
                     if failures >= self._step.retries or isinstance(
                         error, (Unstorable, *attempt.context.server.raises)
                     ):
@@ -331,16 +352,22 @@ class SpawnOperation(Work):
     kind = OperationKind.SPAWN
 
     def __init__(
-        self, function: str, identity: bytes, spelling: bytes | None, spawn: Callable[[], Awaitable[tuple[str, bool]]]
+        self,
+        function: str,
+        identity: bytes,
+        spelling: bytes | None,
+        spawn: Callable[[], Awaitable[tuple[str, bool]]],
+        limit_s: float,
     ) -> None:
         self.spelling = spelling
         self.title = function
         self.label = function
         self.identity = b"spawn " + identity
         self._spawn = spawn
+        self._limit_s = limit_s
 
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
-        outage = Outage(scope.attempt, f"the spawn of {self.label}")
+        outage = Outage(scope.attempt, f"the spawn of {self.label}", self._limit_s)
         try:
             while True:
                 try:

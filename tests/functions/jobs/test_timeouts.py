@@ -1,0 +1,160 @@
+"""A timeout that the user has set ends a job's wait during an outage."""
+
+import asyncio
+
+import pytest
+
+import zmesh
+from tests.functions.jobs.test_replay import on_rig
+from tests.functions.jobs.test_resuming import serve
+from zmesh import JobState
+
+pytestmark = pytest.mark.computes
+STRONG = zmesh.ConsistencyLevel.STRONG
+
+
+async def render(seconds: float) -> str:
+    await asyncio.sleep(seconds)
+    return "rendered"
+
+
+async def frames(seconds: float):
+    yield await render(seconds)
+
+
+async def first(items):
+    (item,) = [each async for each in items]
+    return item
+
+
+CALLS = {
+    "call": lambda _, remote: remote(render, timeout_s=8)(6),
+    "stream": lambda _, remote: first(remote(frames, timeout_s=8)(6)),
+    "idle call": lambda _, remote: remote(render, idle_timeout_s=8)(6),
+    "idle stream": lambda _, remote: first(remote(frames, idle_timeout_s=8, timeout_s=99)(6)),
+    "name": lambda _, remote: remote("render", timeout_s=8)(6),
+    "keyword": lambda _, remote: remote("render", timeout_s=8)(seconds=6),
+    "map": lambda _, remote: first(remote(render, timeout_s=8).map([6])),
+    "step": lambda context, remote: context.step(remote(render, timeout_s=8), 6),
+    "spawn": lambda _, remote: remote("render", timeout_s=8).spawn(seconds=6),
+    "wait_for": lambda _, remote: asyncio.wait_for(remote(render)(6), 8),
+}
+
+
+def timed(call, *, is_step=False, delay_s=0.0):
+    """A job that returns the outcome of a call, and how many seconds it took."""
+
+    async def attempt(context: zmesh.Context) -> tuple[str, int]:
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        try:
+            outcome = await call(context, context.network.remote)
+        except (zmesh.NetworkError, TimeoutError) as error:
+            outcome = type(error).__name__
+        return outcome, round(clock() - began)
+
+    async def job(context: zmesh.Context) -> tuple[str, int]:
+        await asyncio.sleep(delay_s)
+        return await (context.step(attempt, context) if is_step else attempt(context))
+
+    return job
+
+
+@pytest.mark.filterwarnings("ignore:timeout_s= applies to calls")
+@pytest.mark.parametrize("is_step", [True, False])
+@pytest.mark.parametrize("how", CALLS)
+@on_rig
+async def test_a_timeout_ends_the_wait_for_a_worker(rig, how, is_step):
+    await rig.start(timed(CALLS[how], is_step=is_step, delay_s=2.0))  # discovery is complete by then
+    assert await rig.do("result", 20.0) == ("TimeoutError" if how == "wait_for" else "UnknownFunction", 8)
+
+
+@on_rig
+async def test_a_configured_request_timeout_ends_the_wait(rig):
+    await rig.start(timed(lambda _, remote: remote(render)(0)), settings={"request_timeout_s": 8})
+    assert await rig.do("result", 20.0) == ("UnknownFunction", 8)
+
+
+@on_rig
+async def test_only_the_time_limit_ends_a_wait_with_the_default_timeout(rig):
+    await rig.start(timed(lambda _, remote: remote(render)(0)), time_limit_s=45)
+    with pytest.raises(zmesh.HandlerFailed, match="TimeLimitExceeded"):
+        await rig.do("result", 50.0)
+
+
+@pytest.mark.parametrize(
+    ("how", "outcome"),
+    [("call", "RequestTimeout"), ("stream", "RequestTimeout"), ("idle call", "rendered"), ("map", "rendered")],
+)
+@on_rig
+async def test_a_worker_that_returns_gets_the_call_with_the_rest_of_its_total_timeout(rig, how, outcome):
+    await rig.start(timed(CALLS[how]))
+    await asyncio.sleep(3.2)
+    await serve(rig.store, frames if how == "stream" else render)
+    result, seconds = await rig.do("result", 20.0)
+    assert result == outcome
+    assert seconds > 8 if outcome == "rendered" else seconds == 8
+
+
+@on_rig
+async def test_a_call_whose_worker_is_lost_raises_that_at_its_timeout(rig):
+    await rig.start(timed(lambda _, remote: remote(render, timeout_s=20)(99)))
+    other = await rig.mesh.node("other", voter=False)
+    await serve(other, render)
+    await asyncio.sleep(6.0)
+    await other.start()
+    outcome, seconds = await rig.do("result", 30.0)
+    assert (outcome, seconds) == ("PeerLost", 20)
+
+
+@on_rig
+async def test_a_replay_reaches_the_fallback_of_a_call_in_the_body(rig):
+    async def job(context: zmesh.Context) -> str:
+        try:
+            await context.network.remote(render, timeout_s=20)(0)
+        except zmesh.UnknownFunction:
+            await context.step(rig.tell, "fallback")
+        return await context.input("Filed?")
+
+    await rig.start(job)
+    await asyncio.sleep(21.0)
+    await rig.restart()
+    await rig.do("answer", "yes")
+    assert (await rig.do("result", 8.0), rig.effects) == ("yes", ["fallback"])
+
+
+STORE_CALLS = {
+    "default": lambda network: network.state.strong("key").get(),
+    "read": lambda network: network.state.strong("key", timeout_s=2).get(),
+    "write": lambda network: network.state.strong("key", timeout_s=2).put(b""),
+    "lease": lambda network: network.state.strong("key", timeout_s=2).put(b"", ttl_s=60),
+    "get": lambda network: network.state.get("key", consistency=STRONG, timeout_s=2),
+    "put": lambda network: network.state.put("key", b"", consistency=STRONG, timeout_s=2),
+    "delete": lambda network: network.state.delete("key", consistency=STRONG, timeout_s=2),
+    "items": lambda network: network.state.strong_items(timeout_s=2),
+    "transact": lambda network: network.state.transact(lambda keys: keys.get("key"), timeout_s=2),
+    "lock": lambda network: network.coordinator.lock("door", timeout_s=12).acquire(),
+    "result": lambda network: network.jobs.get("job", "other").result(2),
+}
+
+
+@pytest.mark.parametrize("how", STORE_CALLS)
+@on_rig
+async def test_a_step_is_repeated_after_an_outage_of_the_store_only_without_a_timeout(rig, how):
+    async def use_store(context: zmesh.Context) -> None:
+        await asyncio.sleep(1.0)
+        await STORE_CALLS[how](context.network)
+
+    async def job(context: zmesh.Context) -> None:
+        await context.step(use_store, context)
+
+    await rig.start(job)
+    await asyncio.sleep(0.5)
+    rig.mesh.kill("store")
+    await asyncio.sleep(15.0)
+    await rig.store.start()
+    rig.job = await rig.store.call(lambda: rig.store.network.jobs.get("job", rig.job.id))
+    if how == "default":
+        await rig.do("result", 30.0)
+    else:
+        assert (await rig.until(JobState.FAILED)).error_type in ("MinorityPartition", "RequestTimeout")
