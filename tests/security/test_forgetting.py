@@ -13,6 +13,7 @@ from zmesh.node.admin.witness import MAX_EPHEMERAL_LOGS, SignedLogs
 from zmesh.security import Enrolment, Keystore, NodeKeys, Verifier, make_request, open_answer
 from zmesh.security import parse_join_string as parse
 from zmesh.security.auditing.verify import Checkpoint
+from zmesh.security.ca.administration import Administration
 from zmesh.security.ca.authority import DAY_MS
 from zmesh.security.ca.former_names import FormerNames
 from zmesh.security.ca.name_reuse import NameReuse
@@ -199,3 +200,29 @@ def test_few_new_names_are_taken_for_former_ones(tmp_path: Path) -> None:
     names = FormerNames(tmp_path)
     names.add((f"old{number}" for number in range(20_000)), now_ms())
     assert sum(names.may_contain(f"new{number}") for number in range(1000)) <= 3
+
+
+def policy_naming(*machines: str) -> bytes:
+    return f'[servers]\nnodes = {["server", *machines]}\nmay.do = "everything"\n'.encode()
+
+
+def test_an_ephemeral_machine_gets_no_name_that_a_policy_mentions(tmp_path: Path) -> None:
+    issuer = Issuer(tmp_path)
+    administration = Administration(issuer.authority, issuer.keystore.rulings(), ["server"])
+
+    def put_policy(*machines: str, is_observed: bool = False) -> None:
+        administration.put_policy(policy_naming(*machines), machines, issuer.now, is_observed=is_observed)
+
+    put_policy("build", "runner-2")
+    put_policy("build-2", is_observed=True)
+    admitted = [issuer.admit(name).name for name in ("build", "runner", "runner", "servers")]
+    assert admitted == ["build-3", "runner", "runner-3", "servers"]
+    put_policy("build")
+    assert issuer.admit("build").name == "build-2"
+
+    for_guests = issuer.invitation
+    issuer.invitation = parse(issuer.authority.create_invitation(issuer.now, DAY_MS, ADDRESSES))
+    assert issuer.admit("build").name == "build", "a permanent machine can have the name"
+    issuer.authority.create_invitation(issuer.now, DAY_MS, ADDRESSES, free_name="build")
+    issuer.invitation = for_guests
+    assert issuer.admit("build").name == "build-4"

@@ -20,7 +20,8 @@ from tests.support.real_meshes import PATIENCE_S, config, in_loop, until
 from tests.tools.programs import Event, node_here, run, run_here, run_via_node, start_node
 from zmesh.base.records import StrongPart, VoterPreference
 from zmesh.node.network import node_of
-from zmesh.security import AuditEvent, Keystore, PolicyError
+from zmesh.security import Act, AuditEvent, Keystore, PolicyError, PolicyOrder
+from zmesh.security.policy.signed import sign_policy
 
 
 class Site:
@@ -288,3 +289,52 @@ def test_a_running_node_with_a_join_string_joins_again_when_it_is_forgotten(tmp_
 
 def has_joined(name: str, event: Event) -> bool:
     return event["event"] == "node_joined" and event["node"]["node_id"] == name
+
+
+SERVERS_AND_GUESTS = b"""
+[servers]
+nodes = ["server", "spare", "build"]
+may.do = "everything"
+
+[guests]
+roles = ["guest"]
+may.ask = ["echo"]
+"""
+
+
+@in_loop
+async def test_no_ca_gives_the_name_of_a_forgotten_server_to_an_ephemeral_machine(tmp_path: Path) -> None:
+    async with site_in(tmp_path) as (site, server):
+        spare = await site.start("spare", "spare", server.invite())
+        await run_once(site, server, "build", "build", server.invite())
+        await server.give_authority("spare")
+        await server.apply_policy(SERVERS_AND_GUESTS)
+        await server.forget("build")
+        for number, issuer in enumerate((spare, server), start=2):
+            guest = await site.start(f"guest{number}", "build", issuer.invite(ephemeral=True, roles=["guest"]))
+            assert guest.node_id == f"build-{number}"
+            await until(partial(sees, server, guest.node_id), "the server sees it")
+
+
+@in_loop
+async def test_a_policy_that_names_an_ephemeral_machine_later_grants_it_nothing(tmp_path: Path) -> None:
+    async with site_in(tmp_path) as (site, server):
+        for number, capability in enumerate(("echo", "salaries"), start=1):
+            await server.register_agent(number, [capability], handler=lambda message: message.payload)
+        guest = await site.start("build", "build", server.invite(ephemeral=True, roles=["guest"]))
+        second = await site.start("build", "build/2")
+        # A CA that has not heard of the machine yet would sign this policy.
+        keystore = Keystore(tmp_path / "server", server.info().mesh)
+        authority = keystore.authority()
+        order = PolicyOrder(authority.mesh_id, 1, SERVERS_AND_GUESTS, False, "server", 0)
+        rulings = keystore.rulings()
+        assert rulings.merge([sign_policy(order, authority.sign_ruling)], print)
+        rulings.store()
+        await until(lambda: not server.allows_roles(["guest"], Act.ASK, "salaries"), "the policy is in force")
+        for node in (guest, second):
+            await node.registry.wait_for_capability("salaries", PATIENCE_S)
+            agent = await node.register_agent()
+            assert (await agent.request(1, b"hello")).payload == b"hello"
+            with pytest.raises(zmesh.Refused):
+                await agent.request(2, b"")
+            assert not node_of(server).access.may_offer(node.node_id, "salaries")

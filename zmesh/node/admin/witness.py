@@ -33,7 +33,7 @@ from zmesh.security.auditing.log import AuditEvent, AuditFiles, LogEnd
 from zmesh.security.auditing.reset import LogReset, SignedLogReset, log_reset_of, read_log_reset
 from zmesh.security.auditing.verify import Checkpoint, countersign, read_checkpoint
 from zmesh.security.crypto.certificates import Verifier, is_ephemeral
-from zmesh.security.policy.enforcer import machine_of
+from zmesh.security.policy.enforcer import machine_of, name_in_policy
 from zmesh.security.policy.rules import Act, Actor
 from zmesh.security.propagation import Unreached
 
@@ -252,7 +252,8 @@ class Witness:
         rulings = await in_thread(self._home.open_rulings)
         refusal = Verifier(identity.mesh_id, identity.authority_public, rulings).revocation_of(signed.certificate)
         policy = access.enforced
-        if policy is not None and policy.find(Actor(by, signed.roles(rulings)), Act.ADMINISTER) is None:
+        signer = Actor(name_in_policy(by, signed.certificate), signed.roles(rulings))
+        if policy is not None and policy.find(signer, Act.ADMINISTER) is None:
             refusal = access.explain(by, Act.ADMINISTER, "")
         if refusal:
             access.count_refusal(by, str(Act.ADMINISTER), 1)

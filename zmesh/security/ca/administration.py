@@ -30,6 +30,7 @@ from zmesh.security.ca.inventory import (
     Inventory,
     InvitationStatus,
     is_revoked,
+    named_machines,
     named_roles,
     names_of,
     role_warnings,
@@ -256,12 +257,8 @@ class Administration:
         return ()
 
     def _warnings_about_name(self, name: str) -> tuple[str, ...]:
-        signed = self._rulings.policy
-        texts = [text for text in texts_of(signed.order) if text] if signed is not None else []
-        with suppress(PolicyError):  # it is of a later version
-            parties = [party for text in texts for party in read_policy(text, is_signed=True).parties.values()]
-            if any(name in party.nodes for party in parties):
-                return (f"the policy names {name}, so the next machine that joins under that name gets its rights",)
+        if name in named_machines(self._rulings):
+            return (f"the policy names {name}, so the next permanent machine with that name gets its rights",)
         return ()
 
     # -- invitations ---------------------------------------------------------------------------------------------------

@@ -537,6 +537,10 @@ class NameRules:
         """Whether the machine that has this name in the ledger, with these keys, has lost its claim to it."""
         return False
 
+    def named_by_policy(self) -> frozenset[str]:
+        """The names of machines that the policy mentions. No ephemeral machine gets one of them."""
+        return frozenset()
+
     def assign(self, name: str, holder: bytes, now_ms: int) -> None:
         """Called before the name is certified for these keys. Raises ``KeystoreError`` to prevent that."""
 
@@ -758,7 +762,8 @@ class Authority(HoldsSecrets):
             if invitation.used_by not in (b"", holder):
                 invitation.further -= 1
             invitation.used_by = holder
-            name = _free_name(records, request.name, holder, is_taken, names)
+            reserved = names.named_by_policy() if EPHEMERAL_MARK in invitation.roles else frozenset()
+            name = _free_name(records, request.name, holder, is_taken, names, reserved)
             if name != request.name and needs_name and EPHEMERAL_MARK not in invitation.roles:
                 raise NameTaken(
                     f"another machine in the mesh is named {request.name!r}: choose another name with --name, or omit "
@@ -903,9 +908,16 @@ def check_unexpired(invitation: IssuedInvitation, now_ms: int) -> None:
 
 
 def _free_name(
-    records: AuthorityRecords, wanted: str, holder: bytes, is_taken: Callable[[str, bytes], bool], names: NameRules
+    records: AuthorityRecords,
+    wanted: str,
+    holder: bytes,
+    is_taken: Callable[[str, bytes], bool],
+    names: NameRules,
+    reserved: frozenset[str],
 ) -> str:
     for name in numbered(wanted):
+        if name in reserved:
+            continue
         if records.certificates.get(name) == FREED:
             return name
         is_free = records.may_have(name, holder) or names.is_vacant(name, records.certificates[name].holder)

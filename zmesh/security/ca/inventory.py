@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import cached_property
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -25,6 +25,8 @@ from zmesh.security.crypto.keys import show_fingerprint
 from zmesh.security.inventory_file import InventoryFile, InventoryRecords, InvitationEntry, MachineEntry, combined
 from zmesh.security.policy.dry_run import texts_of
 from zmesh.security.policy.parser import PolicyError, read_policy
+from zmesh.security.policy.rules import Party
+from zmesh.security.policy.signed import SignedPolicy
 from zmesh.security.propagation import Reach, Unreached, some_of
 from zmesh.security.protocol.amendments import RoleChanges, without_mark
 from zmesh.security.protocol.chains import AUTHORITY_ROLE, EPHEMERAL_MARK, CertificateRefused
@@ -364,12 +366,25 @@ def is_withdrawn(label: str, records: InventoryRecords, rulings: Rulings) -> boo
 
 def named_roles(rulings: Rulings) -> frozenset[str] | None:
     """The roles that the policy in force or an observed one names. None without a policy that this version can read."""
-    texts = [text for text in texts_of(rulings.policy.order) if text] if rulings.policy is not None else []
-    try:
-        parties = [party for text in texts for party in read_policy(text, is_signed=True).parties.values()]
-    except PolicyError:
-        return None
-    return frozenset(role for party in parties for role in party.roles) if texts else None
+    parties = _parties_of(rulings.policy)
+    return frozenset(role for party in parties for role in party.roles) if parties else None
+
+
+def named_machines(rulings: Rulings) -> frozenset[str]:
+    """The machines that the policy in force or an observed one names."""
+    return frozenset(name for party in _parties_of(rulings.policy) for name in party.nodes)
+
+
+@lru_cache(maxsize=1)
+def _parties_of(signed: SignedPolicy | None) -> tuple[Party, ...]:
+    """The result is cached, because parsing a large policy at each enrolment would delay heartbeats."""
+    texts = texts_of(signed.order) if signed is not None else ()
+    parties: list[Party] = []
+    for text in filter(None, texts):
+        # A later version may have signed a policy that this one cannot parse.
+        with suppress(PolicyError):
+            parties += read_policy(text, is_signed=True).parties.values()
+    return tuple(parties)
 
 
 def role_warnings(roles: Iterable[str], named: frozenset[str] | None) -> tuple[str, ...]:

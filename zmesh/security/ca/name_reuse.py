@@ -7,6 +7,7 @@ from collections.abc import Callable
 from zmesh.errors import KeystoreError, UsageError
 from zmesh.security.ca.administration import Administration
 from zmesh.security.ca.authority import Authority, NameRules
+from zmesh.security.ca.inventory import named_machines
 from zmesh.security.rulings_file import Rulings
 
 
@@ -34,6 +35,9 @@ class NameReuse(NameRules):
         entries = self._authority.inventory_records().machines
         issued_ms = next((each.issued_ms for each in entries if (each.name, each.holder) == (name, holder)), 0)
         return self._rulings.release_of(name, holder, issued_ms) is not None
+
+    def named_by_policy(self) -> frozenset[str]:
+        return named_machines(self._rulings)
 
     def assign(self, name: str, holder: bytes, now_ms: int) -> None:
         # An earlier release is replaced too: its time may be ahead of this clock, and would cancel the new certificate.

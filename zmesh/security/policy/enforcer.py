@@ -20,7 +20,7 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.public import exported_from
 from zmesh.base.records import AgentRecord
 from zmesh.errors import Refused
-from zmesh.security.crypto.certificates import Verifier, decode_chain
+from zmesh.security.crypto.certificates import Verifier, decode_chain, is_ephemeral
 from zmesh.security.crypto.keys import holder_of, z85_encode
 from zmesh.security.crypto.sealing import is_sealed
 from zmesh.security.policy.rules import ANYTHING, EVERYONE, Act, Actor, Policy, pattern_below
@@ -480,7 +480,7 @@ class AccessControl:
         """Whether the policy accepts a capability of that node's agents. Choosing among agents refuses nobody."""
         if self.policy is None:
             return True
-        actor = Actor(node_id, self._roles(node_id))
+        actor = Actor(*self._name_and_roles(node_id))
         is_allowed = self.enforced is None or self.enforced.find(actor, Act.OFFER, capability) is not None
         if self.observed is not None and is_allowed != bool(self.observed.find(actor, Act.OFFER, capability)):
             self._count(node_id, f"{Act.OFFER} {capability}", 1, is_allowed=is_allowed, would_be=not is_allowed)
@@ -497,12 +497,14 @@ class AccessControl:
             claimed = dict.fromkeys(name for agent in chosen for name in _claims_of(agent))
             if len(self._actors) >= MAX_ACTORS:
                 self._actors.clear()
-            actor = self._actors[policy, node_id, agent_id] = policy.actor(node_id, self._roles(node_id), claimed)
+            actor = self._actors[policy, node_id, agent_id] = policy.actor(*self._name_and_roles(node_id), claimed)
         return actor
 
-    def _roles(self, node_id: str) -> tuple[str, ...]:
+    def _name_and_roles(self, node_id: str) -> tuple[str, tuple[str, ...]]:
         certificate = self._directory.certificate_of(node_id)
-        return self._roles_of(node_id, certificate) if certificate is not None else ()
+        if certificate is None:
+            return node_id, ()
+        return name_in_policy(node_id, certificate), self._roles_of(node_id, certificate)
 
     # -- refusals ------------------------------------------------------------------------------------------------------
 
@@ -614,6 +616,15 @@ class EmptyDirectory:
 
     def agents_of(self, node_id: str) -> Mapping[int, AgentRecord]:
         return {}
+
+
+def name_in_policy(node_id: str, certificate: bytes) -> str:
+    """The name by which a policy can grant rights to a node. It is empty on an ephemeral machine.
+
+    The CA gives such a machine no name that the policy mentions. However, that CA may have had an older policy, or may
+    run an earlier version.
+    """
+    return "" if is_ephemeral(certificate) else node_id
 
 
 def certified_roles(
