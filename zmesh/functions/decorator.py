@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple, TypeVar, overload
 
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
+from zmesh.functions.jobs.diagnostics.visibility import register_source
 
 Marked = TypeVar("Marked", bound=Callable[..., object])
 Raises = type[Exception] | Iterable[type[Exception]]
@@ -132,6 +133,7 @@ def function(
             named = inner.func if isinstance(inner, partial) else inner
             own_name = getattr(named, "__qualname__", type(named).__qualname__)
             declared_schedules[named.__module__, own_name, str(schedule)] = own_options
+        register_source(inner, name)
         try:
             setattr(inner, OPTIONS_ATTRIBUTE, own_options)
         except AttributeError:  # a bound method or a built-in function takes no attributes

@@ -20,6 +20,7 @@ from zmesh.functions.context import Invocation, PlainCall
 from zmesh.functions.decorator import JOB_OPTIONS, FunctionOptions, check_durable_name
 from zmesh.functions.encoding import Mismatch, is_json, write
 from zmesh.functions.exceptions import expected_error
+from zmesh.functions.jobs.diagnostics.visibility import register_source
 from zmesh.functions.middleware import CallInfo, MiddlewareChain
 from zmesh.functions.signatures import Signature
 from zmesh.functions.thread_pool import SERVED, PinnedThread, ThreadPool, outcome_of, raise_as_failure
@@ -63,6 +64,7 @@ class FunctionServer:
         signature = Signature(function, options.name)
         self.signature = signature
         self.name: str = signature.name
+        register_source(function, self.name)
         self.raises = options.raises
         self._max_bytes = runtime.max_message_bytes
         self._context = context

@@ -822,7 +822,11 @@ def _ask(
     if config.node_id in (None, enrolled.name):
         return
     if is_ephemeral(enrolled.certificate):
-        logger.warning("the name %r is in use, so this ephemeral machine is called %r", config.node_id, enrolled.name)
+        logger.warning(
+            "the name %r is in use or named by the policy, so this ephemeral machine is called %r",
+            config.node_id,
+            enrolled.name,
+        )
     else:  # the authority runs an earlier version, which does not refuse a name that is taken
         raise KeystoreError(
             f"another machine in the mesh is named {config.node_id!r}, so this one was admitted as {enrolled.name!r}: "

@@ -201,14 +201,14 @@ async def test_a_failure_shows_its_traceback_and_log_but_not_in_the_error_respon
     await desk.network.serve(bill)
     await open_office(desk)
     anna = client(desk, "anna", "ask bill")
-    await anna("POST", "jobs/bill?id=one&priority=high")
+    await anna("POST", "jobs/bill?id=one&priority=low")
     status, problem = await anna("GET", "jobs/bill/one/result")
     assert (status, "read_price" in str(problem)) == (502, False)
     _, attempts = await anna("GET", "jobs/bill/one/attempts")
     assert ["read_price" in each["traceback"] for each in attempts] == [True, True]
     shown = await typed(desk, "jobs show anna:one")
     assert "read_price" in shown.partition("traceback of attempt 2:")[2]
-    assert (shown.count("WARNING shop: item"), shown.count("\nstate "), " high\n" in shown) == (20, 1, True)
+    assert (shown.count("WARNING shop: item"), shown.count("\nstate "), " low\n" in shown) == (20, 1, True)
     async with Attempt(desk, "mcp", anna.token, "job", '{"job": "one"}') as call:
         assert ("read_price" in call.text, "item 20" in call.text, "item 0" in call.text) == (True, True, False)
 

@@ -307,7 +307,8 @@ async def test_no_ca_gives_the_name_of_a_forgotten_server_to_an_ephemeral_machin
     async with site_in(tmp_path) as (site, server):
         spare = await site.start("spare", "spare", server.invite())
         await run_once(site, server, "build", "build", server.invite())
-        await server.give_authority("spare")
+        await until(lambda: sees(server, "spare"), "the server sees the spare")
+        await server.give_authority("spare", timeout_s=PATIENCE_S)
         await server.apply_policy(SERVERS_AND_GUESTS)
         await server.forget("build")
         for number, issuer in enumerate((spare, server), start=2):

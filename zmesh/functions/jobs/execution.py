@@ -21,6 +21,8 @@ from zmesh.functions.jobs.diagnostics.attempts import JOB_ATTEMPT, latest_attemp
 from zmesh.functions.jobs.diagnostics.log import CURRENT_LOG, AttemptLog
 from zmesh.functions.jobs.diagnostics.stacks import add_stacks, format_traceback, task_stack, thread_stacks
 from zmesh.functions.jobs.diagnostics.timeline import TIMELINE_STEPS
+from zmesh.functions.jobs.diagnostics.visibility import with_headings
+from zmesh.functions.jobs.options import attempt_time_limit
 from zmesh.functions.jobs.records import JOB_CHILD, JobRecord, declined, page_at, without_error, without_worker_fields
 from zmesh.functions.jobs.replay.arguments import JOB_DEFAULTS, fix_arguments
 from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, AttemptContext, WorkerContext
@@ -179,7 +181,7 @@ class Execution(JobInvocation):
 
     async def run(self, data: Sequence[KeyValue]) -> None:
         """Run the function, and store its outcome. Raises the store's errors, such as ``Refused``."""
-        limit_s = self.record.time_limit_s or self._context.settings.time_limit_s
+        limit_s = attempt_time_limit(self.record, self._context.settings.time_limit_s)
         timer = self._lifecycle.loop.call_later(limit_s, self._time_out, limit_s) if limit_s else None
         began = self._runtime.clock()
         try:
@@ -365,8 +367,9 @@ class Execution(JobInvocation):
         record = replace(without_worker_fields(self.record), crashes=0, data_bytes=self._journal.data_bytes)
         error_type, text = describe_error(error)
         text = text[:MAX_TEXT_CHARS]
+        traceback = with_headings(format_traceback(raised), self.function)
         record, attempt_writes = self._end_attempt(
-            record, "failed", error_type=error_type, error_text=text, traceback=format_traceback(raised)
+            record, "failed", error_type=error_type, error_text=text, traceback=traceback
         )
         writes += attempt_writes
         if missed or is_store_outage(error):  # no fault of the job, so it does not count

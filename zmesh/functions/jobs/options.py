@@ -14,10 +14,14 @@ from typing import Any, Final, NamedTuple
 
 from zmesh.base.model import Capability, Choice, MessagePriority, is_number
 from zmesh.errors import UsageError
+from zmesh.functions.jobs.status import JobStatus
 from zmesh.messaging.validation import check_seconds
 
 JOB_ONLY_OPTIONS: Final = ("delay_s", "start_at", "time_limit_s")
 MAX_SECONDS: Final = 10 * 365 * 24 * 3600  # a larger number is most likely a timestamp
+# A job with this tag can only shorten its function's time limit. Nodes of earlier versions keep a tag when they rewrite
+# a job's record, but would drop a new field.
+CAPPED_TAG: Final = "zmesh.time_limit_capped"
 # What to use for a job instead. ``idempotent`` is missing, because every job moves on when its worker is lost.
 _CALL_ONLY_OPTIONS: Final = {
     "timeout_s": "use time_limit_s= to limit the job, or result(timeout_s=) to limit the wait for it",
@@ -76,6 +80,13 @@ def checked_time_limit(time_limit_s: float | None) -> float | None:
     if time_limit_s is not None and time_limit_s > MAX_SECONDS:
         raise UsageError(f"time_limit_s={time_limit_s!r:.60} is more than 10 years: pass a duration in seconds")
     return None if time_limit_s is None else float(time_limit_s)
+
+
+def attempt_time_limit(job: JobStatus, function_limit_s: float | None) -> float | None:
+    """The time limit of a job's attempt, on a worker whose function has this limit."""
+    if job.time_limit_s and function_limit_s and CAPPED_TAG in job.tags:
+        return min(job.time_limit_s, function_limit_s)
+    return job.time_limit_s or function_limit_s
 
 
 def spawn_options(function: str, given: Mapping[str, Any]) -> JobOptions:

@@ -44,6 +44,11 @@ def is_hidden(rights: ClientRights, agent: AgentNode | None) -> bool:
     return name is not None and not rights.may(ASK, name)
 
 
+def hidden_functions(rights: ClientRights) -> set[str]:
+    """The functions that are being served, and that the caller may not ask."""
+    return {name for name in _served(rights) if not rights.may(ASK, name)}
+
+
 async def visible_events(rights: ClientRights) -> AsyncGenerator[RegistryEvent]:
     """``registry.watch()`` without hidden agents. When rights change, those concerned are added or removed."""
     registry = rights.network.registry

@@ -2,7 +2,8 @@
 
 The right to ``ask`` a function is the right to its jobs. A token has it only for the jobs that it has started, and the
 jobs of others seem not to exist. An *operator*, who has the right to ``administer``, sees the status of all jobs, and
-can use those of every function that it may ask like its own.
+can use those of every function that it may ask like its own. Only an operator can raise a job's priority, or
+extend the time limit of its function.
 
 ``zmesh mcp`` imports this module before the library is loaded.
 """
@@ -15,16 +16,22 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final, Literal, TypedDict, Unpack
 
-from zmesh.errors import NotJoined, UnknownFunction, UnknownJob, UsageError
+from msgspec.structs import replace
+
+from zmesh.base.model import MessagePriority
+from zmesh.errors import NotJoined, Refused, UnknownFunction, UnknownJob, UsageError
+from zmesh.functions.jobs.diagnostics.visibility import without_hidden
+from zmesh.functions.jobs.options import CAPPED_TAG
 from zmesh.gateway.services.authorization import ClientRights
-from zmesh.gateway.services.functions import ASK, unknown_function
+from zmesh.gateway.services.functions import ASK, hidden_functions, unknown_function
 
 if TYPE_CHECKING:
     from datetime import datetime
 
-    from zmesh import Job, JobAttempt, JobCounts, JobSchedule, JobState, JobStatus, JobStep, MessagePriority
+    from zmesh import Job, JobAttempt, JobCounts, JobSchedule, JobState, JobStatus, JobStep
 
 OPERATE: Final = ("administer", "the mesh")  # the act and the target of an operator's right
+_ALL_FUNCTIONS: Final = ">"
 _GENERATED_ID: Final = re.compile("[0-9a-f]{32}")
 _VALID_ID: Final = re.compile("[^/]{1,200}")  # the owner's prefix can make an id too long
 
@@ -72,6 +79,10 @@ class ClientJobs:
     ) -> ClientJob:
         """Start a job; with ``job_id`` only once. That id is prefixed with the owner, so that tokens cannot collide."""
         self.rights.check(ASK, function)
+        await self._check_options(function, options)
+        if options.get("time_limit_s") is not None and not self.rights.may(*OPERATE):
+            # The worker has the last word: none may be running now, and a deploy may lower the function's limit.
+            tags = {**(tags or {}), CAPPED_TAG: "true"}
         self.rights.check_valid()
         try:
             job = await self.rights.network.jobs.spawn(
@@ -90,6 +101,25 @@ class ClientJobs:
                 f"the job id {job.id!r} is already in use by a job that this token cannot access: choose another id"
             )
         return ClientJob(self, job, status)
+
+    async def _check_options(self, function: str, options: SpawnOptions) -> None:
+        """Raise ``Refused`` if a caller that is no operator asks for more than a job gets by default."""
+        priority = options.get("priority")
+        if priority is not None and priority > MessagePriority.NORMAL:
+            self._check_override(f"the priority {priority.name.lower()} is above normal")
+        wanted_s = options.get("time_limit_s")
+        if wanted_s is not None:
+            for info in await self.rights.network.functions(function):
+                limit_s = info.job_options.get("time_limit_s")
+                if isinstance(limit_s, int | float) and wanted_s > limit_s:
+                    self._check_override(f"time_limit_s={wanted_s:g} is above the {limit_s:g} s that {function} allows")
+
+    def _check_override(self, excess: str) -> None:
+        try:
+            self.rights.check(*OPERATE)
+        except Refused as error:
+            error.args = (f"{excess}: lower it, or omit it. More needs the 'administer' permission, but {error}",)
+            raise
 
     async def job(self, job_id: str, function: str | None = None) -> ClientJob:
         """Find a job by its id, or by the id that this caller gave to ``spawn``. Raises ``UnknownJob``, ``Refused``."""
@@ -249,10 +279,21 @@ class ClientJob:
         return steps
 
     async def attempts(self) -> Sequence[JobAttempt]:
-        """Tracebacks and logs may reveal the arguments, so they need the same right."""
+        """Tracebacks and logs may reveal the arguments, so they need the same right.
+
+        They are cut where they would show the code of a function that the caller may not ask.
+        """
         attempts = await self._checked_for_use().attempts()
         self._checked_for_use()
-        return attempts
+        rights = self._jobs.rights
+        if rights.may(ASK, _ALL_FUNCTIONS):
+            return attempts
+        redact = partial(without_hidden, may_call=partial(rights.may, ASK), hidden=hidden_functions(rights))
+        shown = []
+        for attempt in attempts:
+            log = [replace(record, message=redact(record.message)) for record in attempt.log]
+            shown.append(replace(attempt, traceback=redact(attempt.traceback), log=log))
+        return shown
 
     async def arguments_json(self) -> bytes | None:
         """None once the job is done."""

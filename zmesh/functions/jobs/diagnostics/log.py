@@ -14,6 +14,7 @@ import msgspec
 
 from zmesh.functions.jobs.diagnostics.attempts import put_log
 from zmesh.functions.jobs.diagnostics.stacks import format_traceback, truncate
+from zmesh.functions.jobs.diagnostics.visibility import with_headings
 from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.status import JobLogRecord, JobState
 from zmesh.state.protocol.kv_store import KIB, Put
@@ -89,6 +90,7 @@ class AttemptLog:
         message = record.getMessage()
         if record.exc_info and record.exc_info[1] is not None:
             message += "\n" + format_traceback(record.exc_info[1])
+        message = with_headings(truncate(message, MAX_MESSAGE_BYTES), attempt.context.store.function)
         level = truncate(record.levelname, MAX_NAME_BYTES)
         name = truncate(record.name, MAX_NAME_BYTES)
         self._records.append(JobLogRecord(attempt.runtime.wall_ms(), level, name, truncate(message, MAX_MESSAGE_BYTES)))

@@ -16,6 +16,7 @@ from types import FrameType
 from typing import Any, Final
 
 from zmesh.base.process.tracebacks import text_of
+from zmesh.functions.jobs.diagnostics.visibility import OMISSION
 from zmesh.functions.thread_pool import ThreadCall
 
 # A parent records its child's traceback as a note, so this must stay below ``replay.errors.MAX_VALUE_BYTES``.
@@ -23,7 +24,6 @@ MAX_TRACEBACK_BYTES: Final = 12 * 1024
 MAX_RECORDED_FRAMES: Final = 20  # of one exception in a history
 MAX_STACKS: Final = 5  # that are shown for a job that is stuck
 INNER_FRAMES: Final = "__zmesh_inner_frames__"  # an attribute of exceptions: frames that continue their traceback
-OMISSION: Final = "\n[... truncated ...]\n"
 _HIDDEN_PATHS: Final = (
     f"{Path(__file__).parents[3]}{sep}",
     f"{Path(asyncio.__file__).parent}{sep}",

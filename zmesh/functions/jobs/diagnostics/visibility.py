@@ -1,0 +1,103 @@
+"""Which functions a stored traceback shows, and what is left of it for a reader who may not call all of them.
+
+A job's traceback can include the code of other functions in two ways. The error of a child job has the child's
+traceback as a note, whose heading names the function. A function that runs in the job's own process, for example as a
+step, just adds frames, so the worker writes a heading for it. The gateway cuts the text at the first heading of a
+hidden function. Both sides work on text, which also covers tracebacks that a job formats and logs itself.
+
+``zmesh mcp`` imports this module before the library is loaded.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Callable, Container
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+OMISSION: Final = "\n[... truncated ...]\n"
+WITHHELD: Final = "[the rest is withheld, because it may show a function that this token is not allowed to call]"
+MAX_ALIASES: Final = 10  # in one heading; a factory can serve the same code under any number of names
+
+# A logger that writes JSON escapes the quotes, and puts the whole traceback on one line.
+_FRAME: Final = re.compile(r'File \\?"([^"\n]*?)\\?", line (\d{1,9}), in ([\w<>]+)')
+_START: Final = re.compile(rf"Traceback \(most recent call last\)|{_FRAME.pattern}")
+# ``Job.result`` writes the first form. The quoted job id before it is arbitrary, and must not become part of the name.
+_HEADING: Final = re.compile(
+    r"""['"] of (?P<child>(?:(?!['"] of ).){1,255}?) failed on \S{0,255}, in attempt \d+:"""
+    r"|This traceback includes the function '(?P<aliases>.*?)':"
+)
+_OR: Final = "' or '"
+
+
+class _Definition(NamedTuple):
+    """A ``def`` statement in a source file."""
+
+    python_name: str
+    lines: range
+
+
+# The names of the functions that this process has declared or served, by source file and definition.
+_functions: Final[dict[str, dict[_Definition, frozenset[str]]]] = {}
+
+
+def register_source(function: Any, name: str | None) -> None:
+    """Remember where a function is defined. Without ``name``, it has its Python name in the mesh too."""
+    function = inspect.unwrap(function)
+    while isinstance(function, partial):
+        function = inspect.unwrap(function.func)
+    code = getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)
+    if not inspect.iscode(code):
+        return
+    last_line = max((line for _, _, line in code.co_lines() if line), default=0)
+    definition = _Definition(code.co_name, range(code.co_firstlineno, last_line + 1))
+    in_file = _functions.setdefault(code.co_filename, {})
+    in_file[definition] = in_file.get(definition, frozenset()) | {name or code.co_name}
+
+
+def with_headings(text: str, own_function: str) -> str:
+    """Name the other functions whose frames the text has, unless an earlier heading does.
+
+    The headings go before the whole traceback, because a cause that is printed first may come from the same function.
+    """
+    headings: dict[str, None] = {}
+    for frame in _FRAME.finditer(text):
+        for aliases in _functions_at(frame[1], int(frame[2]), frame[3]):
+            earlier = (name for heading in _HEADING.finditer(text, 0, frame.start()) for name in _names_in(heading))
+            if own_function not in aliases and aliases.isdisjoint(earlier):
+                headings[f"This traceback includes the function '{_OR.join(sorted(aliases)[:MAX_ALIASES])}':\n"] = None
+    if not headings:
+        return text
+    before = _lines_before(text, _START.search(text))
+    return before + "".join(headings) + text[len(before) :]
+
+
+def without_hidden(text: str, may_call: Callable[[str], bool], hidden: Container[str]) -> str:
+    """Cut the text where a function begins that the reader may not call.
+
+    Headings can be missing, because a text was truncated, or stored by an earlier version. So a traceback is withheld
+    entirely if it was truncated, or if one of its frames has the name of a ``hidden`` function.
+    """
+    forbidden = (heading for heading in _HEADING.finditer(text) if not any(map(may_call, _names_in(heading))))
+    shown = _lines_before(text, next(forbidden, None))
+    if OMISSION in shown or any(frame[3] in hidden for frame in _FRAME.finditer(shown)):
+        start = _START.search(shown)
+        if start is not None:
+            shown = _lines_before(shown, start).partition(OMISSION)[0]
+    return text if shown == text else shown + WITHHELD
+
+
+def _functions_at(file: str, line: int, python_name: str) -> list[frozenset[str]]:
+    """The aliases of each function that a frame belongs to. A frame from before a deploy may only match by its name."""
+    definitions = list(_functions.get(file, {}).items())
+    enclosing = [aliases for definition, aliases in definitions if line in definition.lines]
+    return enclosing or [aliases for definition, aliases in definitions if definition.python_name == python_name]
+
+
+def _names_in(heading: re.Match[str]) -> list[str]:
+    return [heading["child"]] if heading["child"] else heading["aliases"].split(_OR)
+
+
+def _lines_before(text: str, match: re.Match[str] | None) -> str:
+    return text if match is None else text[: text.rfind("\n", 0, match.start()) + 1]
