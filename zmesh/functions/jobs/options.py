@@ -21,7 +21,7 @@ JOB_ONLY_OPTIONS: Final = ("delay_s", "start_at", "time_limit_s")
 MAX_SECONDS: Final = 10 * 365 * 24 * 3600  # a larger number is most likely a timestamp
 # A job with this tag can only shorten its function's time limit. Nodes of earlier versions keep a tag when they rewrite
 # a job's record, but would drop a new field.
-CAPPED_TAG: Final = "zmesh.time_limit_capped"
+CAPPED_TAG: Final = "time_limit_capped"
 # What to use for a job instead. ``idempotent`` is missing, because every job moves on when its worker is lost.
 _CALL_ONLY_OPTIONS: Final = {
     "timeout_s": "use time_limit_s= to limit the job, or result(timeout_s=) to limit the wait for it",
