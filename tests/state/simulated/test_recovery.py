@@ -75,6 +75,37 @@ async def test_the_store_continues_from_the_last_replica(mesh: DirectedMesh, los
     assert await get(nodes["client"], survivor) == b"after"
 
 
+@pytest.mark.parametrize("has_snapshot", [False, True])
+@patiently_directed
+async def test_a_replica_restarted_without_a_majority_reports_its_whole_log(
+    mesh: DirectedMesh, has_snapshot: bool
+) -> None:
+    a, b, c = await servers(mesh, "abc")
+    if has_snapshot:
+        await a.call(a.network.state.strong_snapshot)
+    await a.call(a.network.state.strong("plan").delete)
+    for key in ("x", "y", "z", "x"):
+        await put(a, key, b"late")
+    await asyncio.sleep(1.0)
+    before = await a.call(a.network.state.strong_status)
+    mesh.kill("a", "b", "c")
+    await c.start()
+    await asyncio.sleep(SETTLE_S)
+    status = await c.call(c.network.state.strong_status)
+    planned = await c.call(c.network.recover_store, dry_run=True)
+    assert (status.revision, status.keys) == (planned.revision, planned.keys) == (before.revision, before.keys)
+
+    # The reports have applied nothing, so the replica can continue in its group.
+    await b.start()
+    await asyncio.sleep(SETTLE_S)
+    await put(b, "last", b"write")
+    mesh.kill("b")
+    await asyncio.sleep(SETTLE_S)
+    done = await c.call(c.network.recover_store)
+    assert done.revision > before.revision
+    assert done.keys == before.keys + 1
+
+
 @patiently_directed
 async def test_the_replica_with_the_most_recent_log_is_chosen(mesh: DirectedMesh) -> None:
     *_, d, e = await servers(mesh, "abcde")
@@ -217,7 +248,7 @@ async def test_recovery_ignores_a_node_that_may_not_hold_the_store(
     names = ("guest",) if claim == "a later log" else ("b", "c")
     change = OwnRecord.change
     lifecycles = StateHost.lifecycles.fget
-    state = node_of(a.network).state_host.lifecycles["a"].describe()
+    state = await a.call(node_of(a.network).state_host.lifecycles["a"].describe)
     claimed = {
         name: SimpleNamespace(describe=partial(replace, state, name=name, last_index=state.last_index + 1))
         for name in names

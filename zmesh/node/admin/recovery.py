@@ -47,7 +47,7 @@ class StoreRecovery(Struct, frozen=True, kw_only=True):
     lost_voters: tuple[str, ...]  # writes that only these had are lost
     revision: int  # the source has every write up to this revision of the old store
     keys: int  # the number of keys at that revision
-    unconfirmed: int  # further entries of its log. They are kept, although their writers may have seen a failure
+    unconfirmed: int  # entries of its log that it does not know to be committed. They are kept, and counted above
     is_done: bool  # False for a dry run
 
 
@@ -199,13 +199,13 @@ class RecoveryService:
         lifecycles = self._state_host().lifecycles
         if source is not None:
             await self._recover_from(caller, source, lifecycles)
-        return [state for each in lifecycles.values() if (state := each.describe()) is not None]
+        return [state for each in lifecycles.values() if (state := await each.describe()) is not None]
 
     async def _recover_from(
         self, caller: str, source: ReplicaState, lifecycles: Mapping[str, ReplicaLifecycle]
     ) -> None:
         lifecycle = lifecycles.get(source.name)
-        state = lifecycle.describe() if lifecycle is not None else None
+        state = await lifecycle.describe() if lifecycle is not None else None
         if lifecycle is None or state is None or state.group_id != source.group_id:
             raise UsageError(
                 f"the replica {source.name} has moved to another process, or was recovered in the meantime: run the "

@@ -18,6 +18,7 @@ from itertools import count
 from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeGuard
 
 from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.threads import in_thread
 from zmesh.errors import JournalError, ProtocolViolation
 from zmesh.state.protocol.kv_codec import (
     CancelWatch,
@@ -59,12 +60,15 @@ from zmesh.state.protocol.kv_store import (
     Put,
     Range,
     Read,
+    ReadResult,
     Result,
     SessionCommand,
     SnapshotLoader,
+    StoreSnapshot,
     Txn,
     TxnDone,
     Watchers,
+    load_snapshot,
 )
 from zmesh.state.protocol.raft import (
     Apply,
@@ -90,7 +94,9 @@ from zmesh.state.protocol.raft import (
     VoteRequest,
     count_entries,
 )
+from zmesh.state.protocol.recovery import replay
 from zmesh.state.strong.disk import ReplicaDisk
+from zmesh.state.strong.voters import VOTERS_PREFIX
 
 logger = logging.getLogger("zmesh.strong")
 
@@ -112,6 +118,24 @@ class SendRaft(Protocol):
     """Sends an encoded message to a member. ``is_election``: it asks for a vote, or answers that."""
 
     def __call__(self, node_id: str, data: bytes, *, is_election: bool) -> None: ...
+
+
+class StoreSummary(NamedTuple):
+    """What reports say about the contents of a store."""
+
+    revision: int
+    keys: int  # without those that only record the voters, as in the status of a store that has a leader
+
+
+def _summary_of(store: KeyValueStore) -> StoreSummary:
+    (voters,) = store.read((Range(VOTERS_PREFIX),)).answers
+    return StoreSummary(store.revision, len(store) - len(voters.items if isinstance(voters, ReadResult) else ()))
+
+
+def _summary_after(snapshot: StoreSnapshot, first: int, batches: Iterable[EntryBatch]) -> StoreSummary:
+    store = load_snapshot(snapshot.pieces())
+    replay(store, first, batches, snapshot.applied)
+    return _summary_of(store)
 
 
 class RaftReplica:
@@ -160,6 +184,9 @@ class RaftReplica:
         self._failed_term = -1  # the last term in which one has failed
         self._is_storing = False  # a snapshot
         self._is_failing = False  # the last write
+        self._summary = StoreSummary(0, 0)
+        self._summarized_end = (0, 0)  # the term and index of the last entry in that summary
+        self._summary_lock = asyncio.Lock()
         self._is_closed = False
         self._arm()
 
@@ -181,6 +208,32 @@ class RaftReplica:
     def status(self) -> RaftStatus:
         """The member's state, for operators."""
         return self.machine.status(self._clock())
+
+    async def summary(self) -> StoreSummary:
+        """What this replica has, including the entries of its log that ``store`` lacks.
+
+        The commit index is not stored, so a replica that starts without a majority applies nothing after its snapshot.
+        """
+        async with self._summary_lock:
+            log = self.machine.state.log
+            first = max(self.store.applied, log.base_index) + 1
+            if first > log.last_index:
+                return _summary_of(self.store)
+            end = log.last_term, log.last_index
+            if end != self._summarized_end:
+                batches = log.batches(first, log.last_index + 1)
+                self._summary = await in_thread(_summary_after, self.store.freeze(), first, batches)
+                self._summarized_end = end
+            return self._summary
+
+    def report_summary(self, report: Callable[[int, int], None]) -> None:
+        """Call ``report`` with the ``summary`` when that is ready, unless the replica closes first."""
+
+        async def report_later() -> None:
+            report(*await self.summary())
+
+        if not self._is_closed:
+            self._tasks.spawn(report_later(), "summarizing the Raft log")
 
     # -- inputs --------------------------------------------------------------------------------------------------------
 
@@ -684,7 +737,6 @@ class StrongServer:
     def _describe(self, _node_id: str, message: DescribeGroup, reply: Reply) -> None:
         replica = self._open_replica
         status = replica.status()
-        store = replica.store
         peers = {peer.name: peer for peer in status.peers}
         configuration = status.configuration
         # A leader names the old voters until the new ones are in force. An election needs both.
@@ -701,7 +753,14 @@ class StrongServer:
         log = (status.first_index, status.last_index, status.commit, status.snapshot_index)
         role = status.role.value
         leader = status.leader
-        reply(GroupDescription(message.ticket, role, status.term, leader, *log, store.revision, len(store), members))
+
+        def answer(revision: int, keys: int) -> None:
+            reply(GroupDescription(message.ticket, role, status.term, leader, *log, revision, keys, members))
+
+        if leader:
+            answer(replica.store.revision, len(replica.store))
+        else:
+            replica.report_summary(answer)
 
     @property
     def _open_replica(self) -> RaftReplica:

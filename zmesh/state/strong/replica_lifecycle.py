@@ -331,11 +331,14 @@ class ReplicaLifecycle:
 
     # -- recovery ------------------------------------------------------------------------------------------------------
 
-    def describe(self) -> ReplicaState | None:
+    async def describe(self) -> ReplicaState | None:
         """What a recovery needs to know about this replica; None if it has no usable log."""
         replica = self.replica
-        status = replica.status() if replica is not None else None
-        if replica is None or status is None or not status.configuration.voters:
+        if replica is None:
+            return None
+        summary = await replica.summary()
+        status = replica.status()
+        if replica is not self.replica or not status.configuration.voters:
             return None
         return ReplicaState(
             name=self._own,
@@ -343,8 +346,8 @@ class ReplicaLifecycle:
             last_term=replica.machine.state.log.last_term,
             last_index=status.last_index,
             commit=status.commit,
-            revision=replica.store.revision,
-            keys=len(replica.store),
+            revision=summary.revision,
+            keys=summary.keys,
             voters=status.configuration.voters,
             outgoing=status.configuration.outgoing,
             has_leader=bool(status.leader),
@@ -358,7 +361,7 @@ class ReplicaLifecycle:
         work = self._recreate(self._stop_replica(), group_id, now_ms)
         self._run(work, "recovering the Raft store")
         await _wait_for(self._file_task)
-        recovered = self.describe()
+        recovered = await self.describe()
         if recovered is None or (recovered.group_id, recovered.voters) != (group_id, (self._own,)):
             raise JournalError(
                 f"the replica {self._own} could not be rewritten for the recovery: run 'zmesh doctor' on its machine "
