@@ -155,32 +155,46 @@ class State:
     ) -> DistributedState:
         """Write the value of a key. With ``seen``, replace only the values that the caller has read.
 
-        ``seen`` is a result of ``get`` or ``siblings``; values that were written since are kept. Raises
-        ``MinorityPartition`` if fewer nodes answer within ``timeout_s`` than the consistency level needs. The value may
-        have been written all the same, or be written later.
+        ``seen`` is a result of ``get`` or ``siblings``; values that were written since are kept, except the one that
+        the same ``agent_id`` has written here from that result. Raises ``MinorityPartition`` if fewer nodes answer
+        within ``timeout_s`` than the consistency level needs. The value may have been written all the same, or be
+        written later.
 
         With ``readers``, a list of node names, the value is encrypted for these nodes. Other nodes store copies that
         they cannot read. This node cannot read the value either, unless it is on the list. ``get`` and ``siblings``
         decrypt it. Raises ``ConcurrentWrites`` if the key already has 64 concurrent values that nobody has read,
         ``UsageError``, ``MessageTooLarge``.
         """
+        seen = _checked_seen(check_state_key(key), seen)
+        given = DistributedState(state_id=key, agent_id=agent_id, data=data, consistency_level=consistency)
+        if seen and agent_id:
+            given.vector_clock = seen[-1].vector_clock
+        return await self._write(given, seen, ttl_s, timeout_s, readers)
+
+    async def _write(
+        self,
+        given: DistributedState,
+        seen: Sequence[DistributedState] | None,
+        ttl_s: float | None = None,
+        timeout_s: float = TIMEOUT_S,
+        readers: Sequence[str] | None = None,
+    ) -> DistributedState:
+        """The ``agent_id`` and the ``vector_clock`` of ``given`` identify the writer."""
+        key = check_state_key(given.state_id)
+        data = given.data
         if not isinstance(data, bytes):
             raise UsageError(
                 f"a versioned value must be bytes, not {type(data).__name__}; use a register for other data"
             )
-        if not is_agent_id(agent_id):
-            raise UsageError(f"agent_id must be an agent id, or 0 for none, not {agent_id!r}")
+        if not is_agent_id(given.agent_id):
+            raise UsageError(f"agent_id must be an agent id, or 0 for none, not {given.agent_id!r}")
         if readers is not None:
             await self._peers.wait_until_complete()  # a node that has just joined does not know the readers yet
-            data = self._sealed(check_state_key(key), data, readers)
-        self._store.access_check.check_sealed(check_state_key(key), data)
-        given = DistributedState(
-            state_id=check_state_key(key), agent_id=agent_id, data=data, consistency_level=consistency
-        )
+            data = self._sealed(key, data, readers)
+        self._store.access_check.check_sealed(key, data)
+        level = self._level(given.consistency_level, timeout_s, Act.WRITE, key)
         with marking_user_timeout(timeout_s):
-            return await self._level(consistency, timeout_s, Act.WRITE, key).put(
-                given, ttl_s, _checked_seen(key, seen), timeout_s
-            )
+            return await level.put(replace(given, data=data), ttl_s, seen, timeout_s)
 
     def _sealed(self, key: str, data: bytes, readers: Sequence[str]) -> bytes:
         if self._sealer is None:
@@ -219,9 +233,9 @@ class State:
     async def sync(self, state: DistributedState) -> DistributedState:
         """Write a value at its own ``consistency_level``. Returns it with its version, vector clock and replicas.
 
-        A value that was read before has a ``vector_clock``. It replaces only the values that its reader had seen, and
-        concurrent writes are kept. A STRONG value replaces the present one in any case. A new value must not have
-        ``replicas`` or a ``version``. Raises the same errors as ``put``.
+        A value that was read before has a ``vector_clock``. It replaces only the values that its reader had seen or
+        has written since, and concurrent writes are kept. A STRONG value replaces the present one in any case. A new
+        value must not have ``replicas`` or a ``version``. Raises the same errors as ``put``.
         """
         if not isinstance(state, DistributedState):
             raise UsageError(f"expected a zmesh.DistributedState, not {state!r:.80}")
@@ -231,9 +245,7 @@ class State:
                 "them from the returned state"
             )
         seen = [state] if state.vector_clock and state.consistency_level is not ConsistencyLevel.STRONG else None
-        return await self.put(
-            state.state_id, state.data, consistency=state.consistency_level, agent_id=state.agent_id, seen=seen
-        )
+        return await self._write(state, _checked_seen(state.state_id, seen))
 
     def _level(self, consistency: ConsistencyLevel, timeout_s: float, act: Act, key: str) -> Level:
         """The implementation of a level. Raises ``Refused`` if the mesh's policy does not allow the access."""

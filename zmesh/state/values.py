@@ -431,6 +431,21 @@ class Resolution(enum.Enum):
 Policy = Resolution | Merge
 
 
+class ReadClock(dict[str, int]):
+    """The ``vector_clock`` of a value that zmesh has returned. It remembers what was last written on that basis.
+
+    Two readers of a value get equal states, even with the same ``agent_id``. Only the identity of their clocks tells
+    their concurrent writes from the successive writes of one reader.
+    """
+
+    def __init__(self, *counters: Any) -> None:
+        super().__init__(*counters)
+        self.written: dict[tuple[str, int], Dot] = {}  # by node and agent
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)
+
+
 class Versioned:
     """Reads and writes versioned bytes in this node's copies. ``consistency.py`` builds the levels on this."""
 
@@ -462,6 +477,8 @@ class Versioned:
     ) -> DistributedState:
         """Write a value in place of those in ``seen``. None replaces all present values, unless the policy keeps them.
 
+        The earlier values of the same writer are replaced in any case: see ``_earlier_writes``.
+
         ``causes`` is the encoded causal history of a CAUSAL value. Raises ``ConcurrentWrites`` if the key has
         ``MAX_SIBLINGS`` concurrent values that this write would not replace.
         """
@@ -471,17 +488,37 @@ class Versioned:
         clock = _union(seen) if seen is not None else None
         if clock is None and self._policy_of(key) is Resolution.KEEP_ALL and len(present) > 1:
             clock = {}  # the writer has not read the values, so it must not replace them
-        if (
-            clock is not None
-            and sum(item.dot.counter > clock.get(item.dot.replica_id, 0) for item in present) >= MAX_SIBLINGS
-        ):
-            raise ConcurrentWrites(key, tuple(self.siblings(shard, key)))
+        node = _node_of(shard.replica_id)
+        own = []
+        if clock is not None:
+            own = self._earlier_writes(node, state, present)
+            if sum(not (crdt.covers(clock, item.dot) or item.dot in own) for item in present) >= MAX_SIBLINGS:
+                raise ConcurrentWrites(key, tuple(self.siblings(shard, key)))
         blob = HEAD.pack(state.agent_id, LEVELS.index(state.consistency_level), len(causes)) + causes + state.data
         stamp = self._store.stamp()
         expires_ms = self._store.expiry(ttl_s)
-        item = crdt.put_versioned(shard, key, blob, stamp, seen=clock, expires_ms=expires_ms)
+        item = crdt.put_versioned(shard, key, blob, stamp, seen=clock, own=own, expires_ms=expires_ms)
+        if isinstance(state.vector_clock, ReadClock):
+            state.vector_clock.written[node, state.agent_id] = item.dot
         self._store.wrote(self._store.use_of(key), key)
         return self._state_of(key, item)
+
+    def _earlier_writes(self, node: str, state: DistributedState, present: list[CrdtItem]) -> list[Dot]:
+        """The values that the same agent has written on this node, and from the same read if the state is from one."""
+        basis = state.vector_clock
+        if isinstance(basis, ReadClock):
+            last = basis.written.get((node, state.agent_id))
+            return [] if last is None else [last]
+        if not state.agent_id:
+            return []
+        return [
+            item.dot
+            for item in present
+            if _node_of(item.dot.replica_id) == node
+            and self._state_of(state.state_id, item).agent_id == state.agent_id
+            # A merged value bears the id of one agent, but may contain writes that this state has not seen.
+            and (not basis or all(crdt.covers(basis, dot) or _node_of(dot.replica_id) == node for dot in item.clock))
+        ]
 
     def siblings(self, shard: Shard, key: str) -> list[DistributedState]:
         """All concurrent values, the latest last."""
@@ -521,11 +558,15 @@ class Versioned:
             state_id=key,
             agent_id=agent_id,
             version=item.version,
-            vector_clock=crdt.clock_of([item]),
+            vector_clock=ReadClock(crdt.clock_of([item])),
             data=blob[HEAD.size + causes_bytes :],
             replicas=list(self._store.shard_map.replicas_of(key)),
             consistency_level=LEVELS[level] if level < len(LEVELS) else ConsistencyLevel.EVENTUAL,
         )
+
+
+def _node_of(replica_id: str) -> str:
+    return replica_id.partition("~")[0]
 
 
 def _union(states: Iterable[DistributedState]) -> dict[str, int]:

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import enum
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from hashlib import blake2b
 from heapq import heappop, heappush
 from types import MappingProxyType
@@ -1009,6 +1009,10 @@ def _is_seen(dot: Dot, found: list[CrdtItem]) -> bool:
     )
 
 
+def covers(clock: Mapping[str, int], dot: Dot) -> bool:
+    return dot.counter <= clock.get(dot.replica_id, 0)
+
+
 def clock_of(found: Iterable[CrdtItem]) -> dict[str, int]:
     """The vector clock of a reader that has seen all these items."""
     clock: dict[str, int] = {}
@@ -1019,20 +1023,33 @@ def clock_of(found: Iterable[CrdtItem]) -> dict[str, int]:
 
 
 def put_versioned(
-    shard: Shard, key: str, value: bytes, stamp: int, *, seen: Mapping[str, int] | None = None, expires_ms: int = 0
+    shard: Shard,
+    key: str,
+    value: bytes,
+    stamp: int,
+    *,
+    seen: Mapping[str, int] | None = None,
+    own: Sequence[Dot] = (),
+    expires_ms: int = 0,
 ) -> CrdtItem:
     """Write a value that replaces the siblings covered by the clock ``seen``, or all local ones.
 
-    Each write has its own dot, even between two commits: users get clocks, and may return them later.
+    It also replaces the siblings in ``own``, which are earlier values of the same writer. Each write has its own dot,
+    even between two commits: users get clocks, and may return them later.
     """
     present = [item for item in shard.items(key).values() if item.kind == ItemKind.VERSIONED]
-    if seen is not None:
-        present = [item for item in present if item.dot.counter <= seen.get(item.dot.replica_id, 0)]
+    kept = [] if seen is None else [item.dot for item in present if not (covers(seen, item.dot) or item.dot in own)]
+    # The value that was seen may be gone, but then those that replaced it have higher versions.
+    version = 1 + max((item.version for item in present if seen or item.dot not in kept), default=0)
+    present = [item for item in present if item.dot not in kept]
     clock = clock_of(present)
+    # A clock covers all earlier dots of a replica id, but another writer may share the id with this one.
+    for dot in kept:
+        if covers(clock, dot) and not _is_seen(dot, present):
+            clock[dot.replica_id] = dot.counter - 1
     for replica_id, counter in (seen or {}).items():
         clock[replica_id] = max(counter, clock.get(replica_id, 0))
-    version = 1 + max((item.version for item in present), default=0)
-    dots = tuple([Dot(replica_id, counter) for replica_id, counter in sorted(clock.items())])
+    dots = tuple([Dot(replica_id, counter) for replica_id, counter in sorted(clock.items()) if counter])
     replaced = [item.dot for item in present]
     return shard.write(key, replaced, ItemKind.VERSIONED, b"", value, stamp, expires_ms, version, dots)
 
