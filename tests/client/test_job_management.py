@@ -89,3 +89,17 @@ def test_an_async_client_manages_jobs(worker):
             assert [each.function for each in await mesh.jobs.schedules()] == ["leap"]
 
     run(main())
+
+
+def test_clients_log_an_unknown_function_of_a_bulk_change_themselves(worker, mesh, caplog):
+    worker.serve(bill)
+    mesh.remote(bill, **OPTIONS).spawn()
+
+    async def main():
+        async with zmesh.AsyncClient(config(worker.home, None)) as client:
+            assert await client.jobs.retry_all("bil") == await client.jobs.cancel_all("bil") == 0
+
+    run(main())
+    assert mesh.jobs.retry_all("bill") == mesh.jobs.retry_all("bil") == mesh.jobs.cancel_all("bil") == 0
+    own = [each.getMessage() for each in caplog.records if each.module == "stub"]
+    assert [each.endswith("did you mean 'bill'?") for each in own] == [True] * 4

@@ -1,4 +1,4 @@
-"""Programs in JavaScript cut texts in the middle of an emoji: their requests are answered all the same."""
+"""JSON that was cut in the middle of an emoji is repaired, and malformed JSON is refused with its position."""
 
 from __future__ import annotations
 
@@ -7,6 +7,11 @@ import json
 import msgspec
 import pytest
 
+from tests.gateway.http.test_job_filters import typed
+from tests.gateway.http.test_jobs import open_office
+from tests.gateway.support.simulated import at_desk
+from tests.gateway.test_a2a import Partner
+from tests.gateway.test_authorization import Attempt
 from zmesh.gateway.json_input import decode_json
 from zmesh.gateway.mcp import jsonrpc as mcp
 from zmesh.gateway.websocket.messages import JsonCodec, RequestOp
@@ -35,3 +40,29 @@ def test_half_a_character_is_replaced(given: str, read: str) -> None:
 def test_what_is_no_json_is_still_refused(text: str | bytes) -> None:
     with pytest.raises(msgspec.DecodeError):
         decode_json(msgspec.json.decode, text)
+
+
+@at_desk
+async def test_every_frontend_gives_the_position_of_a_syntax_error(desk):
+    await open_office(desk)
+    token = desk.token("anna")
+    assert "warning" not in await typed(desk, """call --spawn report topic='{"topic": "a"}'""")
+    assert "passed as the text of `topic`" in await typed(desk, """call --spawn report '{"topic": "a"}'""")
+    await desk.call("POST", "/v1/jobs/report?id=one", token, b'{"topic": "a"}')
+    async for status in desk.network.jobs.get("report", "anna:one").watch():
+        if status.question:
+            break
+    text = '{\n"number": true,}'
+    position = "line 2, column 15: remove the trailing comma"
+    for path in ("request/double", "jobs/double", "jobs/report/anna:one/answer"):
+        for encoding in ("utf-8", "utf-16"):
+            code, problem = await desk.call("POST", f"/v1/{path}", token, text.encode(encoding))
+            assert (code, position in problem.decode()) == (422, True), problem
+    for command in ("call double ", "call --spawn double ", "call double number:=", "jobs answer anna:one "):
+        assert position in await typed(desk, f"{command}'{text}'")
+    assert "needs single quotes" in await typed(desk, 'call report {"topic": "a"}')
+    assert position in (await Partner(desk).send("double", text))[1]
+    async with Attempt(desk, "mcp", token, "job", json.dumps({"job": "one", "answer": text})) as call:
+        assert position in call.text
+    async with Attempt(desk, "mcp", token, "call", json.dumps({"name": "double", "arguments": text})) as call:
+        assert position in call.text

@@ -44,6 +44,7 @@ from zmesh.tools.framework.value_parser import (
     ignored_fields,
     is_bytes,
     parse_assignment,
+    unread_arguments,
 )
 
 if TYPE_CHECKING:
@@ -176,7 +177,7 @@ async def _call(
     if info.stream and not context.is_shell:
         raise UsageError(f"{name} returns a stream, which could block this prompt: run 'zmesh call {name}' in a shell")
     arguments = arguments_of(name, info.arguments, assignments, files)
-    if warnings := ignored_fields(info.arguments, arguments):
+    if warnings := ignored_fields(info.arguments, arguments) + unread_arguments(info.arguments, assignments, arguments):
         yield Report("", warnings, beside_output=True, is_for_logs=True)
     payload = arguments_json(arguments)
     to = Capability(name, Choice.LEAST_OUTSTANDING)
@@ -224,7 +225,7 @@ async def _spawn(
         )
         yield Report("", [line], beside_output=True, is_for_logs=True)
     arguments = arguments_of(name, schema, assignments, files)
-    if warnings := ignored_fields(schema, arguments):
+    if warnings := ignored_fields(schema, arguments) + unread_arguments(schema, assignments, arguments):
         yield Report("", warnings, beside_output=True, is_for_logs=True)
     job = await jobs.spawn(name, arguments_json(arguments), job_id=job_id, **options)
     state = job.found.state.value

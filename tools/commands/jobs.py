@@ -436,7 +436,9 @@ def _check_selection(job_id: str | None, every: bool, dry_run: bool, filters: Cl
 
 async def _change_all(
     context: CommandContext, action: BulkAction, function: str | None, dry_run: bool, filters: ClientFilters
-) -> Report:
+) -> list[Report]:
+    from zmesh.functions.jobs.queries.filters import unknown_function_warning  # 'zmesh --help' does not need it.
+
     jobs = await _jobs(context)
     counts = await jobs.change_all(action, function, dry_run=dry_run, **filters)
     outcome = "retried" if action == "retry" else "cancelled"
@@ -444,10 +446,15 @@ async def _change_all(
     lines = [f"{verb} {count:,} {'job' if count == 1 else 'jobs'} of {name}" for name, count in counts.items()]
     if not lines:
         state = filters.get("state") or ("failed" if action == "retry" else "unfinished")
-        known = [each.function for each in await jobs.counts()]
-        advice = nearest(function, known) if function and known and function not in known else ""
-        lines = [f"no {state} jobs match{advice}"]
-    return Report(f"jobs_{outcome}", lines, {"count": sum(counts.values()), "functions": counts, "dry_run": dry_run})
+        lines = [f"no {state} jobs match"]
+    fields: dict[str, object] = {"count": sum(counts.values()), "functions": counts, "dry_run": dry_run}
+    reports = []
+    if function is not None and not counts:
+        warning = unknown_function_warning(function, [each.function for each in await jobs.counts()])
+        if warning:
+            fields["warning"] = warning
+            reports.append(Report("", [f"warning: {warning}"], beside_output=True, is_for_logs=True))
+    return [*reports, Report(f"jobs_{outcome}", lines, fields)]
 
 
 @network_command(
@@ -469,7 +476,8 @@ async def cancel(
     if job_id is None:
         if children:
             raise UsageError("--children needs a job's ID: with --all, select the children by their own function")
-        yield await _change_all(context, "cancel", function, dry_run, filters)
+        for report in await _change_all(context, "cancel", function, dry_run, filters):
+            yield report
         return
     job = await _job(context, job_id, function)
     was_open = await job.cancel(children=children)
@@ -495,7 +503,8 @@ async def retry(
 ) -> Reports:
     _check_selection(job_id, every, dry_run, filters)
     if job_id is None:
-        yield await _change_all(context, "retry", function, dry_run, filters)
+        for report in await _change_all(context, "retry", function, dry_run, filters):
+            yield report
         return
     job = await _job(context, job_id, function)
     await job.retry()

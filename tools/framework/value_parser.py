@@ -2,6 +2,7 @@
 
 The function's schema decides what a word means, so ``007`` is a number for an ``int`` and stays a string for a ``str``.
 A word that does not fit is passed on as a string: the function's node refuses it, as it does for every other caller.
+Malformed JSON is refused here, because a function that takes strings would accept it.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import ast
 import base64
 import codecs
 import difflib
+import json
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -19,6 +21,7 @@ from typing import Any, Final
 import msgspec
 
 from zmesh.base.config import nearest
+from zmesh.base.json_syntax import INSPECTED_CHARS, LEADING_COMMENTS, describe_json_error, first_key, looks_like_json
 from zmesh.errors import InvalidArguments
 from zmesh.gateway.schemas import alternatives, linked
 from zmesh.tools.framework.json_arguments import parse_json, unknown_fields
@@ -32,6 +35,8 @@ _BOOLEANS: Final = dict.fromkeys(("true", "yes", "y", "on", "1"), True) | dict.f
     ("false", "no", "n", "off", "0"), False
 )
 _NULL_WORDS: Final = ("", "null", "none")
+_QUOTING_ADVICE: Final = "in a shell or at the prompt, it needs single quotes around it"
+_AS_STRING_ADVICE: Final = "to pass it as text, write it as a JSON string after :="
 _NO_MATCH: Final = object()
 
 
@@ -71,6 +76,8 @@ def arguments_of(
     positional = [each for each in assignments if not each.name]
     free = [name for name in known if name not in {path.partition(".")[0] for path in by_name}]
     arguments: dict[str, Any] = {}
+    if positional and known:
+        _refuse_malformed_arguments(function, schema, (free or known)[0], positional[0], files)
     if len(positional) == 1 and positional[0].is_file and known:
         arguments = _argument_file(function, schema, (free or known)[0], positional[0].text, files)
     if arguments:
@@ -106,6 +113,60 @@ def ignored_fields(schema: Schema, arguments: object) -> list[str]:
     return [f"warning: the field {path!r:.200} is not in the schema, and may be ignored" for path in paths]
 
 
+def unread_arguments(schema: Schema, assignments: Sequence[Assignment], arguments: Mapping[str, Any]) -> list[str]:
+    """A warning for each unnamed value that looks like a JSON object of arguments, but is passed as a string."""
+    named = {each.name.replace("-", "_") for each in assignments}
+    return [
+        f"warning: the JSON is passed as the text of `{name}`; write {name}=... if you mean that. Arguments in JSON "
+        "must come from @FILE or @-, and have only parameter names as keys"
+        for name, value in arguments.items()
+        if name not in named and isinstance(value, str) and _looks_like_arguments(linked(schema), value)
+    ]
+
+
+def _looks_like_arguments(schema: Schema, text: str) -> bool:
+    """Whether a text is meant as an object whose first key resembles a parameter's name, or another key is one."""
+    key = first_key(text)
+    names = schema["properties"]
+    if key and any(f'"{name}":' in text[:INSPECTED_CHARS] for name in names):
+        return True
+    return bool(difflib.get_close_matches(key.lower(), [name.lower() for name in names]))
+
+
+def _refuse_malformed_arguments(
+    function: str, schema: Schema, parameter: str, given: Assignment, files: Mapping[str, bytes]
+) -> None:
+    """Otherwise the source of the arguments would become the value of ``parameter``."""
+    try:
+        text = _text_of(files[given.text], given.text) if given.is_file else given.text
+    except ValueError:
+        return
+    if not _looks_like_arguments(schema, text):
+        return
+    try:
+        parse_json(text)
+    except (msgspec.DecodeError, RecursionError) as error:
+        target = schema["properties"][parameter]
+        if _fits(target, _python_literal(text)):
+            return
+        problem = _syntax_problem(error, text)
+        if any(each.get("type") in (None, "object") for each in alternatives(target)):
+            advice = f" ({_AS_STRING_ADVICE})" if _takes_text(target) else ""
+        else:
+            value = f"@{given.text}" if given.is_file else "TEXT"
+            advice = f" (to pass it as the text of `{parameter}`, write {parameter}={value})"
+        source = "standard input" if given.text == "-" else f"{given.text!r:.200}"
+        raise InvalidArguments(f"{function}: cannot read the arguments in {source}: {problem}{advice}") from None
+
+
+def _fits(schema: Schema, fields: object) -> bool:
+    """Whether a value is an object that has only keys of the schema's class or dict."""
+    return isinstance(fields, dict) and any(
+        each.get("type") == "object" and fields.keys() <= each.get("properties", fields).keys()
+        for each in alternatives(schema)
+    )
+
+
 def _argument_file(
     function: str, schema: Schema, parameter: str, file: str, files: Mapping[str, bytes]
 ) -> dict[str, Any]:
@@ -115,11 +176,8 @@ def _argument_file(
         fields = parse_json(_text_of(files[file], file))
     except (ValueError, RecursionError, msgspec.DecodeError):
         return {}
-    if not isinstance(fields, dict):
+    if not isinstance(fields, dict) or _fits(schema["properties"][parameter], fields):
         return {}
-    for member in alternatives(schema["properties"][parameter]):
-        if member.get("type") == "object" and fields.keys() <= member.get("properties", fields).keys():
-            return {}
     unknown = [name for name in fields if name not in known]
     if not unknown:
         return fields
@@ -194,7 +252,7 @@ def _value(schema: Schema, given: Assignment, files: Mapping[str, bytes]) -> Any
     try:
         return parse_json(text)
     except (msgspec.DecodeError, RecursionError) as error:
-        raise ValueError(f"the value after := must be JSON: {error}") from None
+        raise ValueError(f"the value after := must be JSON: {_syntax_problem(error, text)}") from None
 
 
 def is_bytes(schema: Schema) -> bool:
@@ -202,16 +260,21 @@ def is_bytes(schema: Schema) -> bool:
 
 
 def _text_of(data: bytes, file: str) -> str:
-    is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    # Without a byte order mark, only JSON is recognized as UTF-16: other text can have NUL as a separator.
+    is_detectable = data.lstrip(b"\0").startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, b"{", b"["))
     try:
-        return data.decode("utf-16" if is_wide else "utf-8-sig")
+        return data.decode(json.detect_encoding(data) if is_detectable else "utf-8-sig")
     except UnicodeDecodeError as error:
         raise ValueError(f"byte {error.start + 1} of {file!r} is not UTF-8: save the file as UTF-8") from None
 
 
+def _takes_text(schema: Schema) -> bool:
+    return any(each.get("type", "string") == "string" and not _choices(each) for each in alternatives(schema))
+
+
 def _from_text(schema: Schema, text: str) -> Any:
     members = alternatives(schema)
-    is_text = any(each.get("type", "string") == "string" and not _choices(each) for each in members)
+    is_text = _takes_text(schema)
     for each in members:
         if is_text and not _choices(each):
             value = _exact_json(each, text)
@@ -257,15 +320,20 @@ def _chosen(schema: Schema, text: str) -> Any:
 def _exact_json(schema: Schema, text: str) -> Any:
     """Convert a word for a union with ``str``, but only if it is exactly how JSON writes the value: 7, but not 007."""
     kind = schema.get("type")
-    if kind not in ("string", "null"):
-        with suppress(msgspec.DecodeError, RecursionError):
-            value = msgspec.json.decode(text, type=_TYPES.get(kind, Any))
-            is_exact = text.strip() in (msgspec.json.encode(value).decode(), f"{value}".removesuffix(".0"))
-            if isinstance(value, list | dict):
-                return parse_json(text)
-            if is_exact and not isinstance(value, str):
-                return value
-    return _NO_MATCH
+    if kind in ("string", "null"):
+        return _NO_MATCH
+    try:
+        value = msgspec.json.decode(text, type=_TYPES.get(kind, Any))
+        if isinstance(value, list | dict):
+            return parse_json(text)
+    except (msgspec.ValidationError, RecursionError):
+        return _NO_MATCH
+    except msgspec.DecodeError as error:
+        if kind in (None, "array", "object") and looks_like_json(text):
+            raise ValueError(f"{_syntax_problem(error, text)} ({_AS_STRING_ADVICE})") from None
+        return _NO_MATCH
+    is_exact = text.strip() in (msgspec.json.encode(value).decode(), f"{value}".removesuffix(".0"))
+    return value if is_exact and not isinstance(value, str) else _NO_MATCH
 
 
 _TYPES: Final[Mapping[Any, Any]] = {"integer": int, "number": float, "boolean": bool, "array": list, "object": dict}
@@ -282,36 +350,46 @@ def _converted(schema: Schema, text: str) -> Any:
         number = parse_number(word)
         return _NO_MATCH if number is None else number
     if _is_structure(schema, word):
-        return _structure(word)
+        return _structure(text)
     return _listed(schema, word) if kind == "array" and word.lower() not in ("null", "none") else _NO_MATCH
 
 
 def _is_structure(schema: Schema, word: str) -> bool:
     """Whether the word is meant as JSON, even if it is invalid, and not as lines of text."""
-    body = _LEADING_COMMENTS.sub("", word, count=1)
+    body = LEADING_COMMENTS.sub("", word, count=1)
     if schema.get("type") != "array":
         return body.startswith("{")
     return body.startswith("[") and not (_has_strings(schema) and _BRACKETED_PREFIX.match(body))
 
 
-def _structure(word: str) -> Any:
+def _structure(text: str) -> Any:
     """Parse a list or an object, written as JSON or as a Python literal."""
+    # Python strips more kinds of space than JSON does. The line breaks stay, so that an error has the right line.
+    text = re.sub(r"\A\s+", lambda space: re.sub(r"[^\r\n]", " ", space[0]), text.rstrip())
     try:
-        return parse_json(word)
+        return parse_json(text)
     except RecursionError:
         raise ValueError("nested too deeply") from None
     except msgspec.DecodeError as error:
-        with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
-            if len(word) <= LITERAL_CHARS:
-                return msgspec.json.decode(msgspec.json.encode(ast.literal_eval(word)))
-        if _COMMENT.search(word):
-            raise ValueError("JSON allows no comments: remove them") from None
-        raise ValueError(
-            f"{error}; JSON allows no comments or trailing commas, and in a shell it needs single quotes around it"
-        ) from None
+        value = _python_literal(text)
+        if value is _NO_MATCH:
+            raise ValueError(_syntax_problem(error, text)) from None
+        return value
 
 
-_COMMENT: Final = re.compile(r"(?:^|[\s,\[{])(?://|/\*)")
+def _python_literal(text: str) -> Any:
+    with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        if len(text) <= LITERAL_CHARS:
+            return msgspec.json.decode(msgspec.json.encode(ast.literal_eval(text.strip())))
+    return _NO_MATCH
+
+
+def _syntax_problem(error: Exception, text: str) -> str:
+    problem = describe_json_error(error, text)
+    has_lost_its_quotes = not re.search("[\"'\n]", text)
+    return f"{problem}; {_QUOTING_ADVICE}" if has_lost_its_quotes else problem
+
+
 LITERAL_CHARS: Final = 100_000  # Python's parser is slow, and this runs on a node's event loop
 
 
@@ -335,5 +413,4 @@ def _has_integers(array: Schema) -> bool:
 
 
 _LINE_END: Final = re.compile(r"\r\n?|\n")
-_LEADING_COMMENTS: Final = re.compile(r"(?:(?://|#)[^\r\n]*+\s*+|/\*.*?\*/\s*+)*+", re.DOTALL)
 _BRACKETED_PREFIX: Final = re.compile(r"""\[[^][{"'\r\n]*\]\s*+(?!//|/\*|#)\S""")  # as in "[INFO] started"

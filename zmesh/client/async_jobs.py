@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 from zmesh.base.model import MessagePriority
 from zmesh.client.async_channels import Dispatcher
-from zmesh.client.stub import Stub, checked_wait, encoded_spawn_request
+from zmesh.client.stub import Stub, bulk_count, checked_wait, encoded_spawn_request
 from zmesh.errors import HandlerFailed
 from zmesh.functions.callee import Callee
 from zmesh.functions.decorator import check_durable_name
@@ -145,8 +145,8 @@ class AsyncClientJobs(Jobs):
         until: datetime | None = None,
         dry_run: bool = False,
     ) -> int:
-        query = JobFilter(function, state, owner, since, until).as_arguments(dry_run=bool(dry_run))
-        return decode(await self._dispatcher.perform(Request(Op.JOBS_RETRY_ALL, arguments=query)), type=int)
+        query = JobFilter(function, state, owner, since, until).as_arguments(dry_run=bool(dry_run), warn=True)
+        return bulk_count(decode(await self._dispatcher.perform(Request(Op.JOBS_RETRY_ALL, arguments=query))))
 
     async def cancel_all(
         self,
@@ -158,8 +158,8 @@ class AsyncClientJobs(Jobs):
         until: datetime | None = None,
         dry_run: bool = False,
     ) -> int:
-        query = JobFilter(function, state, owner, since, until).as_arguments(dry_run=bool(dry_run))
-        return decode(await self._dispatcher.perform(Request(Op.JOBS_CANCEL_ALL, arguments=query)), type=int)
+        query = JobFilter(function, state, owner, since, until).as_arguments(dry_run=bool(dry_run), warn=True)
+        return bulk_count(decode(await self._dispatcher.perform(Request(Op.JOBS_CANCEL_ALL, arguments=query))))
 
     async def counts(self) -> builtins.list[JobCounts]:
         return decode(await self._dispatcher.perform(Request(Op.JOBS_COUNTS)), type=list[JobCounts])

@@ -11,7 +11,7 @@ from zmesh.base.model import MessagePriority
 from zmesh.base.public import exported_from
 from zmesh.client.blocking_remotes import BlockingJob, blocking_remote_for, shorten
 from zmesh.client.request_queue import SessionSource, result_of
-from zmesh.client.stub import encoded_spawn_request
+from zmesh.client.stub import bulk_count, encoded_spawn_request
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.jobs.queries.filters import JobFilter
 from zmesh.functions.jobs.status import JobCounts, JobSchedule, JobState, JobStatus, checked_id
@@ -88,8 +88,8 @@ class BlockingJobs:
         dry_run: bool = False,
     ) -> int:
         """As ``Jobs.retry_all``."""
-        query = JobFilter(function, state, owner, since, until).as_arguments(dry_run=bool(dry_run))
-        return self._ask(Request(Op.JOBS_RETRY_ALL, arguments=query), int)
+        query = JobFilter(function, state, owner, since, until).as_arguments(dry_run=bool(dry_run), warn=True)
+        return bulk_count(self._ask(Request(Op.JOBS_RETRY_ALL, arguments=query), object))
 
     def cancel_all(
         self,
@@ -102,8 +102,8 @@ class BlockingJobs:
         dry_run: bool = False,
     ) -> int:
         """As ``Jobs.cancel_all``."""
-        query = JobFilter(function, state, owner, since, until).as_arguments(dry_run=bool(dry_run))
-        return self._ask(Request(Op.JOBS_CANCEL_ALL, arguments=query), int)
+        query = JobFilter(function, state, owner, since, until).as_arguments(dry_run=bool(dry_run), warn=True)
+        return bulk_count(self._ask(Request(Op.JOBS_CANCEL_ALL, arguments=query), object))
 
     def counts(self) -> builtins.list[JobCounts]:
         """As ``Jobs.counts``."""

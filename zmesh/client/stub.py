@@ -117,3 +117,13 @@ def _plain_options(given: dict[str, Any]) -> Options:
     if to is not None and not isinstance(to, Capability):
         converted["to"] = int(to)
     return Options(**given | converted)
+
+
+def bulk_count(reply: object) -> int:
+    """The number of jobs that a bulk change has changed. The node can reply with a warning in place of 0."""
+    if isinstance(reply, int):
+        return reply
+    import logging  # It is slow to import, and needed only here.
+
+    logging.getLogger("zmesh.jobs").warning("%s", reply)
+    return 0

@@ -191,7 +191,9 @@ class Reader:
         except RecursionError:
             raise Mismatch("", "nested too deeply") from None
         except (msgspec.DecodeError, ValueError, TypeError, OverflowError) as error:
-            raise Mismatch("", str(error)) from None
+            from zmesh.base.json_syntax import describe_json_error  # Only errors need it.
+
+            raise Mismatch("", describe_json_error(error, bytes(payload)) if as_json else str(error)) from None
 
     def _load(self, payload: Payload, *, as_json: bool = False) -> Any:
         decoded = wire.Decoded(payload, is_json=as_json, keeps_digits=graph.DECIMALS in self.type.traits)

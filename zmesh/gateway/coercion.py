@@ -1,17 +1,19 @@
 """Converts free text to typed values, for AI assistants and A2A agents, which write as people do in a chat.
 
 With a boolean schema, "Yes!" becomes True; with an enumeration, "large." becomes its member "Large". Text that cannot
-be converted stays a string, and the function that receives it reports the error. Schemas must be ``linked``.
+be converted stays a string, and the function that receives it reports the error. Only malformed JSON raises
+``InvalidArguments`` here. Schemas must be ``linked``.
 """
 
 from __future__ import annotations
 
-import contextlib
 from typing import Final
 
 import msgspec
 from msgspec import Raw
 
+from zmesh.base.json_syntax import looks_like_json
+from zmesh.errors import InvalidArguments
 from zmesh.gateway.raw_json import raw_of, validated
 from zmesh.gateway.schemas import alternatives
 
@@ -43,9 +45,7 @@ def coerce_text(text: str, schema: object) -> Raw:
             return raw_of(name)
     if spellings[0] in _BOOLEANS and any(each.get("type") == "boolean" for each in choices):
         return raw_of(_BOOLEANS[spellings[0]])
-    with contextlib.suppress(msgspec.DecodeError):
-        return parse_json_text(text)
-    return raw_of(text)
+    return json_or_string(text)
 
 
 def _values_of(choice: dict[str, object]) -> list[object]:
@@ -53,9 +53,14 @@ def _values_of(choice: dict[str, object]) -> list[object]:
     return values if isinstance(values, list) else [choice.get("const")]
 
 
-def parse_json_text(text: str) -> Raw:
-    """Validate JSON, also in the Markdown fence that models put around it. Raises ``msgspec.DecodeError``."""
-    text = text.strip()
-    if text.startswith("```") and text.endswith("```"):
-        text = text[3:-3].removeprefix("json")
-    return validated(text.encode())
+def json_or_string(text: str) -> Raw:
+    """The JSON in a text, also within the Markdown fence that models put around it. Other text becomes a string."""
+    source = text.strip()
+    if source.startswith("```") and source.endswith("```"):
+        source = source[3:-3].removeprefix("json")
+    try:
+        return validated(source.encode())
+    except msgspec.DecodeError as error:
+        if looks_like_json(source):
+            raise InvalidArguments(str(error)) from None
+        return raw_of(text)

@@ -13,6 +13,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
+from zmesh.base.json_syntax import describe_json_error
+
 MAX_LEVELS: Final = 500  # of a value that is shown: each takes one of the 1,000 calls that Python allows
 TOO_DEEP: Final = "nested too deeply"
 MAX_OUTLINE_CHARS: Final = 256 * 1024  # an outline of this length takes about 50 ms
@@ -71,6 +73,8 @@ def decode_json(decode: Callable[[str | bytes], T], text: str | bytes) -> T:
     """Decode JSON, with U+FFFD for each lone surrogate. Raises ``msgspec.DecodeError``."""
     try:
         return _replacing_lone_surrogates(decode, text)
+    except msgspec.DecodeError as error:
+        raise type(error)(describe_json_error(error, text)) from None
     except RecursionError:
         raise msgspec.DecodeError(f"the JSON is {TOO_DEEP}") from None
     except UnicodeError as error:

@@ -8,6 +8,9 @@ import pytest
 import zmesh
 from tests.functions.jobs.test_blocked import Shop
 from tests.functions.jobs.test_jobs import KIB, approve, serving
+from tests.gateway.http.test_job_filters import typed
+from tests.gateway.http.test_jobs import client, open_office
+from tests.gateway.support.simulated import at_desk
 from tests.support.meshes import simulated
 from zmesh import JobState
 from zmesh.functions.jobs.records import read_record
@@ -62,3 +65,21 @@ async def test_counting_decodes_no_delayed_job(mesh):
         (counts,) = await node.jobs.counts()
     assert counts.delayed == 20
     assert read_record.__code__ not in [entry.code for entry in profile.getstats()]
+
+
+@at_desk
+async def test_a_bulk_change_warns_of_an_unknown_function_and_names_no_hidden_one(desk, caplog):
+    await open_office(desk)
+    nothing = {"count": 0, "functions": {}, "dry_run": False}
+    for verb, change in (("retry", desk.network.jobs.retry_all), ("cancel", desk.network.jobs.cancel_all)):
+        caplog.clear()
+        assert await change("report") == await change("reprot") == 0
+        (warning,) = caplog.messages
+        assert warning.startswith("unknown function 'reprot'")
+        assert warning.endswith("did you mean 'report'?")
+        assert warning in await typed(desk, f"jobs {verb} --all --function reprot")
+        assert "warning" not in await typed(desk, f"jobs {verb} --all --function report")
+        assert await client(desk)("POST", f"bulk-jobs/{verb}?function=report") == (200, nothing)
+        assert await client(desk)("POST", f"bulk-jobs/{verb}?function=reprot") == (200, nothing | {"warning": warning})
+        _, restricted = await client(desk, verb, "ask reprot")("POST", f"bulk-jobs/{verb}?function=reprot")
+        assert restricted["warning"].endswith("check its name")

@@ -15,8 +15,12 @@ pytestmark = pytest.mark.system
 expect.set_options(timeout=PATIENCE_MS)
 
 
+async def mirror(value):
+    return [value]
+
+
 async def open_shop(network):
-    for function in FUNCTIONS:
+    for function in (*FUNCTIONS, mirror):
         await network.serve(function)
     await network.register_agent(metadata={"kind": "poser", "note": "ends\u2028a line in JavaScript"})
 
@@ -50,6 +54,14 @@ def test_each_value_arrives_as_it_was_typed(page):
     expect(page.locator("#outcome")).to_contain_text("Done")
     made = json.loads(page.locator("#outcome pre").inner_text())
     assert made == {"name": "007", "number": 2**53 + 1, "size": "large", "is_gift": True, "note": "yes"}
+
+
+def test_an_untyped_field_takes_text_with_brackets_but_no_malformed_json(page):
+    call(page, "mirror", value='{"a": 1,}')
+    expect(page.locator(".field .bad")).to_contain_text("(line 1 column 9). To pass it as text")
+    for text in ("[INFO] started", "{name} is here"):
+        call(page, "mirror", value=text)
+        expect(page.locator("#outcome pre")).to_contain_text(text)
 
 
 def test_a_wrong_argument_is_marked_at_its_field(page):

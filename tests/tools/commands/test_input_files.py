@@ -163,3 +163,76 @@ def test_another_unknown_field_causes_one_warning():
 def test_a_decimal_in_json_keeps_its_digits(word):
     arguments, _ = plan_arguments(word, file=b'{"price": 12345678901234567.890}')
     assert str(arguments["task"].price) == "12345678901234567.890"
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        ('{\r\n  "text": "Zoë",\r\n}', "line 2, column 16: remove the trailing comma"),
+        ('\n{\r"text": "a"\r"max_words": 5}', "line 4, column 1: expected ',' or '}'"),
+        ('// note\n{"text": "a"}', "line 1, column 1: JSON allows no comments"),
+        ('{ /* note */ "text": "a"}', "line 1, column 3: JSON allows no comments"),
+        ('{"text": "a"} # note', "line 1, column 15: JSON allows no comments"),
+        ("{'text': 'a'}", "line 1, column 2: strings need straight double quotes"),
+        ("{“text”: “a”}", "line 1, column 2: strings need straight double quotes"),
+        ("{text:a,max_words:5}", "line 1, column 2: object keys must be strings; in a shell"),
+        ('{"Txt": "a\n', "line 1, column 11: "),
+        ('{"text": "a\nb"}', "line 1, column 12: "),
+        ('{"text": "a"\n', "line 1, column 13: the input is truncated"),
+        ('{"text": "C:\\data"}', "line 1, column 13: invalid escape"),
+        ('{"max_words": None}', "line 1, column 15: invalid character"),
+        ('{"author": 1, "text": "a",}', "line 1, column 26: remove the trailing comma"),
+        ('{"text": "a"}}', "line 1, column 14: trailing characters"),
+        ('```json\n{"text": "a"}\n```', "line 1, column 1: "),
+    ],
+)
+def test_malformed_arguments_are_refused_with_their_position_unless_they_are_named(text, problem):
+    schema = Signature(summarize).describe().arguments
+    files = {each: text.encode(each) for each in ("utf-8", "utf-8-sig", "utf-16", "utf-32")} | {"-": text.encode()}
+    for word in (text, *(f"@{name}" for name in files)):
+        with pytest.raises(InvalidArguments, match=re.escape(problem) + ".*write text="):
+            arguments_of("f", schema, [parse_assignment(word)], files)
+        assert arguments_of("f", schema, [parse_assignment(f"text={word}")], files) == {"text": text}
+
+
+@pytest.mark.parametrize("kind", [str, Any, str | dict | list])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "[INFO] started",
+        "[1, 2] are the sources",
+        "[[Main page]]",
+        "{dry_run} is here",
+        "{dry_run:>10}",
+        "{dry_run:3} items",
+        "{{ dry_run }}",
+        "{% if dry_run %}",
+        '{"dry_run": 1}\r\n{"dry_run": 2}\r\n',
+        "a\0b\0",
+    ],
+)
+def test_text_with_brackets_stays_text(kind, text):
+    assert from_file(kind, text) == typed(kind, text) == text
+
+
+def test_malformed_json_of_another_kind_stays_the_value_of_a_string():
+    assert from_file(str | int, '// mine\n{"compilerOptions": {},}') == '// mine\n{"compilerOptions": {},}'
+
+
+@pytest.mark.parametrize("kind", [Any, str | dict | list, dict | list])
+@pytest.mark.parametrize("text", ['\n{"a": true,}', '\n{"dry_run": true,}', "\n[1, 2", '\n[{"a": 1}', '\n["a" 1]'])
+def test_malformed_json_is_refused_where_valid_json_would_be_parsed(kind, text):
+    with pytest.raises(InvalidArguments, match="line 2, column") as refusal:
+        from_file(kind, text)
+    assert ("JSON string after :=" in str(refusal.value)) == (kind != dict | list)
+
+
+def test_a_python_literal_is_only_accepted_as_the_value_of_a_parameter():
+    assert called(restyle, "{'size': 2,}") == {"style": {"size": 2}}
+    with pytest.raises(InvalidArguments, match="trailing comma"):
+        called(restyle, '{"style": {}, "size": 2,}')
+
+
+@pytest.mark.parametrize("encoding", ["utf-16-le", "utf-16-be"])
+def test_arguments_in_utf_16_need_no_byte_order_mark(encoding):
+    assert typed(str, "@file", file='{"dry_run": "a"}'.encode(encoding)) == "a"

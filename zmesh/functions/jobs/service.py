@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import builtins
+import logging
 import re
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
@@ -27,7 +28,7 @@ from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.handle import Job
 from zmesh.functions.jobs.options import NO_OPTIONS, JobOptions, checked_job_options
 from zmesh.functions.jobs.queries.bulk import RETRYABLE, UNFINISHED, cancel_matching, check_bulk_filter, retry_matching
-from zmesh.functions.jobs.queries.filters import JobFilter
+from zmesh.functions.jobs.queries.filters import JobFilter, unknown_function_warning
 from zmesh.functions.jobs.queries.index import IndexedJobStore
 from zmesh.functions.jobs.records import DIRECTORY, JobKeys, checked_size, page_at, read_record
 from zmesh.functions.jobs.replay.names import child_identity
@@ -50,6 +51,7 @@ from zmesh.security.policy.rules import Act
 from zmesh.state.protocol.kv_store import Get
 from zmesh.state.strong.authorized_store import authorized
 
+logger = logging.getLogger("zmesh.jobs")
 MAX_STORES: Final = 1024  # cached stores; clients of a gateway can name any function
 MAX_LISTED: Final = 10_000
 MAX_OWNER_CHARS: Final = 200
@@ -263,11 +265,11 @@ class Jobs:
 
         Pass a ``state`` to retry cancelled or blocked jobs instead. With ``dry_run``, the jobs are only counted. Raises
         ``UsageError`` without any of ``function``, ``state``, ``since`` and ``until``. After an error such as
-        ``BacklogFull``, the jobs that were already retried stay queued.
+        ``BacklogFull``, the jobs that were already retried stay queued. An unknown function logs a warning.
         """
         wanted = JobFilter(function, state, owner, since, until).checked()
         check_bulk_filter(wanted, "retry", RETRYABLE)
-        return sum([await retry_matching(store, wanted, dry_run=dry_run) for store in await self._stores_for(wanted)])
+        return sum([await retry_matching(store, wanted, dry_run=dry_run) for store in await self._bulk_stores(wanted)])
 
     async def cancel_all(
         self,
@@ -282,7 +284,16 @@ class Jobs:
         """Like ``retry_all``, but cancel the unfinished jobs that match. Children must match on their own."""
         wanted = JobFilter(function, state, owner, since, until).checked()
         check_bulk_filter(wanted, "cancel", UNFINISHED)
-        return sum([await cancel_matching(store, wanted, dry_run=dry_run) for store in await self._stores_for(wanted)])
+        return sum([await cancel_matching(store, wanted, dry_run=dry_run) for store in await self._bulk_stores(wanted)])
+
+    async def _bulk_stores(self, wanted: JobFilter) -> builtins.list[IndexedJobStore]:
+        stores = await self._stores_for(wanted)
+        if not stores and (warning := await self._bulk_warning(wanted.function)):
+            logger.warning("%s", warning)
+        return stores
+
+    async def _bulk_warning(self, function: str | None) -> str:
+        return "" if function is None else unknown_function_warning(function, await self._function_names())
 
     async def _stores_for(self, wanted: JobFilter) -> builtins.list[IndexedJobStore]:
         if wanted.function is not None and not self._is_visible(wanted.function):

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Raw
 
 from zmesh import FunctionInfo, InvalidArguments, MessageTooLarge
-from zmesh.gateway.coercion import accepts_string, coerce_text, parse_json_text
+from zmesh.gateway.coercion import accepts_string, coerce_text, json_or_string
 from zmesh.gateway.json_input import decode_json, outline
 from zmesh.gateway.raw_json import (
     EMPTY_OBJECT,
@@ -228,10 +228,7 @@ def _from_text(text: str, info: FunctionInfo, given: Json) -> Json:
     if name is not None:
         schema = info.arguments["properties"][name]
         return {name: text} if accepts_string(schema) else _by_name(coerce_text(text, schema), info, given)
-    try:
-        value = parse_json_text(text)
-    except msgspec.DecodeError:
-        value = raw_of(text)
+    value = json_or_string(text)
     return _by_name(value, info, given) if is_object(value) or _missing(info, given) else {}
 
 

@@ -24,6 +24,7 @@ from zmesh import (
     UnknownJob,
     UsageError,
 )
+from zmesh.functions.jobs.queries.filters import unknown_function_warning
 from zmesh.gateway.http.context import caller_of, gateway_of
 from zmesh.gateway.http.operations import QueryParams, operation
 from zmesh.gateway.http.rest import NoParams, Seconds, json_response, payload_response, read_body
@@ -113,12 +114,13 @@ class Spawned(Struct, frozen=True):
     state: JobState
 
 
-class BulkResult(Struct, frozen=True):
+class BulkResult(Struct, frozen=True, omit_defaults=True):
     """How many jobs were changed, in total and by function; in a dry run, how many would be."""
 
     count: int
     functions: dict[str, int]
     dry_run: bool
+    warning: str = ""  # only if the function is unknown
 
 
 def _jobs(request: Request) -> ClientJobs:
@@ -168,8 +170,13 @@ async def _change_all(request: Request, action: BulkAction, params: BulkParams) 
         caller_of(request).check("ask", params.function)  # before the upload
     if (await read_body(request)).strip() not in (b"", b"{}"):  # ignoring a filter would change too many jobs
         raise UsageError("this request takes no body: pass the filters and dry_run as query parameters")
-    counts = await _jobs(request).change_all(action, params.function, dry_run=params.dry_run, **params.filters())
-    return json_response(BulkResult(sum(counts.values()), counts, params.dry_run))
+    jobs = _jobs(request)
+    counts = await jobs.change_all(action, params.function, dry_run=params.dry_run, **params.filters())
+    warning = ""
+    if params.function is not None and not counts:
+        names = (each.function for each in await gateway_of(request).network.jobs.counts())
+        warning = unknown_function_warning(params.function, [*filter(jobs.may_see_function, names)])
+    return json_response(BulkResult(sum(counts.values()), counts, params.dry_run, warning))
 
 
 @operation("GET", "/v1/job-schedules", NoParams, list[JobSchedule])

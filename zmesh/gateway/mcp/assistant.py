@@ -706,6 +706,8 @@ def _converted(name: str, parameter: inspect.Parameter, raw: Raw) -> object:
         return raw
     try:
         value = decoded(raw)
+        if parameter.name == "arguments" and isinstance(value, str):
+            raw = validated(value)
     except msgspec.DecodeError as error:
         raise UsageError(f"{parameter.name!r} of {name} must be {wanted}: {error}") from None
     if parameter.name in ("to", "job", "question_id") and isinstance(value, int):
@@ -713,7 +715,6 @@ def _converted(name: str, parameter: inspect.Parameter, raw: Raw) -> object:
     with contextlib.suppress(msgspec.DecodeError, RecursionError):
         if parameter.name != "arguments":
             return msgspec.convert(value, kind, strict=False)
-        inner = validated(value) if isinstance(value, str) else raw
-        if is_object(inner):
-            return inner
+        if is_object(raw):
+            return raw
     raise UsageError(f"{parameter.name!r} of {name} must be {wanted}, not {reprlib.repr(value)}")

@@ -14,6 +14,7 @@ const FORMATS = {
   duration: "PT90S",
   uuid: "123e4567-e89b-12d3-a456-426614174000",
 };
+const BRACKETED_TEXT = /^(\[[^\]["\n]*\] *[\w(]|\{+ *\w+ *\})/; // as in "[INFO] started" or "{name} is here"
 const LIMITS = { minimum: "from", exclusiveMinimum: "above", maximum: "up to", exclusiveMaximum: "below" };
 
 /** Large integers stay exact for `JSON.stringify`, in browsers that have `JSON.rawJSON`. */
@@ -146,8 +147,8 @@ function jsonControl(schema, start, isRequired) {
       JSON.parse(typed);
       return typed;
     } catch (error) {
-      if (takesText && !/^[[{"]/.test(typed)) return JSON.stringify(input.value);
-      throw new Error(`Invalid JSON: ${error.message}`);
+      if (takesText && (!/^[[{"]/.test(typed) || BRACKETED_TEXT.test(typed))) return JSON.stringify(input.value);
+      throw new Error(`Invalid JSON: ${error.message}${takesText ? ". To pass it as text, write it as a JSON string." : ""}`);
     }
   };
   return { input, read, words: takesText ? "as JSON, unless it is a string" : "as JSON" };

@@ -136,7 +136,9 @@ async function changeAll(verb, past) {
   const selection = { ...selectionOf(currentRoute().filters), until: new Date(now()).toISOString() };
   const post = async (isDryRun) => {
     const path = `v1/bulk-jobs/${verb.toLowerCase()}${queryOf({ ...selection, dry_run: isDryRun })}`;
-    return plural((await (await call(path, { method: "POST" })).json()).count, `${selection.state} job`);
+    const { count, warning } = await (await call(path, { method: "POST" })).json();
+    if (warning) throw new Error(warning);
+    return plural(count, `${selection.state} job`);
   };
   const dialog = $("bulk-dialog");
   try {

@@ -136,7 +136,10 @@ class Operations:
                 return await jobs.list(**_only(arguments, *_FILTERS, "id_prefix", "limit", "before"))
             case Op.JOBS_RETRY_ALL | Op.JOBS_CANCEL_ALL:
                 change = jobs.retry_all if request.op is Op.JOBS_RETRY_ALL else jobs.cancel_all
-                return await change(**_only(arguments, *_FILTERS, "dry_run"))
+                count = await change(**_only(arguments, *_FILTERS, "dry_run"))
+                needs_warning = not count and arguments.get("warn")
+                warning = await jobs._bulk_warning(arguments.get("function")) if needs_warning else ""
+                return warning or count
             case Op.JOBS_SCHEDULES:
                 return await jobs.schedules()
         return await jobs.counts()

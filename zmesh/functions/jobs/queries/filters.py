@@ -5,6 +5,7 @@ Attached clients import this module, so it must stay free of asyncio and of the 
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final, NamedTuple
 
@@ -50,6 +51,19 @@ class JobFilter(NamedTuple):
         if self.since is not None and time_ms / 1000 < self.since.timestamp():
             return False
         return self.until is None or time_ms / 1000 < self.until.timestamp()
+
+
+def unknown_function_warning(function: str, known: Collection[str]) -> str:
+    """The warning of a bulk change for a function that is not among the known ones; otherwise "".
+
+    It is no error, because a script may clean up before the first worker has started.
+    """
+    from zmesh.base.config import nearest  # Only warnings need it.
+
+    if function in known:
+        return ""
+    advice = nearest(function, known) if known else ": check its name"
+    return f"unknown function {function!r}: this mesh has never had a job or a job worker for it{advice}"
 
 
 def in_utc(name: str, moment: object) -> datetime:

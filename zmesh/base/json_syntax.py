@@ -1,0 +1,71 @@
+"""Tells malformed JSON from ordinary text, and describes its syntax errors by line and column."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+INSPECTED_CHARS: Final = 10_000  # The beginning of a text decides what it is.
+LEADING_COMMENTS: Final = re.compile(r"\s*+(?:(?://|#)[^\r\n]*+\s*+|/\*.*?\*/\s*+)*+", re.DOTALL)
+
+_GAP: Final = LEADING_COMMENTS.pattern
+_QUOTES: Final = "\"'\u2018\u2019\u201c\u201d\u201e\u00ab\u00bb"
+_KEY: Final = rf"\{{{_GAP}(?:\\?[{_QUOTES}]++([^{_QUOTES}\\:]*)|([^\W\d][\w-]*+)[{_QUOTES}]?\s*[:=])"
+# A Markdown fence, or the quotes that cmd.exe does not remove, can precede an object.
+_OBJECT: Final = re.compile(rf"{_GAP}(?:```\w*+\s*|['\"])?{_KEY}", re.DOTALL)
+_FIRST_ITEM: Final = rf"[{_QUOTES}]|(?:-?[\d.]++|true|false|null)\s*,"
+_STRUCTURE: Final = re.compile(rf"{_GAP}(?:{_KEY}|(?:\[{_GAP})++(?:{_KEY}|{_FIRST_ITEM}))", re.DOTALL)
+_OTHER_TEXT: Final = re.compile(
+    r"""\s*+(?:
+        \{\w++[:=](?: .?[<>^.%] | \} | [^\s{}]*+\}\s*\S )  # a template: {price:.2f} or {count:3} items
+        | \[[^][\r\n]*+\][ \t]*[\w(]                       # a label: [1, 2] are the sources
+        | [\[{][^\r\n]*[]}][ \t]*[\r\n]+[\[{]              # JSON Lines
+    )""",
+    re.VERBOSE,
+)
+_MALFORMED: Final = re.compile(r"JSON is malformed: (.*) \(byte (\d+)\)")
+_TRUNCATED: Final = "Input data was truncated"
+
+
+def looks_like_json(text: str) -> bool:
+    """Whether a text is meant as one JSON object or array, whether or not it is valid."""
+    return bool(_STRUCTURE.match(text, endpos=INSPECTED_CHARS)) and not _OTHER_TEXT.match(text)
+
+
+def first_key(text: str) -> str:
+    """The first key of a text that is meant as one JSON object, whether or not it is valid; otherwise ""."""
+    found = _OBJECT.match(text, endpos=INSPECTED_CHARS)
+    return "" if found is None or _OTHER_TEXT.match(text) else found[1] or found[2] or ""
+
+
+def describe_json_error(error: Exception, source: str | bytes) -> str:
+    """The message of an error that msgspec has raised for this JSON. A syntax error gets its line and column."""
+    malformed = _MALFORMED.fullmatch(str(error))
+    if malformed is None and str(error) != _TRUNCATED:
+        return str(error)
+    data = source.encode(errors="replace") if isinstance(source, str) else source
+    if malformed is None:
+        offset = len(data.rstrip())
+        problem = "the input is truncated, or a closing quote or bracket is missing"
+    else:
+        offset, problem = _cause(data, int(malformed[2]), malformed[1])
+    before = data[:offset].replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+    line = before.count(b"\n") + 1
+    column = len(before.rpartition(b"\n")[2].decode(errors="replace")) + 1
+    return f"JSON is malformed at line {line}, column {column}: {problem}"
+
+
+def _cause(data: bytes, offset: int, problem: str) -> tuple[int, str]:
+    """The offset of the character to correct, which can precede the one at which msgspec has stopped, and the cause."""
+    if problem.startswith("trailing comma"):
+        return data.rfind(b",", 0, offset), "remove the trailing comma"
+    if problem.startswith("invalid") and "escape" in problem:
+        return data.rfind(b"\\", 0, offset), r"invalid escape; write a backslash as \\"
+    if problem == "trailing characters":
+        offset -= 1
+    rest = data[offset : offset + 4].decode(errors="ignore")
+    if rest.startswith(("//", "/*", "#")):
+        return offset, "JSON allows no comments: remove them"
+    if rest.startswith(tuple(_QUOTES[1:])):
+        return offset, 'strings need straight double quotes (")'
+    return offset, problem
