@@ -6,6 +6,7 @@ passes its command to a node that runs on this machine, through that node's *com
 it execute the command itself.
 
 - ``start.py``: the entry points of both programs.
+- ``hash_seed.py``: gives all workers of a mesh the same order of sets.
 - ``main.py``: ``zmesh`` as a client of the command socket. It must stay quick to import.
 - ``cli.py``: ``zmesh`` without a running node: parses the command line, and joins the mesh if necessary.
 - ``node.py``: ``zmesh-node``, with its prompt.

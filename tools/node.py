@@ -73,6 +73,7 @@ from zmesh.tools.framework.output import (
     relayed_authority_warning,
 )
 from zmesh.tools.framework.terminal import Lines, StopRequest, is_interactive, piped_lines, stop_on_signals, typed_lines
+from zmesh.tools.hash_seed import HashSeed, seed_of, stabilize_set_literals
 from zmesh.tools.node_agents import Application, echo_definition, load_application
 from zmesh.tools.node_lifecycle import finish_running_work, register, running, served_names, user_traceback
 from zmesh.tools.node_log import NodeLog
@@ -120,6 +121,7 @@ class _Program:
     http: ServerSettings | None
     log: NodeLog
     stop: StopRequest
+    hash_seed: HashSeed | None  # None if the process keeps its seed
 
     @property
     def console(self) -> Console:
@@ -130,25 +132,37 @@ class _Forgotten(InvitationError):
     """The mesh has cancelled this machine's certificate, so its node cannot reach any other."""
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Run ``zmesh-node``. ``argv`` does not include the program's name. Returns the exit code."""
-    return run_program("zmesh-node", lambda: _main(argv))
+def main(argv: Sequence[str] | None = None, hash_seed: HashSeed | None = None) -> int:
+    """Run ``zmesh-node``. ``argv`` does not include the program's name. Returns the exit code.
+
+    Pass ``hash_seed`` only if the process does nothing else, because it may then be executed again.
+    """
+    return run_program("zmesh-node", lambda: _main(argv, hash_seed))
 
 
-def _main(argv: Sequence[str] | None) -> int:
+def _main(argv: Sequence[str] | None, hash_seed: HashSeed | None) -> int:
     parser = Parser(prog="zmesh-node", description=_DESCRIPTION, epilog=_EPILOG)
     add_flags(parser, NODE_SETTINGS)
-    settings = load_settings(NodeSettings, NODE_SETTINGS, parser.parse_args(argv))
+    arguments = parser.parse_args(argv)
+    settings = load_settings(NodeSettings, NODE_SETTINGS, arguments)
     config = settings.network_config()
     _check_workers(settings)
+    runs_user_code = bool(settings.agent) and not settings.has_workers
+    settings_file = getattr(arguments, "config", os.environ.get("ZMESH_CONFIG", ""))
+    if not runs_user_code or user_path(settings_file).is_fifo():  # a pipe cannot be read again after a restart
+        hash_seed = None
+    if hash_seed is not None:
+        if hash_seed.join:
+            config = config.with_changes(join=hash_seed.join)
+        hash_seed.adopt(_seed_of_mesh(config), config.home)
+        stabilize_set_literals()
     with stop_on_signals(restarts_on_hangup=settings.has_workers) as stop:
         console = Console(sys.stdout, as_json=settings.json, lost=lambda _: stop.set(), is_log=True)
         log = NodeLog(console, settings.log_level)
         with log.capturing(), _printing_user_traceback():
             with starting():
                 application = Application() if settings.has_workers else load_application(settings.agent)
-            program = _Program(settings, application, _server_settings(settings), log, stop)
-            runs_user_code = bool(settings.agent) and not settings.has_workers
+            program = _Program(settings, application, _server_settings(settings), log, stop, hash_seed)
             watchdog = limiting_shutdown(stop, config.grace_period_s, "zmesh-node")
             with watchdog if runs_user_code else contextlib.nullcontext():
                 zmesh.run(_run(config, program))
@@ -156,6 +170,15 @@ def _main(argv: Sequence[str] | None) -> int:
         output_lost(console.loss)
     console.end()
     return ExitCode.OK
+
+
+def _seed_of_mesh(config: NetworkConfig) -> str:
+    """The hash seed of the mesh that the node is about to join. If that is a new mesh, this creates its keys."""
+    if config.join is not None:
+        return seed_of(zmesh.security.parse_join_string(config.join).gate_public)
+    keystore = keystore_of(config)
+    keystore.ensure(now_ms())
+    return seed_of(keystore.whom_to_ask(()).gate_public)
 
 
 def _check_workers(settings: NodeSettings) -> None:
@@ -193,6 +216,8 @@ async def _run(config: NetworkConfig, program: _Program) -> None:
         if join is None or program.stop.is_set:
             return
         config = config.with_changes(join=join)
+        if program.hash_seed is not None and program.application.has_jobs:
+            program.hash_seed.adopt(_seed_of_mesh(config), config.home, join)
 
 
 async def _run_in_mesh(config: NetworkConfig, program: _Program) -> str | None:
@@ -774,4 +799,4 @@ def help_lines() -> list[str]:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(hash_seed=HashSeed()))

@@ -34,8 +34,12 @@ def zmesh_node() -> int:
     if _printed_version():
         return 0
     with _loading("zmesh-node"):
+        from zmesh.tools.hash_seed import HashSeed
+
+        hash_seed = HashSeed()
+        hash_seed.adopt_remembered()
         from zmesh.tools.node import main
-    return main()
+    return main(hash_seed=hash_seed)
 
 
 @contextlib.contextmanager

@@ -17,6 +17,7 @@ import time
 from typing import Final
 
 from zmesh.base.process.portability import wait_for_input
+from zmesh.tools.hash_seed import HashSeed, stabilize_set_literals
 
 ORPHAN_TIMEOUT_S: Final = 5.0  # after the supervisor has gone, for workers to stop before they are killed
 ORPHAN_POLL_S: Final = 0.02
@@ -36,7 +37,9 @@ def main(descriptor: int) -> int:
     # the programs that a worker starts.
     for signum in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGCHLD):
         signal.signal(signum, _ignore)
+    HashSeed()  # removes the seed from the environment
     _preload()
+    stabilize_set_literals()
     with socket.socket(fileno=descriptor) as supervisor:
         channel = _serve(supervisor)
     if channel is None:

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
+from zmesh.tools.hash_seed import variables_for
 from zmesh.tools.workers import channel
 from zmesh.tools.workers.channel import Drain, Drained, Exited, FatalError, Forked, Load, Loaded, Message, Ready, Stop
 
@@ -30,7 +31,8 @@ class WorkerFailed(Exception):
 class ForkServer:
     """Starts the fork server when it is first needed, and again if it has died."""
 
-    def __init__(self) -> None:
+    def __init__(self, hash_seed: str) -> None:
+        self._hash_seed = hash_seed
         self._process: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
 
@@ -57,7 +59,7 @@ class ForkServer:
                 [sys.executable, "-c", FORK_SERVER, str(theirs.fileno()), *sys.path],
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
-                env=environment,
+                env=environment | variables_for(self._hash_seed),
             )
         return ours
 

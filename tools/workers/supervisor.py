@@ -19,6 +19,7 @@ from zmesh.node.network import node_of
 from zmesh.tools.framework.console import Report, print_error
 from zmesh.tools.framework.options import NodeSettings, keystore_of
 from zmesh.tools.framework.terminal import StopRequest, cancelled, unless
+from zmesh.tools.hash_seed import seed_of
 from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S
 from zmesh.tools.node_log import NodeLog
 from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
@@ -70,7 +71,7 @@ class Supervisor:
         self._count = settings.workers or 1
         self._prefix = worker_prefix(network.node_id)
         self._incidents = node_of(network).plane.runtime.incidents
-        self._fork_server = ForkServer()
+        self._fork_server = ForkServer(seed_of(node_of(network).home.identity.gate_public))
         self._processes: dict[WorkerProcess, asyncio.Task[None]] = {}  # all that have not exited, with their ``watch``
         self._workers: dict[int, WorkerProcess] = {}  # the latest of each number that has a keeper
         self._keepers: dict[int, asyncio.Task[None]] = {}

@@ -1,0 +1,115 @@
+"""Gives all workers of a mesh one hash seed, so that a resumed job iterates over its sets in the same order.
+
+Python reads ``PYTHONHASHSEED`` only when it starts. A supervisor passes the seed to its fork server, and a node that
+runs user code itself executes its command line again before it imports that code. The home directory remembers the
+last seed, so that this usually happens before zmesh is imported too. This module must stay quick to import.
+"""
+
+from __future__ import annotations
+
+import marshal
+import os
+import sys
+from contextlib import suppress
+from importlib.machinery import SourceFileLoader
+from itertools import pairwise
+from typing import Any, Final
+
+SEED_VARIABLE: Final = "PYTHONHASHSEED"
+# This variable shows that zmesh has set the seed, and not the user. Its value is empty, or a join string to use.
+RESTART_VARIABLE: Final = "_ZMESH_RESTART"
+SEED_FILE: Final = ".hash-seed"  # in the home directory
+MAX_SEED: Final = 2**32 - 1
+
+
+def seed_of(gate_public: bytes) -> str:
+    """The seed of a mesh. Only its members and its join strings have that key. Running jobs depend on this formula."""
+    import hashlib
+
+    return str(int.from_bytes(hashlib.blake2b(gate_public, digest_size=4, person=b"zmesh hash seed").digest()))
+
+
+def is_set_by_user() -> bool:
+    return os.environ.get(SEED_VARIABLE, "") not in ("", "random")
+
+
+def variables_for(seed: str, join: str = "") -> dict[str, str]:
+    """What to add to the environment of a new process, which must create a ``HashSeed``."""
+    return {} if is_set_by_user() else {SEED_VARIABLE: seed, RESTART_VARIABLE: join}
+
+
+class HashSeed:
+    """The seed of this process. It is removed from the environment, so that other programs do not inherit it."""
+
+    def __init__(self) -> None:
+        self.join = os.environ.pop(RESTART_VARIABLE, None)
+        self._current = "" if self.join is None else os.environ.pop(SEED_VARIABLE, "")
+
+    def adopt_remembered(self) -> None:
+        """Restart with the last seed if the arguments seem to need it. ``adopt`` corrects a wrong guess later."""
+        options = dict(pairwise(part for word in sys.argv for part in word.split("=", 1)))
+        if self._current or not (
+            options.keys() & {"--agent", "--config"} or {"ZMESH_AGENT", "ZMESH_CONFIG"} & os.environ.keys()
+        ):
+            return
+        home = options.get("--home") or os.environ.get("ZMESH_HOME") or "~/.zmesh"
+        if seed := _remembered(os.path.join(os.path.expanduser(home), SEED_FILE)):
+            self._restart(seed)
+
+    def adopt(self, seed: str, home: os.PathLike[str], join: str = "") -> None:
+        """Restart with this seed. Returns if the process has it, has the user's, or cannot be restarted."""
+        path = os.path.join(home, SEED_FILE)
+        if _remembered(path) != seed:
+            with (
+                suppress(OSError),
+                open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600), "wb") as file,
+            ):
+                file.write(seed.encode())
+        if seed != self._current:
+            self._restart(seed, join)
+
+    def _restart(self, seed: str, join: str = "") -> None:
+        command = [sys.executable, *sys.orig_argv[1:]]
+        environment = dict(os.environ)
+        if command[1:2] == ["-E"]:  # pipx adds this option, with which Python would ignore the seed too
+            del command[1]
+            environment = {
+                name: value
+                for name, value in environment.items()
+                if name == SEED_VARIABLE or not name.startswith("PYTHON")
+            }
+        elif sys.flags.ignore_environment or is_set_by_user():
+            return
+        elif command[1:] == sys.argv and _is_script_of_this_python(sys.argv[0]):
+            del command[0]  # the process keeps the name by which ps and pkill know it
+        with suppress(OSError):
+            os.execve(command[0], command, environment | variables_for(seed, join))
+
+
+def _remembered(path: str) -> str:
+    """Returns "" instead of a value with which Python would refuse to start."""
+    with suppress(OSError, ValueError), open(path, "rb") as file:
+        seed = int(file.read())
+        if 0 <= seed <= MAX_SEED:
+            return str(seed)
+    return ""
+
+
+def _is_script_of_this_python(path: str) -> bool:
+    with suppress(OSError), open(path, "rb") as file:
+        return os.access(path, os.X_OK) and file.readline() == os.fsencode(f"#!{sys.executable}\n")
+    return False
+
+
+def stabilize_set_literals() -> None:
+    """Make the modules that are compiled from now on behave as if they were loaded from ``__pycache__``.
+
+    The cache stores the members of a set literal sorted, and the order of insertion decides between colliding hashes.
+    Without this, the first worker after a deploy would see another order than all later ones, despite an equal seed.
+    """
+    compile_source = SourceFileLoader.source_to_code
+
+    def source_to_code(*arguments: Any, **options: Any) -> Any:
+        return marshal.loads(marshal.dumps(compile_source(*arguments, **options)))
+
+    SourceFileLoader.source_to_code = source_to_code  # type: ignore[method-assign]  # importlib has no hook for this
