@@ -35,7 +35,7 @@ def test_steps_sleeps_questions_and_progress_are_recorded():
         return left, items, await context.input("Ship?", Decision)
 
     context = FakeContext(answers=[{"approved": True}])
-    assert asyncio.run(ship(context, ["tea"])) == (0, ["tea"], Decision(True))
+    assert asyncio.run(ship(context, ["tea"])) == (0, [], Decision(True))
     assert (context.steps, context.sleeps, context.questions) == (["pack"], [86400], ["Ship?"])
     assert context.reports == [(0.5, "tea"), (None, "asking")]
 

@@ -6,8 +6,8 @@ in the job.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
-import logging
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from copy import deepcopy
@@ -17,15 +17,14 @@ from weakref import WeakKeyDictionary
 
 from zmesh.base.backoff import Backoff
 from zmesh.errors import UsageError
-from zmesh.functions.encoding import Mismatch, Reader, reader_of, write, write_in_order
+from zmesh.functions.contents import SCALARS, ContentsCheckpoint
+from zmesh.functions.encoding import Mismatch, Reader, reader_of, write_in_order
 from zmesh.functions.signatures import ContextParameter, Signature, declared_signature, result_reader
 from zmesh.functions.values.canonical import canonical, qualified_name
 from zmesh.functions.values.wire import write_in_utc
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function
 
-logger = logging.getLogger("zmesh.jobs")
 RETRY_BACKOFF: Final = Backoff(1.0, 300.0)  # of a job or a step that has raised
-IMMUTABLE: Final = (str, bytes, int, float, type(None), ContextParameter)  # arguments that need no copy
 
 
 class RemoteFunction:
@@ -106,6 +105,8 @@ class Step:
         self.call = partial(work, *args, **kwargs)
         self.id = step_id
         self.retries = retries
+        self._at_call: ContentsCheckpoint | None = None  # until the arguments are fixed
+        self._with_copies: ContentsCheckpoint | None = None
         if isinstance(work, RemoteFunction):
             self.name = work.name
             self.label = f"remote({work.name})"
@@ -162,44 +163,51 @@ class Step:
 
     # -- arguments -----------------------------------------------------------------------------------------------------
 
-    def copy_arguments(self) -> None:
-        """Keep the arguments as they are now, whatever the job does to them until the step runs."""
-        self.call = self.call_with_copies()
+    def mutable_arguments(self) -> dict[int | str, Any]:
+        """Those that the step may change, by keys that survive the changes of code that its identity survives."""
+        if isinstance(self.call.func, RemoteFunction):
+            return {}
+        names = self._parameters.positional
+        arguments: dict[int | str, Any] = dict(enumerate(self.call.args))
+        arguments |= {
+            names.index(name) if name in names[len(self.call.args) :] else name: each
+            for name, each in self.call.keywords.items()
+        }
+        renamed: dict[int | str, str] = {} if self.id is None else dict(enumerate(names))
+        mutable = {
+            renamed.get(key, key): each
+            for key, each in arguments.items()
+            if type(each) not in SCALARS and not isinstance(each, ContextParameter)
+        }
+        return {key: mutable[key] for key in sorted(mutable, key=str)}
 
-    def call_with_copies(self) -> partial[Any]:
-        """A replay skips the step, so the job must not see what the step does to its arguments, even the first time."""
+    def remember_arguments(self, is_in_use: Callable[[object], bool] = lambda _: False) -> None:
+        """Let the step see its arguments as they are now, even if the job refills them before its next ``await``.
+
+        ``is_in_use`` says whether a change to an object may come from another step instead.
+        """
         call = self.call
-        values = (*call.args, *call.keywords.values())
-        if all(isinstance(value, IMMUTABLE) for value in values):
-            return call
-        return partial(
-            call.func,
-            *map(self._copied, call.args),
-            **{name: self._copied(each) for name, each in call.keywords.items()},
-        )
+        if isinstance(call.func, RemoteFunction):
+            with suppress(TypeError, RecursionError):
+                self.call = partial(call.func, *deepcopy(call.args), **deepcopy(call.keywords))
+        elif arguments := self.mutable_arguments():
+            self._at_call = ContentsCheckpoint(arguments.values())
+            self._is_in_use = is_in_use
+            asyncio.get_running_loop().call_soon(self.fix_arguments)
 
-    def _copied(self, value: Any) -> Any:
-        with suppress(Mismatch, TypeError, RecursionError):
-            is_code = inspect.isroutine(value) or isinstance(value, partial)  # a copy would have another ``self``
-            if not (is_code or isinstance(value, IMMUTABLE)):
-                if self.id is not None:  # it may take something like a client, which is no data and must not be copied
-                    write(value)
-                return deepcopy(value)
-        return value
+    def fix_arguments(self) -> None:
+        """Replace the objects that the job has changed since ``remember_arguments`` by copies."""
+        checkpoint = self._at_call
+        self._at_call = None
+        if checkpoint is not None and checkpoint.has_changed(ignore=self._is_in_use):
+            keywords = {name: checkpoint.as_it_was(each) for name, each in self.call.keywords.items()}
+            self.call = partial(self.call.func, *map(checkpoint.as_it_was, self.call.args), **keywords)
+            self._with_copies = checkpoint
 
-    def warn_if_changed(self, call: partial[Any]) -> None:
-        """Say that a change to an argument is lost. ``call`` is from ``call_with_copies``, and has run."""
-        if call is self.call or self.id is not None or self.label in _WARNED:
-            return
-        with suppress(Mismatch):
-            if self._identity_of(call) == self.identity:
-                return
-        _WARNED.add(self.label)
-        logger.warning(
-            "the step %s has changed one of its arguments. In a job, a step gets copies, so the job does not see the "
-            "change: return the new value instead",
-            self.label,
-        )
+    def merge_copies(self) -> None:
+        """The step has ended. Pass its changes to those copies on to the job. Raises ``UsageError``."""
+        if self._with_copies is not None:
+            self._with_copies.merge_copies(self.name)
 
     # -- results -------------------------------------------------------------------------------------------------------
 
@@ -218,7 +226,6 @@ class Step:
             ) from None
 
 
-_WARNED: Final[set[str]] = set()  # the steps of which ``warn_if_changed`` has warned
 _REMOTE_PARAMETERS: Final = WeakKeyDictionary[Signature, Parameters]()
 
 

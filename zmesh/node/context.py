@@ -136,7 +136,7 @@ class Context(ContextParameter):
         """Call a local or remote function, and record its result or exception. A replay gets the recorded outcome.
 
         On replay, a step is matched by its function's qualified name, its arguments, and the number of identical steps
-        before it. The function gets copies of the arguments, and the job gets a copy of the result. A sync function
+        before it. Its changes to the arguments are recorded, and the job gets a copy of the result. A sync function
         runs in a thread. Outside a job, this method just calls ``work``. Raises ``UsageError``, ``MessageTooLarge``.
         """
         return self._step(None, 0, work, *args, **kwargs)

@@ -114,9 +114,16 @@ class _ScriptedJob(Invocation):
 
     def step(self, step: Step) -> Coroutine[Any, Any, Any]:
         _ = step.identity  # raises for arguments that a job would refuse
-        step.copy_arguments()
+        step.remember_arguments()
         self.steps.append(step.name)
-        return self._run_with_retries(step)
+        return self._run(step)
+
+    async def _run(self, step: Step) -> Any:
+        step.fix_arguments()
+        try:
+            return await self._run_with_retries(step)
+        finally:
+            step.merge_copies()
 
     async def _run_with_retries(self, step: Step) -> Any:
         failures = 0
@@ -131,7 +138,7 @@ class _ScriptedJob(Invocation):
                 return step.read(step.write(result))
 
     async def _run_once(self, step: Step) -> Any:
-        call = step.call_with_copies()
+        call = step.call
         function: Any = self._stubs.get(step.name, call.func)
         call = partial(function, *call.args, **call.keywords)
         result = call() if is_coroutine_function(function) else await asyncio.to_thread(_without_stop_iteration, call)

@@ -501,7 +501,7 @@ async def test_the_arguments_of_a_job_keep_the_defaults_of_its_first_start(rig):
 
 
 @on_rig
-async def test_a_step_changes_only_its_copy_of_an_argument_as_it_was_at_the_call(rig, caplog):
+async def test_a_step_sees_an_argument_as_it_was_at_the_call(rig):
     def append_answer(messages: list[str]) -> list[str]:
         messages.append("answer")
         return messages
@@ -513,8 +513,7 @@ async def test_a_step_changes_only_its_copy_of_an_argument_as_it_was_at_the_call
         return [await step, messages]
 
     await rig.start(job)
-    assert await rig.do("result") == [["question", "answer"], ["question", "later"]]
-    assert "append_answer has changed one of its arguments" in caplog.text
+    assert await rig.do("result") == [["question", "answer"], ["question", "later", "answer"]]
 
 
 # -- exceptions and retries --------------------------------------------------------------------------------------------

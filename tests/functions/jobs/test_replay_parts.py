@@ -57,11 +57,6 @@ def test_an_argument_is_the_same_by_position_and_by_keyword():
     assert len({identity(post, *args, **kwargs) for args, kwargs in calls}) == len(calls)
 
 
-def test_a_method_that_is_an_argument_keeps_its_instance():
-    sender = Sender()
-    assert Step(print, (sender.send,), {}).call_with_copies().args[0].__self__ is sender
-
-
 def test_a_step_is_named_by_its_module_and_class(monkeypatch):
     def local(): ...
 

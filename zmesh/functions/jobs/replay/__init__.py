@@ -19,6 +19,8 @@ starts before the replay has ended. docs/design/19-jobs.md gives the reasons.
 - ``clock``: the time of a scope, and asyncio's timers during a replay.
 - ``history``: the stored entries, and what a replay expects from them.
 - ``names``: the names of operations, idempotency keys and child jobs.
+- ``changes``: records what steps change in their arguments, and restores it.
+- ``edits``: the stored form of such a change.
 - ``arguments``: keeps the defaults of a job's arguments as they were at its first start.
 - ``errors``: stores an exception, and rebuilds it.
 - ``classes``: finds the class of a recorded exception.

@@ -72,6 +72,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     spelling: bytes = b""  # the digest of its call as that was written
     digest: bytes = b""  # of its identity, if it has a spelling
     set_orders: bytes = b""  # of the sets in its result
+    changes: bytes = b""  # what the step has changed in its arguments
 
     @property
     def is_listed(self) -> bool:
@@ -88,7 +89,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     @property
     def needs_format_6(self) -> bool:
         """Whether a worker of format 5 would miss something in this entry that decides the job's path."""
-        return self.step.kind == OperationKind.TIMER
+        return bool(self.changes) or self.step.kind == OperationKind.TIMER
 
     @property
     def key(self) -> str:

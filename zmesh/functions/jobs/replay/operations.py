@@ -14,6 +14,7 @@ import msgspec
 from zmesh.base.backoff import Backoff
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import MessageTooLarge, MinorityPartition, NetworkError, PeerLost, UnknownAgent
+from zmesh.functions.contents import ContentsCheckpoint
 from zmesh.functions.context import Invocation, Question
 from zmesh.functions.encoding import Mismatch, is_json
 from zmesh.functions.jobs.records import checked_size
@@ -121,12 +122,18 @@ class StepOperation(Work):
         self.function = step.call.func
         self._invocation = invocation
         self._step = step
-        step.copy_arguments()
+        self.step = step
+        self.arguments = step.mutable_arguments()
 
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
         attempt = scope.attempt
         step = self._step
-        returned = await self._call_until_it_returns(scope)
+        if self.arguments:
+            await asyncio.sleep(0)  # steps that start together get their names before one changes what they share
+        try:
+            returned = await self._call_until_it_returns(scope)
+        finally:
+            step.merge_copies()
         try:
             data = checked_size(step.write(returned), f"the result of the step {step.name}")
             value = step.read(data)  # also the first time, so that all attempts get the same value
@@ -155,10 +162,12 @@ class StepOperation(Work):
                         await sleep_until(attempt, retry_at_ms)
                 if attempt.journal.is_behind:
                     await attempt.journal.flush_shielded()
+                checkpoint = ContentsCheckpoint(self._step.mutable_arguments().values())
                 try:
                     return await self._call(scope)
                 except Exception as error:
                     if is_store_outage(error):
+                        checkpoint.roll_back(ignore=scope.objects.is_shared)
                         async with attempt.slot.waiting():
                             await outage.wait(error)
                         continue
@@ -166,6 +175,8 @@ class StepOperation(Work):
                         error, (Unstorable, *attempt.context.server.raises)
                     ):
                         raise
+                    if attempt.journal.entries_of(self.scope_id):  # the next try replays them, and needs the same start
+                        checkpoint.roll_back(ignore=scope.objects.is_shared)
                     failures += 1
                     retry_at_ms = attempt.runtime.wall_ms() + int(RETRY_BACKOFF.pause_s(failures) * 1000)
                     logger.warning("the step %s of job %r will be retried: %r", self.label, attempt.claim.job_id, error)
@@ -176,12 +187,11 @@ class StepOperation(Work):
 
     async def _call(self, scope: Scope) -> Any:
         attempt = scope.attempt
-        call = self._step.call_with_copies()
         inner = Scope(attempt, scope, self)
         attempt.slot.release()  # the inner scope holds it now
         try:
             with inner.entered(), attempt.runtime.tracing.work(f"step {self.title}"):
-                returned = await self._invocation.perform(self._step, call)
+                returned = await self._invocation.perform(self._step, self._step.call)
         except (Exception, asyncio.CancelledError) as error:
             if not attempt.lifecycle.is_over and not inner.rewind(error) and isinstance(error, Exception):
                 raise Unstorable from error
@@ -190,7 +200,6 @@ class StepOperation(Work):
             attempt.slot.hold()
             inner.close()
         attempt.journal.forget(inner.id)
-        self._step.warn_if_changed(call)
         return returned
 
 

@@ -48,6 +48,7 @@ class JobOperation:
     spelling_digest = b""
     alias = ""
     set_orders = b""  # of its result
+    changes = b""  # to its arguments
     began = START
     began_ms = 0
     entry: Entry | None = None  # its outcome
@@ -122,6 +123,7 @@ class Recorder:
             self.id,
             label,
             operation.began,
+            changes=operation.changes,
             spelling=operation.spelling_digest,
             digest=name.digest if operation.spelling_digest else b"",
             set_orders=operation.set_orders if outcome is EntryOutcome.RESULT else b"",

@@ -9,9 +9,13 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from zmesh.base.process.tasks import is_cancelled
 from zmesh.errors import MessageTooLarge
+from zmesh.functions.jobs.records import MAX_VALUE_BYTES
 from zmesh.functions.jobs.replay.attempt import AttemptContext
+from zmesh.functions.jobs.replay.changes import ArgumentWatch, Unrestorable, WatchedObjects
 from zmesh.functions.jobs.replay.clock import CLOCK
 from zmesh.functions.jobs.replay.driver import Driver
 from zmesh.functions.jobs.replay.errors import record_error, restore_error
@@ -24,8 +28,10 @@ from zmesh.functions.jobs.replay.history import (
     describe,
     step_key,
 )
+from zmesh.functions.jobs.replay.journal import MAX_DATA_BYTES
 from zmesh.functions.jobs.replay.names import Names
 from zmesh.functions.jobs.replay.recorder import JobOperation, Recorder
+from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import as_failure
 from zmesh.functions.values.set_order import record_set_orders, restore_set_orders
 from zmesh.messaging.protocol.frames import encodable
@@ -39,6 +45,9 @@ class Work(JobOperation):
     """An operation, with what it does."""
 
     function: Callable[..., Any] | None = None  # the user's code that it runs
+    step: Step | None = None
+    arguments: dict[int | str, Any] | None = None  # that it may change
+    watch: ArgumentWatch | None = None  # of those
 
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
         """Returns the result, encoded and as the code gets it."""
@@ -69,6 +78,7 @@ class Scope:
         self._step = step
         self._is_closed = False
         self._is_set_up = False
+        self.objects: WatchedObjects = WatchedObjects(None if parent is None else parent.objects)
         self.id = "" if step is None else step.scope_id
         self._slot.hold()
         if self._journal.entries_of(self.id):
@@ -124,6 +134,7 @@ class Scope:
 
     def note_open(self, operation: Work, data: bytes) -> None:
         """See ``Recorder.note_open``."""
+        self._record_changes(operation)
         self._recorder.note_open(operation, data)
 
     def rewind(self, error: BaseException) -> bool:
@@ -149,6 +160,8 @@ class Scope:
         operation.name = self._names.take_digest(digest)
         if operation.legacy_identity is not None:
             operation.legacy_name = self._names.take(operation.legacy_identity)
+        if operation.step is not None:
+            operation.step.remember_arguments(self.objects.is_in_use)
         return self._run(operation)
 
     async def _run(self, operation: Work) -> Any:
@@ -157,14 +170,22 @@ class Scope:
         self._slot.hold()
         self._begin(operation)
         try:
+            self._watch_arguments(operation)
             is_replayed, value = await self._replay(operation)
-            if not is_replayed:
+            if is_replayed:
+                self._restore_changes(operation, operation.entry)
+            else:
+                self._check_repeatable(operation)
+                self._restore_changes(operation, operation.opened)
                 value = await self._perform(operation)
+                self._update_changes(operation)
         except asyncio.CancelledError as error:
             if not self._lifecycle.is_over:
                 self._abandon(operation, error)
             raise
         finally:
+            if operation.watch is not None:
+                operation.watch.close()
             self._end(operation)
             self._slot.release()
         entry = operation.entry
@@ -299,11 +320,15 @@ class Scope:
             await self._slot.acquire()
             if self._journal.is_behind:
                 await self._journal.flush_shielded()
+            if operation.watch is not None:
+                operation.watch.start()
             outcome, data, value = await self._outcome_of(operation)
         finally:
             self._driver.running -= 1
         if self._lifecycle.is_over:
             raise asyncio.CancelledError
+        if operation.watch is not None:
+            operation.changes = operation.watch.finish(self._room_for_changes(len(data)))
         operation.entry = self._recorder.entry(operation, outcome, data)
         self._driver.finished.append(operation)
         await self._driver.park(operation)
@@ -356,13 +381,17 @@ class Scope:
         if self._driver.forget(operation):
             if entry is not None and entry.outcome is EntryOutcome.ABANDONED:
                 self._driver.consume(entry)
+                self._restore_changes(operation, entry)
                 position = entry.ended
         elif operation.has_started:
             if entry is not None and entry.outcome is EntryOutcome.RESULT:
                 self._history.add_unordered(entry)
             else:
                 self._uncount(operation)
+            self._record_changes(operation)
             self._recorder.note_abandoned(operation, position)
+        if operation.watch is not None and operation.step is not None and operation.step.is_plain:
+            operation.watch.keep_watching()
         self._note_failure(operation, error, position, EntryOutcome.ABANDONED)
 
     def _note_failure(self, operation: Work, error: BaseException, position: Position, outcome: EntryOutcome) -> None:
@@ -371,3 +400,62 @@ class Scope:
             self._names.give_back(operation.name)
             if operation.legacy_name is not None:
                 self._names.give_back(operation.legacy_name)
+
+    # -- changes to a step's arguments ---------------------------------------------------------------------------------
+
+    def _watch_arguments(self, operation: Work) -> None:
+        step = operation.step
+        if step is not None:
+            step.fix_arguments()
+        if operation.arguments or self.objects.abandoned:
+            operation.watch = ArgumentWatch(
+                self.objects,
+                operation.scope_id,
+                operation.label,
+                operation.arguments or {},
+                may_have_clients=step is not None and step.id is not None,
+            )
+
+    def _room_for_changes(self, outcome_bytes: int) -> int:
+        """Changes leave half of a history to results, since a job fails only if a result does not fit."""
+        return min(MAX_VALUE_BYTES - outcome_bytes, MAX_DATA_BYTES // 2 - self._journal.data_bytes)
+
+    def _record_changes(self, operation: Work, outcome_bytes: int = 0) -> None:
+        if operation.watch is not None:
+            operation.changes = operation.watch.record(self._room_for_changes(outcome_bytes))
+
+    def _update_changes(self, operation: Work) -> None:
+        """Other steps may have changed the arguments while the outcome was being stored. Record what the code sees."""
+        entry = operation.entry
+        if operation.watch is None or entry is None:
+            return
+        self._record_changes(operation, len(entry.data))
+        if operation.changes != entry.changes:
+            self._journal.add_barrier(self._recorder.put(replace(entry, changes=operation.changes)))
+        if operation.changes and entry.outcome is EntryOutcome.RESULT:
+            operation.watch.advance()
+
+    def _restore_changes(self, operation: Work, entry: Entry | None) -> None:
+        if operation.watch is None or entry is None or not entry.changes:
+            return
+        try:
+            operation.watch.restore(entry.changes)
+        except Unrestorable as error:
+            self._block_unless_unblocked(
+                f"the replay cannot restore the changes that the step {operation.label} has made to its arguments: "
+                f"{error}. Return the new value from the step instead, or unblock the job to continue without them"
+            )
+        if entry.outcome is EntryOutcome.RESULT:  # a retry of the job may forget any other outcome
+            operation.watch.advance()
+
+    def _check_repeatable(self, operation: Work) -> None:
+        if operation.watch is not None and operation.watch.is_entangled:
+            self._block_unless_unblocked(
+                f"the step {operation.label} has to run again, but it shares an argument with a concurrent step, and "
+                "may already have changed it. Give each step its own object, or unblock the job to run the step anyway"
+            )
+
+    def _block_unless_unblocked(self, reason: str) -> None:
+        if not self.attempt.may_diverge:
+            self._lifecycle.block(encodable(reason))
+            raise asyncio.CancelledError from None

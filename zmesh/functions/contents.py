@@ -1,0 +1,242 @@
+"""Reads and replaces the contents of mutable objects, so that a job can tell what a step has changed.
+
+The *contents* of an object are a shallow copy of its parts: a list for a sequence, a list of chunks for a buffer, and a
+dict for a mapping, a set or the attributes of an instance.
+"""
+
+from __future__ import annotations
+
+import enum
+import operator
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable
+from copy import copy
+from functools import cached_property, lru_cache
+from types import MemberDescriptorType
+from typing import Any, Final
+
+import msgspec
+
+from zmesh.errors import UsageError
+from zmesh.functions.values.wire import is_model
+
+CHUNK_BYTES: Final = 1024  # of a buffer: the least that is recorded for a change
+CACHED_CLASSES: Final = 1024
+SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
+VALUE_PACKAGES: Final = ("datetime", "decimal", "fractions", "ipaddress", "numpy", "pathlib", "pydantic", "uuid")
+ABSENT: Final = object()
+
+Contents = list[Any] | dict[Any, Any]
+
+
+class ObjectKind(enum.Enum):
+    SEQUENCE = enum.auto()
+    MAPPING = enum.auto()
+    SET = enum.auto()
+    BUFFER = enum.auto()
+    INSTANCE = enum.auto()  # of a class with fields
+    IMMUTABLE = enum.auto()
+    OTHER = enum.auto()  # no data, but something like a client
+
+
+@lru_cache(CACHED_CLASSES)
+def _kind_of_class(cls: Any) -> ObjectKind:
+    for bases, kind in (
+        ((*SCALARS, frozenset, enum.Enum), ObjectKind.IMMUTABLE),
+        ((list, tuple, deque), ObjectKind.SEQUENCE),
+        ((dict,), ObjectKind.MAPPING),
+        ((set,), ObjectKind.SET),
+        ((bytearray, memoryview, getattr(sys.modules.get("numpy"), "ndarray", bytearray)), ObjectKind.BUFFER),
+    ):
+        if issubclass(cls, bases):
+            return kind
+    if has_fields(cls):
+        return ObjectKind.INSTANCE
+    return ObjectKind.IMMUTABLE if cls.__module__.partition(".")[0] in VALUE_PACKAGES else ObjectKind.OTHER
+
+
+def kind_of(value: object) -> ObjectKind:
+    cls: Any = type(value)
+    return _kind_of_class(cls)
+
+
+def has_fields(cls: Any) -> bool:
+    marks = "__dataclass_fields__", "__attrs_attrs__", "__struct_fields__"
+    return isinstance(cls, type) and (is_model(cls) or any(hasattr(cls, mark) for mark in marks))
+
+
+def has_contents(value: Any) -> bool:
+    """An instance of an ordinary class has them only if all its attributes are data, unlike those of a client."""
+    kind = kind_of(value)
+    if kind is ObjectKind.OTHER:
+        return not callable(value) and hasattr(value, "__dict__") and is_data(contents_of(value))
+    if kind is ObjectKind.BUFFER:
+        return value.c_contiguous if isinstance(value, memoryview) else not (_is_array(value) and value.dtype.hasobject)
+    return kind is not ObjectKind.IMMUTABLE
+
+
+def is_data(contents: Contents) -> bool:
+    return all(kind_of(part) is not ObjectKind.OTHER for _, part in objects_in(contents))
+
+
+def _is_array(buffer: object) -> bool:
+    return not isinstance(buffer, bytearray | memoryview)
+
+
+@lru_cache(CACHED_CLASSES)
+def _names_of(cls: Any, descriptor: Any) -> tuple[str, ...]:
+    return tuple(name for base in cls.__mro__ for name, each in vars(base).items() if isinstance(each, descriptor))
+
+
+def contents_of(value: Any) -> Contents:
+    """A thread may be changing the value, so each container is copied in one call."""
+    kind = kind_of(value)
+    if kind is ObjectKind.SEQUENCE:
+        return list(value)
+    if kind is ObjectKind.MAPPING:
+        return dict(value)
+    if kind is ObjectKind.SET:
+        return dict.fromkeys(value)
+    if kind is ObjectKind.BUFFER:
+        data = value.tobytes() if _is_array(value) else bytes(value)
+        return [_layout(value), *(data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES))]
+    cls: Any = type(value)
+    attributes = dict(getattr(value, "__dict__", {}))
+    attributes.update((name, getattr(value, name, ABSENT)) for name in _names_of(cls, MemberDescriptorType))
+    caches = _names_of(cls, cached_property)
+    return {name: part for name, part in attributes.items() if part is not ABSENT and name not in ("__dict__", *caches)}
+
+
+def _layout(buffer: Any) -> str:
+    return f"{buffer.dtype.str} {buffer.shape}" if _is_array(buffer) else ""
+
+
+def set_contents(value: Any, contents: Any) -> None:
+    """Change an object in place, without running its validators. Raises ``ValueError``."""
+    kind = kind_of(value)
+    if kind is ObjectKind.SEQUENCE:
+        value.clear()
+        value.extend(contents)
+    elif kind is ObjectKind.MAPPING:
+        value.clear()
+        value.update(contents)
+    elif kind is ObjectKind.SET:
+        value.difference_update(value.difference(contents))
+        value.update(list(contents))
+    elif kind is ObjectKind.BUFFER:
+        _set_buffer(value, contents[0], b"".join(contents[1:]))
+    else:
+        for name in contents_of(value):
+            if name not in contents:
+                object.__delattr__(value, name)
+        assign = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else object.__setattr__
+        for name, part in contents.items():
+            assign(value, name, part)
+
+
+def _set_buffer(buffer: Any, layout: str, data: bytes) -> None:
+    if layout != _layout(buffer):
+        raise ValueError("the array has another shape or type")
+    if _is_array(buffer):
+        buffer[...] = sys.modules["numpy"].frombuffer(data, buffer.dtype).reshape(buffer.shape)
+    elif isinstance(buffer, memoryview):
+        buffer.cast("B")[:] = data
+    else:
+        buffer[:] = data
+
+
+def objects_in(contents: Contents) -> list[tuple[Any, Any]]:
+    """The parts that are no scalars, each with its key or index."""
+    if SCALARS.issuperset(map(type, contents.values() if isinstance(contents, dict) else contents)):
+        return []
+    pairs = contents.items() if isinstance(contents, dict) else enumerate(contents)
+    return [(key, part) for key, part in pairs if type(part) not in SCALARS]
+
+
+def token_of(part: object) -> object:
+    """Equal for equal scalars, and otherwise only for the same object."""
+    return (type(part), part) if type(part) in SCALARS else id(part)
+
+
+def is_same(first: Contents, second: Contents) -> bool:
+    if len(first) != len(second):
+        return False
+    if isinstance(first, dict) and isinstance(second, dict):
+        return list(first) == list(second) and is_same(list(first.values()), list(second.values()))
+    return all(map(operator.is_, first, second)) or list(map(token_of, first)) == list(map(token_of, second))
+
+
+class ContentsCheckpoint:
+    """The contents that some values, and all data within them, had at one time."""
+
+    def __init__(self, values: Iterable[Any]) -> None:
+        self._saved: dict[int, tuple[Any, Contents]] = {}  # by the id of the object
+        self._earlier: dict[int, Any] = {}  # what ``as_it_was`` has returned
+        self._copies: list[tuple[Any, Any, Contents]] = []  # each with its original, and its first contents
+        pending = list(values)
+        for value in pending:
+            if id(value) not in self._saved and kind_of(value) is not ObjectKind.OTHER and has_contents(value):
+                contents = contents_of(value)
+                self._saved[id(value)] = value, contents
+                pending += [part for _, part in objects_in(contents)]
+
+    def has_changed(self, *, ignore: Callable[[object], bool]) -> bool:
+        """From now on, the checkpoint leaves the ignored objects alone."""
+        self._saved = {key: each for key, each in self._saved.items() if not ignore(each[0])}
+        return not all(is_same(saved, contents_of(value)) for value, saved in self._saved.values())
+
+    def roll_back(self, *, ignore: Callable[[object], bool]) -> None:
+        for value, saved in self._saved.values():
+            if not (ignore(value) or is_same(saved, contents_of(value))):
+                set_contents(value, saved)
+
+    def as_it_was(self, value: Any) -> Any:
+        """The value itself if nothing in it has changed. Otherwise a copy, which shares the unchanged objects."""
+        if id(value) not in self._saved or isinstance(value, memoryview):
+            return value
+        if id(value) not in self._earlier:
+            self._earlier[id(value)] = value  # in case it contains itself
+            contents = self._saved[id(value)][1].copy()
+            for key, part in objects_in(contents):
+                contents[key] = self.as_it_was(part)
+            if not is_same(contents, contents_of(value)):
+                self._earlier[id(value)] = self._copy(value, contents)
+        return self._earlier[id(value)]
+
+    def _copy(self, value: Any, contents: Contents) -> Any:
+        if isinstance(value, tuple):
+            return tuple.__new__(type(value), contents)
+        duplicate = copy(value)
+        set_contents(duplicate, contents)
+        self._copies.append((duplicate, value, contents_of(duplicate)))
+        return duplicate
+
+    def merge_copies(self, step_name: str) -> None:
+        """Make the changes to the copies of ``as_it_was`` in their originals too. Raises ``UsageError``."""
+        while self._copies:
+            duplicate, original, before = self._copies.pop()
+            after = contents_of(duplicate)
+            if not is_same(before, after):
+                merged = _merged(before, after, self._saved[id(original)][1], contents_of(original))
+                if merged is None:
+                    raise UsageError(
+                        f"the step {step_name} has changed a {type(original).__name__} in its arguments, and the job "
+                        "changed the same part of it before the step started: pass a copy, or await the step first"
+                    )
+                set_contents(original, merged)
+
+
+def _merged(before: Any, after: Any, saved: Any, current: Any) -> Any:
+    """Apply the change from ``before`` to ``after`` to contents that were ``saved``. Returns None for a conflict."""
+    if isinstance(before, list):
+        return current + after[len(before) :] if is_same(before, after[: len(before)]) else None
+    for key in before | after:
+        part = after.get(key, ABSENT)
+        if token_of(part) != token_of(before.get(key, ABSENT)):
+            has_changed = token_of(current.get(key, ABSENT)) != token_of(saved.get(key, ABSENT))
+            # Equal numbers may be two increments. Any other equal values agree.
+            if has_changed and (type(part) in (int, float) or token_of(current.get(key, ABSENT)) != token_of(part)):
+                return None
+            current[key] = part
+    return {key: part for key, part in current.items() if part is not ABSENT}

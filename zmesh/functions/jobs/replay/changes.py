@@ -1,0 +1,356 @@
+"""Records what steps change in their arguments, and makes the same changes in a replay.
+
+A step works on the job's own objects. Each object in its arguments has a *baseline*: its contents when the step began.
+The step's entry has the difference between the baselines and what the job sees when it gets the outcome. Concurrent
+steps share the baseline of an object, and each result advances it, so that a change is stored once.
+
+A difference does not say who has made it. If the job's own code did, that code makes it again in a replay, which then
+has nothing to do. If another step may have made it, and that step has to run again, the job is blocked.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections import deque
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from zmesh.functions.contents import (
+    ABSENT,
+    Contents,
+    ObjectKind,
+    contents_of,
+    has_contents,
+    is_data,
+    is_same,
+    kind_of,
+    objects_in,
+    set_contents,
+    token_of,
+)
+from zmesh.functions.encoding import Mismatch
+from zmesh.functions.jobs.replay.edits import EDIT_ERRORS, EditReader, EditWriter, Known, ObjectPath
+from zmesh.functions.values.canonical import canonical
+from zmesh.functions.values.wire import fields_of
+from zmesh.messaging.protocol.frames import encodable
+
+logger = logging.getLogger("zmesh.jobs")
+MAX_ABANDONED: Final = 4  # sync steps of a scope whose arguments stay watched, which costs time at every operation
+MAX_REASON_CHARS: Final = 150
+TOO_LARGE: Final = "they are too large for the job's history"
+NOT_YET: Final = "the worker stopped before it had recorded them"
+CONFLICT: Final = "the job's own code has changed the same object while the step ran"
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+
+class ObjectPatch(msgspec.Struct, array_like=True):
+    """The change to one object."""
+
+    path: ObjectPath
+    kind: str
+    sizes: tuple[int, int]  # the number of its parts, before and after
+    is_optional: bool  # it may be the state of a client or a cache, so a replay continues without it
+    edit: bytes = b""
+    problem: str = ""  # why there is no edit
+
+
+class RecordedChanges(msgspec.Struct, array_like=True):
+    digest: bytes  # of all patches
+    patches: list[ObjectPatch]
+    is_shared: bool  # another step with one of these objects had started
+    problem: str = ""  # why the patches are missing
+
+
+class Unrestorable(Exception):
+    """A replay cannot make the changes that a step has made. The text says why."""
+
+
+class Baseline:
+    """One object in the arguments of open steps, and its contents according to the history."""
+
+    __slots__ = ("contents", "is_optional", "is_shared", "value", "watches")
+
+    def __init__(self, value: Any, contents: Contents, *, is_optional: bool) -> None:
+        self.value = value
+        self.contents = contents
+        self.is_optional = is_optional
+        self.is_shared = False  # two steps have had it at once
+        self.watches: dict[ArgumentWatch, None] = {}
+
+
+class WatchedObjects:
+    """The baselines of one scope."""
+
+    def __init__(self, parent: WatchedObjects | None) -> None:
+        self.baselines: dict[int, Baseline] = {}  # by the id of the object
+        self.abandoned: deque[ArgumentWatch] = deque()  # of steps whose threads may still run
+        self.parent = parent
+
+    def is_shared(self, value: object) -> bool:
+        """Whether concurrent steps have had an object, in this scope or around it."""
+        baseline = self.baselines.get(id(value))
+        return (baseline is not None and baseline.is_shared) or (
+            self.parent is not None and self.parent.is_shared(value)
+        )
+
+    def is_in_use(self, value: object) -> bool:
+        """Whether another step may be changing an object."""
+        baseline = self.baselines.get(id(value))
+        if baseline is not None and any(watch.has_started for watch in baseline.watches):
+            return True
+        return self.parent is not None and self.parent.is_shared(value)
+
+
+class ArgumentWatch:
+    """The objects in the arguments of one operation, from its beginning until ``close``."""
+
+    def __init__(
+        self, objects: WatchedObjects, name: str, label: str, arguments: dict[Any, Any], *, may_have_clients: bool
+    ) -> None:
+        self.has_started = False
+        self.has_finished = False
+        self.is_entangled = False  # the replay has restored changes that this step may have made
+        self._objects = objects
+        self._name = name
+        self._label = label
+        self._may_have_clients = may_have_clients
+        self._paths: dict[Baseline, ObjectPath] = {}
+        self._inherited: set[Baseline] = set()  # from abandoned steps
+        self._present: dict[int, tuple[Any, Contents]] = {}
+        self._added = 0  # objects that the results of other steps have brought
+        self._is_kept = False
+        for path, baseline in self._walk([((key,), value, False) for key, value in arguments.items()]):
+            self._join(baseline, path)
+        for other in objects.abandoned:
+            for baseline, path in other._paths.items():
+                if baseline not in self._paths and baseline not in other._inherited:
+                    self._inherited.add(baseline)
+                    self._join(baseline, (other._name, *path))
+
+    def _walk(self, pending: list[tuple[ObjectPath, Any, bool]]) -> list[tuple[ObjectPath, Baseline]]:
+        """The baselines of these values and of all objects within them. Those that are missing are made."""
+        baselines = self._objects.baselines
+        found = {}
+        for path, value, is_optional in pending:
+            if id(value) in found or not (id(value) in baselines or has_contents(value)):
+                continue
+            if id(value) not in baselines:
+                contents = self._read(value)
+                has_client = self._may_have_clients and not is_data(contents)
+                baselines[id(value)] = Baseline(value, contents, is_optional=is_optional or has_client)
+            baseline = baselines[id(value)]
+            found[id(value)] = path, baseline
+            if parts := objects_in(baseline.contents):
+                private = _private_names(value, baseline.contents)
+                pending += [((*path, _key(key)), part, baseline.is_optional or key in private) for key, part in parts]
+        return list(found.values())
+
+    def _join(self, baseline: Baseline, path: ObjectPath) -> None:
+        self._paths[baseline] = path
+        baseline.is_shared = bool(baseline.watches)
+        baseline.watches[self] = None
+
+    def _read(self, value: Any) -> Contents:
+        """An object is read once for each comparison, since the thread of another step may be changing it."""
+        if id(value) not in self._present:
+            self._present[id(value)] = value, contents_of(value)
+        return self._present[id(value)][1]
+
+    def _changed(self) -> list[Baseline]:
+        self._present = {}
+        return [each for each in self._paths if not is_same(each.contents, self._read(each.value))]
+
+    def _known(self) -> Known:
+        return {path: (each.value, each.contents) for each, path in self._paths.items()}
+
+    def start(self) -> None:
+        self.has_started = True
+
+    def keep_watching(self) -> None:
+        """The step is abandoned, but its thread continues. Later operations record what it still changes."""
+        abandoned = self._objects.abandoned
+        if len(self._paths) > len(self._inherited):
+            self._is_kept = True
+            abandoned.append(self)
+        if len(abandoned) > MAX_ABANDONED:
+            abandoned.popleft()._leave()
+
+    def close(self) -> None:
+        self.has_finished = False
+        if not self._is_kept:
+            self._leave()
+
+    def _leave(self) -> None:
+        for baseline in self._paths:
+            del baseline.watches[self]
+            if not baseline.watches:
+                del self._objects.baselines[id(baseline.value)]
+        self._paths.clear()
+        self._present.clear()
+
+    # -- recording -----------------------------------------------------------------------------------------------------
+
+    def finish(self, room_bytes: int) -> bytes:
+        """``record``, when the step has ended. Of steps that end together, only the first stores what they share."""
+        is_behind = any(watch.has_finished for each in self._changed() for watch in each.watches)
+        self.has_finished = True
+        return self.record(0, NOT_YET) if is_behind else self.record(room_bytes)
+
+    def record(self, room_bytes: int, problem: str = TOO_LARGE) -> bytes:
+        """The encoded ``RecordedChanges``, or no bytes if nothing has changed."""
+        changed = self._changed()
+        if not changed:
+            return b""
+        patches = self._patches(changed)
+        is_shared = any(watch.has_started and watch is not self for each in changed for watch in each.watches)
+        digest = _digest(patches)
+        data = _encode(RecordedChanges(digest, patches, is_shared))
+        if len(data) <= room_bytes:
+            return data
+        is_needed = not all(patch.is_optional for patch in patches)
+        return _encode(RecordedChanges(digest, [], is_shared, problem if is_needed else ""))
+
+    def _patches(self, changed: list[Baseline]) -> list[ObjectPatch]:
+        writer = EditWriter(self._known(), self._read)
+        patches = []
+        for baseline in changed:
+            value = baseline.value
+            sizes = len(baseline.contents), len(self._read(value))
+            patch = ObjectPatch(self._paths[baseline], kind_of(value).name, sizes, self._is_optional(baseline))
+            try:
+                patch.edit = _encode(writer.edit(baseline.contents, value))
+            except EDIT_ERRORS as error:
+                patch.problem = encodable(str(error)[:MAX_REASON_CHARS])
+            patches.append(patch)
+        return patches
+
+    def _is_optional(self, baseline: Baseline) -> bool:
+        kind = kind_of(baseline.value)
+        if baseline.is_optional or baseline in self._inherited or kind is ObjectKind.OTHER:
+            return True
+        if kind is not ObjectKind.INSTANCE:
+            return False
+        before: Any = baseline.contents
+        after: Any = self._read(baseline.value)
+        fields = fields_of(baseline.value) or {}
+        has_same_fields = is_same([*map(before.get, fields)], [*map(after.get, fields)])
+        return has_same_fields or (self._may_have_clients and not is_data(after))
+
+    def advance(self) -> None:
+        """Make what was just recorded or restored the baseline of the other steps that have these objects."""
+        for baseline in list(self._paths):
+            contents = self._read(baseline.value)
+            if len(baseline.watches) == 1 or is_same(baseline.contents, contents):
+                continue
+            old = {id(part) for _, part in objects_in(baseline.contents)}
+            baseline.contents = contents
+            new = [part for _, part in objects_in(contents) if id(part) not in old]
+            for _, added in self._walk([((), part, baseline.is_optional) for part in new]):
+                for watch in baseline.watches:
+                    if added not in watch._paths:
+                        watch._added += 1
+                        watch._join(added, (None, watch._added))
+
+    # -- restoring -----------------------------------------------------------------------------------------------------
+
+    def restore(self, data: bytes) -> None:
+        """Raises ``Unrestorable``."""
+        recorded = msgspec.msgpack.decode(data, type=RecordedChanges)
+        if _digest(self._patches(self._changed())) == recorded.digest:  # the job's own code has made them all
+            return
+        if recorded.problem:
+            raise Unrestorable(recorded.problem)
+        self._present = {}
+        reader = EditReader(self._known())
+        baselines = {path: baseline for baseline, path in self._paths.items()}
+        for patch in recorded.patches:
+            try:
+                self._apply(patch, baselines.get(patch.path), reader, is_shared=recorded.is_shared)
+            except EDIT_ERRORS as error:
+                if not patch.is_optional:
+                    raise Unrestorable(str(error)) from None
+                logger.warning("a replay omits a change to an argument of the step %s: %s", self._label, error)
+
+    def _apply(self, patch: ObjectPatch, baseline: Baseline | None, reader: EditReader, *, is_shared: bool) -> None:
+        if patch.problem:
+            raise ValueError(patch.problem)
+        if (
+            baseline is None
+            or kind_of(baseline.value).name != patch.kind
+            or (isinstance(baseline.contents, list) and len(baseline.contents) != patch.sizes[0])
+        ):
+            raise ValueError("the arguments differ from those that it had")
+        value = baseline.value
+        present = contents_of(value)
+        target = reader.edited(baseline.contents, msgspec.msgpack.decode(patch.edit))
+        if kind_of(value) is not ObjectKind.BUFFER and not is_same(present, baseline.contents):
+            keep_own = _keep_own_values if isinstance(target, dict) else _keep_own_items
+            keep_own(baseline.contents, present, target)
+        if is_same(present, target) or (kind_of(value) is ObjectKind.SET and present == target):
+            return
+        if self._objects.parent is not None and self._objects.parent.is_shared(value):
+            raise ValueError("the step around it shares them with a concurrent step")
+        set_contents(value, target)
+        if is_shared and not patch.is_optional:
+            for watch in baseline.watches:
+                if watch is not self and baseline not in watch._inherited:
+                    watch.is_entangled = True
+
+
+def _keep_own_values(before: Any, present: Any, target: Any) -> None:
+    """The job's code has set values while the step ran, and may still hold them. They replace their recorded copies."""
+    for key, part in present.items():
+        old = token_of(before.get(key, ABSENT))
+        recorded = target.get(key, ABSENT)
+        if token_of(part) == old:
+            continue
+        if _form(part) == _form(recorded):
+            target[key] = part
+        elif token_of(recorded) == old or has_contents(part):
+            raise ValueError(CONFLICT)
+
+
+def _keep_own_items(before: Any, present: Any, target: Any) -> None:
+    """``_keep_own_values``, for a sequence."""
+    old_tokens = set(map(token_of, before))
+    places: dict[object, deque[int]] = {}
+    for index, part in enumerate(target):
+        if token_of(part) not in old_tokens:
+            places.setdefault(_form(part), deque()).append(index)
+    for part in present:
+        if token_of(part) not in old_tokens:
+            indexes = places.get(_form(part))
+            if not indexes:
+                raise ValueError(CONFLICT)
+            target[indexes.popleft()] = part
+
+
+def _form(value: object) -> object:
+    with suppress(Mismatch):
+        return type(value), canonical(value)
+    return id(value)
+
+
+def _key(key: object) -> object:
+    """A key as a part of a path."""
+    if type(key) is int and key.bit_length() < 64:
+        return key
+    if type(key) is str:
+        return encodable(key)
+    with suppress(Mismatch):
+        return canonical(key)
+    return encodable(repr(key))
+
+
+def _private_names(value: object, contents: Contents) -> set[str]:
+    """The attributes of an instance that are not its fields."""
+    if kind_of(value) not in (ObjectKind.INSTANCE, ObjectKind.OTHER):
+        return set()
+    return set(contents).difference(fields_of(value) or (), ["__pydantic_extra__"])
+
+
+def _digest(patches: list[ObjectPatch]) -> bytes:
+    return hashlib.blake2b(_encode(patches), digest_size=16).digest()

@@ -1,0 +1,208 @@
+"""The stored form of a change to one object in a step's arguments (docs/spec/15-jobs.md).
+
+An *edit* has only the parts that are new. It refers to objects that the arguments already had by their paths, so a
+replay keeps their identity, and a conversation that grows is stored once.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from copy import copy
+from functools import cache
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from zmesh.base.lazy import load_small
+from zmesh.functions.contents import (
+    ABSENT,
+    Contents,
+    ObjectKind,
+    has_fields,
+    kind_of,
+    set_contents,
+    token_of,
+)
+from zmesh.functions.encoding import Mismatch, reader_of
+from zmesh.functions.values.graph import Record
+
+if TYPE_CHECKING:
+    from zmesh.functions.values.snapshots import Snapshots
+
+EDIT_ERRORS: Final = (Mismatch, TypeError, ValueError, LookupError, AttributeError, RecursionError)
+MIN_PREFIX_CHARS: Final = 64  # a shorter string is stored again when it grows
+CONTAINERS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, dict, set)}
+
+ObjectPath = tuple[Any, ...]  # the parameter, and then keys, indexes and names of attributes
+Known = Mapping[ObjectPath, tuple[Any, Contents]]  # the objects in the arguments, with their contents before the edit
+
+
+@cache
+def _snapshots() -> Snapshots:
+    module = load_small("zmesh.functions.values.snapshots")
+    snapshots: Snapshots = module.Snapshots(reader_of(Any).type, is_exact=True)
+    return snapshots
+
+
+def _find_class(module: str, qualified_name: str, known: Known) -> Any:
+    """A loaded class with fields. One that is defined in a function is found if the arguments have an instance."""
+    found: Any = sys.modules.get(module)
+    for name in qualified_name.split("."):
+        found = getattr(found, "__dict__", {}).get(name)
+    if found is None:
+        found = next((type(value) for value, _ in known.values() if type(value).__qualname__ == qualified_name), None)
+    if not has_fields(found):
+        raise TypeError(f"the class {module}.{qualified_name} is not defined at the top of a loaded module")
+    return found
+
+
+class EditWriter:
+    """Encodes the edits of one step. Its methods raise ``EDIT_ERRORS``."""
+
+    def __init__(self, known: Known, read: Callable[[Any], Contents]) -> None:
+        """``read`` returns the present contents of an object."""
+        self._known = known
+        self._read = read
+        self._paths = {id(value): path for path, (value, _) in known.items()}
+        self._numbers: dict[int, int] = {}  # of the new objects, by their ids
+
+    def edit(self, before: Any, value: Any) -> list[Any]:
+        after: Any = self._read(value)
+        if isinstance(after, list):
+            return self._sequence_edit(before, after)
+        kept = after.keys() & before if kind_of(value) is not ObjectKind.MAPPING else _keys_in_place(before, after)
+        edit = [[self._form(key)] for key in before if key not in kept]
+        for key, part in after.items():
+            if key not in kept or token_of(part) != token_of(before[key]):
+                edit.append([self._form(key), self._form(part, before.get(key))])
+        return edit
+
+    def _sequence_edit(self, before: list[Any], after: list[Any]) -> list[Any]:
+        tokens = list(map(token_of, before))
+        first_indexes = {token: index for index, token in reversed(list(enumerate(tokens)))}
+        edit: list[Any] = []
+        run: list[Any] = []
+        for part in after:
+            token = token_of(part)
+            if run and tokens[run[2] : run[2] + 1] == [token]:
+                run[2] += 1
+            elif token in first_indexes:
+                run = ["keep", first_indexes[token], first_indexes[token] + 1]
+                edit.append(run)
+            else:
+                run = []
+                edit.append(self._form(part))
+        return edit
+
+    def _form(self, value: Any, replaced: Any = None) -> Any:
+        cls = type(value)
+        if cls is str and type(replaced) is str and len(replaced) >= MIN_PREFIX_CHARS and value.startswith(replaced):
+            return ["suffix", len(replaced), value[len(replaced) :]]
+        if cls in (type(None), bool, float, str, bytes) or (cls is int and value.bit_length() < 64):
+            return value
+        if id(value) in self._paths:
+            return ["old", self._paths[id(value)]]
+        if cls is tuple:
+            return ["tuple", *map(self._form, value)]
+        if kind_of(value) is ObjectKind.IMMUTABLE:
+            return ["value", None, _snapshots().write(value)]
+        if id(value) in self._numbers:
+            return ["again", self._numbers[id(value)]]
+        return self._new_form(value, self._paths.get(id(replaced)) if type(replaced) is cls else None)
+
+    def _new_form(self, value: Any, replaced: ObjectPath | None) -> list[Any]:
+        cls = type(value)
+        number = self._numbers.setdefault(id(value), len(self._numbers))
+        if cls not in CONTAINERS.values() and kind_of(value) is not ObjectKind.INSTANCE:
+            return ["value", number, _snapshots().write(value)]
+        if replaced is not None:  # as in ``state.messages = [*state.messages, reply]``
+            before = self._known[replaced][1]
+            return ["copy", number, replaced, self.edit(before, value)]
+        edit = self.edit([] if cls is list else {}, value)
+        if cls in CONTAINERS.values():
+            return [cls.__name__, number, edit]
+        _find_class(cls.__module__, cls.__qualname__, self._known)
+        return ["instance", number, cls.__module__, cls.__qualname__, edit]
+
+
+def _keys_in_place(before: dict[Any, Any], after: dict[Any, Any]) -> set[Any]:
+    """The keys that have kept their order. An edit removes the others, and adds them at the end."""
+    remaining = iter(before)
+    return {key for key in after if key in remaining}
+
+
+class EditReader:
+    """Decodes the edits of one step, in their order. Its methods raise ``EDIT_ERRORS``."""
+
+    def __init__(self, known: Known) -> None:
+        self._known = known
+        self._new: dict[int, Any] = {}  # by number
+
+    def edited(self, before: Contents, edit: list[Any]) -> Any:
+        """Returns the new contents."""
+        if isinstance(before, list):
+            parts = []
+            for form in edit:
+                is_run = type(form) is list and form[0] == "keep"
+                parts += before[form[1] : form[2]] if is_run else [self._value(form)]
+            return parts
+        after = dict(before)
+        for key_form, *forms in edit:
+            key = self._value(key_form)
+            if forms:
+                after[key] = self._value(forms[0], before.get(key, ABSENT))
+            else:
+                after.pop(key, None)
+        return after
+
+    def _value(self, form: Any, replaced: Any = None) -> Any:
+        match form:
+            case ["suffix", length, suffix]:
+                if type(replaced) is not str or len(replaced) != length:
+                    raise ValueError("a string that the step has extended is now another one")
+                return replaced + suffix
+            case ["old", path]:
+                return self._known[tuple(path)][0]
+            case ["again", number]:
+                return self._new[number]
+            case ["tuple", *parts]:
+                return tuple(map(self._value, parts))
+            case [name, number, *details]:
+                self._build(name, number, details)
+                return self._new[number]
+        return form
+
+    def _build(self, name: str, number: int, details: list[Any]) -> None:
+        """An object gets its number before its parts are built, since they may refer to it."""
+        if name == "value":
+            self._new[number] = _snapshots().read(details[0])
+            return
+        before: Contents = [] if name == "list" else {}
+        if name == "copy":
+            original, before = self._known[tuple(details[0])]
+            value = copy(original)
+        elif name == "instance":
+            cls = _find_class(details[0], details[1], self._known)
+            if issubclass(cls, msgspec.Struct):  # only its constructor can create it
+                fields = self.edited({}, details[-1])
+                self._new[number] = cls(**fields)
+                set_contents(self._new[number], _with_defaults(cls, fields))
+                return
+            value = object.__new__(cls)
+        else:
+            value = CONTAINERS[name]()
+        self._new[number] = value
+        contents = self.edited(before, details[-1])
+        set_contents(value, _with_defaults(type(value), contents) if name == "instance" else contents)
+
+
+def _with_defaults(cls: Any, attributes: dict[str, Any]) -> dict[str, Any]:
+    """Add the fields that a deploy has added to the class."""
+    with suppress(Mismatch):
+        record = reader_of(cls).type.core
+        for field in record.fields if isinstance(record, Record) else ():
+            if field.name not in attributes and (field.factory or field.default is not msgspec.NODEFAULT):
+                attributes[field.name] = field.factory() if field.factory else copy(field.default)
+    return attributes
