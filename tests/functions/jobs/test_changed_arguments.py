@@ -1,8 +1,10 @@
 """A step's changes to its arguments take effect. A replay restores them, or blocks the job."""
 
 import asyncio
+import contextlib
 import dataclasses
 import datetime
+import random
 import threading
 from collections import Counter, OrderedDict, defaultdict, deque
 
@@ -435,3 +437,33 @@ async def test_a_history_of_format_5_resumes_without_the_changes_that_it_has_dis
     await rig.restart()
     await rig.do("answer", "yes")
     assert (await rig.finish(), CALLS) == (["b"], ["a", "b"])
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", range(24))
+@on_rig
+async def test_a_restart_at_any_time_neither_loses_nor_repeats_a_concurrent_change(rig, seed):
+    rng = random.Random(seed)
+    pauses = [0.0, 0.0, 0.001, 0.004, 0.2, 0.2]
+    plan = {f"{name}{n}": (*rng.choices(pauses, k=2), rng.choice([0, 0, 1])) for name in "abc" for n in range(3)}
+
+    async def program(context, messages):
+        async def agent(name):
+            for text in [each for each in plan if each.startswith(name)]:
+                step = context.step_with(id=text) if seed % 2 else context.step
+                with contextlib.suppress(ValueError):
+                    await step(say, messages, text, *plan[text])
+                messages.append(text.upper())
+
+        await asyncio.gather(*map(agent, "abc"))
+
+    await start(rig, program)
+    await rig.mesh.until(lambda: CALLS, 5.0)
+    await asyncio.sleep(rng.uniform(0.0, 1.5))
+    had_finished = (await rig.do("status")).state is JobState.ASKING
+    await rig.restart(is_crash=seed % 3 > 0)
+    await asyncio.sleep(8.0)
+    if had_finished or (await rig.do("status")).state is not JobState.BLOCKED:
+        result = await rig.finish()
+        assert sorted(result) == sorted([*plan, *map(str.upper, plan)])
+        assert result == rig.effects[0] or not had_finished
