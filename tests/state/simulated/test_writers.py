@@ -90,8 +90,21 @@ async def test_separate_reads_and_anonymous_puts_conflict(mesh: SimulatedMesh) -
 
 
 @simulated
-async def test_a_writer_does_not_replace_a_merge_that_it_has_not_seen(mesh: SimulatedMesh) -> None:
-    a, b = await mesh.pair()
+async def test_a_key_with_the_most_conflicts_accepts_writes_that_replace_one(mesh: SimulatedMesh) -> None:
+    a = await mesh.node("a")
+    base = await a.state.put("pose", b"")
+    for agent_id in (*range(1, 65), 64):
+        await a.sync_state(replace(base, agent_id=agent_id))
+    with pytest.raises(zmesh.ConcurrentWrites) as conflict:
+        await a.sync_state(replace(base, agent_id=65))
+    await a.state.put("pose", b"resolved", seen=conflict.value.states)
+    assert await values(a) == [b"resolved"]
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@simulated
+async def test_a_writer_does_not_replace_a_merge_that_it_has_not_seen(mesh: SimulatedMesh, order: int) -> None:
+    a, b = (await mesh.pair())[::order]
     a.state.set_policy("", lambda states: b"".join(each.data for each in states))
     base = copy.deepcopy(await a.state.put("pose", b"", agent_id=7))
     await b.sync_state(replace(base, data=b"b"))
