@@ -113,7 +113,6 @@ def test_a_worker_that_pairs_with_another_mesh_takes_its_order(tmp_path: Path) -
     assert [before] != [after] == notes(tmp_path / "lamp")
 
 
-@pytest.mark.slow
 def test_the_remembered_seed_only_saves_time(tmp_path: Path) -> None:
     first = probe(tmp_path)
     assert (first["loads"], first["name"], first["seed"]) == (2, "zmesh-node", None)
@@ -125,14 +124,12 @@ def test_the_remembered_seed_only_saves_time(tmp_path: Path) -> None:
     assert probe(tmp_path, sys.executable, "-E")["hash"] == first["hash"]
 
 
-@pytest.mark.slow
 def test_a_seed_of_the_user_is_kept(tmp_path: Path) -> None:
     found = probe(tmp_path / "one", seed="5")
     assert (found["loads"], found["seed"]) == (1, "5")
     assert probe(tmp_path / "two", sys.executable, "-E", seed="5")["hash"] == found["hash"]
 
 
-@pytest.mark.slow
 def test_a_node_that_cannot_be_restarted_still_runs(tmp_path: Path) -> None:
     assert probe(tmp_path / "isolated", sys.executable, "-I")["loads"] == 1
     piping = ("sh", "-c", 'echo \'agent = ["probe"]\' | "$@"', "sh")
