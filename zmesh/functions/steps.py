@@ -105,6 +105,7 @@ class Step:
         self.call = partial(work, *args, **kwargs)
         self.id = step_id
         self.retries = retries
+        self._is_remote = isinstance(work, RemoteFunction)
         self._at_call: ContentsCheckpoint | None = None  # until the arguments are fixed
         self._with_copies: ContentsCheckpoint | None = None
         if isinstance(work, RemoteFunction):
@@ -165,7 +166,7 @@ class Step:
 
     def mutable_arguments(self) -> dict[int | str, Any]:
         """Those that the step may change, by keys that survive the changes of code that its identity survives."""
-        if isinstance(self.call.func, RemoteFunction):
+        if self._is_remote:
             return {}
         names = self._parameters.positional
         arguments: dict[int | str, Any] = dict(enumerate(self.call.args))
@@ -187,7 +188,7 @@ class Step:
         ``is_in_use`` says whether a change to an object may come from another step instead.
         """
         call = self.call
-        if isinstance(call.func, RemoteFunction):
+        if self._is_remote:
             with suppress(TypeError, RecursionError):
                 self.call = partial(call.func, *deepcopy(call.args), **deepcopy(call.keywords))
         elif arguments := self.mutable_arguments():
