@@ -139,6 +139,24 @@ def test_a_replay_does_not_overwrite_what_the_job_has_added(make, by_step, by_jo
         watch.restore(recorded(make(), by_step))
 
 
+def test_a_list_with_a_date_is_not_taken_for_a_client():
+    with pytest.raises(Unrestorable, match="`object` cannot"):
+        replayed([datetime.date.min], recorded([datetime.date.min], lambda value: value.append(object())))
+
+
+def test_an_object_that_a_concurrent_step_has_added_has_a_numbered_path():
+    objects = WatchedObjects(None)
+    tasks = []
+    first, second = (ArgumentWatch(objects, name, name, {0: tasks}, may_have_clients=False) for name in "ab")
+    tasks.append({})
+    first.record(1000)
+    first.advance()
+    first.close()
+    tasks[0]["done"] = True
+    _, patches, *_ = msgspec.msgpack.decode(second.record(1000))
+    assert patches == [[[None, 1], "MAPPING", [0, 1], False, msgspec.msgpack.encode([["done", True]]), ""]]
+
+
 # -- in jobs -----------------------------------------------------------------------------------------------------------
 
 CALLS = []
