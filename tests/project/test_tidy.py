@@ -26,7 +26,8 @@ WAIVER = re.compile(
 )
 SLEEPS = {"time.sleep", "asyncio.sleep", "sleep"}
 SIMULATOR = re.compile(
-    r"\b(Simulation|VirtualLoop)\b|\bdirect\(|^from tests\.(testing|support\.(meshes|directed)|[\w.]+\.simulated)\b",
+    r"\b(Simulation|VirtualLoop|on_rig)\b|\bdirect\(|"
+    r"^from tests\.(testing|support\.(meshes|directed)|[\w.]+\.simulated)\b",
     re.M,
 )
 PRIVATE = re.compile(r"_(?!replace$|fields$)[a-zA-Z]\w*")  # those two are public names of named tuples

@@ -157,6 +157,21 @@ def test_an_object_that_a_concurrent_step_has_added_has_a_numbered_path():
     assert patches == [[[None, 1], "MAPPING", [0, 1], False, msgspec.msgpack.encode([["done", True]]), ""]]
 
 
+def test_sets_that_a_step_has_filled_have_the_same_order_in_a_replay():
+    first, second = [set()], [set()]
+    recording, replaying = watch_of(first), watch_of(second)
+    first.append(set())
+    for members in first:
+        members.update(range(0, 9000, 8))
+        for number in range(160, 9000):
+            members.discard(number)
+    replaying.restore(recording.record(1000))
+    recording.advance()
+    replaying.advance()
+    assert repr(first) == repr(second)
+    assert first[0] == set(range(0, 160, 8))
+
+
 # -- in jobs -----------------------------------------------------------------------------------------------------------
 
 CALLS = []

@@ -241,6 +241,7 @@ class ArgumentWatch:
 
     def advance(self) -> None:
         """Make what was just recorded or restored the baseline of the other steps that have these objects."""
+        self._rebuild_sets()
         for baseline in list(self._paths):
             contents = self._read(baseline.value)
             if len(baseline.watches) == 1 or is_same(baseline.contents, contents):
@@ -254,6 +255,17 @@ class ArgumentWatch:
                         watch._added += 1
                         watch._join(added, (None, watch._added))
 
+    def _rebuild_sets(self) -> None:
+        """The order of a set depends on how it was filled. So every attempt refills the changed ones alike."""
+        for key, (value, contents) in self._present.items():
+            baseline = self._objects.baselines.get(key)
+            if type(value) is not set or (baseline is not None and baseline.contents == contents):
+                continue
+            members = sorted(contents, key=hash)
+            if not self._objects.is_shared(value) and len(members) == len(value):  # else a thread may be using it
+                value.clear()
+                value.update(members)
+
     # -- restoring -----------------------------------------------------------------------------------------------------
 
     def restore(self, data: bytes) -> None:
@@ -263,7 +275,6 @@ class ArgumentWatch:
             return
         if recorded.problem:
             raise Unrestorable(recorded.problem)
-        self._present = {}
         reader = EditReader(self._known())
         baselines = {path: baseline for baseline, path in self._paths.items()}
         for patch in recorded.patches:
@@ -273,6 +284,7 @@ class ArgumentWatch:
                 if not patch.is_optional:
                     raise Unrestorable(str(error)) from None
                 logger.warning("a replay omits a change to an argument of the step %s: %s", self._label, error)
+        self._patches(self._changed())  # reads the objects again, with the new ones, for ``advance``
 
     def _apply(self, patch: ObjectPatch, baseline: Baseline | None, reader: EditReader, *, is_shared: bool) -> None:
         if patch.problem:
