@@ -1,7 +1,7 @@
 """``Reader`` and ``Writer``: typed values as MessagePack or JSON.
 
 msgspec does the work wherever it is exact, and ``zmesh.functions.values`` does the rest. Nothing is pickled: the
-receiver's annotations alone decide which classes are made.
+receiver's annotations decide which classes can be built: those that they name, and their loaded subclasses.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import cached_property, lru_cache
+from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
 
 import msgspec
@@ -20,12 +21,12 @@ import msgspec
 from zmesh.base.lazy import load_small
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, UsageError
-from zmesh.functions.values import checks, graph, loading, sending, wire
+from zmesh.functions.values import checks, classes, declared, graph, loading, sending, wire
 from zmesh.functions.values.arrays import ARRAY_BYTES, ArrayBytes
 from zmesh.functions.values.graph import Flavor, Record, Type
-from zmesh.functions.values.loading import CACHED_TYPES, Loader
-from zmesh.functions.values.mismatch import MISSING, UNKNOWN, Mismatch, name_of
-from zmesh.functions.values.resolver import resolve
+from zmesh.functions.values.loading import Loader
+from zmesh.functions.values.mismatch import MISSING, UNKNOWN, Mismatch, name_of, warn_once
+from zmesh.functions.values.resolver import CACHED_TYPES, resolve
 from zmesh.functions.values.wire import UNWRITABLE, Payload, is_json, write
 
 if TYPE_CHECKING:
@@ -62,13 +63,16 @@ _FIELD: Final = re.compile(r"Object (missing required|contains unknown) field `(
 
 
 @exported_from("zmesh")
-def pack(value: object) -> bytes:
+def pack(value: object, kind: object = Any) -> bytes:
     """Encode a value as MessagePack, for a message or a shared value. It may be anything that a function can take.
+
+    With ``kind``, the type that receivers pass to ``unpack``, the value is encoded exactly as in a call. Without it,
+    an instance has the name of its class if it is of a subclass, or if another class has the same fields.
 
     Raises ``UsageError``.
     """
     try:
-        return write(value)
+        return sending.write_with_likely_names(value) if kind is Any else reader_of(kind).writer.write(value)
     except Mismatch as error:
         raise UsageError(f"cannot serialize this value: {error}") from None
 
@@ -85,11 +89,27 @@ def unpack(payload: Payload, kind: object = Any) -> Any:
     """
     if not isinstance(payload, Payload):
         raise UsageError(f"unpack takes bytes, such as message.payload, not {type(payload).__name__}")
+    # In MessagePack, a first byte outside 0x80 to 0xDF is a whole number, and nothing follows it.
+    has_json = len(payload) > 1 and is_json(payload)
     try:
-        # In MessagePack, a first byte outside 0x80 to 0xDF is a whole number, and nothing follows it.
-        return reader_of(kind).read(payload, as_json=len(payload) > 1 and is_json(payload))
+        reader = reader_of(kind)
+        value = reader.read(payload, as_json=has_json)
     except Mismatch as error:
         raise UsageError(f"cannot deserialize this payload as {name_of(kind)}: {error}") from None
+    if reader.twins and not has_json and not wire.may_contain(payload, wire.CLASS_MARK):
+        _warn_of_guesses(reader, value)
+    return value
+
+
+def _warn_of_guesses(reader: Reader, value: object) -> None:
+    """Earlier versions packed no names, and neither does a sender that has loaded only one of two twins."""
+    for union, column in graph.columns(reader.type, (value,), graph.OVERLAPS):
+        for cls in set(map(type, column)):
+            if twin := reader.twins.get((union, cls)):
+                warn_once(
+                    f"a payload names no class, and is read as `{cls.__name__}`, although `{twin.__name__}` has the "
+                    f"same fields: send it with pack(value, {cls.__name__} | {twin.__name__})"
+                )
 
 
 class Writer:
@@ -99,14 +119,18 @@ class Writer:
         self._type = kind
         types = graph.all_types(kind)
         records = [each for each in types if isinstance(each, Record) and each.flavor is not Flavor.TYPED_DICT]
-        self._classes = [each.cls for each in records]
-        self._has_serializers = any(map(sending.has_own_serializer, _outside_models(kind)))
+        self._classes = [graph.generic_origin(each.cls) for each in records]
+        self._has_typed_dicts = any(
+            isinstance(each, Record) and each.flavor is Flavor.TYPED_DICT and each.cls is not dict for each in types
+        )
+        self._has_serializers = any(map(declared.has_own_serializer, _outside_models(kind)))
         has_times = bool(kind.traits & {graph.TIMES, graph.UNTYPED})
         self._encode = wire.write_msgpack if has_times else wire.write_in_utc
         self._has_overlaps = graph.OVERLAPS in kind.traits
         self._has_clock_times = any(isinstance(each, graph.Scalar) and each.cls is datetime.time for each in types)
+        may_name = graph.RECORDS in kind.traits or self._has_overlaps
         # For the hot path: writes MessagePack, and raises ``Mismatch`` or ``UNWRITABLE``. ``write`` says what is wrong.
-        self.quickly: Callable[[Any], bytes] = self._with_names if records or self._has_overlaps else self._encode
+        self.quickly: Callable[[Any], bytes] = self._with_names if may_name else self._encode
         if self._has_clock_times:
             self.quickly = self.write
 
@@ -114,11 +138,11 @@ class Writer:
         """Raises ``Mismatch``."""
         try:
             if not as_json:
-                data = write(sending.with_class_names(self._type, value))
+                data = self._write_msgpack(value)
                 if self._has_clock_times:
                     wire.check_offsets(value)
                 return data
-            data = write(sending.as_in_schema(self._type, value) if self._has_serializers else value, as_json=True)
+            data = self._write_json(value)
             if b"null" in data:
                 checks.check_finite(self._type, value)
         except RecursionError:
@@ -134,9 +158,31 @@ class Writer:
         return bool(self._classes) and (self._has_overlaps or any(map(type.__subclasses__, self._classes)))
 
     def _with_names(self, value: object) -> bytes:
-        if self._has_overlaps or any(map(type.__subclasses__, self._classes)):
-            value = sending.with_class_names(self._type, value)
-        return self._encode(value)
+        if not (self._has_overlaps or any(map(type.__subclasses__, self._classes))):
+            data = self._encode(value)
+            if not self._has_typed_dicts or declared.is_as_declared(self._type, value):
+                return data
+        named = sending.with_class_names(self._type, value)
+        # A subclass may have datetimes, even if the declared type has none.
+        return self._encode(value) if named is value else wire.write_msgpack(named)
+
+    def _write_msgpack(self, value: object) -> bytes:
+        try:
+            return self._with_names(value)
+        except UNWRITABLE as error:
+            write(value)  # which says what is wrong with most values
+            raise Mismatch("", str(error)) from None
+
+    def _write_json(self, value: object) -> bytes:
+        if not self._has_serializers:
+            with suppress(Mismatch):  # the cause may be a field that is left out
+                data = write(value, as_json=True)
+                if graph.RECORDS not in self._type.traits or declared.is_as_declared(self._type, value):
+                    return data
+        try:
+            return write(declared.as_in_schema(self._type, value), as_json=True)
+        except (ValueError, TypeError) as error:
+            raise Mismatch("", str(error)) from None
 
 
 def _outside_models(kind: Type) -> list[Type]:
@@ -204,7 +250,7 @@ class Reader:
         for mark in self._marks:
             # Looking for one byte takes a tenth of the time.
             if (mark[0] in payload and mark in payload) if is_small else wire.may_contain(payload, mark):
-                return self._load(payload)
+                return self._load_marked(payload)
         try:
             value = self._msgpack(payload)
         except _HasExtension:
@@ -212,6 +258,15 @@ class Reader:
         # Only the two formats of 64-bit integers hold numbers that a float cannot.
         may_round = self._has_floats and (not is_small or 0xCF in payload or 0xD3 in payload)
         return self._load(payload) if may_round and checks.may_have_rounded(self.type, value) else value
+
+    def _load_marked(self, payload: Payload) -> Any:
+        try:
+            decoded = wire.Decoded(payload, is_json=False)
+        except (TypeError, msgspec.ValidationError):  # plain data cannot have a map as a key
+            value = self._msgpack(payload)
+            warn_once("instances arrive as their declared classes, because their value has instances as keys of a dict")
+            return value
+        return Loader(decoded).load_whole(self.type, decoded.value)
 
     def _checked_json(self, payload: Payload) -> Any:
         if self._json is None or (wire.CLASS_MARK in self._marks and wire.CLASS_MARK in bytes(payload)):
@@ -234,7 +289,7 @@ class Reader:
             return write(value)
         try:
             if not graph.is_instance(self.type, value):
-                return write(value)
+                return self.writer.write(value)
             checks.check_constraints(self.type, value, all_of_them=True)
         except RecursionError:
             return write(value)
@@ -252,6 +307,22 @@ class Reader:
     def restore(self, data: Payload) -> Any:
         """The value that ``record`` or ``write`` has encoded. Raises ``Mismatch``."""
         return self._snapshots.read(data) if wire.is_snapshot(data) else self.read(data)
+
+    @cached_property
+    def writer(self) -> Writer:
+        """The writer of the same type."""
+        return Writer(self.type)
+
+    @cached_property
+    def twins(self) -> dict[tuple[Type, type], type]:
+        """For a union and one of its classes, a later class of the union that is encoded alike."""
+        return {
+            (union, one.cls): other.cls
+            for union in graph.all_types(self.type)
+            if isinstance(union, graph.Alternatives) and not union.is_discriminated
+            for one, other in combinations([each.core for each in union.leaves if isinstance(each.core, Record)], 2)
+            if classes.are_twins(one, other) and not issubclass(other.cls, one.cls)
+        }
 
     @cached_property
     def _snapshots(self) -> Snapshots:

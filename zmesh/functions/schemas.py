@@ -22,6 +22,7 @@ import msgspec
 from zmesh.functions.encoding import Reader, Writer
 from zmesh.functions.values import graph
 from zmesh.functions.values.constraints import Constraint
+from zmesh.functions.values.declared import as_in_schema, has_own_serializer
 from zmesh.functions.values.graph import (
     TIME_EXAMPLES,
     Alternatives,
@@ -40,7 +41,6 @@ from zmesh.functions.values.graph import (
 from zmesh.functions.values.loading import Loader
 from zmesh.functions.values.mismatch import Mismatch
 from zmesh.functions.values.references import PREFIX, Schema, copied, referenced_name, subschemas
-from zmesh.functions.values.sending import has_own_serializer
 from zmesh.functions.values.wire import NAMES_CLASSES, Decoded, write
 
 MAX_REPEATED_BYTES: Final = 32 * 1024  # that writing out the definitions may add to a schema
@@ -79,7 +79,7 @@ def arguments_schema(reader: Reader, defaults: dict[str, Any]) -> Schema:
     for field in fields:
         if field.name in defaults:
             with suppress(Mismatch, RecursionError):  # only a default that a caller could send
-                decoded = Decoded(write(defaults[field.name], as_json=True), is_json=True)
+                decoded = Decoded(write(as_in_schema(field.type, defaults[field.name]), as_json=True), is_json=True)
                 Loader(decoded).load_whole(field.type, decoded.value)
                 properties[field.name]["default"] = decoded.value
     required = [field.name for field in fields if field.is_required]

@@ -4,14 +4,16 @@ An annotation is resolved once into a graph of ``Type`` nodes. Validation, the J
 all follow that graph. msgspec encodes and decodes, and pydantic validates its own models and metadata. The entry points
 are ``Reader`` and ``Writer`` in ``zmesh.functions.encoding``, which leave a value to msgspec wherever it is exact.
 
-- ``mismatch``: the error of this package, with the path of the wrong value.
+- ``mismatch``: the error of this package, with the path of the wrong value, and its warnings.
 - ``graph``: the nodes of a resolved type, and how a value is traversed along them.
 - ``resolver``: turns an annotation into such a graph.
 - ``constraints``: constraints, however they are spelled.
 - ``loading``: builds and validates a typed value from plain data.
 - ``unions``: which member of a union a piece of data stands for.
+- ``classes``: the names of classes in payloads, and the subclass that a name selects.
 - ``checks``: checks of typed values, for what msgspec and pydantic let through.
 - ``sending``: what is checked, and which classes are named, before a value is encoded.
+- ``declared``: reduces a value to its declared fields, for JSON.
 - ``wire``: any value as MessagePack or JSON, with the UTC offsets of its datetimes.
 - ``arrays``: numpy's arrays.
 - ``snapshots``: the self-describing form in which a job records a value.

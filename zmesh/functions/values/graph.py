@@ -26,6 +26,7 @@ Column = tuple["Type", Collection[Any]]
 # Traits. A type has one if it or any type within it has it, so that a traversal can skip the parts that lack it.
 UNTYPED: Final = "untyped"  # Any, or something of which only pydantic knows the contents
 CLASSES: Final = "classes"  # instances with fields
+RECORDS: Final = "records"  # instances with fields, or a TypedDict
 CLASS_DEFAULTS: Final = "class defaults"  # a dataclass with a default that msgspec leaves in the class
 TIMES: Final = "times"
 FLOATS: Final = "floats"
@@ -288,7 +289,7 @@ class Record(Type):
     """A class with fields, or a ``TypedDict``."""
 
     def __init__(self, annotation: Any, cls: Any, flavor: Flavor) -> None:
-        super().__init__(annotation, *([] if flavor is Flavor.TYPED_DICT else [CLASSES]))
+        super().__init__(annotation, RECORDS, *([] if flavor is Flavor.TYPED_DICT else [CLASSES]))
         self.cls = cls
         self.flavor = flavor
         self.fields: list[RecordField] = []
@@ -320,6 +321,11 @@ class Record(Type):
         return frozenset([*(field.key for field in self.fields), *names, *aliases, *filter(None, [self.tag_field])])
 
     @cached_property
+    def written_keys(self) -> frozenset[str]:
+        """The keys of the map that a Python sender writes for an instance."""
+        return frozenset([*(field.key for field in self.fields), *filter(None, [self.tag_field])])
+
+    @cached_property
     def constants(self) -> dict[str, list[Any]]:
         """The keys that allow only certain values, and so can tell this class from others."""
         found = {self.tag_field: [self.tag]} if self.tag_field else {}
@@ -328,6 +334,11 @@ class Record(Type):
             if isinstance(core, Scalar) and core.choices:
                 found[field.key] = core.encoded_choices
         return found
+
+    def contradicts(self, other: Record) -> bool:
+        """Whether a constant tells every instance of this class from those of another."""
+        shared = self.constants.keys() & other.constants.keys()
+        return any(all(choice not in other.constants[key] for choice in self.constants[key]) for key in shared)
 
     def is_class_of(self, value: object) -> bool:
         return isinstance(value, dict if self.flavor is Flavor.TYPED_DICT else self.cls)
@@ -343,7 +354,7 @@ class Record(Type):
         """Whether an instance is not of a subclass. ``Page[int]`` counts as pydantic's generic model ``Page``."""
         if type(value) is self.cls or self.flavor is Flavor.TYPED_DICT:
             return True
-        return getattr(value, "__pydantic_generic_metadata__", {}).get("origin") is self.cls
+        return generic_origin(type(value)) is self.cls
 
     def children(self, value: Any) -> Iterator[tuple[Step, Type, Any]]:
         for field in self.fields:
@@ -467,6 +478,11 @@ class Delegated(Wrapper):
         return adapter
 
 
+def generic_origin(cls: type) -> type:
+    """``Page`` for pydantic's ``Page[int]``, which is a class of its own. Any other class is returned as it is."""
+    return vars(cls).get("__pydantic_generic_metadata__", {}).get("origin") or cls
+
+
 def all_types(root: Type, enters: Callable[[Type], bool] = lambda _: True) -> list[Type]:
     """The type and those within it, at any depth. The parts of a type are skipped unless ``enters`` accepts it."""
     found = [root]
@@ -492,9 +508,12 @@ def members_for(members: list[Type], value: object) -> list[Type]:
     fitting = [member for member in members if member.is_class_of(value)]
     if len(fitting) < 2:
         return fitting
-    own = [member for member in fitting if isinstance(member.core, Record) and type(value) is member.core.cls]
-    if len(own) == 1:
-        return own
+    for cls in type(value).__mro__:
+        nearest = [member for member in fitting if isinstance(member.core, Record) and member.core.cls is cls]
+        if len(nearest) == 1:
+            return nearest
+        if nearest:
+            break
     return [member for member in fitting if is_instance(member, value)] or fitting
 
 

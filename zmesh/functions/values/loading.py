@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import decimal
 import enum
+import inspect
 import math
 import re
 import sys
@@ -15,11 +16,11 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import lru_cache
 from pathlib import PurePath
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
-from zmesh.functions.values import graph, wire
+from zmesh.functions.values import classes, graph, wire
 from zmesh.functions.values.arrays import is_exact_as_float, is_packed_array, read_array
 from zmesh.functions.values.checks import check_constraints, may_have_rounded, set_class_defaults
 from zmesh.functions.values.graph import (
@@ -39,12 +40,11 @@ from zmesh.functions.values.graph import (
     Type,
     Wrapper,
 )
-from zmesh.functions.values.mismatch import MISSING, UNKNOWN, Mismatch, Step, name_of, not_among, shown
-from zmesh.functions.values.resolver import resolve
-from zmesh.functions.values.unions import candidates_for, check_class_name, is_whole, member_name, wrong_shape
+from zmesh.functions.values.mismatch import MISSING, UNKNOWN, Mismatch, Step, name_of, not_among, shown, warn_once
+from zmesh.functions.values.resolver import CACHED_TYPES, resolve
+from zmesh.functions.values.unions import candidates_for, is_whole, member_name, wrong_shape
 from zmesh.functions.values.wire import CLASS_KEY
 
-CACHED_TYPES: Final = 512
 _PREPARED_TRAITS: Final = frozenset({graph.OVERLAPS, graph.STRICT})
 _BYTES: Final = (bytes, bytearray, memoryview)
 _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]{0,400})(\.[0-9]+)?([eE][-+]?[0-9]{1,3})?")
@@ -114,7 +114,17 @@ class Loader:
     recursive union would take exponential time, as it does in pydantic.
     """
 
-    __slots__ = ("_checks_floats", "_chosen", "_has_decimals", "_instances", "_is_json", "_is_plain", "_names_classes")
+    __slots__ = (
+        "_checks_floats",
+        "_chosen",
+        "_has_decimals",
+        "_instances",
+        "_is_json",
+        "_is_plain",
+        "_losses",
+        "_names_classes",
+        "_nearest",
+    )
 
     def __init__(self, decoded: wire.Decoded | None = None, *, is_json: bool = False) -> None:
         self._is_json = decoded.is_json if decoded else is_json
@@ -124,18 +134,25 @@ class Loader:
         self._checks_floats = False
         self._chosen: dict[tuple[Type, int], tuple[Type, Any] | Mismatch] = {}
         self._instances = 0  # how many were built for pydantic
+        self._nearest: dict[tuple[object, ...], tuple[type, int] | None] = {}
+        self._losses: list[str] = []  # warnings, which are logged only if the whole value is accepted
 
     def load_whole(self, kind: Type, value: Any) -> Any:
         loaded = self._load(kind, value)
         if graph.FLOATS in kind.traits and may_have_rounded(kind, loaded):
             self._checks_floats = True
             self._chosen.clear()
-            return self._load(kind, value)
+            loaded = self._load(kind, value)
+        for loss in self._losses:
+            warn_once(loss)
         return loaded
 
     def _load(self, kind: Type, value: Any) -> Any:
         if self._names_classes and not isinstance(kind.core, Alternatives):
             value = wire.untagged(value)  # the sender's version of the type has a union here
+            record = kind.inner if isinstance(kind, Delegated) and kind.annotation is kind.inner.annotation else kind
+            if isinstance(record, Record) and self._names_class(record, value):
+                return self._named_instance(kind, record, value)
         # A recursive type gets no shortcut: after an error, each level would convert all that is below it again.
         is_quick = self._is_plain and not self._checks_floats and graph.RECURSIVE not in kind.traits
         if is_quick and isinstance(kind, Container | Dictionary | Record) and kind.is_for_msgspec:
@@ -269,17 +286,83 @@ class Loader:
                 values[field.name] = self._load(field.type, part)
             except Mismatch as error:
                 raise error.inside(step) from None
+        if kind.flavor is Flavor.TYPED_DICT and CLASS_KEY in value and not classes.names_in(value):
+            values |= self._undeclared(kind, value)
         return new_instance(kind, values)
+
+    def _undeclared(self, kind: Record, value: dict[Any, Any]) -> dict[Any, Any]:
+        """The items that a ``TypedDict`` keeps beside its own. JSON has only declared fields."""
+        keys = [] if self._is_json else _unknown_keys(kind, value)
+        return {key: self._untyped(value[key]) for key in keys}
 
     def _check_map(self, kind: Record, value: Any) -> None:
         if type(value) is not dict:
             raise wrong_shape("object", value)
-        check_class_name(kind, value)
         if kind.tag_field and value.get(kind.tag_field, kind.tag) != kind.tag:
             raise Mismatch(kind.tag_field, f"expected {kind.tag!r}, got {shown(value[kind.tag_field])}")
         for key in value if kind.forbids_unknown else ():
             if key not in kind.keys and key != CLASS_KEY:
                 raise Mismatch("", UNKNOWN).inside(key if isinstance(key, str) else (key,))
+
+    # -- subclasses ----------------------------------------------------------------------------------------------------
+
+    def _names_class(self, declared: Record, value: Any) -> bool:
+        """Whether data names a subclass. An unrelated name is ignored: the sender may have a stub, or a new name."""
+        if self._is_json or type(value) is not dict or CLASS_KEY not in value:
+            return False
+        if declared.flavor is Flavor.TYPED_DICT or declared.is_root:
+            return False
+        return self._nearest_class(declared, value) not in (None, (graph.generic_origin(declared.cls), 0))
+
+    def _nearest_class(self, declared: Record, value: dict[Any, Any]) -> tuple[type, int] | None:
+        names = classes.names_in(value)
+        key = (declared.cls, *names)
+        if key not in self._nearest:
+            self._nearest[key] = classes.nearest_loaded(declared.cls, names)
+        return self._nearest[key]
+
+    def _named_instance(self, kind: Type, declared: Record, value: dict[Any, Any]) -> Any:
+        """The outcome is remembered, because each level of a recursive value may be tried as two classes."""
+        key = (declared, id(value))
+        if key not in self._chosen:
+            try:
+                self._chosen[key] = kind, self._subclass_or_declared(kind, declared, value)
+            except Mismatch as error:
+                self._chosen[key] = error
+        outcome = self._chosen[key]
+        if isinstance(outcome, Mismatch):
+            raise Mismatch(outcome.path, outcome.problem)
+        return outcome[1]
+
+    def _subclass_or_declared(self, kind: Type, declared: Record, value: dict[Any, Any]) -> Any:
+        cls, at = self._nearest_class(declared, value) or (declared.cls, 0)
+        if cls is graph.generic_origin(declared.cls):
+            return self._as_base(kind, value, None)
+        subclass = classes.type_of(cls, declared)
+        if subclass is None:
+            return self._as_base(kind, value, "its class has an annotation that cannot be resolved or serialized")
+        try:
+            return self._as_base(subclass, value, None) if at else self.build(subclass, value)
+        except Mismatch as error:
+            # The text of the error is left out, because it may show a secret.
+            where = f"its field {shown(error.path)}" if error.path else "it"
+            with suppress(Mismatch):
+                return self._as_base(kind, value, f"{where} is missing or invalid for the class in this process")
+            raise
+
+    def _as_base(self, kind: Type, value: dict[Any, Any], reason: str | None) -> Any:
+        """An instance of a base class, from the map of a subclass. The subclass may have its own tag."""
+        base = cast("Record", kind.core)
+        name = classes.names_in(value)[0]
+        if classes.is_framework_base(base.cls) or inspect.isabstract(base.cls):
+            reason = reason or "this process has not loaded that class. Import its module here"
+            raise Mismatch("", f"{name!r:.200} cannot arrive as the abstract class `{base.cls.__name__}`: {reason}")
+        dropped = set() if base.keeps_unknown else set(_unknown_keys(base, value))
+        data = {key: part for key, part in value.items() if key not in dropped}
+        data |= {key: choices[0] for key, choices in base.constants.items() if len(choices) == 1}
+        instance = self.build(kind, data)
+        self._losses.append(classes.describe_loss(name, base.cls, dropped, reason))
+        return instance
 
     # -- unions --------------------------------------------------------------------------------------------------------
 
@@ -293,14 +376,14 @@ class Loader:
                     return member, self._load(member, value)
         candidates = candidates_for(union, value, is_json=self._is_json)
         if len(candidates) == 1:
-            return candidates[0], self._load(candidates[0], value)
+            return candidates[0], self._member(union, candidates[0], value)
         key = (union, id(value))
         outcome = self._chosen.get(key)
         if outcome is None:
             errors = []
             for member in candidates:
                 try:
-                    outcome = member, self._load(member, value)
+                    outcome = member, self._member(union, member, value)
                     break
                 except Mismatch as error:
                     errors.append(error)
@@ -312,12 +395,19 @@ class Loader:
             raise Mismatch(outcome.path, outcome.problem)
         return outcome
 
+    def _member(self, union: Alternatives, member: Type, value: Any) -> Any:
+        """Among several ``TypedDict``s, the choice is a guess from the keys, so it must not lose any of them."""
+        loaded = self._load(member, value)
+        if type(loaded) is dict and isinstance(member, Record) and graph.OVERLAPS in union.traits:
+            return loaded | self._undeclared(member, value)
+        return loaded
+
     # -- pydantic ------------------------------------------------------------------------------------------------------
 
     def _by_pydantic(self, kind: Delegated, value: Any) -> Any:
         by_alias = not self._is_json and (graph.ALIAS_CLASH in kind.traits or not wire.validates_by_name())
         before = self._instances
-        prepared = self._prepare(kind.inner, value, by_alias)
+        prepared = self._prepare(kind.inner, value, by_alias, is_chosen=kind.annotation is kind.inner.annotation)
         try:
             if self._is_json and self._instances == before:
                 loaded = kind.adapter.validate_json(msgspec.json.encode(prepared))
@@ -332,8 +422,11 @@ class Loader:
         check_constraints(kind.inner, loaded)
         return loaded
 
-    def _prepare(self, kind: Type, value: Any, by_alias: bool) -> Any:  # noqa: C901  # one case for each kind of type
-        """Data as pydantic needs it to build exactly what was sent. Errors in it are left for pydantic to find."""
+    def _prepare(self, kind: Type, value: Any, by_alias: bool, *, is_chosen: bool = False) -> Any:  # noqa: C901  # one case for each kind of type
+        """Data as pydantic needs it to build exactly what was sent. Errors in it are left for pydantic to find.
+
+        With ``is_chosen``, the class of the value itself is already decided, and a name in its map is ignored.
+        """
         if self._is_plain and not (by_alias or self._checks_floats) and kind.traits.isdisjoint(_PREPARED_TRAITS):
             return value
         core = kind.core
@@ -354,6 +447,9 @@ class Loader:
                 return self._prepare_union(core, value, by_alias)
             case Record() if core.is_root:
                 return prepare(core.fields[0].type, value)
+            case Record() if not is_chosen and self._names_class(core, value):
+                self._instances += 1
+                return self._named_instance(classes.type_of(core.annotation) or core, core, value)
             case Record() if type(value) is dict:
                 return self._prepare_map(core, value, by_alias)
             case Record() | FixedTuple() if type(value) is list and len(value) == len(types := list(core.parts())):
@@ -367,7 +463,8 @@ class Loader:
         return self._untyped(value)
 
     def _prepare_map(self, kind: Record, value: dict[Any, Any], by_alias: bool) -> dict[Any, Any]:
-        check_class_name(kind, value)
+        if kind.flavor is Flavor.TYPED_DICT and CLASS_KEY in value and (dropped := self._undeclared(kind, value)):
+            self._losses.append(classes.describe_loss("dict", kind.cls, dropped, "pydantic validates this TypedDict"))
         by_key = _fields_by_key(kind, value, is_json=self._is_json)
         prepared: dict[Any, Any] = {}
         for key, part in value.items():
@@ -394,7 +491,8 @@ class Loader:
         except Mismatch:
             return self._untyped(value)
         if is_map and len(candidates) > 1 and not union.is_discriminated:
-            if by_alias or self._checks_floats or not self._is_plain:  # then it matters how the map is prepared
+            matters = by_alias or self._checks_floats or not self._is_plain  # how the map is prepared
+            if matters or (not self._is_json and _has_earlier_rival(union, candidates[0], value)):
                 self._instances += 1
                 return self.choose(union, value)[1]
         elif not (is_map or self._is_json) and (type(value) is not list or len(candidates) > 1):
@@ -402,7 +500,7 @@ class Loader:
                 member, loaded = self.choose(union, value)
                 if graph.VALIDATORS not in member.traits:  # which pydantic would run a second time
                     return loaded
-        if len(candidates) == 1 or (self._is_json and not is_map):
+        if len(candidates) == 1 or (self._names_classes if is_map else self._is_json):
             return self._prepare(candidates[0], value, by_alias)
         return self._untyped(value)
 
@@ -424,6 +522,16 @@ def _each(convert: Callable[[Type, Any], Any], parts: Iterable[tuple[Step, Type,
         except Mismatch as error:
             raise error.inside(step) from None
     return converted
+
+
+def _unknown_keys(kind: Record, value: dict[Any, Any]) -> list[Any]:
+    return [key for key in value if key not in kind.keys and key != CLASS_KEY]
+
+
+def _has_earlier_rival(union: Alternatives, best: Type, value: dict[Any, Any]) -> bool:
+    """Whether pydantic would prefer an earlier class, which has all the keys of a map and further fields."""
+    earlier = [member.core for member in union.leaves[: union.leaves.index(best)]]
+    return any(isinstance(each, Record) and each.written_keys > value.keys() for each in earlier)
 
 
 def _enum_literal(kind: Scalar, value: Any) -> Any:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import Final
 
 SHOWN_CHARS: Final = 60  # of a wrong value or key, in an error
 SHOWN_CHOICES: Final = 20  # of an enum, in an error
+REMEMBERED_WARNINGS: Final = 1024
 MISSING: Final = "missing"
 UNKNOWN: Final = "unknown"
 SERIALIZABLE_TYPES: Final = (
@@ -31,6 +33,14 @@ class Mismatch(Exception):
             start = f"[{step if isinstance(step, int) else shown(step[0])}]"
         dot = "." if self.path and not self.path.startswith("[") else ""
         return Mismatch(start + dot + self.path, self.problem)
+
+
+@lru_cache(REMEMBERED_WARNINGS)
+def warn_once(text: str) -> None:
+    """Log that a value arrives changed. It is not a Python warning, which a filter could turn into a failed call."""
+    import logging  # clients start faster without it
+
+    logging.getLogger("zmesh.functions").warning("%s", text)
 
 
 def shown(value: object) -> str:

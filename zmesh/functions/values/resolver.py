@@ -53,6 +53,7 @@ from zmesh.functions.values.wire import ATOMS, is_model
 
 Names = Mapping[str, Any]
 
+CACHED_TYPES: Final = 512
 MAX_NAMED_TYPES: Final = 10_000  # in one annotation; a generic class can expand without end
 _SCALARS: Final = (
     *(type(None), bool, int, float, str, bytes, bytearray, memoryview, decimal.Decimal, uuid.UUID),
@@ -103,6 +104,29 @@ def without_aliases(annotation: Any) -> Any:
         arguments = dict(zip(alias.__type_params__, typing.get_args(annotation), strict=False))
         annotation = _substituted(alias.__value__, arguments)
     return annotation
+
+
+def specialized(cls: Any, base: Any) -> Any:
+    """A generic subclass with the type arguments of its base: ``Crate[int]`` for ``Crate(Box[T])`` and ``Box[int]``."""
+    if is_model(cls):
+        variables = cls.__pydantic_generic_metadata__["parameters"]
+        arguments = getattr(base, "__pydantic_generic_metadata__", {}).get("args", ())
+        passed = getattr(graph.generic_origin(base), "__parameters__", ())
+    else:
+        variables = getattr(cls, "__parameters__", ())
+        arguments = typing.get_args(base)
+        passed = dict(_type_arguments(cls, {})).get(typing.get_origin(base), {}).values()
+    bound = dict(_bindings(passed, arguments))
+    return cls[tuple(bound.get(each, each) for each in variables)] if variables and bound else cls
+
+
+def _bindings(hints: abc.Iterable[Any], arguments: abc.Iterable[Any]) -> Iterator[tuple[Any, Any]]:
+    """The values that make the hints equal to the arguments, for each of their type variables."""
+    for hint, argument in zip(hints, arguments, strict=False):
+        if isinstance(hint, typing.TypeVar):
+            yield hint, argument
+        else:
+            yield from _bindings(typing.get_args(hint), typing.get_args(argument))
 
 
 def with_field_info(annotation: Any, field: Any) -> Any:

@@ -1,65 +1,83 @@
 """What is checked, and which classes are named, before a typed value is encoded.
 
 An encoding does not say which class a value had. Wherever the annotation would let the receiver build another class,
-the sender adds the name of the class, or refuses the value if not even a name would keep its class.
+the sender adds the name of the class. A value that needs no name is encoded exactly as msgspec encodes it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
-from itertools import chain
-from typing import Any, Final
+import gc
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, MappingView
+from functools import lru_cache
+from itertools import chain, repeat
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from zmesh.functions.values import graph, wire
-from zmesh.functions.values.graph import (
-    Alternatives,
-    Array,
-    Delegated,
-    Dictionary,
-    Flavor,
-    Record,
-    Scalar,
-    Type,
-    Wrapper,
-    is_instance,
-    member_for,
-)
+from zmesh.functions.values import classes, graph, wire
+from zmesh.functions.values.graph import Alternatives, Array, Dictionary, Flavor, Record, Scalar, Type, is_instance
 from zmesh.functions.values.loading import Loader
-from zmesh.functions.values.mismatch import Mismatch, name_of
-from zmesh.functions.values.unions import member_name
-from zmesh.functions.values.wire import CLASS_KEY, VALUE_KEY, fields_of
+from zmesh.functions.values.mismatch import Mismatch, name_of, warn_once
+from zmesh.functions.values.resolver import CACHED_TYPES
+from zmesh.functions.values.unions import member_name, member_of
+from zmesh.functions.values.wire import CLASS_KEY, UNDECLARED, VALUE_KEY, fields_of
 
-MAX_CLASS_NAMES: Final = 32  # of an instance and its base classes
-_COLLECTIONS: Final = (list, tuple, set, frozenset)
-_CONTAINERS: Final = (dict, *_COLLECTIONS)
-_FIELD_LISTS: Final = ("__struct_fields__", "__dataclass_fields__", "__attrs_attrs__")
-_FRAMEWORKS: Final = ("builtins", "typing", "abc", "msgspec")
+COLLECTIONS: Final = (list, tuple, set, frozenset, deque, MappingView)
+_PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes, list, tuple, dict})
+_UNCHECKED_LEVELS: Final = 3  # of a value, before a search starts to look for cycles
 
 
 def with_class_names(kind: Type, value: Any) -> Any:
     """The value, with a map that names the class in place of each instance that needs one. Raises ``Mismatch``."""
-    if graph.CLASSES not in kind.traits and graph.OVERLAPS not in kind.traits:
+    if graph.RECORDS not in kind.traits and graph.OVERLAPS not in kind.traits:
         return value
     core = kind.core
     if isinstance(core, Alternatives):
         return _in_union(core, value)
     if not core.is_class_of(value):
-        return value  # the receiver converts or refuses it
-    if not isinstance(core, Record) or core.is_exact_class_of(value):
-        return _with_parts(core, value, with_class_names)
-    if core.is_array or core.is_root:
-        raise Mismatch("", f"a `{type(value).__name__}` would arrive as its base class `{core.cls.__name__}`")
-    return _named(value, _with_parts(core, value, with_class_names))
+        return with_likely_names(value)  # the receiver converts or refuses it
+    if isinstance(core, Record) and not core.is_exact_class_of(value):
+        return _subclass_instance(core, value)
+    converted = with_parts(core, value, with_class_names)
+    is_typed_dict = isinstance(core, Record) and core.flavor is Flavor.TYPED_DICT and core.cls is not dict
+    undeclared = _undeclared(core, value) if is_typed_dict else []
+    return converted | {CLASS_KEY: undeclared} if undeclared else converted
 
 
-def _with_parts(kind: Type, value: Any, convert: Callable[[Type, Any], Any]) -> Any:
+def _subclass_instance(declared: Record, value: Any) -> Any:
+    cls = type(value)
+    own = classes.record_of(cls, declared) or declared
+    converted = with_parts(own, value, with_class_names)
+    data = as_data(value, {}) if converted is value else converted
+    if type(data) is not dict or declared.is_root:
+        # Version 0.4.0 could not read a name that is wrapped around the value.
+        dropped = [field.name for field in own.fields[len(declared.fields) :]]
+        reason = "it is not encoded as a map, so it has no room for a name. Add its class to the annotation"
+        warn_once(classes.describe_loss(classes.full_name(cls), declared.cls, dropped, reason))
+        return data[: len(declared.written_keys)] if declared.is_array and type(data) is list else data
+    for key in [key for key in data if key not in declared.keys and type(data[key]) not in wire.ATOMS]:
+        try:
+            wire.write_in_utc(data[key])
+        except wire.UNWRITABLE as error:
+            warn_once(f"an instance of {classes.full_name(cls)!r} is sent without its field {key!r}: {error}")
+            del data[key]
+    return data | {CLASS_KEY: [declared.cls.__name__, *classes.lineage(cls), *_undeclared(declared, data)]}
+
+
+def _undeclared(declared: Any, data: dict[Any, Any]) -> list[str]:
+    return [f"{UNDECLARED}{key}" for key in data if key not in declared.keys and key != CLASS_KEY]
+
+
+def with_parts(kind: Type, value: Any, convert: Callable[[Type, Any], Any]) -> Any:
     """An instance with its parts converted: the same object if none has changed, and otherwise plain data."""
     parts = []
     changed = {}
+    custom = custom_fields(type(value)) if isinstance(kind, Record) and kind.flavor is Flavor.MODEL else ()
     for step, part_type, part in kind.children(value):
+        if step in custom:
+            continue
         try:
             parts.append(convert(part_type, part))
         except Mismatch as error:
@@ -69,16 +87,23 @@ def _with_parts(kind: Type, value: Any, convert: Callable[[Type, Any], Any]) -> 
     if not changed:
         return value
     if isinstance(kind, Record):
-        return _as_data(value, changed)
+        return as_data(value, changed)
     if isinstance(kind, Dictionary):
-        try:
-            return dict(zip(parts[::2], parts[1::2], strict=True))
-        except TypeError:
-            raise Mismatch("", "a key would arrive as another class") from None
+        return dict(zip(map(_as_key, value, parts[::2]), parts[1::2], strict=True))
     return parts
 
 
-def _as_data(value: Any, changed: dict[Any, Any]) -> Any:
+def _as_key(key: Any, converted: Any) -> Any:
+    """A key cannot have a name. It is sent without one if it still arrives equal, or as a base class."""
+    if converted is key or not isinstance(converted, dict | list):
+        return converted
+    if wire.is_tagged(converted) and not isinstance(key, str | int):
+        raise Mismatch("", "a key would arrive as another class")
+    warn_once(f"a `{type(key).__name__}` that is the key of a dict arrives as the first declared class that fits it")
+    return key
+
+
+def as_data(value: Any, changed: dict[Any, Any]) -> Any:
     """The map or the array that encodes an instance, with other values for some of its fields."""
     cls = type(value)
     if wire.is_model(cls):
@@ -100,12 +125,9 @@ def _as_data(value: Any, changed: dict[Any, Any]) -> Any:
 def _model_as_data(model: Any, changed: dict[Any, Any]) -> Any:
     """A field that the model excludes, or serializes in its own way, stays as the model writes it."""
     cls = type(model)
-    decorators = cls.__pydantic_decorators__
-    if cls.__pydantic_root_model__ and not decorators.model_serializers:
+    names = changed.keys() - custom_fields(cls)
+    if cls.__pydantic_root_model__ and names:
         return changed["root"]
-    custom = {name for each in decorators.field_serializers.values() for name in each.info.fields}
-    custom |= {name for name, field in cls.model_fields.items() if field.exclude or _has_serializer(field.metadata)}
-    names = set() if decorators.model_serializers or "*" in custom else changed.keys() - custom
     data = wire.dump_model(model, exclude=names)
     for name in cls.model_fields:
         if name in names:
@@ -114,68 +136,34 @@ def _model_as_data(model: Any, changed: dict[Any, Any]) -> Any:
     return data
 
 
-def _has_serializer(metadata: Any) -> bool:
+@lru_cache(CACHED_TYPES)
+def custom_fields(cls: Any) -> frozenset[str]:
+    """The fields that a model excludes, or serializes in its own way."""
+    decorators = cls.__pydantic_decorators__
+    custom = {name for each in decorators.field_serializers.values() for name in each.info.fields}
+    custom |= {name for name, field in cls.model_fields.items() if field.exclude or has_serializer(field.metadata)}
+    return frozenset(cls.model_fields if decorators.model_serializers or "*" in custom else custom)
+
+
+def has_serializer(metadata: Any) -> bool:
     return any(type(each).__name__ in ("PlainSerializer", "WrapSerializer") for each in metadata)
 
 
 def _named(value: Any, converted: Any) -> Any:
-    data = _as_data(value, {}) if converted is value else converted
-    if type(data) is not dict:
-        raise Mismatch("", f"a `{type(value).__name__}` would arrive as another class: it is not encoded as a map")
-    classes = [cls for cls in type(value).__mro__ if cls.__module__.partition(".")[0] not in _FRAMEWORKS]
-    names = [type(value).__name__] + [cls.__name__ for cls in classes if cls is not type(value)]
-    return data | {CLASS_KEY: names[:MAX_CLASS_NAMES]}
-
-
-def write_with_class_names(value: Any) -> bytes:
-    """For a receiver whose types are unknown: MessagePack that names the class of every instance."""
-    data = wire.write(value)  # first, because it explains a value that contains itself
-    with suppress(RecursionError):
-        if has_instances([value]):
-            return wire.write(_with_all_class_names(value))
-    return data
-
-
-def _with_all_class_names(value: Any) -> Any:
-    if not has_instances([value]):
-        return value
-    if isinstance(value, dict):
-        return {key: _with_all_class_names(part) for key, part in value.items()}
-    if isinstance(value, _COLLECTIONS):
-        return list(map(_with_all_class_names, value))
-    parts = {name: part for name, part in (fields_of(value) or {}).items() if has_instances([part])}
-    is_root = getattr(value, "__pydantic_root_model__", False)
-    if is_root and not parts:
-        return value
-    data = _as_data(value, {name: _with_all_class_names(part) for name, part in parts.items()})
-    return _named(value, data) if type(data) is dict and not is_root else data
-
-
-def has_instances(values: list[Any]) -> bool:
-    """Whether any value is or contains an instance of a class with fields. It goes level by level, for speed."""
-    seen: set[int] = set()  # a value may contain itself
-    while classes := set(map(type, values)) - wire.ATOMS:
-        if any(map(_has_fields, classes)):
-            return True
-        containers = {id(each): each for each in values if isinstance(each, _CONTAINERS) and id(each) not in seen}
-        seen.update(containers)
-        parts = [each.values() if isinstance(each, dict) else each for each in containers.values()]
-        values = list(chain.from_iterable(parts))
-    return False
-
-
-def _has_fields(cls: type) -> bool:
-    return any(hasattr(cls, name) for name in _FIELD_LISTS) or wire.is_model(cls)
+    """An instance with its name, if it is encoded as a map."""
+    cls = type(value)
+    data = as_data(value, {}) if converted is value else converted
+    return data | {CLASS_KEY: [cls.__name__, *classes.lineage(cls)]} if type(data) is dict else data
 
 
 def _in_union(union: Alternatives, value: Any) -> Any:
-    member = member_for(union, value)
+    member = member_of(union, value)
     if member is None:
-        return value
+        return with_likely_names(value) if graph.CLASSES in union.traits else value
     converted = with_class_names(member, value)
     core = member.core
     rivals = [each.core for each in union.leaves if each is not member and each.shapes & member.shapes]
-    if not rivals or union.is_discriminated or (type(converted) is dict and CLASS_KEY in converted):
+    if not rivals or union.is_discriminated or (type(converted) is dict and classes.names_in(converted)):
         return converted
     if isinstance(core, Record) and core.flavor is not Flavor.TYPED_DICT and not (core.is_array or core.is_root):
         rivals = [each for each in rivals if _may_be_taken_for(core, each)]
@@ -185,18 +173,12 @@ def _in_union(union: Alternatives, value: Any) -> Any:
         if not rivals or is_exempt:
             return converted
         converted = _named(value, converted)
-        if not any(isinstance(each, Record) and each.cls.__name__ == core.cls.__name__ for each in rivals):
+        has_namesake = any(isinstance(each, Record) and each.cls.__name__ == core.cls.__name__ for each in rivals)
+        if type(converted) is dict and not has_namesake:
             return converted
     elif isinstance(core, Scalar) and type(value) in (type(None), bool, int, float, str, bytes):
         return converted  # a member that takes plain data as it is comes first
-    try:
-        _check_arrival(union, value, converted)
-    except Mismatch:
-        if union.is_discriminated:
-            raise
-        converted = {CLASS_KEY: member_name(member), VALUE_KEY: converted}
-        _check_arrival(union, value, converted)
-    return converted
+    return _tagged_if_needed(union, member, value, converted)
 
 
 def _is_class(kind: Type) -> bool:
@@ -207,9 +189,8 @@ def _may_be_taken_for(own: Record, other: Type) -> bool:
     """Whether another member of a union might fit the map of an instance as well as its own class does."""
     if not isinstance(other, Record) or other.is_root:
         return not isinstance(other, Array)
-    for key, choices in own.constants.items():
-        if key in other.constants and not any(choice in other.constants[key] for choice in choices):
-            return False
+    if own.contradicts(other):
+        return False
     keys = {field.key for field in own.fields}
     if not own.keeps_unknown and any(field.is_required and field.key not in own.keys for field in other.fields):
         return False
@@ -218,21 +199,23 @@ def _may_be_taken_for(own: Record, other: Type) -> bool:
     return other.keeps_unknown or own.keeps_unknown or needed <= other.keys
 
 
-def _check_arrival(union: Alternatives, value: Any, converted: Any) -> None:
-    """Decode the value as the receiver will."""
-    try:
-        decoded = wire.Decoded(wire.write(converted), is_json=False)
-        _, arrived = Loader(decoded).choose(union, decoded.value)
-    except Mismatch:
-        return  # the receiver refuses it, too
-    if not _has_same_classes(value, arrived):
-        came = type(arrived).__name__
-        change = f"as a `{came}`" if type(arrived) is not type(value) else "with other contents"
-        raise Mismatch(
-            "",
-            f"a `{type(value).__name__}` would arrive {change}, because members of {name_of(union.annotation)} are "
-            "encoded alike: convert it, or use one of them in the annotation",
-        )
+def _tagged_if_needed(union: Alternatives, member: Type, value: Any, converted: Any) -> Any:
+    """Decode the value as the receiver will, and name its member if it would arrive as another one."""
+    for data in (converted, {CLASS_KEY: member_name(member), VALUE_KEY: converted}):
+        try:
+            decoded = wire.Decoded(wire.write(data), is_json=False)
+            chosen, arrived = Loader(decoded).choose(union, decoded.value)
+        except (Mismatch, msgspec.DecodeError, TypeError):
+            return converted  # the receiver converts or refuses it
+        is_conversion = isinstance(value, type(arrived)) and not is_instance(member, value)
+        if chosen is member or is_conversion or _has_same_classes(value, arrived):
+            return data
+    change = f"as a `{type(arrived).__name__}`" if type(arrived) is not type(value) else "with other contents"
+    raise Mismatch(
+        "",
+        f"a `{type(value).__name__}` would arrive {change}, because members of {name_of(union.annotation)} are "
+        "encoded alike: convert it, or use one of them in the annotation",
+    )
 
 
 def _has_same_classes(sent: Any, arrived: Any) -> bool:
@@ -250,29 +233,110 @@ def _has_same_classes(sent: Any, arrived: Any) -> bool:
     return True
 
 
-# -- JSON --------------------------------------------------------------------------------------------------------------
+# -- without the receiver's type ---------------------------------------------------------------------------------------
 
 
-def as_in_schema(kind: Type, value: Any) -> Any:
-    """The value, with the JSON that its schema describes wherever pydantic serializes a type in its own way."""
-    if graph.PYDANTIC not in kind.traits:
+class _Naming(NamedTuple):
+    """How the instances of a class are sent to a receiver whose type is unknown."""
+
+    is_named: bool
+    fields: tuple[str, ...]  # those that may contain other instances
+
+
+def write_with_class_names(value: Any) -> bytes:
+    """MessagePack that names the class of every instance, for a receiver that asks for that. Raises ``Mismatch``."""
+    return _write_named(value, names_all=True)
+
+
+def write_with_likely_names(value: Any) -> bytes:
+    """MessagePack that names only the classes that a receiver could mistake. Raises ``Mismatch``."""
+    return _write_named(value, names_all=False)
+
+
+def with_likely_names(value: Any) -> Any:
+    return _with_names(value, names_all=False)
+
+
+def has_instances(values: list[Any]) -> bool:
+    """Whether any value is or contains an instance of a class with fields."""
+    return _needs_names(values, names_all=True)
+
+
+def _write_named(value: Any, names_all: bool) -> bytes:
+    data = wire.write(value)  # first, because it explains a value that contains itself
+    if type(value) in wire.ATOMS or _naming(type(value), names_all, len(sys.modules)) == (False, ()):
+        return data
+    try:
+        named = _with_names(value, names_all)
+        return data if named is value else wire.write(named)
+    except (Mismatch, RecursionError) as error:
+        warn_once(f"the instances in a `{type(value).__name__}` arrive as their declared classes: {error}")
+        return data
+
+
+@lru_cache(CACHED_TYPES)
+def _naming(cls: Any, names_all: bool, _module_count: int) -> _Naming | None:
+    """None for a class without fields. An import may add a twin, so the number of modules is part of the cache key."""
+    names = wire.field_names(cls)
+    if names is None:
+        return None
+    record = classes.record_of(cls)
+    is_subclass = len(classes.lineage(cls)) > 1
+    if record is None:
+        is_named = names_all or is_subclass
+    else:
+        names = [field.name for field in record.fields if field.type.traits & {graph.CLASSES, graph.UNTYPED}]
+        # Version 0.4.0 refuses the name if the class forbids unknown fields. Its base refuses added fields anyway.
+        is_named = names_all or (is_subclass and not record.forbids_unknown) or classes.has_twin(record)
+        is_named = is_named and not (record.is_array or record.is_root)
+    custom = custom_fields(cls) if wire.is_model(cls) else ()
+    return _Naming(is_named, tuple(name for name in names if name not in custom))
+
+
+def _with_names(value: Any, names_all: bool) -> Any:
+    if type(value) in wire.ATOMS or not _needs_names([value], names_all):
         return value
-    if isinstance(kind, Delegated):
-        if has_own_serializer(kind) and is_instance(kind, value):
-            with suppress(ValueError):  # it has an array, for example
-                return kind.adapter.dump_python(value, mode="json", by_alias=True)
-        if kind.adapter is not None:
-            return value
-    if isinstance(kind, Wrapper):
-        return as_in_schema(kind.inner, value)
-    if isinstance(kind, Alternatives):
-        member = member_for(kind, value)
-        return value if member is None else as_in_schema(member, value)
-    return _with_parts(kind, value, as_in_schema) if kind.is_class_of(value) else value
+    naming = _naming(type(value), names_all, len(sys.modules))
+    if naming is None and isinstance(value, Mapping):
+        return {key: _with_names(part, names_all) for key, part in value.items()}
+    if naming is None:
+        return [_with_names(item, names_all) for item in value]
+    changed = {}
+    for name in naming.fields:
+        part = getattr(value, name, None)
+        converted = _with_names(part, names_all)
+        if converted is not part:
+            changed[name] = converted
+    data = as_data(value, changed)
+    return _named(value, data) if naming.is_named else data
 
 
-def has_own_serializer(kind: Type) -> bool:
-    """Whether pydantic's JSON of a type differs from the JSON of its values, which a model writes itself."""
-    if not isinstance(kind, Delegated) or kind.is_model or kind.adapter is None:
-        return False
-    return isinstance(kind.inner, Record) or _has_serializer(getattr(kind.annotation, "__metadata__", ()))
+def _needs_names(level: list[Any], names_all: bool) -> bool:
+    """Whether any value has an instance that gets a name. It goes level by level, to keep the loops in C."""
+    seen: set[int] = set()
+    depth = 0
+    while not (found := set(map(type, level))) <= wire.ATOMS:
+        depth += 1
+        if depth > _UNCHECKED_LEVELS:
+            new = {id(each): each for each in level if type(each) not in wire.ATOMS and id(each) not in seen}
+            seen.update(new)
+            level = list(new.values())
+        if found <= _PLAIN:
+            level = gc.get_referents(*level)  # the items of all lists, tuples and dicts
+            continue
+        below: list[Any] = []
+        for cls in found - wire.ATOMS:
+            naming = _naming(cls, names_all, len(sys.modules))
+            if naming is not None and naming.is_named:
+                return True
+            below += _parts_of(cls, naming, level if len(found) == 1 else [each for each in level if type(each) is cls])
+        level = below
+    return False
+
+
+def _parts_of(cls: type, naming: _Naming | None, alike: list[Any]) -> Iterable[Any]:
+    if naming is not None:
+        return chain.from_iterable(map(getattr, alike, repeat(name), repeat(None)) for name in naming.fields)
+    if issubclass(cls, Mapping):
+        return chain.from_iterable(each.values() for each in alike)
+    return chain.from_iterable(alike) if issubclass(cls, COLLECTIONS) else ()

@@ -23,10 +23,10 @@ from typing import Any, Final
 
 import msgspec
 
-from zmesh.functions.values import arrays, wire
+from zmesh.functions.values import arrays, classes, wire
 from zmesh.functions.values.graph import Flavor, Opaque, Record, Scalar, Type, all_types
 from zmesh.functions.values.loading import Loader, new_instance
-from zmesh.functions.values.mismatch import MISSING, Mismatch
+from zmesh.functions.values.mismatch import MISSING, Mismatch, warn_once
 from zmesh.functions.values.resolver import resolve
 from zmesh.functions.values.wire import fields_of
 
@@ -42,16 +42,19 @@ _TEXTS: Final[dict[str, Any]] = {
         *(ipaddress.IPv6Address, ipaddress.IPv6Network, ipaddress.IPv6Interface),
     )
 }
+_BASE: Final = "$zmesh_base "  # precedes the name of a base class, in a list that version 0.5.0 can read too
 _FACTORIES: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, set, dict, int, float, str)}
 
 
 class Snapshots:
     """Writes and reads the snapshots of one type. Its methods raise ``Mismatch``."""
 
-    def __init__(self, kind: Type, *, is_exact: bool = False) -> None:
+    def __init__(self, *kinds: Type, is_exact: bool = False) -> None:
         """With ``is_exact``, a value whose class would not be restored is refused."""
         self._is_exact = is_exact
-        types = all_types(kind)
+        self._kinds = kinds
+        self._by_subclass: dict[type, Snapshots] = {}
+        types = [each for kind in kinds for each in all_types(kind)]
         self._records = [each for each in types if isinstance(each, Record) and each.flavor is not Flavor.TYPED_DICT]
         self._classes = tuple(each.cls for each in self._records)
         self._enums = [each.cls for each in types if isinstance(each, Scalar) and issubclass(each.cls, enum.Enum)]
@@ -76,6 +79,15 @@ class Snapshots:
             raise Mismatch("", "nested too deeply") from None
         except (msgspec.DecodeError, ValueError, TypeError, LookupError, ArithmeticError, AttributeError) as error:
             raise Mismatch("", f"the recorded value cannot be restored: {error}") from None
+
+    def _for_fields_of(self, cls: type) -> Snapshots:
+        """The fields of a subclass may name classes that the annotation does not."""
+        if cls in self._classes:
+            return self
+        if cls not in self._by_subclass:
+            kind = classes.type_of(cls)
+            self._by_subclass[cls] = self if kind is None else Snapshots(*self._kinds, kind, is_exact=self._is_exact)
+        return self._by_subclass[cls]
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
@@ -117,9 +129,7 @@ class Snapshots:
             return ["defaultdict", value.default_factory.__name__, *self._pairs(value)]
         is_named_tuple = isinstance(value, tuple) and hasattr(cls, "_fields")
         if isinstance(value, self._classes) or (self._is_exact and _has_fields(cls)):
-            fields = value._asdict() if is_named_tuple else fields_of(value) or {}
-            given = sorted(getattr(value, "model_fields_set", ()) if wire.is_model(cls) else ())
-            return ["instance", *self._reference(cls), {name: self._form(fields[name]) for name in fields}, given]
+            return self._instance_form(value, value._asdict() if is_named_tuple else fields_of(value) or {})
         if isinstance(value, enum.Enum) and self._can_find(cls):
             return ["enum", cls.__module__, cls.__qualname__, self._form(value.value)]
         if is_named_tuple and self._can_find(cls):
@@ -128,6 +138,24 @@ class Snapshots:
             if known is cls or (isinstance(known, type) and known in cls.__mro__):
                 return ["pydantic", known.__name__, wire.write(value)]
         return self._form(self._lookalike(value))
+
+    def _instance_form(self, value: Any, fields: dict[str, Any]) -> list[Any]:
+        """The last part lists the fields that a model was given, and then the full names of a subclass's bases."""
+        cls = type(value)
+        notes = sorted(value.model_fields_set) if wire.is_model(cls) else []
+        if cls not in self._classes:
+            notes += [_BASE + name for name in classes.lineage(cls)]
+        declared = next((each for base in cls.__mro__ for each in self._records if each.cls is base), None)
+        inner = self._for_fields_of(cls)
+        forms = {}
+        for name, part in fields.items():
+            try:
+                forms[name] = inner._form(part)
+            except TypeError as error:
+                if self._is_exact or declared is None or any(field.name == name for field in declared.fields):
+                    raise
+                warn_once(f"an instance of {classes.full_name(cls)!r} is recorded without its field {name!r}: {error}")
+        return ["instance", *self._reference(cls), forms, notes]
 
     def _lookalike(self, value: Any) -> Any:
         """What stands for a value whose class is not restored, as it does in a call: an instance becomes a dict."""
@@ -161,10 +189,8 @@ class Snapshots:
         """A class of the annotation, a subclass of one, or a loaded class. One of the former may have moved."""
         if (module, qualified_name) in self._declared:
             return self._declared[module, qualified_name]
-        known: list[Any] = [*self._classes, *self._enums]
-        for cls in known:
-            if issubclass(cls, self._classes):
-                known += [each for each in cls.__subclasses__() if each not in known]
+        # The newest class comes first, because ``slots=True`` leaves an earlier one of the same name behind.
+        known = [*(cls for base in self._classes for cls in reversed(classes.family(base))), *self._enums]
         found: Any = sys.modules.get(module)
         for name in qualified_name.split("."):
             found = getattr(found, "__dict__", {}).get(name)
@@ -205,12 +231,8 @@ class Snapshots:
                 cls = self._class(module, qualified_name, tuple)
                 values = cls._field_defaults | self._dict(pairs)
                 return cls._make(values[field] for field in cls._fields)
-            case ["instance", module, qualified_name, fields, given]:
-                values = {name: self._value(part) for name, part in fields.items()}
-                cls = self._find(module, qualified_name)
-                if not (self._is_exact and _has_fields(cls)):
-                    cls = self._class(module, qualified_name, self._classes)
-                return self._instance(cls, values, given)
+            case ["instance", module, qualified_name, fields, notes]:
+                return self._own_or_base(module, qualified_name, fields, notes)
             case ["pydantic", class_name, data]:
                 (annotation,) = (self._opaque[cls] for cls in self._opaque if cls.__name__ == class_name)
                 decoded = wire.Decoded(data, is_json=False)
@@ -221,20 +243,41 @@ class Snapshots:
         values = map(self._value, pairs)
         return dict(zip(values, values, strict=True))
 
-    def _instance(self, cls: Any, values: dict[str, Any], given: list[str]) -> Any:
+    def _own_or_base(self, module: str, qualified_name: str, fields: dict[str, Any], notes: list[str]) -> Any:
+        """An instance of the recorded class, or else of its nearest base class that can be built."""
+        given = [note for note in notes if not note.startswith(_BASE)]
+        bases = [note.removeprefix(_BASE).partition(":") for note in notes if note.startswith(_BASE)]
+        cls = self._find(module, qualified_name)
+        try:
+            if not (self._is_exact and _has_fields(cls)):
+                cls = self._class(module, qualified_name, self._classes)
+            return self._instance(cls, fields, given)
+        except Mismatch as error:
+            for base_module, _, base_name in () if self._is_exact else bases:
+                base = self._find(base_module, base_name)
+                if base is None or base is cls or not issubclass(base, self._classes):
+                    continue
+                instance = self._instance(base, fields, given)
+                dropped = [name for name in fields if not hasattr(instance, name)]
+                reason = None if cls is None else str(error)
+                warn_once(classes.describe_loss(f"{module}:{qualified_name}", base, dropped, reason))
+                return instance
+            raise
+
+    def _instance(self, cls: Any, fields: dict[str, Any], given: list[str]) -> Any:
         """Validators and ``__post_init__`` have changed the value before it was recorded, and must not do so again."""
-        record = next((each for each in self._records if each.cls is cls), None) or resolve(cls).core
+        inner = self._for_fields_of(cls)
+        record = next((each for each in inner._records if each.cls is cls), None) or resolve(cls).core
         assert isinstance(record, Record)  # noqa: S101  # for the type checker
         names = {field.name for field in record.fields}
+        values = {name: inner._value(part) for name, part in fields.items() if name in names or record.keeps_unknown}
         if record.flavor is Flavor.MODEL:
             for field in record.fields:
                 if field.is_required and field.name not in values:
                     raise Mismatch(field.name, MISSING)
-            known = {name: values[name] for name in values if name in names or record.keeps_unknown}
-            instance = cls.model_construct(_fields_set=set(given), **known)
-            vars(instance).update({name: known[name] for name in known if name in names})  # it prefers aliases
+            instance = cls.model_construct(_fields_set=values.keys() & given, **values)
+            vars(instance).update({name: values[name] for name in values if name in names})  # it prefers aliases
             return instance
-        values = {name: value for name, value in values.items() if name in names}
         instance = new_instance(record, dict(values))
         for name, value in values.items() if record.flavor is not Flavor.NAMED_TUPLE else ():
             (msgspec.structs.force_setattr if record.flavor is Flavor.STRUCT else object.__setattr__)(

@@ -1,13 +1,15 @@
-"""Which members of a union a piece of plain data may stand for, and the names of classes in maps."""
+"""Which members of a union a piece of plain data may stand for."""
 
 from __future__ import annotations
 
 import decimal
 import re
+from contextlib import suppress
 from pathlib import PurePath
 from typing import Any, Final
 
 from zmesh.functions.values.arrays import EXACT_FLOAT_LIMIT, is_packed_array
+from zmesh.functions.values.classes import full_name, has_name, names_in
 from zmesh.functions.values.graph import (
     SHAPES,
     TIME_EXAMPLES,
@@ -20,6 +22,7 @@ from zmesh.functions.values.graph import (
     Scalar,
     Type,
     Wrapper,
+    members_for,
 )
 from zmesh.functions.values.mismatch import MISSING, Mismatch, name_of, not_among, shown
 from zmesh.functions.values.wire import CLASS_KEY
@@ -46,6 +49,20 @@ def candidates_for(union: Alternatives, value: Any, *, is_json: bool) -> list[Ty
     return members
 
 
+def member_of(union: Alternatives, value: Any) -> Type | None:
+    """The member of which a value is an instance. A dict belongs to the ``TypedDict`` that uses most of its keys."""
+    members = members_for(union.leaves, value)
+    if len(members) > 1 and isinstance(value, dict):
+        members = [member for member in members if _has_required_keys(member.core, value)] or members
+        with suppress(Mismatch):
+            members = _members_for_map(members, value, prefers_dicts=True)
+    return members[0] if members else None
+
+
+def _has_required_keys(kind: Type, value: dict[Any, Any]) -> bool:
+    return not isinstance(kind, Record) or all(field.key in value for field in kind.fields if field.is_required)
+
+
 def member_name(member: Type) -> str:
     """The name of a member in a tag, such as ``set[Path]``. It has no modules, since a stub may have its own."""
     return _QUALIFIER.sub("", name_of(member.core.annotation))
@@ -63,24 +80,6 @@ def wrong_shape(expected: str, value: object) -> Mismatch:
     came = SHAPES.get(type(value), "ext")
     value = float(value) if isinstance(value, decimal.Decimal) else value
     return Mismatch("", f"expected `{expected}`, got `{came}`" + ("" if value is None else f": {shown(value)}"))
-
-
-def check_class_name(kind: Record, value: dict[Any, Any]) -> None:
-    """A name that is unrelated to the class is ignored: the sender may have a stub, or a version with another name."""
-    names = _class_names(value)
-    expected = kind.cls.__name__
-    if expected in names[1:] and names[0] != expected:
-        raise Mismatch(
-            "",
-            f"expected `{expected}`, got its subclass {shown(names[0])}, which would lose its class: convert it, or "
-            "name the subclass in the annotation",
-        )
-
-
-def _class_names(value: dict[Any, Any]) -> list[Any]:
-    """The class that a map names, and its base classes."""
-    names = value.get(CLASS_KEY, [])
-    return names if isinstance(names, list) else [names]
 
 
 def _is_lenient(kind: Type) -> bool:
@@ -102,9 +101,8 @@ def _distance(kind: Type, value: object) -> int:
 def _members_for_map(members: list[Type], value: dict[Any, Any], *, prefers_dicts: bool) -> list[Type]:
     """The member that a map names. Or else those whose constants it has, by how many of its keys they use."""
     records = {member: member.core for member in members if isinstance(member.core, Record)}
-    for name in _class_names(value):  # the first is the class itself; a base class will refuse it
-        if named := [member for member, record in records.items() if record.cls.__name__ == name]:
-            return named
+    if CLASS_KEY in value and (named := _named_members(members, value)):
+        return named
     if isinstance(value.get(CLASS_KEY), str):
         raise not_among([repr(each.cls.__name__) for each in records.values()], value[CLASS_KEY]).inside(CLASS_KEY)
     if is_packed_array(value):
@@ -116,15 +114,40 @@ def _members_for_map(members: list[Type], value: dict[Any, Any], *, prefers_dict
     return sorted(possible or members, key=ranks.__getitem__, reverse=True)
 
 
-def _rank(kind: Type, value: dict[Any, Any], prefers_dicts: bool) -> tuple[int, bool]:
-    """How many keys of a map a type uses, or -1 if it cannot fit. In MessagePack, a class would have its name."""
+def _named_members(members: list[Type], value: dict[Any, Any]) -> list[Type]:
+    """The members with the class that a map names, or else with its nearest base class."""
+    classes = [(member, cls) for member in members for cls in _classes_of(member.core)]
+    names = names_in(value)
+    for name in names:
+        named = [(member, cls) for member, cls in classes if full_name(cls) == name]
+        named = named or [(each, cls) for each, cls in classes if has_name(cls, name) and full_name(cls) not in names]
+        if named:
+            # Only the first entry tells ``Page[int]`` from ``Page[str]``.
+            named.sort(key=lambda pair: pair[1].__name__ != value[CLASS_KEY][0])
+            return list(dict.fromkeys(member for member, _ in named))
+    return []
+
+
+def _classes_of(kind: Type) -> list[type]:
+    if isinstance(kind, Alternatives):
+        return [cls for member in kind.leaves for cls in _classes_of(member.core)]
+    return [kind.cls] if isinstance(kind, Record) else []
+
+
+def _rank(kind: Type, value: dict[Any, Any], prefers_dicts: bool) -> tuple[int, bool, bool]:
+    """How many keys of a map a type uses, or -1 if it cannot fit, and then what decides a tie in MessagePack.
+
+    There, an instance would have its name beside a dict. Without a name, it has all the fields of its class.
+    """
     if not isinstance(kind, Record) or kind.is_root:
-        return len(value), prefers_dicts and isinstance(kind, Dictionary)
+        return len(value), prefers_dicts and isinstance(kind, Dictionary), prefers_dicts
     if kind.tag_field and kind.tag_field not in value:
-        return -1, False
+        return -1, False, False
     if any(key in value and value[key] not in choices for key, choices in kind.constants.items()):
-        return -1, False
-    return sum(key in value for key in kind.keys), prefers_dicts and kind.flavor is Flavor.TYPED_DICT
+        return -1, False, False
+    is_dict = kind.flavor is Flavor.TYPED_DICT
+    is_complete = is_dict or kind.written_keys == value.keys()
+    return sum(key in value for key in kind.keys), prefers_dicts and is_dict, prefers_dicts and is_complete
 
 
 def _refuse_constant(records: list[Record], value: dict[Any, Any]) -> None:

@@ -15,7 +15,7 @@ import re
 import struct
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, MappingView
+from collections.abc import Callable, Iterator, Mapping, MappingView, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from itertools import chain, islice
@@ -26,13 +26,14 @@ import msgspec
 
 from zmesh.functions.values import arrays
 from zmesh.functions.values.constraints import is_field_info
-from zmesh.functions.values.mismatch import SERIALIZABLE_TYPES, Mismatch, Step
+from zmesh.functions.values.mismatch import SERIALIZABLE_TYPES, Mismatch, Step, warn_once
 
 Payload = bytes | bytearray | memoryview
 
 UNWRITABLE: Final = (msgspec.EncodeError, RecursionError, ValueError, TypeError, OverflowError)
 CLASS_KEY: Final = "$zmesh_class"
 VALUE_KEY: Final = "$zmesh_value"  # beside CLASS_KEY, in a map that only names the member of a union
+UNDECLARED: Final = "."  # among the names of CLASS_KEY, it precedes a key that the sender's annotation lacks
 NAMES_CLASSES: Final = "x-names-classes"  # in a schema: a sender that lacks the types should name its classes
 CLASS_MARK: Final = CLASS_KEY.encode()
 # A timestamp with an offset has the header of "ext 32", which no encoder chooses for 12 bytes.
@@ -61,19 +62,23 @@ def is_model(cls: object) -> bool:
     return "pydantic" in sys.modules and isinstance(cls, type) and issubclass(cls, sys.modules["pydantic"].BaseModel)
 
 
+def field_names(cls: Any) -> Sequence[str] | None:
+    """The names of the fields of a dataclass, an attrs class, a Struct or a model. None for any other class."""
+    if issubclass(cls, msgspec.Struct):
+        return list(cls.__struct_fields__)
+    if hasattr(cls, "__dataclass_fields__"):
+        return [field.name for field in sys.modules["dataclasses"].fields(cls)]
+    if hasattr(cls, "__attrs_attrs__"):
+        return [attribute.name for attribute in cls.__attrs_attrs__]
+    return list(cls.model_fields) if is_model(cls) else None
+
+
 def fields_of(value: Any) -> dict[str, Any] | None:
-    """The fields of a dataclass, an attrs class, a Struct or a model, by name. None for any other value."""
-    cls = type(value)
-    if isinstance(value, msgspec.Struct):
-        names: Any = value.__struct_fields__
-    elif hasattr(cls, "__dataclass_fields__"):
-        names = [field.name for field in sys.modules["dataclasses"].fields(cls)]
-    elif hasattr(cls, "__attrs_attrs__"):
-        names = [attribute.name for attribute in cls.__attrs_attrs__]
-    elif is_model(cls):
-        names = [*cls.model_fields, *(value.model_extra or ())]
-    else:
+    """The fields of an instance by name, with the extra ones of a model. None if its class has no fields."""
+    names = field_names(type(value))
+    if names is None:
         return None
+    names = [*names, *(getattr(value, "__pydantic_extra__", None) or ())]
     fields = {name: getattr(value, name, msgspec.UNSET) for name in names}
     return {name: part for name, part in fields.items() if part is not msgspec.UNSET}
 
@@ -107,7 +112,8 @@ def write_msgpack(value: object) -> bytes:
     try:
         builtins = _builtins(value)
     except TypeError:
-        raise TypeError("a dict with instances as keys can be sent only with datetimes in UTC") from None
+        warn_once("datetimes arrive in UTC, because their value has a dict with instances as keys: use other keys")
+        return data
     return write_in_utc(_with_times(builtins, _local_time))
 
 
@@ -150,6 +156,12 @@ def dump_model(model: Any, exclude: set[str] | None = None) -> Any:
     return model.model_dump(by_alias=not validates_by_name(), round_trip=True, exclude=exclude)
 
 
+def dump_model_as_json(model: Any, **options: Any) -> Any:
+    with suppress(ValueError):  # it has an array, for example
+        return model.model_dump(mode="json", by_alias=True, **options)
+    return model.model_dump(by_alias=True, round_trip=True, **options)
+
+
 def _plain_by_pydantic(value: Any) -> Any:
     """For the fields of a model, such as URLs and addresses."""
     core = sys.modules.get("pydantic_core")
@@ -177,9 +189,7 @@ class _JsonHook:
             lists = arrays.as_lists(value.dtype, value.shape, value.data)
             return {"dtype": value.dtype, "shape": value.shape, "data": value.data} if lists is None else lists
         if is_model(type(value)):
-            with suppress(ValueError):  # it has an array, for example
-                return value.model_dump(mode="json", by_alias=True)
-            return value.model_dump(by_alias=True, round_trip=True)
+            return dump_model_as_json(value)
         if "pydantic_core" in sys.modules and hasattr(value, "get_secret_value"):
             return _plain_by_pydantic(value)
         return plain(value)
@@ -279,11 +289,11 @@ def _local_time(moment: Any) -> Any:
         return moment
     steps, rest = divmod(offset, OFFSET_STEP)
     if rest or abs(steps) > MAX_OFFSET_STEPS:
-        raise Mismatch(
-            "",
-            f"the UTC offset of {moment.isoformat()} cannot be sent, because it is not a multiple of 5 minutes up to "
-            "18 hours: convert the value with astimezone(datetime.UTC)",
+        warn_once(
+            f"a datetime with the UTC offset {moment:%z} arrives as the same instant in UTC, because only multiples of "
+            "5 minutes up to 18 hours can be sent: convert the value with astimezone(datetime.UTC)"
         )
+        return moment
     seconds = (moment - _EPOCH) // datetime.timedelta(seconds=1)
     nanoseconds = moment.microsecond * 1000 + steps + MAX_OFFSET_STEPS + 1
     return _LocalTime(OFFSET_MARK + struct.pack(">Iq", nanoseconds, seconds))
@@ -439,10 +449,18 @@ def untyped(value: Any, *, for_json: bool = False) -> Any:
                 current[key] = arrays.read_array(part) if "numpy" in sys.modules else _ForeignArray(part)
             elif cls is dict or cls is list:
                 current[key] = copy = part.copy()
-                if cls is dict:
-                    copy.pop(CLASS_KEY, None)
+                if cls is dict and CLASS_KEY in copy:
+                    _remove_names(copy, for_json)
                 pending.append(copy)
     return root[0]
+
+
+def _remove_names(data: dict[Any, Any], for_json: bool) -> None:
+    """JSON also lacks the fields that the sender has listed as undeclared."""
+    names = data.pop(CLASS_KEY)
+    for name in names if for_json and type(names) is list else ():
+        if type(name) is str and name.startswith(UNDECLARED):
+            data.pop(name.removeprefix(UNDECLARED), None)
 
 
 def as_float(number: decimal.Decimal) -> float:

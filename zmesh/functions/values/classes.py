@@ -1,0 +1,147 @@
+"""How a class is named in a payload, and which loaded class a received name selects (docs/spec/14-functions.md).
+
+A name is only ever compared with a declared class and its loaded subclasses. Nothing is imported or looked up in a
+module, so a sender cannot make the receiver build a class that its annotation does not allow.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+from functools import lru_cache
+from typing import Any, Final
+
+from zmesh.functions.values.graph import Flavor, Record, Type, generic_origin
+from zmesh.functions.values.mismatch import Mismatch, shown
+from zmesh.functions.values.resolver import CACHED_TYPES, resolve, specialized
+from zmesh.functions.values.wire import CLASS_KEY, UNDECLARED, field_names
+
+MAX_CLASS_NAMES: Final = 32  # of an instance and its base classes
+MAX_SHOWN_FIELDS: Final = 50  # in a warning
+_FRAMEWORK_BASES: Final = ("msgspec:Struct", "pydantic.main:BaseModel")
+_SCRIPTS: Final = ("__main__", "__mp_main__")
+
+
+def full_name(cls: type) -> str:
+    cls = generic_origin(cls)
+    return f"{cls.__module__}:{cls.__qualname__}"
+
+
+def is_framework_base(cls: type) -> bool:
+    return full_name(cls) in _FRAMEWORK_BASES
+
+
+@lru_cache(CACHED_TYPES)
+def lineage(cls: Any) -> tuple[str, ...]:
+    """The full names of a class and of its bases that can be an annotation, the nearest first."""
+    bases = [each for each in cls.__mro__[1:] if field_names(each) is not None or hasattr(each, "_fields")]
+    own_bases = [each for each in bases if not is_framework_base(each)]
+    return tuple(dict.fromkeys(map(full_name, [cls, *own_bases])))[:MAX_CLASS_NAMES]
+
+
+def names_in(data: dict[Any, Any]) -> list[str]:
+    """The classes that a map names, the most specific first. Version 0.5.0 and JSON callers send no modules."""
+    given = data.get(CLASS_KEY)
+    entries = given[: MAX_CLASS_NAMES + 1] if isinstance(given, list) else [given]
+    names = [each for each in entries if isinstance(each, str) and not each.startswith(UNDECLARED)]
+    return [name for name in names if ":" in name] or names
+
+
+def short_name(name: str) -> str:
+    return name.rpartition(":")[2].rpartition(".")[2]
+
+
+def has_name(cls: type, name: str) -> bool:
+    """Whether a class has this name, in whatever module."""
+    return short_name(name) in (cls.__name__, generic_origin(cls).__name__)
+
+
+def family(base: type) -> list[type]:
+    """A class and its loaded subclasses, at any depth."""
+    found = [base]
+    seen = {id(base)}
+    for cls in found:
+        subclasses = [each for each in type.__subclasses__(cls) if id(each) not in seen]
+        seen.update(map(id, subclasses))
+        found += subclasses
+    return found
+
+
+def nearest_loaded(declared: type, names: Iterable[str]) -> tuple[type, int] | None:
+    """The first named class that is the declared one or a loaded subclass, with the position of its name.
+
+    Modules are ignored where they say nothing: for a script, and if the sender has the declared class elsewhere too.
+    """
+    names = list(names)
+    declared = generic_origin(declared)
+    # A later class replaces an earlier one of its name: ``slots=True`` and reloading both leave the old one behind.
+    loaded = {full_name(cls): generic_origin(cls) for cls in family(declared)} | {full_name(declared): declared}
+    has_moved = full_name(declared) not in names and not is_framework_base(declared)
+    for at, name in enumerate(names):
+        if name in loaded:
+            return loaded[name], at
+        module, _, qualified_name = name.rpartition(":")
+        namesakes = [cls for cls in loaded.values() if qualified_name == (cls.__qualname__ if module else cls.__name__)]
+        if not (has_moved or module in _SCRIPTS):
+            namesakes = [cls for cls in namesakes if cls.__module__ in _SCRIPTS]
+        if len(namesakes) == 1:
+            return namesakes[0], at
+        if has_moved and has_name(declared, name):
+            return declared, at
+    return None
+
+
+@lru_cache(CACHED_TYPES)
+def type_of(cls: Any, declared: Record | None = None) -> Type | None:
+    """The type of a class, with the type arguments of its declared base. None if it cannot be received."""
+    try:
+        return resolve(cls if declared is None else specialized(cls, declared.annotation))
+    except (Mismatch, TypeError):
+        return None
+
+
+def record_of(cls: Any, declared: Record | None = None) -> Record | None:
+    kind = type_of(cls, declared)
+    return kind.core if kind is not None and isinstance(kind.core, Record) else None
+
+
+def describe_loss(name: str, arrives_as: type, dropped: Iterable[object], reason: str | None = None) -> str:
+    """The warning for an instance that loses its class. By default, the reason is that the class is not loaded."""
+    fields = ", ".join(sorted(map(shown, dropped))[:MAX_SHOWN_FIELDS])
+    loss = f"without its fields {fields}" if fields else "with all its fields"
+    reason = reason or "this process has not loaded that class. Import its module here to keep the class"
+    return f"an instance of {name!r:.200} arrives as `{arrives_as.__name__}`, {loss}: {reason}"
+
+
+def are_twins(one: Record, other: Record) -> bool:
+    """Whether the maps of two classes have the same keys, and no tag or ``Literal`` tells them apart."""
+    if any(each.flavor is Flavor.TYPED_DICT or each.is_array or each.is_root for each in (one, other)):
+        return False
+    return one.cls is not other.cls and one.written_keys == other.written_keys and not one.contradicts(other)
+
+
+def has_twin(record: Record) -> bool:
+    """Whether another loaded class of the same project is encoded like this one. It looks at every class."""
+    names = {field.name for field in record.fields}
+    project = _project(record.cls)
+    for cls in family(object):
+        if _project(cls) != project or full_name(cls) == full_name(record.cls) or record.cls in cls.__mro__:
+            continue
+        fields = field_names(cls)
+        other = record_of(cls) if fields is not None and set(fields) == names else None
+        if other is not None and are_twins(record, other):
+            return True
+    return False
+
+
+def _package(cls: type) -> str:
+    return str(vars(cls).get("__module__", "builtins")).partition(".")[0]
+
+
+def _project(cls: type) -> str:
+    """The installed package that defines a class, or "" for the program's own modules."""
+    package = _package(cls)
+    if package == "zmesh" or package in sys.stdlib_module_names:
+        return package
+    path = getattr(sys.modules.get(package), "__file__", None) or ""
+    return package if "-packages" in path else ""

@@ -1,0 +1,135 @@
+"""Reduces a value to the fields that its type declares, as its JSON schema describes it.
+
+A caller that gets JSON has only the schema. What a subclass adds, such as a password hash, must not reach that caller.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from itertools import chain
+from typing import Any
+
+from zmesh.functions.values import graph, wire
+from zmesh.functions.values.classes import is_framework_base
+from zmesh.functions.values.graph import Alternatives, Container, Delegated, FixedTuple, Flavor, Record, Type, Wrapper
+from zmesh.functions.values.mismatch import Mismatch
+from zmesh.functions.values.sending import COLLECTIONS, as_data, custom_fields, has_serializer, with_parts
+from zmesh.functions.values.unions import candidates_for, member_of
+
+
+def is_as_declared(kind: Type, value: object) -> bool:
+    """Whether a value certainly has no undeclared field outside its models. The value must not contain itself.
+
+    All values of one part of the type are checked together, so this costs far less than a conversion.
+    """
+    pending: list[graph.Column] = [(kind, (value,))]
+    while pending:
+        part, column = pending.pop()
+        core = part.core
+        if not _is_exact(core, column):
+            return False
+        if column and not (isinstance(core, Record) and core.flavor is Flavor.MODEL):
+            pending += core.part_columns(column, graph.RECORDS)
+    return True
+
+
+def _is_exact(core: Type, column: Collection[Any]) -> bool:
+    if isinstance(core, Alternatives | FixedTuple):
+        return all(map(core.is_class_of, column))
+    classes = set(map(type, column))
+    if isinstance(core, Record) and core.flavor is Flavor.TYPED_DICT:
+        return classes <= {dict} and core.keys.issuperset(chain.from_iterable(column))
+    return classes <= {getattr(core, "cls", dict)}
+
+
+def as_in_schema(kind: Type, value: Any) -> Any:
+    """The value with only its declared fields, and with pydantic's JSON wherever a type has its own serializer."""
+    if graph.PYDANTIC not in kind.traits and graph.RECORDS not in kind.traits:
+        return value
+    if isinstance(kind, Delegated) and has_own_serializer(kind) and graph.is_instance(kind, value):
+        with suppress(ValueError):  # it has an array, for example
+            return kind.adapter.dump_python(value, mode="json", by_alias=True)
+    if isinstance(kind, Wrapper):
+        return as_in_schema(kind.inner, value)
+    if isinstance(kind, Alternatives):
+        member = member_of(kind, value) or _member_by_shape(kind, value)
+        return value if member is None else as_in_schema(member, value)
+    if isinstance(kind, Record):
+        return _record(kind, value)
+    is_sequence = isinstance(value, COLLECTIONS) and (
+        isinstance(kind, Container) or (isinstance(kind, FixedTuple) and len(value) == len(kind.items))
+    )
+    return with_parts(kind, value, as_in_schema) if is_sequence or kind.is_class_of(value) else value
+
+
+def has_own_serializer(kind: Type) -> bool:
+    """Whether pydantic's JSON of a type differs from the JSON of its values, which a model writes itself."""
+    if not isinstance(kind, Delegated) or kind.is_model or kind.adapter is None:
+        return False
+    return isinstance(kind.inner, Record) or has_serializer(getattr(kind.annotation, "__metadata__", ()))
+
+
+def _member_by_shape(union: Alternatives, value: Any) -> Type | None:
+    with suppress(Mismatch):
+        return candidates_for(union, _as_plain(value), is_json=True)[0]
+    return None
+
+
+def _as_plain(value: Any) -> Any:
+    """The dict or the list that stands for a value in JSON. Its parts need not be plain."""
+    if wire.is_model(type(value)):
+        return wire.dump_model_as_json(value)
+    if isinstance(value, Mapping):
+        return dict(value)
+    if isinstance(value, COLLECTIONS):
+        return list(value)
+    return value if wire.field_names(type(value)) is None else as_data(value, {})
+
+
+def _record(kind: Record, value: Any) -> Any:
+    if is_framework_base(kind.cls):
+        return value  # it declares nothing, like ``Any``
+    if kind.flavor is Flavor.MODEL and kind.is_class_of(value):
+        return value if type(value) is kind.cls else _model(kind, value)
+    if type(value) is kind.cls:
+        return with_parts(kind, value, as_in_schema)
+    data = _as_plain(value)
+    if kind.is_root:
+        return as_in_schema(kind.fields[0].type, data)
+    if kind.is_array and type(data) is list:
+        start = 0 if kind.tag is None else 1
+        return [*data[:start], *map(as_in_schema, kind.parts(), data[start:])]
+    return _map(kind, data, is_instance=kind.cls in type(value).__mro__) if type(data) is dict else value
+
+
+def _map(kind: Record, data: dict[Any, Any], *, is_instance: bool) -> dict[Any, Any]:
+    """A map that lacks a required field does not stand for the class, and keeps its keys."""
+    model_fields = getattr(kind.cls, "model_fields", {})
+    types: dict[Any, Type] = {}
+    keeps_unknown = kind.keeps_unknown
+    for field in kind.fields:
+        alias = getattr(model_fields.get(field.name), "serialization_alias", None)
+        keys = data.keys() & {field.key, alias, *(path[0] for path in field.aliases)}
+        types |= dict.fromkeys(keys, field.type)
+        if field.is_required and not keys and not is_instance:
+            keeps_unknown = True
+    computed = getattr(kind.cls, "model_computed_fields", {})
+    other_keys = {kind.tag_field, *computed, *(each.alias for each in computed.values())}
+    kept = [key for key in data if keeps_unknown or key in types or key in other_keys]
+    return {key: as_in_schema(types[key], data[key]) if key in types else data[key] for key in kept}
+
+
+def _model(kind: Record, model: Any) -> Any:
+    """The declared class writes the instance, except for the fields that the subclass hides or masks."""
+    cls = type(model)
+    overridden = (custom_fields(cls) - custom_fields(kind.cls)) & kind.cls.model_fields.keys()
+    undeclared = {*cls.model_fields, *(() if kind.keeps_unknown else model.model_extra or ())} - kind.written_keys
+    options = {"by_alias": True, "warnings": False, "exclude": set(overridden | undeclared) or None}
+    serializer = kind.cls.__pydantic_serializer__
+    try:
+        data = serializer.to_python(model, mode="json", **options)
+    except ValueError:  # it has an array, for example
+        data = serializer.to_python(model, round_trip=True, **options)
+    own = wire.dump_model_as_json(model, include=set(overridden)) if overridden else None
+    return data | _map(kind, own, is_instance=True) if type(data) is dict and type(own) is dict else data
