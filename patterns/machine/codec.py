@@ -114,6 +114,7 @@ class ValueCodec(FrameCodec):
             self._reader = encoding.reader_of(kind)
         except encoding.Mismatch as error:
             raise ConfigurationError(f"codec={encoding.name_of(kind)} cannot be used: {error}") from None
+        self._write = encoding.message_writer(self._reader, as_json=as_json)
 
     def encode(self, arguments: Sequence[Any], copy: bool = False) -> Frames:
         if len(arguments) != 1:
@@ -137,7 +138,7 @@ class ValueCodec(FrameCodec):
 
     def encode_frame(self, value: Any) -> bytes:
         try:
-            return as_frame(self._encoding.write(value, self._as_json), self.limit_bytes, copy=False)
+            return as_frame(self._write(value), self.limit_bytes, copy=False)
         except self._encoding.Mismatch as error:
             raise UsageError(f"cannot serialize this value: {error}") from None
 

@@ -19,7 +19,7 @@ from zmesh.functions.decorator import FunctionOptions, function_options_of, is_u
 from zmesh.functions.encoding import read_untyped
 from zmesh.functions.jobs.options import JOB_ONLY_OPTIONS, checked_job_options
 from zmesh.functions.signatures import FunctionInfo, Signature, pack_named
-from zmesh.functions.values.sending import has_instances, write_with_class_names
+from zmesh.functions.values.sending import accepts_class_names, has_instances, with_likely_names, write_with_class_names
 from zmesh.functions.values.wire import NAMES_CLASSES
 from zmesh.messaging.protocol.progress import Progress
 from zmesh.messaging.validation import check_ahead, check_destination, check_hedge, check_progress, check_seconds
@@ -113,6 +113,9 @@ class Callee(NamedTuple):
                 )
             if info is not None and info.arguments.get(NAMES_CLASSES):
                 return pack_named(self.name, named, write_with_class_names)
+            for name, schema in info.arguments.get("properties", {}).items() if info is not None else ():
+                if name in named and has_instances([named[name]]) and accepts_class_names(schema):
+                    named[name] = with_likely_names(named[name])
             return pack_named(self.name, named)
         except InvalidArguments as error:
             error.is_of_call = True

@@ -23,7 +23,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, UsageError
 from zmesh.functions.values import checks, classes, declared, graph, loading, sending, wire
 from zmesh.functions.values.arrays import ARRAY_BYTES, ArrayBytes
-from zmesh.functions.values.graph import Flavor, Record, Type
+from zmesh.functions.values.graph import ARGUMENTS_MODULE, Flavor, Record, Type
 from zmesh.functions.values.loading import Loader
 from zmesh.functions.values.mismatch import MISSING, UNKNOWN, Mismatch, name_of, warn_once
 from zmesh.functions.values.resolver import CACHED_TYPES, resolve
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from zmesh.functions.values.snapshots import Snapshots
 
 __all__ = [
+    "ARGUMENTS_MODULE",
     "MISSING",
     "UNKNOWN",
     "UNREADABLE",
@@ -43,6 +44,7 @@ __all__ = [
     "Writer",
     "as_json",
     "is_json",
+    "message_writer",
     "name_of",
     "pack",
     "read_untyped",
@@ -55,7 +57,6 @@ __all__ = [
 T = TypeVar("T")
 
 EXPLAINED_BYTES: Final = 1024 * 1024  # a larger payload is not decoded a second time to show its wrong value
-ARGUMENTS_MODULE: Final = "zmesh.arguments"  # of the generated classes that hold the arguments of a function
 UNREADABLE: Final = (Mismatch, msgspec.DecodeError, RecursionError, ValueError, TypeError, OverflowError)
 
 _AT: Final = re.compile(r"(.*?)(?: - at `(?:key` in `)?\$(.*)`)?", re.DOTALL)  # how msgspec ends its errors
@@ -101,6 +102,13 @@ def unpack(payload: Payload, kind: object = Any) -> Any:
     return value
 
 
+def message_writer(reader: Reader, *, as_json: bool) -> Callable[[Any], bytes]:
+    """Encodes the messages of a pattern, whose peers need not use zmesh. The function raises ``Mismatch``."""
+    if as_json:
+        return reader.writer.write_declared
+    return reader.writer.write if graph.RECORDS in reader.type.traits else sending.write_with_likely_names
+
+
 def _warn_of_guesses(reader: Reader, value: object) -> None:
     """Earlier versions packed no names, and neither does a sender that has loaded only one of two twins."""
     for union, column in graph.columns(reader.type, (value,), graph.OVERLAPS):
@@ -142,7 +150,7 @@ class Writer:
                 if self._has_clock_times:
                     wire.check_offsets(value)
                 return data
-            data = self._write_json(value)
+            data = self.write_declared(value)
             if b"null" in data:
                 checks.check_finite(self._type, value)
         except RecursionError:
@@ -173,7 +181,8 @@ class Writer:
             write(value)  # which says what is wrong with most values
             raise Mismatch("", str(error)) from None
 
-    def _write_json(self, value: object) -> bytes:
+    def write_declared(self, value: object) -> bytes:
+        """JSON with only the declared fields. Unlike ``write``, it writes NaN as null. Raises ``Mismatch``."""
         if not self._has_serializers:
             with suppress(Mismatch):  # the cause may be a field that is left out
                 data = write(value, as_json=True)
@@ -181,6 +190,8 @@ class Writer:
                     return data
         try:
             return write(declared.as_in_schema(self._type, value), as_json=True)
+        except RecursionError:
+            raise Mismatch("", "the value is nested too deeply, or contains itself") from None
         except (ValueError, TypeError) as error:
             raise Mismatch("", str(error)) from None
 
@@ -260,13 +271,18 @@ class Reader:
         return self._load(payload) if may_round and checks.may_have_rounded(self.type, value) else value
 
     def _load_marked(self, payload: Payload) -> Any:
+        """msgspec reads two things that the loader cannot: a map as the key of a dict, and several hundred levels."""
+        with suppress(TypeError, msgspec.DecodeError, RecursionError):
+            return self._load(payload)
         try:
-            decoded = wire.Decoded(payload, is_json=False)
-        except (TypeError, msgspec.ValidationError):  # plain data cannot have a map as a key
             value = self._msgpack(payload)
-            warn_once("instances arrive as their declared classes, because their value has instances as keys of a dict")
-            return value
-        return Loader(decoded).load_whole(self.type, decoded.value)
+        except _HasExtension:
+            return self._load(payload)  # which raises its error again
+        warn_once(
+            "instances arrive as their declared classes, and datetimes in UTC, because their value is nested too "
+            "deeply or has instances as the keys of a dict"
+        )
+        return value
 
     def _checked_json(self, payload: Payload) -> Any:
         if self._json is None or (wire.CLASS_MARK in self._marks and wire.CLASS_MARK in bytes(payload)):

@@ -18,7 +18,7 @@ from zmesh.errors import InvalidArguments, MessageTooLarge, UsageError
 from zmesh.functions.catalog import AS_JSON, DESCRIBE, DESCRIPTION_HASH_KEY, hash_of
 from zmesh.functions.context import Invocation, PlainCall
 from zmesh.functions.decorator import JOB_OPTIONS, FunctionOptions, check_durable_name
-from zmesh.functions.encoding import Mismatch, is_json, write
+from zmesh.functions.encoding import Mismatch, is_json
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.jobs.diagnostics.visibility import register_source
 from zmesh.functions.middleware import CallInfo, MiddlewareChain
@@ -202,7 +202,7 @@ class FunctionServer:
         arguments = self.signature.read_arguments(packed)
         try:
             given = msgspec.msgpack.decode(packed, type=dict[str, msgspec.Raw])
-            return write({name: arguments[name] for name in given}, as_json=True)
+            return self.signature.arguments_as_json({name: arguments[name] for name in given})
         except (Mismatch, msgspec.DecodeError) as error:
             raise InvalidArguments(f"{self.name}: the arguments cannot be serialized as JSON: {error}") from None
 

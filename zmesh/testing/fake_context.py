@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.functions.context import Invocation, Question
-from zmesh.functions.encoding import Mismatch, write
+from zmesh.functions.encoding import Mismatch
 from zmesh.functions.steps import Step
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function
 from zmesh.messaging.protocol.frames import checked_progress
@@ -156,7 +156,7 @@ class _ScriptedJob(Invocation):
         if isinstance(answer, BaseException):
             raise answer
         try:
-            return question.reader.read(write(answer), as_json=False)
+            return question.reader.read(question.reader.writer.write(answer), as_json=False)
         except Mismatch as error:
             raise UsageError(f"{answer!r:.100} is not a valid answer to {question.text!r:.100}: {error}") from None
 

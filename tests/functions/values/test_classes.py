@@ -80,10 +80,6 @@ class Pair(NamedTuple):
     right: Credit | Debit | None = None
 
 
-class Couple(Pair):
-    pass
-
-
 class Page(pydantic.BaseModel, Generic[T]):
     item: T
 
@@ -170,29 +166,10 @@ def test_value_keeps_its_class(annotation, value):
     assert signature.read_result(signature.write_result(value, as_json=False)) == value
 
 
-@pytest.mark.parametrize(
-    ("annotation", "value", "said"),
-    [
-        (list[Animal], [Animal("a"), Dog("b")], "[1]: expected `Animal`, got its subclass 'Dog', which would lose"),
-        (Animal | Credit, Dog("b"), "expected `Animal`, got its subclass 'Dog'"),
-        (Page[Credit], Page[Credit](item=type("Bonus", (Credit,), {})(cents=1)), ".item: expected `Credit`, got its"),
-        (pydantic.BaseModel, CREDIT, "expected `BaseModel`, got its subclass 'Credit'"),
-        (Pair, Couple(1), "a `Couple` would arrive as its base class `Pair`"),
-        (Credit | (other := pydantic.create_model("Credit", cents=(int, ...))), other(cents=1), "would arrive as a"),
-    ],
-)
-def test_value_that_would_lose_its_class_is_refused(annotation, value, said):
-    assert said in refusal(sent, annotation, value)
-
-
-def test_subclass_as_a_result_fails_only_for_a_caller_that_would_lose_it():
-    signature = signature_for(Animal)
-    payload = signature.write_result(Dog("rex", 2), as_json=False)
-    with pytest.raises(zmesh.HandlerFailed, match="its subclass 'Dog'"):
-        signature.read_result(payload)
-    assert zmesh.unpack(payload) == {"name": "rex", "tricks": 2}
-    assert zmesh.unpack(payload, dict[str, str | int]) == {"name": "rex", "tricks": 2}
-    assert signature.write_result(Dog("rex", 2), as_json=True) == b'{"name":"rex","tricks":2}'
+def test_member_that_not_even_its_full_name_identifies_is_refused():
+    other = pydantic.create_model("Credit", cents=(int, ...), __module__=__name__)
+    assert "would arrive as a" in refusal(sent, Credit | other, other(cents=1))
+    assert "a key would arrive as another class" in refusal(sent, dict[str | uuid.UUID, int], {uuid.UUID(int=1): 1})
 
 
 def test_reader_without_the_union_gets_the_value_without_its_tag():
@@ -222,9 +199,9 @@ class Cow(pydantic.BaseModel):
 @pytest.mark.parametrize(
     ("annotation", "value", "names"),
     [
-        (Credit | Debit, DEBIT, ["Debit", "BaseModel"]),
-        (Animal | Dog, Animal("rex"), ["Animal"]),
-        (Animal, Dog("rex"), ["Dog", "Animal"]),
+        (Credit | Debit, DEBIT, ["Debit", f"{__name__}:Debit"]),
+        (Animal | Dog, Animal("rex"), ["Animal", f"{__name__}:Animal"]),
+        (Animal, Dog("rex"), ["Animal", f"{__name__}:Dog", f"{__name__}:Animal", ".tricks"]),
         (Credit, CREDIT, None),
         (Credit | None, CREDIT, None),
         (Credit | Animal, CREDIT, None),
@@ -343,7 +320,7 @@ def test_at_most_32_classes_are_named():
     for number in range(40):
         cls = type(f"Breed{number}", (cls,), {})
     payload = signature_for(Animal).write_result(cls("rex"), as_json=False)
-    assert len(msgpack.unpackb(payload)["$zmesh_class"]) == 32
+    assert len(msgpack.unpackb(payload)["$zmesh_class"][1:]) == 32
 
 
 @dataclasses.dataclass

@@ -97,17 +97,20 @@ def test_offset_is_kept_wherever_a_datetime_stands():
 
 
 @pytest.mark.parametrize("offset", ["+00:53:28", "+00:01", "+18:05", "-18:05"])
-def test_offset_that_cannot_be_sent_is_refused(offset):
-    said = refusal(sent, list[Reading], [Reading(), Reading(at={1: moment(f"1890-01-01T00:00:00{offset}")})])
-    assert said.startswith(f"[1].at[1]: the UTC offset of 1890-01-01T00:00:00{offset} cannot be sent")
+def test_offset_that_cannot_be_sent_becomes_utc_with_a_warning(offset, warned):
+    early = moment(f"1890-01-01T00:00:00{offset}")
+    came = sent(list[datetime.datetime], [NEW_YEAR, early])
+    assert list(map(str, came)) == [str(NEW_YEAR), str(early.astimezone(datetime.UTC))]
+    assert f"offset {offset.replace(':', '')} arrives as the same instant in UTC" in warned()
 
 
-def test_dict_with_instances_as_keys_has_datetimes_only_in_utc():
+def test_dict_with_instances_as_keys_has_datetimes_only_in_utc(warned):
     key = dataclasses.make_dataclass("Key", [("number", int)], frozen=True)
     holder = dataclasses.make_dataclass("Holder", [("times", dict[key, datetime.datetime])])
     in_utc = holder({key(1): NEW_YEAR.astimezone(datetime.UTC)})
     assert sent(holder, in_utc) == in_utc
-    assert "only with datetimes in UTC" in refusal(sent, holder, holder({key(1): NEW_YEAR}))
+    assert sent(holder, holder({key(1): NEW_YEAR})) == in_utc
+    assert "datetimes arrive in UTC" in warned()
 
 
 def test_json_refuses_an_offset_with_seconds():

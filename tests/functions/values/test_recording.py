@@ -115,7 +115,7 @@ def test_instance_is_restored_without_being_changed_again(annotation, value):
 
 @pytest.mark.parametrize(("annotation", "value"), [(Any, {"a": [1, None]}), (Dog, Dog("rex")), (set[int], {1, 2})])
 def test_value_is_recorded_as_released_versions_do_if_that_is_exact(annotation, value):
-    assert reader_of(annotation).record(value) == zmesh.pack(value)
+    assert reader_of(annotation).record(value) == msgspec.msgpack.encode(value)
 
 
 def test_annotation_converts_or_refuses_what_is_no_instance_of_it():

@@ -31,8 +31,8 @@ from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, json_of, unt
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.jobs.status import MAX_ID_CHARS, JobAttempt, JobState, JobStatus, JobStep, checked_id
 from zmesh.functions.jobs.store import JobSnapshot, JobStore
-from zmesh.functions.values.sending import write_with_class_names
-from zmesh.functions.values.wire import CLASS_MARK, NAMES_CLASSES
+from zmesh.functions.values.sending import accepts_class_names, write_with_class_names
+from zmesh.functions.values.wire import CLASS_MARK
 from zmesh.state.protocol.kv_store import Get
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
 
@@ -244,7 +244,7 @@ class Job(Generic[R]):
         if early:
             await store.answer_early(self.id, checked_size(data, "the answer"), _checked_question_id(question_id))
             return
-        if CLASS_MARK in data and not is_json(data) and not ((await self.status()).schema or {}).get(NAMES_CLASSES):
+        if CLASS_MARK in data and not is_json(data) and not accepts_class_names((await self.status()).schema or {}):
             data = write(read_untyped(data))  # a worker of an earlier version would take the names for fields
         await store.answer(self.id, checked_size(data, "the answer"), question_id)
 

@@ -15,6 +15,7 @@ from zmesh.errors import HandlerFailed
 from zmesh.functions.encoding import Mismatch, as_json
 from zmesh.functions.jobs.records import MAX_VALUE_BYTES, checked_size
 from zmesh.functions.signatures import Signature
+from zmesh.functions.values.wire import CLASS_MARK
 from zmesh.messaging.mailboxes.handlers import describe_error
 
 RESULT_JSON: Final = "json"  # follows the prefix of a job's data
@@ -43,7 +44,8 @@ def encode_result(signature: Signature, value: object) -> StoredResult:
     except Exception as error:  # noqa: BLE001  # a model's own serializer can raise anything
         return StoredResult(packed, _stored_error(*describe_error(error)))
     with suppress(HandlerFailed):
-        if json == untyped_json(packed):
+        # An earlier version would convert the fields of a subclass too.
+        if CLASS_MARK not in packed and json == untyped_json(packed):
             return StoredResult(packed, None)
     return StoredResult(packed, _stored_json(json, len(packed)))
 

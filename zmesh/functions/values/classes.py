@@ -61,7 +61,8 @@ def family(base: type) -> list[type]:
     found = [base]
     seen = {id(base)}
     for cls in found:
-        subclasses = [each for each in type.__subclasses__(cls) if id(each) not in seen]
+        direct: list[type] = type.__subclasses__(cls)
+        subclasses = [each for each in direct if id(each) not in seen]
         seen.update(map(id, subclasses))
         found += subclasses
     return found
@@ -88,7 +89,7 @@ def nearest_loaded(declared: type, names: Iterable[str]) -> tuple[type, int] | N
             return namesakes[0], at
         if has_moved and has_name(declared, name):
             return declared, at
-    return None
+    return (declared, len(names)) if names and is_framework_base(declared) else None
 
 
 @lru_cache(CACHED_TYPES)
@@ -125,9 +126,12 @@ def has_twin(record: Record) -> bool:
     names = {field.name for field in record.fields}
     project = _project(record.cls)
     for cls in family(object):
-        if _project(cls) != project or full_name(cls) == full_name(record.cls) or record.cls in cls.__mro__:
+        if _project(cls) != project or full_name(cls) == full_name(record.cls):
             continue
-        fields = field_names(cls)
+        try:
+            fields = field_names(cls)
+        except Exception:  # noqa: BLE001, S112  # the metaclass of an unrelated class can raise anything
+            continue
         other = record_of(cls) if fields is not None and set(fields) == names else None
         if other is not None and are_twins(record, other):
             return True

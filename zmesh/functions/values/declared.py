@@ -71,6 +71,10 @@ def has_own_serializer(kind: Type) -> bool:
 
 
 def _member_by_shape(union: Alternatives, value: Any) -> Type | None:
+    """The member for a value that is no instance of any. For pydantic, a ``LastPage[int]`` is no ``Page[int]``."""
+    for member in union.leaves:
+        if isinstance(member.core, Record) and graph.generic_origin(member.core.cls) in type(value).__mro__:
+            return member
     with suppress(Mismatch):
         return candidates_for(union, _as_plain(value), is_json=True)[0]
     return None
@@ -122,7 +126,7 @@ def _map(kind: Record, data: dict[Any, Any], *, is_instance: bool) -> dict[Any, 
 
 def _model(kind: Record, model: Any) -> Any:
     """The declared class writes the instance, except for the fields that the subclass hides or masks."""
-    cls = type(model)
+    cls: Any = type(model)
     overridden = (custom_fields(cls) - custom_fields(kind.cls)) & kind.cls.model_fields.keys()
     undeclared = {*cls.model_fields, *(() if kind.keeps_unknown else model.model_extra or ())} - kind.written_keys
     options = {"by_alias": True, "warnings": False, "exclude": set(overridden | undeclared) or None}

@@ -23,6 +23,8 @@ from zmesh.functions.values.mismatch import Step
 
 Column = tuple["Type", Collection[Any]]
 
+ARGUMENTS_MODULE: Final = "zmesh.arguments"  # of the generated classes that hold the arguments of a function
+
 # Traits. A type has one if it or any type within it has it, so that a traversal can skip the parts that lack it.
 UNTYPED: Final = "untyped"  # Any, or something of which only pydantic knows the contents
 CLASSES: Final = "classes"  # instances with fields

@@ -48,6 +48,7 @@ from zmesh.functions.values.wire import CLASS_KEY
 _PREPARED_TRAITS: Final = frozenset({graph.OVERLAPS, graph.STRICT})
 _BYTES: Final = (bytes, bytearray, memoryview)
 _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]{0,400})(\.[0-9]+)?([eE][-+]?[0-9]{1,3})?")
+_COERCIBLE: Final = re.compile(r"expected `[a-z |]+`, got `(?:str|int|float|bool|bytes)`")
 _MSGSPEC_ERRORS: Final = (msgspec.ValidationError, TypeError, ValueError, OverflowError)
 _resolve_cached: Final = lru_cache(CACHED_TYPES)(resolve)
 
@@ -138,14 +139,26 @@ class Loader:
         self._losses: list[str] = []  # warnings, which are logged only if the whole value is accepted
 
     def load_whole(self, kind: Type, value: Any) -> Any:
-        loaded = self._load(kind, value)
+        loaded = self._load_or_coerce(kind, value)
         if graph.FLOATS in kind.traits and may_have_rounded(kind, loaded):
             self._checks_floats = True
             self._chosen.clear()
-            loaded = self._load(kind, value)
+            loaded = self._load_or_coerce(kind, value)
         for loss in self._losses:
             warn_once(loss)
         return loaded
+
+    def _load_or_coerce(self, kind: Type, value: Any) -> Any:
+        """Version 0.4.0 left a whole argument to pydantic if msgspec could not check it, and so took "5" for 5."""
+        try:
+            return self._load(kind, value)
+        except Mismatch as error:
+            if _COERCIBLE.match(error.problem) and (whole := _whole_for_pydantic(kind)) is not None:
+                with suppress(Mismatch):
+                    coerced = self._by_pydantic(whole, value)
+                    if graph.is_instance(kind, coerced):  # pydantic does not check an ``Iterable``, for example
+                        return coerced
+            raise
 
     def _load(self, kind: Type, value: Any) -> Any:
         if self._names_classes and not isinstance(kind.core, Alternatives):
@@ -280,10 +293,11 @@ class Loader:
             self._check_map(kind, value)
             given = [(field, value[field.key]) for field in kind.fields if field.key in value]
             steps = [field.key for field, _ in given]
+        load = self._load_or_coerce if kind.cls.__module__ == graph.ARGUMENTS_MODULE else self._load
         values = {}
         for step, (field, part) in zip(steps, given, strict=False):
             try:
-                values[field.name] = self._load(field.type, part)
+                values[field.name] = load(field.type, part)
             except Mismatch as error:
                 raise error.inside(step) from None
         if kind.flavor is Flavor.TYPED_DICT and CLASS_KEY in value and not classes.names_in(value):
@@ -522,6 +536,16 @@ def _each(convert: Callable[[Type, Any], Any], parts: Iterable[tuple[Step, Type,
         except Mismatch as error:
             raise error.inside(step) from None
     return converted
+
+
+@lru_cache(CACHED_TYPES)
+def _whole_for_pydantic(kind: Type) -> Delegated | None:
+    """None for a type that msgspec checks, and for a recursive one, for which pydantic may take exponential time."""
+    if kind.is_for_msgspec or isinstance(kind, Delegated) or graph.RECURSIVE in kind.traits:
+        return None
+    whole = Delegated(kind.annotation, kind)
+    whole.traits |= kind.traits
+    return None if whole.adapter is None else whole
 
 
 def _unknown_keys(kind: Record, value: dict[Any, Any]) -> list[Any]:

@@ -9,7 +9,8 @@ from __future__ import annotations
 import gc
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, MappingView
+from collections.abc import Callable, ItemsView, Iterable, KeysView, Mapping, ValuesView
+from contextlib import suppress
 from functools import lru_cache
 from itertools import chain, repeat
 from typing import Any, Final, NamedTuple
@@ -20,11 +21,12 @@ from zmesh.functions.values import classes, graph, wire
 from zmesh.functions.values.graph import Alternatives, Array, Dictionary, Flavor, Record, Scalar, Type, is_instance
 from zmesh.functions.values.loading import Loader
 from zmesh.functions.values.mismatch import Mismatch, name_of, warn_once
+from zmesh.functions.values.references import Schema, subschemas
 from zmesh.functions.values.resolver import CACHED_TYPES
 from zmesh.functions.values.unions import member_name, member_of
 from zmesh.functions.values.wire import CLASS_KEY, UNDECLARED, VALUE_KEY, fields_of
 
-COLLECTIONS: Final = (list, tuple, set, frozenset, deque, MappingView)
+COLLECTIONS: Final = (list, tuple, set, frozenset, deque, KeysView, ValuesView, ItemsView)
 _PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes, list, tuple, dict})
 _UNCHECKED_LEVELS: Final = 3  # of a value, before a search starts to look for cycles
 
@@ -37,7 +39,7 @@ def with_class_names(kind: Type, value: Any) -> Any:
     if isinstance(core, Alternatives):
         return _in_union(core, value)
     if not core.is_class_of(value):
-        return with_likely_names(value)  # the receiver converts or refuses it
+        return _for_conversion(core, value)
     if isinstance(core, Record) and not core.is_exact_class_of(value):
         return _subclass_instance(core, value)
     converted = with_parts(core, value, with_class_names)
@@ -46,8 +48,13 @@ def with_class_names(kind: Type, value: Any) -> Any:
     return converted | {CLASS_KEY: undeclared} if undeclared else converted
 
 
+def _for_conversion(kind: Type, value: Any) -> Any:
+    """The receiver converts or refuses what is no instance of its type, such as a tuple of instances for a list."""
+    return with_likely_names(value) if graph.CLASSES in kind.traits else value
+
+
 def _subclass_instance(declared: Record, value: Any) -> Any:
-    cls = type(value)
+    cls: Any = type(value)
     own = classes.record_of(cls, declared) or declared
     converted = with_parts(own, value, with_class_names)
     data = as_data(value, {}) if converted is value else converted
@@ -74,7 +81,7 @@ def with_parts(kind: Type, value: Any, convert: Callable[[Type, Any], Any]) -> A
     """An instance with its parts converted: the same object if none has changed, and otherwise plain data."""
     parts = []
     changed = {}
-    custom = custom_fields(type(value)) if isinstance(kind, Record) and kind.flavor is Flavor.MODEL else ()
+    custom = custom_fields(value.__class__) if isinstance(kind, Record) and kind.flavor is Flavor.MODEL else ()
     for step, part_type, part in kind.children(value):
         if step in custom:
             continue
@@ -124,7 +131,7 @@ def as_data(value: Any, changed: dict[Any, Any]) -> Any:
 
 def _model_as_data(model: Any, changed: dict[Any, Any]) -> Any:
     """A field that the model excludes, or serializes in its own way, stays as the model writes it."""
-    cls = type(model)
+    cls: Any = type(model)
     names = changed.keys() - custom_fields(cls)
     if cls.__pydantic_root_model__ and names:
         return changed["root"]
@@ -151,7 +158,7 @@ def has_serializer(metadata: Any) -> bool:
 
 def _named(value: Any, converted: Any) -> Any:
     """An instance with its name, if it is encoded as a map."""
-    cls = type(value)
+    cls: Any = type(value)
     data = as_data(value, {}) if converted is value else converted
     return data | {CLASS_KEY: [cls.__name__, *classes.lineage(cls)]} if type(data) is dict else data
 
@@ -159,7 +166,7 @@ def _named(value: Any, converted: Any) -> Any:
 def _in_union(union: Alternatives, value: Any) -> Any:
     member = member_of(union, value)
     if member is None:
-        return with_likely_names(value) if graph.CLASSES in union.traits else value
+        return _for_conversion(union, value)
     converted = with_class_names(member, value)
     core = member.core
     rivals = [each.core for each in union.leaves if each is not member and each.shapes & member.shapes]
@@ -201,6 +208,7 @@ def _may_be_taken_for(own: Record, other: Type) -> bool:
 
 def _tagged_if_needed(union: Alternatives, member: Type, value: Any, converted: Any) -> Any:
     """Decode the value as the receiver will, and name its member if it would arrive as another one."""
+    arrived = None
     for data in (converted, {CLASS_KEY: member_name(member), VALUE_KEY: converted}):
         try:
             decoded = wire.Decoded(wire.write(data), is_json=False)
@@ -254,7 +262,23 @@ def write_with_likely_names(value: Any) -> bytes:
 
 
 def with_likely_names(value: Any) -> Any:
-    return _with_names(value, names_all=False)
+    """The value as ``write_with_likely_names`` encodes it."""
+    with suppress(Mismatch, *wire.UNWRITABLE):  # encoding the value itself reports it, or leaves the cause out
+        named = _with_names(value, names_all=False)
+        if named is not value:
+            wire.write_in_utc(named)
+        return named
+    return value
+
+
+def accepts_class_names(schema: Schema) -> bool:
+    """Whether a receiver asks for names, or has only classes that ignore them, as a worker of version 0.4.0 needs."""
+    if schema.get(wire.NAMES_CLASSES):
+        return True
+    parts = list(subschemas(schema))
+    is_typed = all(part.keys() & {"type", "anyOf", "oneOf", "enum", "const", "$ref"} for part in parts)
+    maps = [part for part in parts if part.get("type") == "object"]
+    return is_typed and bool(maps) and all("properties" in part and "additionalProperties" not in part for part in maps)
 
 
 def has_instances(values: list[Any]) -> bool:
@@ -264,7 +288,7 @@ def has_instances(values: list[Any]) -> bool:
 
 def _write_named(value: Any, names_all: bool) -> bytes:
     data = wire.write(value)  # first, because it explains a value that contains itself
-    if type(value) in wire.ATOMS or _naming(type(value), names_all, len(sys.modules)) == (False, ()):
+    if type(value) in wire.ATOMS or _naming_of(type(value), names_all) == (False, ()):
         return data
     try:
         named = _with_names(value, names_all)
@@ -274,9 +298,13 @@ def _write_named(value: Any, names_all: bool) -> bytes:
         return data
 
 
+def _naming_of(cls: Any, names_all: bool) -> _Naming | None:
+    """None for a class without fields. An import may add a twin, so the number of modules is part of the cache key."""
+    return _naming(cls, names_all, len(sys.modules))
+
+
 @lru_cache(CACHED_TYPES)
 def _naming(cls: Any, names_all: bool, _module_count: int) -> _Naming | None:
-    """None for a class without fields. An import may add a twin, so the number of modules is part of the cache key."""
     names = wire.field_names(cls)
     if names is None:
         return None
@@ -296,7 +324,7 @@ def _naming(cls: Any, names_all: bool, _module_count: int) -> _Naming | None:
 def _with_names(value: Any, names_all: bool) -> Any:
     if type(value) in wire.ATOMS or not _needs_names([value], names_all):
         return value
-    naming = _naming(type(value), names_all, len(sys.modules))
+    naming = _naming_of(type(value), names_all)
     if naming is None and isinstance(value, Mapping):
         return {key: _with_names(part, names_all) for key, part in value.items()}
     if naming is None:
@@ -326,7 +354,7 @@ def _needs_names(level: list[Any], names_all: bool) -> bool:
             continue
         below: list[Any] = []
         for cls in found - wire.ATOMS:
-            naming = _naming(cls, names_all, len(sys.modules))
+            naming = _naming_of(cls, names_all)
             if naming is not None and naming.is_named:
                 return True
             below += _parts_of(cls, naming, level if len(found) == 1 else [each for each in level if type(each) is cls])

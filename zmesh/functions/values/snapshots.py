@@ -141,7 +141,7 @@ class Snapshots:
 
     def _instance_form(self, value: Any, fields: dict[str, Any]) -> list[Any]:
         """The last part lists the fields that a model was given, and then the full names of a subclass's bases."""
-        cls = type(value)
+        cls: Any = type(value)
         notes = sorted(value.model_fields_set) if wire.is_model(cls) else []
         if cls not in self._classes:
             notes += [_BASE + name for name in classes.lineage(cls)]
