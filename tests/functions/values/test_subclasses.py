@@ -255,6 +255,13 @@ def test_json_respects_what_a_subclass_hides_and_what_an_open_model_allows():
     assert json_of(pydantic.BaseModel, Model(login="a")) == {"login": "a"}
 
 
+def test_dict_belongs_to_the_member_that_uses_most_of_its_keys():
+    kind = TypedDict("Options", {"fast": bool}, total=False) | TypedDict("Price", {"euros": float}) | User
+    assert json_of(kind, {"euros": 1, "secret": "hash"}) == {"euros": 1}
+    assert json_of(kind, {"login": "a", "secret": "hash"}) == {"login": "a"}
+    assert repr(sent(list[kind], [{"euros": 1}, {"login": "a"}])) == repr([{"euros": 1.0}, User("a")])
+
+
 def test_stored_value_becomes_json_without_undeclared_fields():
     payload = zmesh.pack({"type": "said", "user": ADA, "secret": "hash"}, Said)
     assert json.loads(as_json(payload, is_json=False)) == {"type": "said", "user": {"login": "ada"}}

@@ -50,13 +50,15 @@ def candidates_for(union: Alternatives, value: Any, *, is_json: bool) -> list[Ty
 
 
 def member_of(union: Alternatives, value: Any) -> Type | None:
-    """The member of which a value is an instance. A dict belongs to the ``TypedDict`` that uses most of its keys."""
+    """The member of which a value is an instance. For a dict, it is the member that uses most of its keys."""
     members = members_for(union.leaves, value)
-    if len(members) > 1 and isinstance(value, dict):
-        members = [member for member in members if _has_required_keys(member.core, value)] or members
+    if members and isinstance(value, dict):
+        if not any(isinstance(each.core, Dictionary) for each in members):
+            members += [each for each in union.leaves if isinstance(each.core, Record) and each not in members]
+        possible = [each for each in members if "object" in each.shapes and _has_required_keys(each.core, value)]
         with suppress(Mismatch):
-            members = _members_for_map(members, value, prefers_dicts=True)
-    return members[0] if members else None
+            members = _members_for_map(possible, value, prefers_dicts=True) if possible else members
+    return members[0] if members and members[0].is_class_of(value) else None
 
 
 def _has_required_keys(kind: Type, value: dict[Any, Any]) -> bool:
