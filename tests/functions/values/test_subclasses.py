@@ -282,6 +282,7 @@ def test_name_imports_nothing_and_selects_only_a_subclass(name):
         ["StoredUser", "User"],  # as version 0.5.0 sends them
         ["User", "__main__:StoredUser", f"{__name__}:User"],
         ["User", "stubs:StoredUser", "stubs:User"],
+        ["User", "stubs:Absent", "stubs:StoredUser", "stubs:User"],
     ],
 )
 def test_class_of_a_script_or_a_stub_is_found_but_not_from_json(names):
@@ -297,6 +298,15 @@ def test_subclass_that_does_not_fit_arrives_as_declared(warned):
     assert zmesh.unpack(named(*names, login="a", secret="hash"), Model) == Model(login="a")
     assert "its field 'secret' is missing or invalid" in warned()
     assert "hash" not in warned()
+
+
+def test_wrong_value_beside_a_subclass_is_refused_with_its_path():
+    assert refusal(sent, list[User], [ADA, 5]) == "[1]: expected `object`, got `int`: 5"
+
+
+def test_pack_finds_a_twin_among_plain_values():
+    payload = zmesh.pack([None, True, 1, 1.5, "a", b"a", [], (), {}, Objection("no")])
+    assert msgpack.unpackb(payload)[-1]["$zmesh_class"] == ["Objection", f"{__name__}:Objection"]
 
 
 def test_abstract_class_needs_its_subclass():
