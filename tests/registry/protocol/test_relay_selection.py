@@ -21,7 +21,7 @@ from zmesh.registry.protocol.relay_selection import (
 
 
 def contact(name):
-    return Contact(name, 1, ("10.0.0.1",), 7650, name)
+    return Contact(name, 1, ("10.0.0.1",), 7650, name.partition("/")[0])
 
 
 class Laptop:
@@ -245,3 +245,10 @@ def test_tunnels_are_always_limited_and_a_living_peer_is_served_in_the_end():
             laptop.wait(1)
             laptop.suspect_unreachable(names[0])
         assert laptop.relays == names[:1], seed
+
+
+def test_the_search_for_a_reserve_relay_continues_until_it_is_on_another_machine():
+    laptop = Laptop("a", "a/2", "a/3", "b", "c")
+    laptop.suspect_unreachable("a")
+    laptop.wait(10)
+    assert laptop.relays == ["a", "a/2", "b"]

@@ -2,7 +2,7 @@
 
 A peer that is silent, although it can be dialled, is asked to dial back. If that fails, the peer names the relays that
 it can reach. This node then keeps a *tunnel*, a standing connection, to a relay for each such peer, and to one in
-reserve.
+reserve on another machine.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.records import MAX_RELAYS, Contact, RelayAddress
 from zmesh.registry.protocol.handshake import DialBack, RelayQuestion
 
-TARGET_TUNNELS: Final = 2  # one in use, and one for the moment at which that relay dies
+TARGET_TUNNELS: Final = 2  # one in use, and one for the moment at which that relay's machine fails
 MAX_QUESTIONS: Final = 4  # of each kind at the same time
 MAX_REMEMBERED: Final = 256  # peers that were asked, and failed dial-backs
 MAX_DIALLING: Final = 32  # members that can dial this node, after which the search for a reserve relay ends
@@ -127,7 +127,7 @@ class RelaySelector:
 
     @property
     def wants_reserve(self) -> bool:
-        return bool(self._relays) and len(self._up()) < TARGET_TUNNELS
+        return bool(self._relays) and len(self._machines_up()) < TARGET_TUNNELS
 
     def awaited(self, now: float) -> set[str]:
         """The relays whose first tunnel may be up in a moment. Safe on any thread."""
@@ -163,7 +163,7 @@ class RelaySelector:
             answer = answer if is_direct else DialBack(answer.failure, answer.relays)
             if node_id in self._failures or len(self._failures) < MAX_REMEMBERED:
                 self._failures[node_id] = _FailedDialBack(contact, answer, now)
-            if answer.offers_relay and self.wants_reserve:
+            if answer.offers_relay and self._is_useful_reserve(contact):
                 self._ask_to_relay(now, contact)
         elif answer.failure is not None:
             self._failures.pop(node_id, None)
@@ -239,7 +239,7 @@ class RelaySelector:
         """Call this once per second. ``members`` is empty if this node is alone; ``candidates`` offer to relay."""
         up = self._up()
         for node_id, relay in list(self._relays.items()):
-            if not relay.is_up and len(up) >= TARGET_TUNNELS and not self._is_needed(node_id):
+            if not relay.is_up and not self._is_useful_reserve(relay.contact) and not self._is_needed(node_id):
                 self._drop(node_id)
             elif not relay.is_up and relay.ask_at <= now and node_id not in self._open:
                 relay.ask_at = now + DOWN_S * self._timeout_scale
@@ -250,7 +250,9 @@ class RelaySelector:
             # Without a tunnel this node soon has no members, but those that have offered lately may still be up.
             lately = [each for each in self._failures.values() if now - each.at < STALE_S * self._timeout_scale]
             offered = [each.contact for each in lately if each.answer.offers_relay and not up]
-            untried = (each for each in candidates if each.node_id not in self._dialling)
+            untried = (
+                each for each in candidates if each.node_id not in self._dialling and self._is_useful_reserve(each)
+            )
             for contact in itertools.chain(untried if len(self._dialling) < MAX_DIALLING else (), offered):
                 if contact.node_id not in self._relays and self._ask(now, contact, RelayQuestion.DIAL_BACK):
                     break
@@ -268,6 +270,14 @@ class RelaySelector:
 
     def _up(self) -> list[str]:
         return [node_id for node_id, relay in self._relays.items() if relay.is_up]
+
+    def _machines_up(self) -> set[str]:
+        return {relay.contact.machine or node_id for node_id, relay in self._relays.items() if relay.is_up}
+
+    def _is_useful_reserve(self, contact: Contact) -> bool:
+        """A second relay on the same machine protects only against a crash, so the search continues after it."""
+        is_elsewhere = contact.machine not in self._machines_up()
+        return self.wants_reserve and (is_elsewhere or len(self._up()) < TARGET_TUNNELS)
 
     def _ask(self, now: float, contact: Contact, question: RelayQuestion) -> bool:
         key = f"{question.value} {contact.node_id}"
