@@ -389,13 +389,16 @@ class StrongSubject(Subject):
     )
 
     kinds: ClassVar[Mapping[str, Begin]] = {"leave": _leave, "transfer": _transfer}
+    suffixes: ClassVar[tuple[str, ...]] = ("",)  # of the names of each machine's nodes
 
     def build(self) -> None:
         self.book = Book(self.world.random("pace").choice(PACES_S))
         self._is_judged = False
-        names = tuple(names_of(self.scenario.nodes))
+        names = tuple(machine + suffix for machine in names_of(self.scenario.nodes) for suffix in self.suffixes)
         for name in names:
-            self.world.add(name, lambda host: ClientsProcess(host, self.book, names)).start()
+            self.world.add(
+                name, lambda host: ClientsProcess(host, self.book, names), address=name.replace("/", ".")
+            ).start()
 
     def complaints(self) -> list[str]:
         """Nodes that cannot write and read, and what was lost. Once there is none, the histories must hold."""
@@ -409,6 +412,20 @@ class StrongSubject(Subject):
                 if not verdict:
                     self.world.fail(None, f"{what}: {verdict}")
         return found
+
+
+class MachinesStrongSubject(StrongSubject):
+    """Three machines with two nodes each. Some power failures last until the machine has been replaced."""
+
+    settings: ClassVar[Settings] = replace(
+        StrongSubject.settings,
+        subject="strong-machines",
+        nodes=3,
+        fault_s=30.0,
+        faults_per_minute=15.0,
+        draws=(*StrongSubject.settings.draws, Draw("power_off", 1, (12.0, 25.0)), Draw("kill", 1, (10.0, 20.0))),
+    )
+    suffixes: ClassVar[tuple[str, ...]] = ("", "/2")
 
 
 class SmallStrongSubject(StrongSubject):

@@ -443,7 +443,8 @@ class ControlProcess(MachineProcess):
         self.node_id = host.identity
         self.rulings = rulings
         record = make_record(self.node_id, incarnation, host.address)
-        self.record = replace(record, client=client, zone=zone, sparse_heartbeats=True)
+        machine = host.world.machine(host.name)[0].address
+        self.record = replace(record, machine=machine, client=client, zone=zone, sparse_heartbeats=True)
         own = Alive(contact_of(self.record), 0, self.record.version, b"", b"")
         signer = SimulatedSigner(SimulatedSignatures(), self.node_id)
         rng = host.random("membership")
@@ -753,7 +754,7 @@ class SimulatedHome:
         return {}
 
     def local_nodes(self) -> Sequence[RunningNode]:
-        """None, since every host is a machine of its own."""
+        """None, since simulated nodes find each other only over the network."""
         return ()
 
     def remembered(self) -> tuple[str, ...]:

@@ -379,6 +379,12 @@ def rest_of(world: World, some: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(name for name in world.hosts if name not in some)
 
 
+def _sides(world: World, names: tuple[str, ...]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """All hosts on the machines of these, and the other hosts."""
+    inside = tuple(dict.fromkeys(host.name for name in names for host in world.machine(name)))
+    return inside, rest_of(world, inside)
+
+
 def _kill(world: World, fault: Fault) -> End:
     host = world.host(fault.hosts[0])
     host.kill()
@@ -386,9 +392,12 @@ def _kill(world: World, fault: Fault) -> End:
 
 
 def _power_off(world: World, fault: Fault) -> End:
-    host = world.host(fault.hosts[0])
-    host.power_off()
-    return host.start_again
+    def start_all() -> None:
+        for host in world.machine(fault.hosts[0]):
+            host.start_again()
+
+    world.host(fault.hosts[0]).power_off()
+    return start_all
 
 
 def _upgrade(world: World, fault: Fault) -> End:
@@ -492,26 +501,28 @@ def _in_force(world: World, *rules: Rule) -> End:
 
 
 def _cut_out(world: World, fault: Fault) -> End:
-    return _in_force(world, *between(fault.hosts, rest_of(world, fault.hosts), both_ways=False))
+    return _in_force(world, *between(*_sides(world, fault.hosts), both_ways=False))
 
 
 def _cut_in(world: World, fault: Fault) -> End:
-    return _in_force(world, *between(rest_of(world, fault.hosts), fault.hosts, both_ways=False))
+    inside, outside = _sides(world, fault.hosts)
+    return _in_force(world, *between(outside, inside, both_ways=False))
 
 
 def _partition(world: World, fault: Fault) -> End:
-    return _in_force(world, *between(fault.hosts, rest_of(world, fault.hosts)))
+    return _in_force(world, *between(*_sides(world, fault.hosts)))
 
 
 def _bridge(world: World, fault: Fault) -> End:
     """Cut the other hosts named off from those not named; only the first host still reaches both sides."""
-    half = fault.hosts[1:]
-    return _in_force(world, *between(half, rest_of(world, fault.hosts)))
+    half, _ = _sides(world, fault.hosts[1:])
+    _, others = _sides(world, fault.hosts)
+    return _in_force(world, *between(half, others))
 
 
 def _flap(world: World, fault: Fault) -> End:
     """Cut off and connected alternately, each for ``amount`` seconds."""
-    rules = between(fault.hosts, rest_of(world, fault.hosts))
+    rules = between(*_sides(world, fault.hosts))
     state = {"is_over": False, "is_cut": False}
 
     def flip() -> None:

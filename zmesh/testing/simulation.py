@@ -238,7 +238,8 @@ class Simulation:
     def start(self, name: str, main: Main | None = None) -> Host:
         """Add a host that runs a coroutine function, and start it. Without ``main``, start that host again.
 
-        Hosts named like the nodes of one machine, "desk" and "desk/2", take over each other's Raft replica.
+        Hosts named like the nodes of one machine, "desk" and "desk/2", lose power together, and take over each other's
+        Raft replica.
         """
         if main is not None:
             self.world.add(name, program(main), address=name.replace("/", "."))
@@ -315,7 +316,7 @@ class Simulation:
             host.kill()
 
     def power_off(self, *names: str) -> None:
-        """Switch these hosts off until ``restart``: peers learn nothing, and unsynced writes may be lost."""
+        """Switch these hosts' machines off until ``restart``: peers learn nothing, and unsynced writes may be lost."""
         for host in self._hosts(names):
             host.power_off()
 

@@ -72,6 +72,7 @@ SUBJECTS: Final = {
     "replication": "tests.subjects.replication:ReplicationSubject",
     "raft": "tests.subjects.raft:RaftSubject",
     "strong": "tests.subjects.strong:StrongSubject",
+    "strong-machines": "tests.subjects.strong:MachinesStrongSubject",
     "work": "tests.subjects.work:WorkSubject",
     "keyed": "tests.subjects.work:KeyedSubject",
     "jobs": "tests.subjects.jobs:JobsSubject",

@@ -22,6 +22,7 @@ from msgspec import Struct
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.security.keystore import next_incarnation
+from zmesh.security.policy.enforcer import machine_of
 from zmesh.testing.conditions import LAN, QUANTILES, Clock, Conditions, Disk, Rule, Trace, require
 from zmesh.testing.conditions import stream as random_stream
 
@@ -151,6 +152,11 @@ class World:
         except KeyError:
             names = ", ".join(self.hosts) or "none yet"
             raise UsageError(f"there is no host {name!r} in this world; its hosts: {names}") from None
+
+    def machine(self, name: str) -> list[Host]:
+        """All hosts on the machine of this one. Hosts named "desk", "desk/2" and "desk/store" share a machine."""
+        machine = machine_of(self.host(name).name)
+        return [host for host in self.hosts.values() if machine_of(host.name) == machine]
 
     def watch(self, checker: Checker) -> None:
         """Show a checker everything that happens from now on."""
@@ -298,7 +304,7 @@ Waiting = tuple[Callable[..., None], Any, Any]
 
 @exported_from("zmesh.testing")
 class Host:
-    """A simulated computer with one program on it.
+    """One program on a simulated machine, with its files. ``World.machine`` lists the hosts that fail together.
 
     ``name`` identifies it in the world, receivers see its ``identity``, and messages are sent to its ``address``.
     """
@@ -468,7 +474,11 @@ class Host:
             self._end()
 
     def power_off(self) -> None:
-        """Switch the host off. Its peers learn nothing, and what the disk had not synced may be lost."""
+        """Switch the machine off, with all its hosts. Peers learn nothing, and unsynced writes may be lost."""
+        for host in self.world.machine(self.name):
+            Host._lose_power(host)
+
+    def _lose_power(self) -> None:
         if self._disk is not None:
             self._disk.power_off()
         self._end()
