@@ -162,6 +162,7 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     supports_unicast_repairs: bool = False  # it accepts a whole published frame as the body of a unicast message
     supports_session_keys: bool = False  # it decrypts sealed messages that share a session key
     supports_durable_spans: bool = False  # it accepts durable messages in spans, and their outcomes in ranges
+    places_by_machine: bool = False  # without a placement epoch, it places shards on one node of each machine
 
     @property
     def is_truncated(self) -> bool:

@@ -328,7 +328,8 @@ class Quorum(Eventual):
                 async with asyncio.timeout(POLL_S):
                     await operation.changed.wait()
             except TimeoutError:
-                missing_s = 0.0 if operation.tally.can_be_done(self._store.shard_map.is_up) else missing_s + POLL_S
+                is_possible = operation.tally.can_be_done(self._store.shard_map.may_answer)
+                missing_s = 0.0 if is_possible else missing_s + POLL_S
                 polls += 1
                 if polls * POLL_S >= attempt_s:
                     return False

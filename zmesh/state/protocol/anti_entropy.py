@@ -340,6 +340,7 @@ class ShardCopy(Struct):
     peers: dict[str, PeerCopy] = field(default_factory=dict)
     # by node whose writes are all committed here: its epoch then
     synchronised: dict[str, int] = field(default_factory=dict)
+    asked: dict[str, None] = field(default_factory=dict)  # the nodes that have not answered ``ask_replicas`` yet
     download: Download | None = None
     download_at: float | None = None  # when to fetch missing data if it has not arrived
 
@@ -574,6 +575,9 @@ class AntiEntropy:
         self._drop_unneeded(now)
         if is_new:
             self.report_again()
+            if before:  # a move ends only after digests of the new epoch
+                for node in self.partners:
+                    self._send_digest(node, [copy for copy in self.copies.values() if node in copy.replicas])
             while self._early:
                 sender, question = self._early.popleft()
                 self._receivers[type(question)](now, sender, question)
@@ -607,6 +611,15 @@ class AntiEntropy:
         copy = self._open(number)
         copy.uses += 1
         self._find_home(copy)
+        return self._take_effects()
+
+    def ask_replicas(self, number: int) -> list[Effect]:
+        """Compare an open shard with each replica that has not described its copy yet."""
+        copy = self.copies[number]
+        for node in copy.replicas:
+            if node in self._connected and node not in copy.peers and node not in copy.asked:
+                copy.asked[node] = None
+                self._send_digest(node, [copy])
         return self._take_effects()
 
     def release(self, now: float, number: int) -> None:
@@ -788,6 +801,7 @@ class AntiEntropy:
             if copy is None:
                 self._reply(sender, Unobserve(reported.shard))
                 continue
+            copy.asked.pop(sender, None)
             copy.peers[sender] = PeerCopy(
                 reported.context, digest.epoch, needs_listing(copy, copy.peers.get(sender), reported)
             )
@@ -823,6 +837,7 @@ class AntiEntropy:
 
     def _forget_digest(self, now: float, copy: ShardCopy, node: str) -> None:
         copy.peers.pop(node, None)
+        copy.asked.pop(node, None)
         copy.synchronised.pop(node, None)
         if copy.download is not None and copy.download.node == node:
             self._end_download(copy)
@@ -1032,6 +1047,7 @@ class AntiEntropy:
         if copy is not None:
             copy.observers.pop(sender, None)
             copy.peers.pop(sender, None)
+            copy.asked.pop(sender, None)
             if copy.home == sender:
                 copy.home = ""  # the next comparison chooses another one
 

@@ -3,12 +3,16 @@
 All nodes agree on **epochs**: an epoch names the nodes that hold the shards. ``EpochPlanner`` decides when the next
 epoch is due, ``Placement`` assigns the shards to its nodes, and ``MoveProgress`` detects when a node has received its
 shards. ``QuorumTally`` counts the answers of a shard's replicas.
+
+An epoch names one node of each machine (``one_per_machine``), so a majority of replicas is a majority of machines.
+``Placement`` itself knows no machines, and must not change: all versions derive the same replicas from an epoch.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from hashlib import blake2b
+from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from msgspec import Struct
@@ -28,11 +32,14 @@ __all__ = [
     "QuorumTally",
     "lose_majority",
     "majority",
+    "one_per_machine",
     "replicas_in",
 ]
 
 REPLICAS: Final = 3
 MIN_NODES: Final = 2  # a majority of them
+
+MachineIds = Mapping[str, str]  # by node: its ``NodeRecord.machine``
 
 
 class PlacementCandidate(NamedTuple):
@@ -65,6 +72,7 @@ class EpochPlanner:
         self._settings = settings
         self._up_since: dict[str, float] = {}
         self._gone_since: dict[str, float] = {}
+        self._machine_ids: MachineIds = {}  # also of replicas that have gone down since
 
     def next_epoch(
         self,
@@ -74,6 +82,7 @@ class EpochPlanner:
         ready: Mapping[str, int],
         leaving: Container[str] = (),
         excluded_nodes: Container[str] = (),
+        machine_ids: MachineIds = MappingProxyType({}),
     ) -> Epoch | None:
         """The next epoch if one is due, else None.
 
@@ -84,7 +93,9 @@ class EpochPlanner:
         candidates = {candidate.node: candidate for candidate in up}
         self._up_since = {node: self._up_since.get(node, now) for node in candidates}
         if epoch is None:
-            return Epoch(1, tuple(sorted(candidates.values()))) if candidates else None
+            return Epoch(1, one_per_machine(candidates.values(), machine_ids)) if candidates else None
+        remembered = {node: self._machine_ids[node] for node, _ in epoch.nodes if node in self._machine_ids}
+        self._machine_ids = {**remembered, **machine_ids}
         nodes = self._next_nodes(now, epoch, candidates, leaving, excluded_nodes)
         if nodes and nodes != epoch.nodes:
             # Shards that are still moving come from their previous replicas.
@@ -110,9 +121,10 @@ class EpochPlanner:
         if (
             is_shrinking
             and len(staying) >= self._settings.min_nodes
-            and lose_majority(replicas_in(epoch.nodes), candidates, leaving)
+            and lose_majority((*replicas_in(epoch.nodes), *replicas_in(epoch.before)), candidates, leaving)
         ):
-            return tuple(sorted(staying))  # now, while enough of the old replicas can still be asked
+            # The shards move now, while enough of the old replicas can still be asked.
+            return one_per_machine(staying, self._machine_ids, named)
         remaining = [
             candidates.get(node, candidate)
             for node, candidate in named.items()
@@ -123,7 +135,48 @@ class EpochPlanner:
             for node, candidate in candidates.items()
             if node not in named and node not in leaving and now - self._up_since[node] >= self._settings.settle_s
         ]
-        return tuple(sorted(remaining + settled))
+        # A quorum of two replicas needs both, so another node of its machine replaces one that is down at once.
+        avoided = self._gone_since if len(named) == MIN_NODES else ()
+        return one_per_machine(remaining + settled, self._machine_ids, named, avoided)
+
+
+def one_per_machine(
+    candidates: Iterable[PlacementCandidate],
+    machine_ids: MachineIds,
+    present: Container[str] = (),
+    avoided: Container[str] = (),
+) -> tuple[PlacementCandidate, ...]:
+    """The node that stores the shards on each machine, sorted. In a mesh of one machine, these are all its nodes.
+
+    The best node has the machine's own name: the first process to start takes that name, and finds its files. Among
+    equals, a ``present`` replica stays. ``machine_ids`` may lack nodes that are down.
+    """
+    ranked = sorted(
+        candidates, key=lambda each: (each.node in avoided, "/" in each.node, each.node not in present, each.node)
+    )
+    chosen = _first_of_each_machine(ranked, machine_ids)
+    located = [each for each in ranked if each.node in machine_ids]
+    if len(_first_of_each_machine(located, machine_ids)) < MIN_NODES:
+        # On a single computer only processes fail, and those with the same machine name tend to end together.
+        chosen = _first_of_each_machine(ranked, {})
+        if len(chosen) < REPLICAS:
+            chosen = ranked
+    return tuple(sorted(chosen))
+
+
+def _first_of_each_machine(nodes: Sequence[PlacementCandidate], machine_ids: MachineIds) -> list[PlacementCandidate]:
+    """Nodes share a machine if they have the same machine name, and so one disk, or the same machine id."""
+    firsts = []
+    names: set[str] = set()
+    ids: set[str] = set()
+    for candidate in nodes:
+        name = candidate.node.partition("/")[0]
+        machine_id = machine_ids.get(candidate.node) or candidate.node
+        if name not in names and machine_id not in ids:
+            firsts.append(candidate)
+            names.add(name)
+            ids.add(machine_id)
+    return firsts
 
 
 SCORE_BYTES: Final = 8
@@ -263,8 +316,8 @@ class MoveProgress:
     So it synchronises with enough old replicas that every quorum of theirs includes one of them. Only old replicas that
     know the new epoch count: they refuse requests under the old one.
 
-    A node that also held the shard before needs the same if the shard has so few replicas now that a quorum may consist
-    of that node alone.
+    A node that also held the shard before needs the same if the shard has fewer replicas now. The next move relies on
+    each of one or two replicas having every acknowledged write.
     """
 
     def __init__(self, own: str, epoch: int, moves: Moves) -> None:
@@ -276,7 +329,7 @@ class MoveProgress:
                 continue
             needed = len(before) - majority(before) + 1
             if own in before:  # it has its own acknowledged writes
-                needed = needed - 1 if majority(now) < needed else 0
+                needed = needed - 1 if len(now) < len(before) else 0
             if needed:
                 self._missing[shard] = dict.fromkeys(node for node in before if node != own)
                 self._needed[shard] = needed

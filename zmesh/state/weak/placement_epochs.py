@@ -43,6 +43,7 @@ SERIAL_PREFIX: Final = "~serial/"  # never deleted: a node may return after year
 PLANNER_LOCK: Final = "~mover/"
 POLL_S: Final = 0.5
 ANSWER_S: Final = TIMEOUT_S
+LOOKUP_S: Final = 1.0  # how long the weak store waits for the epoch before it opens without one
 TTL_S: Final = 10.0
 STEP_DOWN_S: Final = 3.0  # how long a leaving node waits until others hold its shards, if they need to
 STEP_S: Final = 0.05  # between two checks whether they do
@@ -89,6 +90,7 @@ class EpochFollower:
         self._is_checked = False  # whether the disk's serial was compared
         self._disk_has_changed = asyncio.Event()  # set if the disk has changed since its last serial
         self._epoch_began = asyncio.Event()  # set when the next epoch begins
+        self._was_read = asyncio.Event()  # set once the store has said whether there is an epoch
         self._progress: MoveProgress | None = None
         self._epoch: Epoch | None = None
         self._is_closed = False
@@ -100,6 +102,7 @@ class EpochFollower:
             self._tasks.supervise("placement", self._follow)
             if not self._is_client:
                 self._planning.supervise("epoch planner", self._plan)
+                self._planning.supervise("replica replacement", self._replace_partner)
                 self._planning.supervise("serial of the disk", self._publish_serials)
 
     async def close(self) -> None:
@@ -118,6 +121,13 @@ class EpochFollower:
         while self.number < number:
             await self._epoch_began.wait()
 
+    async def wait_for_lookup(self) -> None:
+        """Wait briefly for the epoch, if it may leave out nodes. They would offer each other empty copies meanwhile."""
+        if self._strong.exists and not self._strong.absence and self._shard_map.has_spare_nodes():
+            with suppress(TimeoutError):
+                async with asyncio.timeout(LOOKUP_S):
+                    await self._was_read.wait()
+
     async def create_store(self, timeout_s: float) -> None:
         """Create the strong store if the first epoch needs that. Raises ``MinorityPartition``."""
         if self._epoch is None and not (self._strong.exists or self._strong.absence):
@@ -126,7 +136,7 @@ class EpochFollower:
     async def wait_for_first(self, timeout_s: float) -> int:
         """The present epoch's number. If there is none yet, begin the first one. Raises ``MinorityPartition``."""
         if self._epoch is None:
-            candidates = tuple(sorted(self._shard_map.find_candidates()))
+            candidates = self._shard_map.choose(self._shard_map.find_candidates())
             if not candidates:
                 raise MinorityPartition("no node that stores shared state is currently in the mesh")
             if self._access_check.may_replicate(self._own):
@@ -163,6 +173,7 @@ class EpochFollower:
             if epoch and not self._is_client:
                 await self._publish_serial(ANSWER_S)
         self._take(epoch)
+        self._was_read.set()
         return done.revision
 
     def _take(self, changes: Sequence[KeyValue]) -> None:
@@ -236,7 +247,9 @@ class EpochFollower:
             await self._timers.until(self._may_plan, POLL_S)
             if self._epoch is None:
                 with suppress(NetworkError):
-                    await self.write(None, Epoch(1, tuple(sorted(self._shard_map.find_candidates()))), ANSWER_S)
+                    await self.write(
+                        None, Epoch(1, self._shard_map.choose(self._shard_map.find_candidates())), ANSWER_S
+                    )
                 continue
             with suppress(NetworkError):
                 async with Lock(self._strong, PLANNER_LOCK, TTL_S, None, b"") as lock:
@@ -244,6 +257,19 @@ class EpochFollower:
                     while lock.is_held:
                         await self._begin_next(planner)
                         await asyncio.sleep(POLL_S)
+
+    async def _replace_partner(self) -> None:
+        """Replace the other one of two replicas without the planner's lock, which that node may have died with."""
+        while True:
+            await self._timers.until(self._has_lost_partner, POLL_S)
+            with suppress(NetworkError):
+                await self._begin_next(EpochPlanner(EpochPlannerSettings(settle_s=0.0)))
+            await asyncio.sleep(POLL_S)
+
+    def _has_lost_partner(self) -> bool:
+        if self._epoch is None or not self._shard_map.replaceable_replicas():
+            return False
+        return self._may_plan() and any(node == self._own for node, _ in self._epoch.before or self._epoch.nodes)
 
     def _may_plan(self) -> bool:
         """The first epoch is planned only on behalf of nodes that may not hold shards, and so cannot begin it."""
@@ -262,6 +288,7 @@ class EpochFollower:
             ready,
             self._leaving(announced),
             self._shard_map.excluded_nodes(),
+            self._shard_map.machine_ids(),
         )
         if following is None and epoch is not None:
             await self._forget_others(epoch, ready, announced)
@@ -274,6 +301,7 @@ class EpochFollower:
         """Delete the keys of nodes that no longer hold shards."""
         names = {candidate.node for candidate in (*epoch.nodes, *epoch.before)}
         keys = [f"{READY_PREFIX}{node}" for node in ready if node not in names]
+        names.update(candidate.node for candidate in self._shard_map.candidates)  # these must not become successors
         keys += [f"{LEAVING_PREFIX}{node}" for node in announced if node not in names]
         if keys:
             await self._strong.transact(Txn((_is_still(epoch),), tuple(map(Delete, keys[:MAX_FORGOTTEN]))), ANSWER_S)

@@ -134,7 +134,7 @@ class RollbackRecovery:
 
     def misses_replica(self, number: int) -> bool:
         """Whether a node is down that may be the only one to know some of this node's dots in a shard."""
-        return self._history.misses_replica(number, self._shard_map.candidates)
+        return self._history.misses_replica(number, self._shard_map.candidates, self._shard_map.chosen)
 
     def choose_replica_id(self, number: int, shard: Shard, *, is_missing: bool) -> None:
         """Switch an unverified shard to the fresh replica id, unless the stored id's last counter is confirmed.

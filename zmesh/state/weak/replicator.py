@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from math import inf
 from typing import Final
 
@@ -45,6 +46,7 @@ from zmesh.state.weak.usage import KeyWatchers, ShardUse
 QuorumAnswer = Acked | QuorumRefused | ReadAnswered
 
 POLL_S: Final = 0.03  # between two checks whether other nodes have all writes of this one
+DIGEST_S: Final = 1.0  # how long a reader waits for the digest of a replica that is up, but may be blocked
 
 
 class Replicator:
@@ -207,6 +209,22 @@ class Replicator:
                 own = tuple(ShardDigest(copy.number, copy.shard.committed_context, empty_hash) for copy in stored)
                 for call in self.on_full_replica_digest:
                     call(Digest(0, own, is_answer=True))
+
+    async def merge_all_replicas(self, number: int, timeout_s: float) -> None:
+        """Fetch what any replica has of an open shard. While it moves, the first to answer may still be empty."""
+        if self.machine is None:
+            return
+        copy = self.copies[number]
+        self.perform(self.machine.ask_replicas(number))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(DIGEST_S):
+                while copy.asked:
+                    await self.wait_for_message()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                for node in copy.replicas:
+                    while node not in copy.synchronised and copy.lacks(node):
+                        await self.wait_for_message()
 
     async def wait_for_message(self) -> None:
         """Wait for the next message of any node."""

@@ -100,11 +100,17 @@ class DiskHistory:
             self._marker = replace(self._marker, partners=tuple(latest[:MAX_PARTNERS]))
             self._store()
 
-    def misses_replica(self, shard: int, candidates: Sequence[PlacementCandidate]) -> bool:
-        """Whether a node is away that may have dots of this one in a shard, which no node that is up has."""
+    def misses_replica(
+        self, shard: int, candidates: Sequence[PlacementCandidate], chosen: Sequence[PlacementCandidate]
+    ) -> bool:
+        """Whether a node is away that may have dots of this one in a shard, which no node that is up has.
+
+        The shard may have been placed on all ``candidates``, or on those ``chosen`` for their machines.
+        """
         up = {candidate.node: candidate for candidate in candidates}
         away = [candidate for candidate in self.former if candidate.node not in up]
-        return bool(away) and any(node not in up for node in Placement((*candidates, *away)).replicas(shard))
+        replicas = (node for nodes in (candidates, chosen) for node in Placement((*nodes, *away)).replicas(shard))
+        return bool(away) and any(node not in up for node in replicas)
 
     @property
     def may_write_fresh(self) -> bool:

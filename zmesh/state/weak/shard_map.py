@@ -9,9 +9,10 @@ from zmesh.base.model import NodeStatus
 from zmesh.base.records import NodeRecord
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
+from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.protocol.anti_entropy import NOBODY
 from zmesh.state.protocol.crdt import shard_of
-from zmesh.state.protocol.placement import Epoch, Placement, PlacementCandidate
+from zmesh.state.protocol.placement import MIN_NODES, Epoch, MachineIds, Placement, PlacementCandidate, one_per_machine
 from zmesh.state.weak.access_check import WeakAccessCheck
 
 ReplicasByShard = Sequence[tuple[str, ...]]  # by shard number: the names of its replicas
@@ -23,6 +24,9 @@ class ShardMap:
     The map follows the placement epoch that all nodes agree on. Before the first epoch, it places the shards on the
     nodes that the registry lists as up. While a shard moves, both its present and its previous replicas store it. If
     all of those are down, fallback replicas accept its writes until one returns.
+
+    Without an epoch, earlier versions place the shards on all nodes instead of one per machine. Such a node can join at
+    any time, so the replicas that it expects keep their copies, as previous replicas.
     """
 
     def __init__(self, own: str, registry: Registry, access_check: WeakAccessCheck) -> None:
@@ -30,10 +34,12 @@ class ShardMap:
         self._registry = registry
         self._access_check = access_check
         self._placement = Placement()
+        self._previous_placement = Placement()
         self.epoch: Epoch | None = None
         self.is_leaving = False  # then this node is no fallback replica
         # The result of the last ``update``:
         self.candidates: list[PlacementCandidate] = []
+        self.chosen: tuple[PlacementCandidate, ...] = ()  # by ``choose``
         self.replicas: ReplicasByShard = ()
         self.previous_replicas: ReplicasByShard = ()  # empty unless shards are moving
         self.fallback_replicas: Mapping[int, tuple[str, ...]] = NOBODY
@@ -52,6 +58,21 @@ class ShardMap:
             records = [record for record in records if not is_ephemeral(record.certificate)] or records
         return [PlacementCandidate(record.node_id, record.zone) for record in records]
 
+    def machine_ids(self) -> MachineIds:
+        return {record.node_id: record.machine for record in self._registry.records_up()}
+
+    def choose(self, candidates: Sequence[PlacementCandidate]) -> tuple[PlacementCandidate, ...]:
+        """The candidates that get shards where no epoch decides it. All nodes must make the same choice."""
+        return one_per_machine(candidates, self.machine_ids()) if self._all_place_by_machine() else tuple(candidates)
+
+    def _all_place_by_machine(self) -> bool:
+        return all(record.places_by_machine for record in self._eligible_records())
+
+    def has_spare_nodes(self) -> bool:
+        """Whether an epoch would leave out some candidates, because they share a machine with others."""
+        candidates = self.find_candidates()
+        return len(one_per_machine(candidates, self.machine_ids())) < len(candidates)
+
     def is_any_disk_up(self) -> bool:
         """Whether a node is up that may store shards, and is not on an ephemeral machine."""
         return not all(is_ephemeral(record.certificate) for record in self._eligible_records())
@@ -68,6 +89,18 @@ class ShardMap:
     def is_up(self, node_id: str) -> bool:
         """Whether the registry lists a node as up. Silent nodes are not."""
         return any(record.node_id == node_id for record in self._registry.records_up())
+
+    def may_answer(self, node_id: str) -> bool:
+        """Whether a replica is up, or is about to be replaced."""
+        return self.is_up(node_id) or node_id in self.replaceable_replicas()
+
+    def replaceable_replicas(self) -> list[str]:
+        """Of only two replicas, those that are down while another node of their machine is up."""
+        replicas = (self.epoch.before or self.epoch.nodes) if self.epoch else ()
+        if len(replicas) != MIN_NODES or not self._all_place_by_machine():
+            return []
+        spares = [machine_of(each.node) for each in self.candidates if each not in replicas]
+        return [node for node, _ in replicas if machine_of(node) in spares and not self.is_up(node)]
 
     def is_any_silent(self) -> bool:
         """Whether a node other than a client is silent. It may return at any time."""
@@ -112,28 +145,30 @@ class ShardMap:
     def update(self, *, force: bool = False) -> bool:
         """Compute the map again if the candidates have changed. Returns whether it was computed."""
         candidates = self.find_candidates()
-        if not force and candidates == self.candidates:
+        chosen = self.choose(candidates)
+        if not force and (candidates, chosen) == (self.candidates, self.chosen):
             return False
         self.candidates = candidates
-        epoch = self.epoch
-        if epoch is None:
-            self._placement.move_to(candidates)
+        self.chosen = chosen
+        if self.epoch is None:
+            self._placement.move_to(chosen)
+            before = tuple(candidates) if len(chosen) < len(candidates) else ()
+        else:
+            before = self.epoch.before
+        self._previous_placement.move_to(before)
         self.replicas = self._placement.all_replicas()
-        if epoch is not None:
-            self.previous_replicas = Placement(epoch.before).all_replicas() if epoch.before else ()
+        self.previous_replicas = self._previous_placement.all_replicas() if before else ()
+        if self.epoch is not None:
             staying = [each for each in candidates if not (self.is_leaving and each.node == self._own)]
-            self.fallback_replicas = choose_fallback_replicas(staying, self.replicas, self.previous_replicas)
+            self.fallback_replicas = self._choose_fallback_replicas(staying)
         pairs = zip_longest(self.replicas, self.previous_replicas, fillvalue=())
         self._present_and_previous = [(*present, *previous) for present, previous in pairs]
         return True
 
-
-def choose_fallback_replicas(
-    candidates: Sequence[PlacementCandidate], replicas: ReplicasByShard, previous: ReplicasByShard
-) -> dict[int, tuple[str, ...]]:
-    """For each shard whose replicas are all down, the candidates that take it over."""
-    up = {candidate.node for candidate in candidates}
-    pairs = zip_longest(replicas, previous, fillvalue=())
-    orphaned = [number for number, groups in enumerate(pairs) if up.isdisjoint(chain(*groups))]
-    placement = Placement(candidates if orphaned else ())
-    return {number: placement.replicas(number) for number in orphaned}
+    def _choose_fallback_replicas(self, candidates: Sequence[PlacementCandidate]) -> dict[int, tuple[str, ...]]:
+        """For each shard whose replicas are all down, the candidates that take it over."""
+        up = {candidate.node for candidate in candidates}
+        pairs = zip_longest(self.replicas, self.previous_replicas, fillvalue=())
+        orphaned = [number for number, groups in enumerate(pairs) if up.isdisjoint(chain(*groups))]
+        placement = Placement(self.choose(candidates) if orphaned else ())
+        return {number: placement.replicas(number) for number in orphaned}

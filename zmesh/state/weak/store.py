@@ -180,12 +180,13 @@ class WeakStore:
         self._recovery.open(disk)
         if disk.shards or disk.last_counters:
             self._restarting_until = self._clock() + FIRST_S
+        self.epochs.start()
+        await self.epochs.wait_for_lookup()
         self.replicator.open(machine, disk)
         self._apply_rights()
         self.replicator.update_placement(force=True)
         for check, spacing_s in self._periodic_checks():
             self._timers.add(check, spacing_s)
-        self.epochs.start()
         early = self._early
         self._early = []
         for node_id, payload in early:
@@ -264,6 +265,10 @@ class WeakStore:
             self.access_check.check(Act.READ, key)
         await self.open()
         shard = self.shard(use)
+        if not use.was_read:
+            if self.shard_map.previous_replicas:
+                await self.replicator.merge_all_replicas(use.number, FIRST_S)
+            use.was_read = True
         if self._is_client and not use.is_synchronised and not await use.wait_until_synchronised(CLIENT_S):
             raise MinorityPartition(
                 f"no replica of this key responded within {CLIENT_S:g} s: start a node that stores it, or try again"

@@ -16,7 +16,17 @@ from zmesh.state.weak.access_check import WeakAccessCheck
 class ShardUse:
     """The handle through which users on this node reach one shard. Shared values keep it, to skip the lookup."""
 
-    __slots__ = ("is_synchronised", "is_touched", "number", "shard", "synchronised", "used_at", "watchers", "writable")
+    __slots__ = (
+        "is_synchronised",
+        "is_touched",
+        "number",
+        "shard",
+        "synchronised",
+        "used_at",
+        "was_read",
+        "watchers",
+        "writable",
+    )
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -26,6 +36,7 @@ class ShardUse:
         self.used_at = 0.0
         self.watchers = 0  # watches, which keep the shard in use
         self.is_synchronised = False  # another node's copy has been merged into this one
+        self.was_read = False  # only the first reader of a copy asks all replicas
         self.synchronised: asyncio.Event = asyncio.Event()
 
     async def wait_until_synchronised(self, timeout_s: float) -> bool:
@@ -41,6 +52,7 @@ class ShardUse:
         self.shard = None
         self.writable = None
         self.is_synchronised = False
+        self.was_read = False
         self.synchronised.clear()
 
 

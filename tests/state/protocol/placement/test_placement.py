@@ -20,6 +20,7 @@ from zmesh.state.protocol.placement import (
     PlacementCandidate,
     QuorumTally,
     majority,
+    one_per_machine,
 )
 
 NODES = st.dictionaries(st.integers(0, 15).map("n{}".format), st.sampled_from(["", "east", "west", "north"]))
@@ -126,7 +127,7 @@ def test_the_only_replica_that_is_left_asks_the_others_for_what_they_acknowledge
     assert not progress.is_done  # b and c may have acknowledged something without it
     assert progress.synchronised(0, "b", 7)
     assert MoveProgress("a", 7, [(("a", "b"), ("a",))]).is_done  # both have acknowledged everything
-    assert MoveProgress("a", 7, [(THREE, ("a", "b"))]).is_done  # both are asked from now on
+    assert not MoveProgress("a", 7, [(THREE, ("a", "b"))]).is_done  # the next move may leave only this one
 
 
 def test_one_of_two_old_replicas_is_enough_for_a_new_one() -> None:
@@ -163,3 +164,43 @@ def test_nothing_moves_early_where_that_helps_nobody() -> None:
     epoch = Epoch(1, FOUR)
     assert planner.next_epoch(0.0, epoch, without("c", "d"), {}) is None  # the old replicas are gone already
     assert planner.next_epoch(0.0, epoch, FOUR, {}, ["b", "c", "d"]) is None  # one node would be no replacement
+
+
+# -- machines ----------------------------------------------------------------------------------------------------------
+
+
+def located(layout: str) -> tuple[tuple[PlacementCandidate, ...], dict[str, str]]:
+    """The candidates and machine ids of a layout, in which "|" separates the computers."""
+    ids = {node: f"id{number}" for number, nodes in enumerate(layout.split("|")) for node in nodes.split()}
+    return tuple(map(PlacementCandidate, sorted(ids))), ids
+
+
+@pytest.mark.parametrize(
+    ("layout", "expected"),
+    [
+        ("a a/store | b/worker-1 b | c/worker-1 c/store", "a b c/store"),
+        ("a a/2 a/3 | b b/2", "a b"),
+        ("a/2 api web | b | c", "api b c"),  # the founder's nodes may have any name
+        ("a | a/2 | b", "a b"),  # two containers share a home directory
+        ("a a/2 a/3 api", "a a/2 a/3 api"),
+        ("a a/2 b b/2 c", "a b c"),
+    ],
+)
+def test_each_machine_has_one_replica_unless_it_is_alone(layout: str, expected: str) -> None:
+    assert [each.node for each in one_per_machine(*located(layout))] == expected.split()
+
+
+def test_an_epoch_of_an_earlier_version_is_moved_and_keeps_its_zones() -> None:
+    nodes, ids = located("a a/2 | b | c | d")
+    nodes = tuple(each._replace(zone="west" if each.node == "d" else "east") for each in nodes)
+    following = EpochPlanner(SETTINGS).next_epoch(0.0, Epoch(1, nodes), nodes, {}, machine_ids=ids)
+    assert following == Epoch(2, (nodes[0], *nodes[2:]), nodes)
+
+
+def test_another_node_of_its_machine_replaces_a_replica_only_after_the_wait_for_a_restart() -> None:
+    planner = EpochPlanner(SETTINGS)
+    epoch = Epoch(1, located("web | b | c")[0])
+    for now, layout in ((0.0, "api web | b | c"), (5.0, "api web | b | c"), (6.0, "api | b | c")):
+        up, ids = located(layout)
+        assert planner.next_epoch(now, epoch, up, {}, machine_ids=ids) is None
+    assert planner.next_epoch(6.0 + SETTINGS.gone_s, epoch, up, {}, machine_ids=ids) == Epoch(2, up, epoch.nodes)
