@@ -476,7 +476,7 @@ class Host:
     def power_off(self) -> None:
         """Switch the machine off, with all its hosts. Peers learn nothing, and unsynced writes may be lost."""
         for host in self.world.machine(self.name):
-            Host._lose_power(host)
+            host._lose_power()
 
     def _lose_power(self) -> None:
         if self._disk is not None:

@@ -1,6 +1,6 @@
 """The weak store: shards of CRDTs that any node can write, and that converge by anti-entropy.
 
-Each shard is stored on three nodes, its *replicas*. Any other node that uses the shard keeps a temporary copy. A write
+Each shard is stored on three machines, by its *replicas*. Any other node that uses it keeps a temporary copy. A write
 changes the local copy in memory, is committed to the disk with the other writes of the next milliseconds, and only then
 is sent to the other copies. Copies also compare digests periodically, which repairs whatever was lost. The algorithms
 are in ``state/protocol``; this package connects them to the network, the disk and the mesh's policy.
