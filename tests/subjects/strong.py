@@ -421,7 +421,7 @@ class MachinesStrongSubject(StrongSubject):
         StrongSubject.settings,
         subject="strong-machines",
         nodes=3,
-        fault_s=30.0,
+        fault_s=25.0,
         faults_per_minute=15.0,
         draws=(*StrongSubject.settings.draws, Draw("power_off", 1, (12.0, 25.0)), Draw("kill", 1, (10.0, 20.0))),
     )

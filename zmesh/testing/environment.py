@@ -443,8 +443,10 @@ class ControlProcess(MachineProcess):
         self.node_id = host.identity
         self.rulings = rulings
         record = make_record(self.node_id, incarnation, host.address)
-        machine = host.world.machine(host.name)[0].address
-        self.record = replace(record, machine=machine, client=client, zone=zone, sparse_heartbeats=True)
+        first = host.world.machine(host.name)[0]
+        if first is not host:
+            record = replace(record, machine=first.address)
+        self.record = replace(record, client=client, zone=zone, sparse_heartbeats=True)
         own = Alive(contact_of(self.record), 0, self.record.version, b"", b"")
         signer = SimulatedSigner(SimulatedSignatures(), self.node_id)
         rng = host.random("membership")

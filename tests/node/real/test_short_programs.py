@@ -174,7 +174,7 @@ async def test_a_node_that_leaves_hands_over_to_new_nodes_what_it_alone_holds(
         "zmesh.state.weak.placement_epochs.EpochFollower.hand_over_to_last", lambda *_: asyncio.sleep(0)
     )
     if is_ablated:
-        monkeypatch.setattr(shard_map.ShardMap, "_choose_fallback_replicas", lambda *_: {})
+        monkeypatch.setattr(shard_map.ShardMap, "choose_fallback_replicas", lambda *_: {})
     async with Mesh(home) as mesh:
         async with zmesh.AgentNetwork(config(home, "a")) as a:
             await a.state.put("plan", b"", consistency=ConsistencyLevel.QUORUM, timeout_s=PATIENCE_S)

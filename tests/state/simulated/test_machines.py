@@ -11,7 +11,7 @@ import zmesh
 from tests.subjects.strong import MachinesStrongSubject
 from tests.support.directed import DirectedMesh, DirectedNode, directed
 from zmesh.node.network import node_of
-from zmesh.testing import draw_scenario, run_trial
+from zmesh.testing import Fault, draw_scenario, run_trial
 
 QUORUM = zmesh.ConsistencyLevel.QUORUM
 EVENTUAL = zmesh.ConsistencyLevel.EVENTUAL
@@ -129,3 +129,12 @@ def test_histories_stay_linearizable_while_machines_fail() -> None:
     scenario = draw_scenario(MachinesStrongSubject.settings, 1)
     assert any(fault.kind == "power_off" for fault in scenario.faults)
     assert run_trial(scenario, MachinesStrongSubject).failure == ""
+
+
+@pytest.mark.parametrize("kind", ["power_off", "partition"])
+@directed
+async def test_a_drawn_fault_affects_all_processes_of_a_machine(mesh: DirectedMesh, kind: str) -> None:
+    a, *_ = await start(mesh, "a b b/2")
+    assert len({record.machine for record in a.network.registry.records_up()}) == 2
+    mesh.injector.schedule((Fault(kind, mesh.now, 60.0, ("b",)),))
+    await mesh.until(lambda: len(a.network.registry.records_up()) == 1, 10.0)

@@ -160,12 +160,12 @@ class ShardMap:
         self.previous_replicas = self._previous_placement.all_replicas() if before else ()
         if self.epoch is not None:
             staying = [each for each in candidates if not (self.is_leaving and each.node == self._own)]
-            self.fallback_replicas = self._choose_fallback_replicas(staying)
+            self.fallback_replicas = self.choose_fallback_replicas(staying)
         pairs = zip_longest(self.replicas, self.previous_replicas, fillvalue=())
         self._present_and_previous = [(*present, *previous) for present, previous in pairs]
         return True
 
-    def _choose_fallback_replicas(self, candidates: Sequence[PlacementCandidate]) -> dict[int, tuple[str, ...]]:
+    def choose_fallback_replicas(self, candidates: Sequence[PlacementCandidate]) -> dict[int, tuple[str, ...]]:
         """For each shard whose replicas are all down, the candidates that take it over."""
         up = {candidate.node for candidate in candidates}
         pairs = zip_longest(self.replicas, self.previous_replicas, fillvalue=())
