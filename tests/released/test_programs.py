@@ -91,7 +91,11 @@ async def test_a_released_program_prints_the_same_today(tmp_path, commit):
 
 @pytest.mark.parametrize("commit", COMMITS_WITH_JOBS)
 @in_loop
-async def test_a_worker_can_be_upgraded_in_the_middle_of_a_job(tmp_path, commit):
+async def test_a_worker_can_be_upgraded_in_the_middle_of_a_job(tmp_path, commit, monkeypatch):
+    # This program crashes in a loop over a set. The order that a released worker had with a random seed is lost, so
+    # the job would be blocked until an operator lets it continue, as docs/upgrading.md says.
+    if commit == "24b7f1a7":
+        monkeypatch.setenv("PYTHONHASHSEED", "7")
     release = source_of(commit, tmp_path)
     await check_program(commit, tmp_path, client=release, first_worker=release, second_worker=ROOT)
 
