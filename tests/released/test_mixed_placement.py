@@ -32,6 +32,12 @@ async def main(home, name, settings):
         if command in ("read", "write"):
             values = await asyncio.gather(*(second.state.get(key, **QUORUM) for key in KEYS))
             return sorted({each.data.decode() if each else "lost" for each in values})
+        if command == "write-eventual":
+            await asyncio.gather(*(second.state.put(key, value.encode()) for key in KEYS))
+            await second.state.flushed()
+        if command.endswith("-eventual"):
+            values = await asyncio.gather(*map(second.state.get, KEYS))
+            return sorted({each.data.decode() if each else "lost" for each in values})
         if command == "replicas":
             epoch = node_of(second).state_host.weak.shard_map.epoch
             return [each.node for each in (*epoch.nodes, *epoch.before)]
@@ -118,6 +124,29 @@ async def test_a_rolling_upgrade_spreads_replicas_over_machines_without_a_stale_
                 await write_and_read_everywhere(late, a)
             await c.kill()
             await write_and_read_everywhere(late, a, b)
+    finally:
+        for machine in machines:
+            await machine.kill()
+
+
+@pytest.mark.slow
+@in_loop
+async def test_a_released_node_shares_values_with_a_mesh_that_has_no_epoch(tmp_path: Path):
+    released = source_of("991073b9", tmp_path)
+    a, b, c, late = machines = [MachineProgram(tmp_path / name) for name in ("a", "b", "c", "late")]
+    try:
+        async with asyncio.timeout(2 * PATIENCE_S):
+            await a.start(ROOT)
+            for machine in (b, c):
+                await machine.start(ROOT, join=await a.ask("invite"))
+            await a.wait_for("nodes", 6)
+            await a.ask("write-eventual first")
+            await late.start(released, join=await a.ask("invite"))
+            await late.wait_for("read-eventual", ["first"])
+            await late.ask("write-eventual second")
+            await b.wait_for("read-eventual", ["second"])
+            await late.kill()
+            await c.wait_for("read-eventual", ["second"])
     finally:
         for machine in machines:
             await machine.kill()

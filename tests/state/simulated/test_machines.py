@@ -81,6 +81,9 @@ async def test_workers_that_start_together_read_all_values_and_move_nothing(mesh
     a, _ = await start(mesh, "a b")
     await write(a, b"kept")
     workers = await start(mesh, "b/2 b/3 b/4 b/5")
+    store = (await workers[0].call(node_of, workers[0].network)).state_host.weak
+    await workers[0].call(store.open)
+    assert not store.copies, "a worker must not act as a replica before it has read the epoch"
     assert await asyncio.gather(*(read(node, EVENTUAL) for node in workers)) == [{b"kept"}] * 4
     await asyncio.sleep(4.0)
     assert await wait_for_replicas(mesh, a, "a", "b") == 1
@@ -111,6 +114,31 @@ async def test_fewer_than_three_machines_tolerate_the_end_of_a_process(
         await nodes[stopped].leave()
     nodes[stopped].host.kill()
     assert await read(nodes[-1]) == {b"kept"}
+
+
+@pytest.mark.parametrize(
+    ("names", "killed", "expected"),
+    [("a a/2 b b/2", "b", ["b"]), ("a a/2 b", "b", []), ("a b b/2 c", "b", []), ("a b b/2 a/2", "a/2", [])],
+)
+@directed
+async def test_only_one_of_two_replicas_is_replaced_at_once_and_only_on_its_machine(
+    mesh: DirectedMesh, names: str, killed: str, expected: list[str]
+) -> None:
+    a, *_ = await start(mesh, names)
+    await write(a, b"kept")
+    shards = (await a.call(node_of, a.network)).state_host.weak.shard_map
+    mesh.kill(killed)
+    await mesh.until(lambda: not shards.is_up(killed), 5.0)
+    assert shards.replaceable_replicas() == expected
+
+
+@directed
+async def test_machines_with_one_node_each_have_no_extra_replicas_to_ask(mesh: DirectedMesh) -> None:
+    a, _ = await start(mesh, "a b")
+    await write(a, b"kept", EVENTUAL)
+    shards = (await a.call(node_of, a.network)).state_host.weak.shard_map
+    assert not shards.previous_replicas
+    assert not shards.has_spare_nodes()
 
 
 @pytest.mark.slow
