@@ -155,6 +155,23 @@ class Step:
         return None
 
     @property
+    def fingerprint(self) -> bytes:
+        """What tells apart concurrent steps with one id: those arguments that are data, and a lambda's variables."""
+        if self.id is None:
+            return b""
+        function: Any = self.call.func
+        values = [*self.call.args, *self.call.keywords.values()]
+        if inspect.isfunction(function) and not values:
+            values += function.__defaults__ or ()
+            with suppress(ValueError):  # a variable has no value yet
+                values += [cell.cell_contents for cell in function.__closure__ or ()]
+        forms = []
+        for value in values:
+            with suppress(Mismatch):
+                forms.append(canonical(value))
+        return b"".join(forms)
+
+    @property
     def legacy_identity(self) -> bytes | None:
         """The identity in formats 3 and 4, which know neither modules nor defaults; None if it has none."""
         with suppress(Mismatch):

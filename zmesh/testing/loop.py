@@ -42,6 +42,7 @@ class VirtualLoop(_Loop):
 
     def __init__(self, clock: Callable[[], float], failed: Callable[[str, BaseException | None], None]) -> None:
         self.next_number = itertools.count(1).__next__
+        self.task_class = _Task  # for task factories
         self.context = contextvars.copy_context()  # of what is called from outside
         self._clock = clock
         self._failed = failed
@@ -168,7 +169,7 @@ class VirtualLoop(_Loop):
         self, coro: Coroutine[Any, Any, T], *, name: str | None = None, context: contextvars.Context | None = None
     ) -> asyncio.Task[T]:
         options = {"context": context or self._current_context()}
-        if self._task_factory is not None:
+        if self._task_factory is not None and not self._is_closed:
             task: asyncio.Task[T] = self._task_factory(self, coro, **options)
             if name is not None:
                 task.set_name(name)

@@ -7,17 +7,21 @@ program. So all runs of a program have the same outcomes in the same order, wher
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import dataclasses
 import datetime
 import random
 import zlib
 from collections import Counter, namedtuple
+from contextlib import suppress
 from itertools import count
 
 import zmesh
 
 TIMER_S = 0.7  # of the sleeps and timeouts that expire
-LEAVES = ("step", "step", "step", "failing", "retried", "input", "sleep", "child", "identified", "default")
+THREAD_S = 0.03  # the longest that a thread takes
+LEAVES = ("step", "step", "agents", "failing", "retried", "input", "sleep", "child", "identified", "default")
+LEAVES += ("agents", "pool", "limited", "waited")
 BRANCHES = ("sequence", "loop", "gather", "completed", "race", "group", "timeout", "wait_for", "reminder", "nested")
 
 
@@ -43,11 +47,80 @@ def generate(seed):
     return Node("sequence", "root", (node(2), node(1), Node("step", "last")))
 
 
+def unrecorded(seconds, result=None):
+    """A future that takes time like I/O. Its timer is set outside of the job, so the history does not have it."""
+    loop = asyncio.get_running_loop()
+    future = loop.create_future()
+    contextvars.Context().run(loop.call_later, seconds, lambda: future.done() or future.set_result(result))
+    return future
+
+
+def simulate_threads():
+    """Let a thread of this simulated loop that returns a float take so many seconds, instead of none."""
+    loop = asyncio.get_running_loop()
+    run_at_once = loop.run_in_executor
+
+    def run(*arguments):
+        future = run_at_once(*arguments)
+        is_slow = future.exception() is None and isinstance(future.result(), float)
+        return unrecorded(future.result(), future.result()) if is_slow else future
+
+    loop.run_in_executor = run
+
+
 class Declined(Exception):
     def __init__(self, label):
         super().__init__(f"declined {label}")
         self.label = label
         self.node = Node("declined", label)
+
+
+async def wait(task, seconds):
+    done, _ = await asyncio.wait([task], timeout=seconds)
+    return bool(done)
+
+
+async def wait_for(task, seconds):
+    with suppress(TimeoutError):
+        await asyncio.wait_for(asyncio.shield(task), seconds)
+    return task.done()
+
+
+async def timeout(task, seconds):
+    with suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await asyncio.shield(task)
+    return task.done()
+
+
+async def as_completed(task, seconds):
+    with suppress(TimeoutError):
+        await next(asyncio.as_completed([task], timeout=seconds))
+    return task.done()
+
+
+async def sleep(task, seconds):
+    await asyncio.wait([task, asyncio.ensure_future(asyncio.sleep(seconds))], return_when=asyncio.FIRST_COMPLETED)
+    return task.done()
+
+
+async def call_later(task, seconds):
+    event = asyncio.Event()
+    task.add_done_callback(lambda _: event.set())
+    asyncio.get_running_loop().call_later(seconds, event.set)
+    await event.wait()
+    return task.done()
+
+
+async def poll(task, seconds):
+    for _ in range(50):
+        if not task.done():
+            await asyncio.sleep(seconds / 50)
+    return task.done()
+
+
+# Each waits for a task without abandoning it, and returns whether the task has ended in time.
+RACES = (wait, wait_for, timeout, as_completed, sleep, call_later, poll)
 
 
 class World:
@@ -56,6 +129,7 @@ class World:
     def __init__(self, seed):
         self.seed = seed
         self.program = generate(seed)
+        self.chance = random.Random(seed)  # it does not start again with the job
         self.opened = set()
         self.waiting = Counter()  # the steps that wait for the world, in the present process
         self.timers = 0  # in the present process
@@ -76,8 +150,7 @@ class World:
         waiting = self.waiting
         waiting[label] += 1
         try:
-            # A timer that expired after the last recorded outcome runs again after a crash, and must win again.
-            while label not in self.opened or self.timers:  # noqa: ASYNC110  # the test has another event loop
+            while label not in self.opened:  # noqa: ASYNC110  # the test has another event loop
                 await asyncio.sleep(0.05)
         finally:
             waiting[label] -= 1
@@ -185,6 +258,56 @@ def functions_of(worlds, version):  # noqa: C901  # each version needs definitio
             job = await (spawn(label=label, seed=self.seed) if is_new else spawn(self.seed, label))
             self.saw(await job.result())
 
+        def thread(self):
+            return asyncio.to_thread(self.world.chance.uniform, 0, THREAD_S)
+
+        async def ask(self, label):
+            """All tasks use one id, and reach it in an order that differs in each attempt."""
+            await self.thread()
+            reply = await self.context.step_with(id="model")(renamed_act, self.seed, label)
+            assert reply == label
+            self.saw(reply)
+
+        async def agents(self, _node, label):
+            async def agent(name):
+                await unrecorded(self.world.chance.uniform(0, THREAD_S))
+                await asyncio.create_task(self.ask(f"{label} {name}"))
+
+            await asyncio.gather(agent("a"), agent("b"))
+
+        async def pool(self, _node, label):
+            items = list("abc")
+
+            async def work():
+                await self.thread()
+                while items:
+                    await self.ask(f"{label} {items.pop()}")
+
+            await asyncio.gather(work(), work())
+
+        async def limited(self, _node, label):
+            """``as_completed`` decides which of these coroutines gets the lock first."""
+            lock = asyncio.Lock()
+            tasks = []
+
+            async def work(name):
+                tasks.append(asyncio.current_task())
+                async with lock:
+                    await self.step(None, f"{label} {name}")
+
+            try:
+                for each in asyncio.as_completed([work(name) for name in "ab"]):
+                    await each
+            finally:
+                for task in tasks:
+                    task.cancel()
+
+        async def waited(self, _node, label):
+            tasks = [asyncio.ensure_future(self.context.step(str, f"{label} {name}")) for name in "abcd"]
+            done, _ = await asyncio.wait(tasks)
+            order = " ".join(task.result() for task in done)
+            self.saw(await self.context.step(renamed_act, self.seed, order))
+
         async def timer(self, label, wait):
             """The world stands still while a timer runs, so that it has no rival."""
             await self.step(None, f"{label} armed")
@@ -254,8 +377,8 @@ def functions_of(worlds, version):  # noqa: C901  # each version needs definitio
 
             async def wait():
                 started.append(asyncio.ensure_future(self.step(None, f"{label} slow")))
-                done, _ = await asyncio.wait(started, timeout=TIMER_S)
-                self.trace.append(f"{label} {len(done)}")
+                race = random.Random(f"{self.seed} {label}").choice(RACES)
+                self.trace.append(f"{label} {await race(started[0], TIMER_S)}")
 
             try:
                 await self.timer(label, wait)

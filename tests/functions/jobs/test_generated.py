@@ -8,7 +8,7 @@ from functools import cache, partial
 
 import pytest
 
-from tests.functions.jobs.programs import BRANCHES, LEAVES, Node, World, functions_of
+from tests.functions.jobs.programs import BRANCHES, LEAVES, Node, World, functions_of, simulate_threads
 from tests.functions.jobs.test_resuming import nodes_of, serve, spawn
 from tests.support.directed import directed
 from zmesh import JobState
@@ -36,6 +36,7 @@ class Trial:
 
     async def serve(self):
         program, child = functions_of(self.worlds, self.version)
+        await self.worker.call(simulate_threads)
         await serve(self.worker, child)
         await serve(self.worker, program)
         return program

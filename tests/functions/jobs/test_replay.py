@@ -127,8 +127,8 @@ async def test_of_two_nested_timeouts_the_same_one_expires_at_once(rig):
     await rig.start(job)
     await asyncio.sleep(11.0)
     await rig.restart()
-    assert "call_at" not in await rig.worker.call(lambda: vars(asyncio.get_running_loop()))
     assert (await rig.finish(), rig.effects) == ("yes", ["slow", "outer"])
+    assert "call_at" not in await rig.worker.call(lambda: vars(asyncio.get_running_loop()))
 
 
 @on_rig
@@ -204,7 +204,7 @@ async def test_a_loop_that_polls_a_task_repeats_no_step(rig, is_recorded):
     await rig.until(JobState.ASKING)
     await rig.restart()
     await asyncio.sleep(5.0)
-    assert (await rig.do("status")).state is (JobState.ASKING if is_recorded else JobState.BLOCKED)
+    assert (await rig.do("status")).state is JobState.ASKING
     assert rig.effects == ["paid", f"{counts[0]} polls"]
 
 
@@ -450,12 +450,9 @@ async def test_calls_that_look_alike_but_have_different_identities_keep_their_ow
     assert (await rig.finish(), rig.effects) == ("Context NoneType yes", ["Context", "NoneType"])
 
 
-@pytest.mark.parametrize(
-    ("before_s", "after_s", "state"),
-    [(9, 5, JobState.ASKING), (1, 0.5, JobState.ASKING), (9, 1, JobState.BLOCKED), (1, 9, JobState.BLOCKED)],
-)
+@pytest.mark.parametrize(("before_s", "after_s"), [(9, 5), (1, 0.5), (9, 1), (1, 9)])
 @on_rig
-async def test_a_changed_timeout_blocks_only_the_jobs_for_which_it_decides_otherwise(rig, before_s, after_s, state):
+async def test_a_changed_timeout_decides_as_the_recorded_one_did(rig, before_s, after_s):
     def version(timeout_s):
         async def job(context: zmesh.Context) -> str:
             try:
@@ -470,7 +467,7 @@ async def test_a_changed_timeout_blocks_only_the_jobs_for_which_it_decides_other
     await rig.until(JobState.ASKING)
     await rig.restart(version(after_s))
     await asyncio.sleep(20.0)
-    assert ((await rig.do("status")).state, rig.effects) == (state, ["paid" if before_s > 2 else "declined"])
+    assert (await rig.finish(), rig.effects) == ("yes", ["paid" if before_s > 2 else "declined"])
 
 
 numbers = itertools.count()

@@ -6,7 +6,6 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
@@ -28,7 +27,7 @@ from zmesh.functions.jobs.replay.arguments import JOB_DEFAULTS, fix_arguments
 from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, AttemptContext, WorkerContext
 from zmesh.functions.jobs.replay.errors import UnrecordedValue
 from zmesh.functions.jobs.replay.history import MAX_LABEL_CHARS, settled_children
-from zmesh.functions.jobs.replay.lifecycle import AttemptState, ContainedTasks
+from zmesh.functions.jobs.replay.lifecycle import AttemptState
 from zmesh.functions.jobs.replay.names import child_identity
 from zmesh.functions.jobs.replay.operations import (
     MAX_TEXT_CHARS,
@@ -43,7 +42,8 @@ from zmesh.functions.jobs.replay.operations import (
     is_store_outage,
     thread_waiting,
 )
-from zmesh.functions.jobs.replay.scope import SCOPE, Scope
+from zmesh.functions.jobs.replay.scope import SCOPE, Scope, Work
+from zmesh.functions.jobs.replay.tasks import LoopHooks
 from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, encode_result
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, delete_all
 from zmesh.functions.jobs.status import JobState
@@ -225,7 +225,7 @@ class Execution(JobInvocation):
             RUNNING_JOB.set(self)
             self._log.capture()
             try:
-                with root.entered(), ContainedTasks.of(self._lifecycle.loop):
+                with root.entered(), LoopHooks.of(self._lifecycle.loop):
                     returned = await server.run_job(self, arguments)
             except Exception:
                 await self._let_steps_finish(root)
@@ -526,7 +526,7 @@ class Execution(JobInvocation):
         return self._root
 
     def key(self, name: str) -> str:
-        return self._scope().next_key(b"key " + name.encode(errors="replace"))
+        return self._scope().take_key(name)
 
     def step(self, step: Step) -> Coroutine[Any, Any, Any]:
         return self._scope().start(StepOperation(self, step))
@@ -547,7 +547,13 @@ class Execution(JobInvocation):
             job_id = scope.next_key(child_identity(function, payload))
         else:
             identity = f"id {function}/{job_id}".encode()
-        operation = SpawnOperation(function, identity, spelling, partial(store_job, job_id, payload), limit_s)
+
+        def store(operation: Work) -> Awaitable[tuple[str, bool]]:
+            if spelling is not None and operation.is_shared:  # the order of the calls may differ in each attempt
+                return store_job(scope.key_for(child_identity(function, payload), operation), payload)
+            return store_job(job_id, payload)
+
+        operation = SpawnOperation(function, identity, spelling, store, limit_s)
         child: tuple[str, bool] = await scope.start(operation)
         return child
 

@@ -1,50 +1,58 @@
-"""The time of a scope, and asyncio's timers while the scope is replayed.
+"""``ScopeClock``: the time of a scope, and when its code sees that a timer has expired or a thread has returned.
 
-``asyncio.timeout``, ``wait_for``, ``wait`` and ``sleep`` decide a job's path just as its steps do. A replay delivers in
-milliseconds what took days, so their timers must follow the recorded time instead of the real one. Otherwise a timeout
-of a day would have to pass again after each restart, and of two nested timeouts the wrong one could expire.
+Such a *wakeup* decides a job's path just as the outcome of a step does. So the clock logs wakeups for the history, and
+a replay repeats exactly those, at the same places, without waiting for any timer.
 
-asyncio has no hook for timers. So the loop's ``call_at`` and ``call_later`` are wrapped for as long as a replay is in
-progress on it. The wrapper touches only the timers that asyncio itself sets for a scope that is being replayed.
+A history may not fit: formats before 6 have no wakeups, and a deploy may add or move one. The replay is then
+*approximate*. Its timers follow the recorded time, and its threads the real one.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextvars
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Container
 from heapq import heappop, heappush
 from itertools import count
 from typing import Any, Final
 
+from zmesh.functions.jobs.replay.wakeups import ANY_SOURCE, MAX_SOURCES, WakeupGroup, WakeupLog, WakeupSource
+
 MICROSECONDS: Final = 1_000_000  # per second
-TIMER_MODULES: Final = ("asyncio.timeouts", "asyncio.tasks", "asyncio.futures")  # of the callbacks that are replayed
-SLEEP_MODULE: Final = "asyncio.futures"  # of the callback of ``asyncio.sleep``; all others are timeouts
+# After an outcome, the code gets so many iterations of the event loop to react before it sees the next one. Each level
+# of ``gather``, ``wait`` or ``wait_for`` takes two on the way up, and a cancellation one on the way down.
+SETTLE_TICKS: Final = 24
+SLEEP: Final = "sleep"
+THREAD: Final = "thread"
+CALLBACK: Final = "callback"  # of ``call_later`` or ``call_at``. Any other function of a source is a timeout
 
-CLOCK: Final[contextvars.ContextVar[ScopeClock | None]] = contextvars.ContextVar("zmesh_job_clock", default=None)
 
+class Wakeup:
+    """A timer or a thread that the code waits for. The code cancels ``handle`` when it no longer does."""
 
-class _Timer:
-    """A timer of the job's code. Its owner cancels ``handle``, as that of any timer."""
+    __slots__ = ("call", "delay_us", "due_us", "handle", "has_fired", "is_alone", "is_due", "source")
 
-    __slots__ = ("call", "delay_us", "handle", "has_fired", "is_sleep")
+    handle: asyncio.TimerHandle | asyncio.Future[Any]
 
-    handle: asyncio.TimerHandle
-
-    def __init__(self, delay_s: float, call: Callable[[], object], *, is_sleep: bool) -> None:
-        self.delay_us = int(min(delay_s, 1e10) * MICROSECONDS)  # a delay may be infinite
+    def __init__(self, source: WakeupSource, delay_s: float, call: Callable[[], object], *, is_alone: bool) -> None:
+        self.source = source
+        self.delay_us = int(max(0.0, min(delay_s, 1e10)) * MICROSECONDS)  # a delay may be infinite
+        self.due_us = 0  # by the clock of a replay
         self.call = call
-        self.is_sleep = is_sleep
+        self.is_alone = is_alone  # the scope waits for nothing else, so this decides nothing and is not recorded
+        self.is_due = False  # in real time
         self.has_fired = False
 
     @property
     def is_pending(self) -> bool:
         return not (self.has_fired or self.handle.cancelled())
 
-    def fire(self) -> None:
-        if self.is_pending:
-            self.has_fired = True
+    @property
+    def can_fire(self) -> bool:
+        """A replay can skip the delay of a timer, but needs the result of a thread."""
+        return self.is_due or self.source.function != THREAD
+
+    def run(self) -> None:
+        if not self.handle.cancelled():
             self.call()
 
 
@@ -56,12 +64,24 @@ class ScopeClock:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.is_replaying = False
+        self.is_exact = False  # the replay fires only the recorded wakeups
+        self.is_closed = False
+        self.has_operations = False  # until then, wakeups need no time to settle
         self.has_waiting_operations = False  # they wait for the replay, whose duration must not make them time out
+        self.log: WakeupLog | None = None  # what the recorder has not taken yet
+        self.on_change: Callable[[], None] | None = None  # tells an exact replay to look again
         self._loop = loop
         self._origin = loop.time()
         self._last_us = 0
-        self._undated: list[_Timer] = []  # set since the clock has last moved
-        self._timers: list[tuple[int, int, _Timer]] = []  # a heap, by when they are due
+        self._wakeups: dict[WakeupSource, list[Wakeup]] = {}  # the pending ones, and some that no longer are
+        self._prune_at = MAX_SOURCES
+
+        self._due: list[Wakeup] = []
+        self._is_settling = False
+        self._is_outcome_waiting = False
+
+        self._undated: list[Wakeup] = []  # timers that were set since the replay has last moved the clock
+        self._timers: list[tuple[int, int, Wakeup]] = []  # a heap of those that follow the recorded time
         self._numbers = count()
 
     def now(self) -> int:
@@ -69,36 +89,150 @@ class ScopeClock:
         self._last_us = max(self._last_us + 1, real_us)
         return self._last_us
 
-    def begin_replay(self) -> None:
+    # -- pending wakeups -----------------------------------------------------------------------------------------------
+
+    def add(self, wakeup: Wakeup) -> None:
+        """Its owner calls ``on_due`` when its real time has come."""
+        if len(self._wakeups) > self._prune_at:
+            self._prune_at = MAX_SOURCES + 2 * len(self.pending())
+        self._wakeups[wakeup.source] = [*self.pending_of(wakeup.source), wakeup]
+        if self.is_replaying and wakeup.source.function != THREAD:
+            self._undated.append(wakeup)
+        self.note_change()
+
+    def pending_of(self, source: WakeupSource) -> list[Wakeup]:
+        pending = [wakeup for wakeup in self._wakeups.get(source, ()) if wakeup.is_pending]
+        if not pending:
+            self._wakeups.pop(source, None)
+        return pending
+
+    def pending(self) -> list[Wakeup]:
+        return [wakeup for source in list(self._wakeups) for wakeup in self.pending_of(source)]
+
+    @property
+    def has_pending(self) -> bool:
+        while self._wakeups:
+            if self.pending_of(next(reversed(self._wakeups))):
+                return True
+        return False
+
+    def note_change(self) -> None:
+        if self.is_exact and self.on_change is not None:
+            self.on_change()
+
+    def fire(self, wakeup: Wakeup) -> None:
+        if wakeup.is_pending:
+            wakeup.has_fired = True
+            self._loop.call_soon(wakeup.run)
+
+    def on_due(self, wakeup: Wakeup) -> None:
+        wakeup.is_due = True
+        if wakeup.is_alone or self.is_closed:
+            self.fire(wakeup)
+        elif not self.is_replaying:
+            self._due.append(wakeup)
+            self._settle(0)
+        elif self.is_exact:
+            self.note_change()
+        elif wakeup.source.function in (SLEEP, THREAD, CALLBACK) or not self.has_waiting_operations:
+            self.fire(wakeup)
+
+    # -- taking turns with outcomes ------------------------------------------------------------------------------------
+
+    async def make_room(self) -> None:
+        """Wait until the code has reacted to its wakeups, and hold further ones while it reacts to an outcome.
+
+        If it got both at nearly the same time, no order of the two would describe what it has seen.
+        """
+        self._is_outcome_waiting = True
+        try:
+            while self._is_settling:  # noqa: ASYNC110  # that takes a few iterations, and no time
+                await asyncio.sleep(0)
+        finally:
+            self._is_outcome_waiting = False
+            if self.has_pending:
+                self._settle(SETTLE_TICKS)
+
+    def _settle(self, ticks: int) -> None:
+        if not self._is_settling:
+            self._is_settling = True
+            self._loop.call_soon(self._count_down, ticks, False)
+
+    def _count_down(self, ticks: int, has_fired: bool) -> None:
+        if ticks:
+            self._loop.call_soon(self._count_down, ticks - 1, has_fired)
+        elif self._due and not (has_fired and self._is_outcome_waiting):
+            self._fire_due()
+            self._loop.call_soon(self._count_down, SETTLE_TICKS if self.has_operations else 0, True)
+        else:
+            self._is_settling = False
+
+    def _fire_due(self) -> None:
+        wakeups = [wakeup for wakeup in dict.fromkeys(self._due[:MAX_SOURCES]) if wakeup.is_pending]
+        del self._due[:MAX_SOURCES]
+        if wakeups:
+            self.log = self.log or WakeupLog()
+            self.log.add(WakeupGroup(self.now(), [(wakeup.source, wakeup.delay_us) for wakeup in wakeups]))
+        for wakeup in wakeups:
+            self.fire(wakeup)
+
+    # -- replaying -----------------------------------------------------------------------------------------------------
+
+    def begin_replay(self, on_change: Callable[[], None], *, is_exact: bool) -> None:
         self.is_replaying = True
-        _TimerHook.install(self._loop)
+        self.is_exact = is_exact
+        self.on_change = on_change
+
+    def approximate(self) -> bool:
+        """The code does not follow the recorded wakeups. Returns whether it may get further without them."""
+        if not self.is_exact:
+            return False
+        self._date_timers(self._last_us)
+        self.is_exact = False
+        pending = self.pending()
+        for wakeup in pending:
+            if wakeup.source.function != THREAD:
+                heappush(self._timers, (wakeup.due_us, next(self._numbers), wakeup))
+            if wakeup.is_due:
+                self.on_due(wakeup)
+        return bool(pending)
 
     def end_replay(self) -> None:
         """Let time pass again. Each timer gets the time that it had left at the end of the history."""
         if self.is_replaying:
-            self.is_replaying = False
-            _TimerHook.remove(self._loop)
-            self._origin = self._loop.time() - self._last_us / MICROSECONDS
             self._date_timers(self._last_us)
-            for due_us, _, timer in self._timers:
-                if timer.is_pending:
-                    self._loop.call_at(self._origin + due_us / MICROSECONDS, timer.fire)
             self._timers.clear()
+            self.is_replaying = False
+            self.is_exact = False
+            self._origin = self._loop.time() - self._last_us / MICROSECONDS
+            for wakeup in self.pending():
+                if wakeup.can_fire:
+                    self._loop.call_at(self._origin + wakeup.due_us / MICROSECONDS, self.on_due, wakeup)
 
     def note_begin(self, time_us: int) -> None:
         """An operation begins that first began at this time. The timers around it were set just before."""
         self._date_timers(max(time_us, self._last_us))
 
     def fire_next(self, until_us: int) -> bool:
-        """Move on to the first timer that is due until then, and fire it. Returns False if there is none."""
+        """Move on to the first timer that follows the recorded time, and fire it. False if none is due until then."""
         self._date_timers(self._last_us)
         while self._timers and self._timers[0][0] <= until_us:
             due_us, _, timer = heappop(self._timers)
             if timer.is_pending:
                 self._last_us = max(self._last_us, due_us)
-                timer.fire()
+                self.fire(timer)
                 return True
         return False
+
+    def next_among(self, sources: Container[WakeupSource], until_us: int) -> Wakeup | None:
+        """The wakeup of these sources that is due first."""
+        self._date_timers(self._last_us)
+        wanted = (
+            wakeup
+            for wakeup in self.pending()
+            if wakeup.can_fire and (wakeup.source in sources or (ANY_SOURCE in sources and wakeup.due_us <= until_us))
+        )
+        return min(wanted, key=lambda wakeup: wakeup.due_us, default=None)
 
     def move_to(self, time_us: int) -> None:
         self._date_timers(self._last_us)
@@ -106,7 +240,7 @@ class ScopeClock:
 
     def restart_at(self, time_us: int) -> None:
         """Move on, and give each timer its whole delay again, as a retry of the scope does."""
-        self._undated += [timer for _, _, timer in self._timers]
+        self._undated = [wakeup for wakeup in self.pending() if wakeup.source.function != THREAD]
         self._timers.clear()
         self._last_us = max(self._last_us, time_us)
         self._date_timers(self._last_us)
@@ -114,69 +248,12 @@ class ScopeClock:
     def seconds_until(self, time_us: int) -> float:
         """How long the code may need for what it first did at this time. A sleep may now be longer, as with jitter."""
         timers = [*self._undated, *(timer for _, _, timer in self._timers)]
-        sleeps_us = [timer.delay_us for timer in timers if timer.is_sleep and timer.is_pending]
+        sleeps_us = [timer.delay_us for timer in timers if timer.source.function == SLEEP and timer.is_pending]
         return max(0, time_us - self._last_us, *sleeps_us) / MICROSECONDS
-
-    def add_timer(self, delay_s: float, call: Callable[[], object], *, is_sleep: bool) -> asyncio.TimerHandle:
-        timer = _Timer(delay_s, call, is_sleep=is_sleep)
-        timer.handle = self._loop.call_later(delay_s, self._on_real_time, timer)
-        self._undated.append(timer)
-        return timer.handle
-
-    def _on_real_time(self, timer: _Timer) -> None:
-        if timer.is_sleep or not (self.is_replaying and self.has_waiting_operations):
-            timer.fire()
 
     def _date_timers(self, set_at_us: int) -> None:
         for timer in self._undated:
-            if timer.is_pending:
-                heappush(self._timers, (set_at_us + timer.delay_us, next(self._numbers), timer))
+            timer.due_us = set_at_us + timer.delay_us
+            if timer.is_alone or not self.is_exact:
+                heappush(self._timers, (timer.due_us, next(self._numbers), timer))
         self._undated.clear()
-
-
-class _TimerHook:
-    """Stands in for the two methods of one event loop that set timers."""
-
-    def __init__(self, loop: Any) -> None:
-        self._loop = loop
-        self._replays = 0
-        self._call_at = loop.call_at
-        self._call_later = loop.call_later
-        self._shadowed = {name: vars(loop)[name] for name in ("call_at", "call_later") if name in vars(loop)}
-
-    @classmethod
-    def install(cls, loop: Any) -> None:
-        if not hasattr(loop, "__dict__"):  # then its timers follow the real time
-            return
-        hook = vars(loop).get("zmesh_timer_hook")
-        if hook is None:
-            hook = cls(loop)
-            vars(loop).update(zmesh_timer_hook=hook, call_at=hook.call_at, call_later=hook.call_later)
-        hook._replays += 1
-
-    @staticmethod
-    def remove(loop: Any) -> None:
-        hook = getattr(loop, "zmesh_timer_hook", None)
-        if hook is not None:
-            hook._replays -= 1
-            if not hook._replays:
-                del loop.zmesh_timer_hook, loop.call_at, loop.call_later
-                vars(loop).update(hook._shadowed)
-
-    def call_at(self, when: float, callback: Callable[..., object], *args: object, **options: Any) -> object:
-        timer = _replayed_timer(when - self._loop.time(), callback, args)
-        return timer or self._call_at(when, callback, *args, **options)
-
-    def call_later(self, delay: float, callback: Callable[..., object], *args: object, **options: Any) -> object:
-        return _replayed_timer(delay, callback, args) or self._call_later(delay, callback, *args, **options)
-
-
-def _replayed_timer(
-    delay_s: float, callback: Callable[..., object], args: tuple[object, ...]
-) -> asyncio.TimerHandle | None:
-    clock = CLOCK.get()
-    module = getattr(callback, "__module__", "")
-    if clock is None or not clock.is_replaying or module not in TIMER_MODULES:
-        return None
-    call = partial(contextvars.copy_context().run, callback, *args)
-    return clock.add_timer(delay_s, call, is_sleep=module == SLEEP_MODULE)

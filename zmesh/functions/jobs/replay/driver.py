@@ -12,6 +12,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, AttemptContext
+from zmesh.functions.jobs.replay.clock import SETTLE_TICKS, SLEEP, Wakeup
 from zmesh.functions.jobs.replay.history import (
     MAX_LABEL_CHARS,
     NEVER,
@@ -27,12 +28,12 @@ from zmesh.functions.jobs.replay.history import (
 )
 from zmesh.functions.jobs.replay.journal import BATCH_BYTES, BATCH_OPERATIONS, Write
 from zmesh.functions.jobs.replay.lifecycle import AttemptState
+from zmesh.functions.jobs.replay.names import Origin, best_match
 from zmesh.functions.jobs.replay.recorder import JobOperation, Recorder
+from zmesh.functions.jobs.replay.tasks import TaskTree
+from zmesh.functions.jobs.replay.wakeups import ANY_SOURCE, WakeupGroup
 from zmesh.messaging.protocol.frames import encodable
 
-# After an outcome, the code gets so many iterations of the event loop to react before it sees the next one. Each level
-# of ``gather``, ``wait`` or ``wait_for`` takes two on the way up, and a cancellation one on the way down.
-SETTLE_TICKS: Final = 24
 PATIENCE_S: Final = 3.0  # how much longer than the first time the code may take to get to its next operation
 MAX_GAP_S: Final = 300.0  # the most that counts of that first time
 TIMER_SLACK_US: Final = 100_000  # by which a timer may seem to be due after something that it has caused
@@ -54,7 +55,7 @@ class Driver:
     One task does all of this, and only while there is something to deliver.
     """
 
-    def __init__(self, attempt: AttemptContext, recorder: Recorder) -> None:
+    def __init__(self, attempt: AttemptContext, recorder: Recorder, tasks: TaskTree) -> None:
         self.open: dict[object, None] = {}  # all operations and other waits of the scope
         self.running = 0  # of those operations
         self.finished: deque[JobOperation] = deque()
@@ -65,11 +66,13 @@ class Driver:
         self._recorder = recorder
         self._history = recorder.history
         self._clock = recorder.clock
+        self._tasks = tasks
 
         self._begun: set[Try] = set()  # the recorded operations that the code has begun
         self._matched: dict[str, JobOperation] = {}  # by the key of their entries
         self._unordered: list[tuple[Position, int, JobOperation]] = []  # a heap of the matched that have no event
         self._held: dict[JobOperation, None] = {}
+        self._unnamed: dict[JobOperation, None] = {}  # the held ones that may be recorded with another origin
         self._numbers = count()
 
         self._task: asyncio.Task[None] | None = None
@@ -78,7 +81,9 @@ class Driver:
         self._departure = NEVER  # the first event that the code has not followed
 
         if self._history.events:
-            self._clock.begin_replay()
+            self._clock.begin_replay(
+                self._activity.set, is_exact=self._history.has_origins and not self._journal.legacy.has_any
+            )
             self.wake()
         elif recorder.has_entries:
             self.end_replay()
@@ -102,6 +107,8 @@ class Driver:
     def hold(self, operation: JobOperation) -> None:
         operation.entry = None
         self._held[operation] = None
+        if not operation.name.text:
+            self._unnamed[operation] = None
 
     def must_hold(self, operation: JobOperation) -> bool:
         if self._history.events or self._history.required or self._unordered:
@@ -136,6 +143,7 @@ class Driver:
     def forget(self, operation: JobOperation) -> bool:
         """The code has abandoned an operation. Returns whether it was waiting for a recorded outcome."""
         self._held.pop(operation, None)
+        self._unnamed.pop(operation, None)
         if self._task is not None:
             self.wake()
         return self._unmatch(operation)
@@ -188,6 +196,8 @@ class Driver:
         elif self._clock.is_replaying:
             await self._settle_if_concurrent()
             self.end_replay()
+        elif self._unnamed:
+            await self._name_remaining()
         elif self._lifecycle.state is AttemptState.CANCEL_PENDING and (
             self.running or self.finished or not self.unreplayed()
         ):
@@ -211,7 +221,7 @@ class Driver:
 
     async def _settle_if_concurrent(self) -> None:
         """The outcome of the only open operation cannot overtake anything."""
-        if len(self.open) > 1:
+        if len(self.open) > 1 or (self._clock.is_replaying and self._clock.has_pending):
             await self._settle()
 
     def _deliver(self, operation: JobOperation) -> None:
@@ -266,6 +276,8 @@ class Driver:
                 return
             self._attempt.release_isolation()
         await self._slot.acquire()
+        await self._clock.make_room()
+        self._recorder.note_wakeups()
         self._recorder.turn = turn
         for operation in operations:
             self._deliver(operation)
@@ -282,6 +294,7 @@ class Driver:
     def _release(self, operations: list[JobOperation]) -> None:
         for operation in operations:
             del self._held[operation]
+            self._unnamed.pop(operation, None)
             self._unpark(operation)
 
     # -- replaying -----------------------------------------------------------------------------------------------------
@@ -304,6 +317,9 @@ class Driver:
             await self._settle()
             await self._fire_timers(time_us)
             await self._cancel()
+        elif event.wakeups is not None:
+            if not await self._replay_wakeups(event.wakeups):
+                return
         elif not await self._reach(event):
             return
         elif event.action is Action.DELIVER:
@@ -351,10 +367,21 @@ class Driver:
             self._is_settled = False
         else:
             self._clock.move_to(time_us)
-        is_skipping = self._departure != NEVER and bool(self._matched)
-        if not is_skipping and await self._wait_for_code(self._clock.seconds_until(time_us)):
+        return await self._wait_or_skip(event)
+
+    async def _wait_or_skip(self, event: Event) -> bool:
+        """The code has had its time to react, and has not reached an event. Returns True if the replay skips that."""
+        if self._unnamed and self._tasks.is_idle and self._name_recorded(event.entry):
             return False
-        if self._adopt_sleep(event.entry):
+        is_skipping = self._departure != NEVER and bool(self._matched)
+        if not is_skipping and await self._wait_for_code(self._expected_s(event.position[1])):
+            return False
+        if self._adopt_sleep(event.entry) or self._name_recorded(event.entry):
+            return False
+        if self._clock.approximate():
+            self._is_settled = False
+            return False
+        if not self._matched and self._name_recorded(None):
             return False
         self._departure = min(self._departure, event.position)
         if not self._matched:
@@ -362,6 +389,14 @@ class Driver:
             return False
         self._unorder(event.entry)  # the code has removed or moved it, and waits for something that came later
         return True
+
+    def _expected_s(self, time_us: int) -> float:
+        """How long the code may need to get to an event. It needs no time if it waits for a timer that is held back."""
+        clock = self._clock
+        is_held_back = clock.is_exact and clock.has_pending and self._tasks.is_idle
+        if is_held_back and all(wakeup.can_fire and not wakeup.is_alone for wakeup in clock.pending()):
+            return 0.0
+        return clock.seconds_until(time_us)
 
     async def _fire_timers(self, until_us: int) -> None:
         for _ in range(MAX_TIMERS):
@@ -373,7 +408,7 @@ class Driver:
     async def _wait_for_code(self, expected_s: float) -> bool:
         """Wait until the code does something. Returns False if it only waits for the replay, and so never will."""
         self._activity.clear()
-        is_waiting = bool(self._matched or self._held)
+        is_waiting = bool(self._matched or self._held) or (self._clock.is_exact and self._clock.has_pending)
         timeout_s = PATIENCE_S + min(expected_s, MAX_GAP_S) if is_waiting else None
         self._attempt.busy_replays -= 1
         try:
@@ -398,7 +433,7 @@ class Driver:
         ):
             return False
         for operation in self._held:
-            if operation.kind is OperationKind.SLEEP and operation.opened is None:
+            if operation.kind is OperationKind.SLEEP and operation.opened is None and operation.name.text:
                 del self._held[operation]
                 self._begun.add(entry.of_try)
                 self.match(operation, entry)
@@ -449,6 +484,106 @@ class Driver:
             finally:
                 self._slot.hold()
             self._lifecycle.block(reason)
+
+    # -- replaying wakeups ---------------------------------------------------------------------------------------------
+
+    async def _replay_wakeups(self, group: WakeupGroup) -> bool:
+        """Fire recorded wakeups, once the code has asked for them. Returns False if the driver must look again."""
+        clock = self._clock
+        await self._settle()
+        if not clock.is_exact:
+            await self._fire_timers(group.time_us)
+            return True
+        wakeups = self._take_counted(group) if group.counts else self._find_together(group)
+        if wakeups is not None:
+            await self._slot.acquire()
+            for wakeup in wakeups:
+                clock.fire(wakeup)
+            clock.move_to(min(wakeups[0].due_us, group.time_us) if group.counts else group.time_us)
+            self._is_settled = False
+            await self._settle()
+            return not group.counts
+        if clock.fire_next(group.time_us):
+            self._is_settled = False
+        elif not await self._wait_for_code(self._expected_s(group.time_us)):
+            clock.approximate()
+            self._is_settled = False
+        return False
+
+    def _find_together(self, group: WakeupGroup) -> list[Wakeup] | None:
+        """None while one is missing that the code may still ask for."""
+        found: dict[Wakeup, None] = {}
+        for source, delay_us in group.together:
+            pending = [wakeup for wakeup in self._clock.pending_of(source) if wakeup not in found]
+            if not pending and self._tasks.has_passed(source):
+                continue
+            differences = {wakeup: abs(wakeup.delay_us - delay_us) for wakeup in pending if wakeup.can_fire}
+            if not differences:
+                return None
+            nearest = min(differences, key=differences.__getitem__)
+            # A timer with another delay may be an outer timeout, within which the code has yet to set the recorded one.
+            if differences[nearest] > TIMER_SLACK_US and source.function != SLEEP and not self._tasks.is_idle:
+                return None
+            found[nearest] = None
+        return list(found)
+
+    def _take_counted(self, group: WakeupGroup) -> list[Wakeup] | None:
+        """The next of the wakeups that were only counted, which it takes off their count."""
+        counts = group.counts
+        wakeup = self._clock.next_among(counts, group.time_us)
+        if wakeup is None:
+            if not all(self._tasks.has_passed(source) and not self._clock.pending_of(source) for source in counts):
+                return None
+            counts.clear()
+            return []
+        source = wakeup.source if wakeup.source in counts else ANY_SOURCE
+        counts[source] -= 1
+        if not counts[source]:
+            del counts[source]
+        return [wakeup]
+
+    # -- naming operations that have another origin than before --------------------------------------------------------
+
+    async def _name_remaining(self) -> None:
+        """The replay has no events left. What is not one of the unordered entries is new."""
+        self._is_settled = False
+        await self._settle()
+        has_entries = any(operation.namesakes and operation.namesakes.has_unclaimed for operation in self._unnamed)
+        if self._unordered or (has_entries and not self._tasks.is_idle and await self._wait_for_code(0.0)):
+            return
+        if not self._name_recorded(None):
+            self._release(list(self._unnamed))
+        await self._settle()
+
+    def _name_recorded(self, entry: Entry | None) -> bool:
+        """Give the name of an entry, or else of any, to the operation that stands for it. False if there is none."""
+        for namesakes in dict.fromkeys(operation.namesakes for operation in self._unnamed):
+            if namesakes is None or (entry is not None and entry.digest != namesakes.digest):
+                continue
+            waiting = {each.origin: each for each in reversed(self._unnamed) if each.namesakes is namesakes}
+            unclaimed = namesakes.unclaimed()
+            recorded_arguments = {origin.arguments for origin in unclaimed.values()}
+            changed = [origin for origin in reversed(waiting) if origin.arguments not in recorded_arguments]
+            if entry is None and namesakes.is_stable and not self._history.required:
+                changed = []  # after a retry, the tasks of a pool take other items
+            for name, recorded in unclaimed.items():
+                if entry is None or name.text == entry.name:
+                    origin = self._stand_in(recorded, list(reversed(waiting)), changed)
+                    if origin is not None:
+                        waiting[origin].name = namesakes.claim(name, origin)
+                        self._release([waiting[origin]])
+                        return True
+        return False
+
+    def _stand_in(self, recorded: Origin, origins: list[Origin], changed: list[Origin]) -> Origin | None:
+        """Equal arguments count most, since tasks may trade their work. ``changed`` have those of no entry."""
+        owner = self._tasks.running.get(recorded.task)
+        own = [origin for origin in changed if origin.task == recorded.task]
+        if owner is not None and not owner.is_idle and not own:  # it may still ask
+            return None
+        same_arguments = [origin for origin in origins if origin.arguments == recorded.arguments]
+        has_owner = bool(recorded.task) and (owner is not None or recorded.task in self._tasks.ended)
+        return best_match(recorded, same_arguments or own or ([] if has_owner else changed))
 
     # -- cancelling ----------------------------------------------------------------------------------------------------
 

@@ -11,6 +11,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from zmesh.functions.jobs.replay.names import Name, Origin
+from zmesh.functions.jobs.replay.wakeups import WakeupGroup, decode_wakeups
 from zmesh.functions.jobs.status import JobStep
 from zmesh.state.strong.access_check import JOB_STEP
 
@@ -33,7 +35,8 @@ class OperationKind(enum.StrEnum):
     SLEEP = "sleep"
     SPAWN = "spawn"
     CHILD = "child"  # a wait for the result of another job
-    TIMER = "timer"  # one of asyncio that has expired
+    KEY = "key"  # an idempotency key that one of several tasks has taken
+    WAKEUPS = "wakeups"
     SCOPE = "scope"  # the whole scope
 
 
@@ -70,9 +73,11 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     began: Position = START
     ended: Position = START
     spelling: bytes = b""  # the digest of its call as that was written
-    digest: bytes = b""  # of its identity, if it has a spelling
+    digest: bytes = b""  # of its identity. Format 5 has it only with a spelling
     set_orders: bytes = b""  # of the sets in its result
     changes: bytes = b""  # what the step has changed in its arguments
+    occurrence: int = 0  # of its identity; 0 before format 6
+    origin: Origin = Origin()
 
     @property
     def is_listed(self) -> bool:
@@ -89,7 +94,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     @property
     def needs_format_6(self) -> bool:
         """Whether a worker of format 5 would miss something in this entry that decides the job's path."""
-        return bool(self.changes) or self.step.kind == OperationKind.TIMER
+        return bool(self.changes) or self.step.kind in (OperationKind.KEY, OperationKind.WAKEUPS)
 
     @property
     def key(self) -> str:
@@ -118,6 +123,7 @@ def describe(kind: str, label: str) -> str:
         return f"the question {label!r}"
     nouns = {
         OperationKind.SLEEP: "the sleep of",
+        OperationKind.KEY: "the idempotency key",
         OperationKind.SPAWN: "the spawn of",
         OperationKind.CHILD: "the wait for job",
     }
@@ -132,12 +138,14 @@ class Action(enum.IntEnum):
     DELIVER = 2
     CANCEL = 3
     RESTART = 4  # the scope ran again from here on
+    WAKE = 5
 
 
 class Event(NamedTuple):
     position: Position
     action: Action
     entry: Entry
+    wakeups: WakeupGroup | None = None
 
 
 class ScopeHistory:
@@ -158,6 +166,9 @@ class ScopeHistory:
         self.progress = START  # when the latest step, question or spawn began that has succeeded
         self.cancelled_at: Position | None = None  # unless a retry has followed
         self.is_unblocked = False  # an operator has accepted a divergence
+        self.has_origins = True  # no worker of format 5 has recorded an operation
+        self.origins: dict[bytes, list[tuple[Name, Origin]]] = {}  # by digest
+        self.alias_owners: dict[str, str] = {}  # the name that has each alias
         self._digests: dict[bytes, set[bytes]] = {}  # of the identities of the recorded calls, by their spelling
         self._results: dict[str, Entry] = {}  # by name
         self._failures: dict[Try, Entry] = {}
@@ -175,10 +186,10 @@ class ScopeHistory:
         unblocks = _Cuts(entries, EntryOutcome.UNBLOCKED)
         self.is_unblocked = unblocks.after(START) != NEVER
         kept = []
+        wakeups = [entry for entry in entries if entry.step.kind == OperationKind.WAKEUPS]
+        entries = [entry for entry in entries if entry.step.kind != OperationKind.WAKEUPS]
+        self._load_names(entries)
         for entry in entries:
-            self._aliases[entry.name] = entry.alias
-            if entry.spelling:
-                self._digests.setdefault(entry.spelling, set()).add(entry.digest)
             is_forgotten = entry.ended >= rewinds.after(entry.ended)
             if is_forgotten and entry.outcome in (*FAILURES, EntryOutcome.CANCELLED):
                 if (
@@ -198,7 +209,23 @@ class ScopeHistory:
         events = []
         for entry in kept + unfinished:
             events += self._expect(entry, rewinds.after(entry.ended), unblocks.after(entry.ended))
+        actions = sorted(event.position for event in events if event.action <= Action.AWAIT_ABANDON)
+        for entry in wakeups:
+            events += _wakeup_events(entry, actions, min(rewinds.after(entry.ended), unblocks.after(entry.ended)))
         self.events.extend(sorted(events, key=lambda event: (event.position, event.action)))
+
+    def _load_names(self, entries: Sequence[Entry]) -> None:
+        for entry in entries:
+            self._aliases[entry.name] = entry.alias
+            self.alias_owners[entry.alias] = entry.name
+            if entry.spelling:
+                self._digests.setdefault(entry.spelling, set()).add(entry.digest)
+        for entry in sorted(entries, key=lambda entry: (entry.occurrence, entry.tries)):
+            if entry.occurrence:
+                name = Name(entry.digest, entry.name, entry.tries, entry.occurrence)
+                self.origins.setdefault(entry.digest, []).append((name, entry.origin))
+            elif entry.alias:
+                self.has_origins = False
 
     def _expect(self, entry: Entry, rewound_to: Position, unblocked_at: Position) -> list[Event]:
         """Note what the replay expects for an entry, and return its events."""
@@ -268,6 +295,19 @@ class ScopeHistory:
             self._failures.pop(entry.of_try, None)
 
 
+def _wakeup_events(entry: Entry, actions: Sequence[Position], cut: Position) -> list[Event]:
+    """``actions`` are the positions at which the code has begun or abandoned an operation.
+
+    A retry forgets the wakeups on which the code had not acted before the cut, since a timeout may be its cause.
+    """
+    events = []
+    for group in decode_wakeups(entry.data):
+        position = entry.ended[0], group.time_us
+        if cut == NEVER or bisect_right(actions, position) < bisect_right(actions, cut):
+            events.append(Event(position, Action.WAKE, entry, group))
+    return events
+
+
 def settled_children(entries: Sequence[Entry]) -> set[str]:
     """The children, as "FUNCTION/ID", whose failure a job has handled, or that belong to a step that has a result."""
     by_scope: dict[str, list[Entry]] = {}
@@ -307,10 +347,12 @@ class LegacyResults:
     """
 
     def __init__(self) -> None:
+        self.has_any = False  # replayed or not
         self._by_key: dict[str, Entry] = {}
         self._titles: Counter[str] = Counter()  # of the steps in the job's body
 
     def add(self, key: str, entry: Entry, revision: int) -> None:
+        self.has_any = True
         alias = key.removeprefix(JOB_STEP)
         scope = "." if alias.startswith(".") else ""
         position = entry.step.ended_ms - NEVER[0], revision  # before all that format 5 has recorded

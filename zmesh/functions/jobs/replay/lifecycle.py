@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import enum
-from collections.abc import Awaitable, Callable, Coroutine, Generator
-from types import CoroutineType
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from zmesh.base.process.tasks import Tasks
 from zmesh.errors import check
-from zmesh.functions.context import RUNNING_JOB
-from zmesh.functions.jobs.replay.clock import CLOCK
-from zmesh.functions.thread_pool import raise_as_failure
+from zmesh.functions.jobs.replay.tasks import JOB_TASK
 
 
 class AttemptState(enum.Enum):
@@ -123,7 +120,7 @@ class Lifecycle:
         return task
 
     async def _run(self, owner: object, work: Callable[[], Awaitable[None]]) -> None:
-        CLOCK.set(None)
+        JOB_TASK.set(None)
         try:
             await work()
         except asyncio.CancelledError:
@@ -144,69 +141,3 @@ class Lifecycle:
     async def wait_for_tasks(self) -> None:
         while running := [task for task in self._others.values() if not task.done()]:
             await asyncio.wait(running)
-
-
-class _ContainedCoroutine(Coroutine[Any, Any, Any]):
-    """A coroutine whose ``SystemExit`` fails only its task. A wrapping ``async def`` would leave one unawaited."""
-
-    def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        self._coroutine = coroutine
-
-    def send(self, value: Any, /) -> Any:
-        try:
-            return self._coroutine.send(value)
-        except (SystemExit, KeyboardInterrupt) as error:
-            raise_as_failure(error)
-            raise
-
-    def throw(self, *thrown: Any) -> Any:
-        try:
-            return self._coroutine.throw(*thrown)
-        except (SystemExit, KeyboardInterrupt) as error:
-            raise_as_failure(error)
-            raise
-
-    def close(self) -> None:
-        self._coroutine.close()
-
-    def __await__(self) -> Generator[Any, None, Any]:
-        return self._coroutine.__await__()
-
-    def __getattr__(self, name: str) -> Any:  # ``cr_frame`` and the like, for asyncio and debuggers
-        return getattr(self._coroutine, name)
-
-
-class ContainedTasks:
-    """The task factory of an event loop while jobs run on it, as a context manager for each of them.
-
-    asyncio stops the whole loop when any task raises ``SystemExit``. A task that a job's code creates must fail alone.
-    """
-
-    def __init__(self, inner: Callable[..., Any] | None) -> None:
-        self._inner = inner
-        self._jobs = 0
-
-    @classmethod
-    def of(cls, loop: asyncio.AbstractEventLoop) -> ContainedTasks:
-        factory = loop.get_task_factory()
-        return factory if isinstance(factory, cls) else cls(factory)
-
-    def __enter__(self) -> None:
-        self._loop = asyncio.get_running_loop()
-        if not getattr(self._loop, "is_simulated", False):  # a simulation needs tasks of its own class
-            self._loop.set_task_factory(self)
-        self._jobs += 1
-
-    def __exit__(self, *_: object) -> None:
-        self._jobs -= 1
-        if not self._jobs and self._loop.get_task_factory() is self:
-            self._loop.set_task_factory(self._inner)
-
-    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
-        if RUNNING_JOB.get() is not None and isinstance(coroutine, CoroutineType):
-            frame = coroutine.cr_frame
-            if frame is not None and not frame.f_globals.get("__name__", "").startswith("zmesh."):
-                coroutine = _ContainedCoroutine(coroutine)
-        if self._inner is not None:
-            return self._inner(loop, coroutine, **options)
-        return asyncio.Task(coroutine, loop=loop, **options)

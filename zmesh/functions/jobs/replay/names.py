@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import hashlib
 from collections import deque
-from typing import NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Final, NamedTuple
 
 from zmesh.functions.encoding import is_json, read_untyped, write_in_order
+
+POSITION_BYTES: Final = 4  # at the end of the path of a task: the part that does not depend on names
 
 
 def child_identity(function: str, arguments: bytes) -> bytes:
@@ -20,6 +23,18 @@ class Name(NamedTuple):
     digest: bytes  # of its identity
     text: str
     tries: int  # how often an equal step has failed or was abandoned under this name
+    occurrence: int = 0
+
+
+def name_of(digest: bytes, occurrence: int) -> Name:
+    return Name(digest, hashlib.blake2b(b"%s%d" % (digest, occurrence), digest_size=16).hexdigest(), 0, occurrence)
+
+
+class Origin(NamedTuple):
+    """What tells apart the operations of one identity, other than their order."""
+
+    task: bytes = b""  # the path of the task that has started it
+    arguments: bytes = b""  # a hash of those that are not part of its identity
 
 
 class Names:
@@ -49,7 +64,7 @@ class Names:
             return unused.popleft()
         occurrence = self._occurrences.get(digest, 0) + 1
         self._occurrences[digest] = occurrence
-        return Name(digest, hashlib.blake2b(b"%s%d" % (digest, occurrence), digest_size=16).hexdigest(), 0)
+        return name_of(digest, occurrence)
 
     def give_back(self, name: Name) -> None:
         """Pass the name of a step without a result on to the next equal step.
@@ -58,3 +73,117 @@ class Names:
         the result of the last.
         """
         self._unused.setdefault(name.digest, deque()).append(name._replace(tries=name.tries + 1))
+
+
+class _Retry(NamedTuple):
+    """The next try of a step that has no result."""
+
+    name: Name
+    origin: Origin
+    tasks: int  # how many the scope had created when the step failed
+
+
+class Namesakes:
+    """The names of one identity, where tasks may reach their operations in another order in each attempt.
+
+    A new operation gets the next free occurrence, as from ``Names``. Its entry has its origin, and a replay gives the
+    name only to an operation of that origin. If none comes, the driver chooses among the others with ``best_match``.
+    """
+
+    __slots__ = (
+        "_first_task",
+        "_occurrence",
+        "_recorded",
+        "_retries",
+        "_unclaimed",
+        "digest",
+        "is_shared",
+        "is_stable",
+    )
+
+    def __init__(self, digest: bytes, recorded: Iterable[tuple[Name, Origin]] = ()) -> None:
+        self.is_shared = False  # by several tasks
+        self.is_stable = False  # a call has had its recorded arguments again
+        self.digest = digest
+        self._occurrence = 0
+        self._first_task: bytes | None = None
+        self._retries: list[_Retry] = []
+        self._recorded: dict[Name, Origin] = {}
+        self._unclaimed: dict[bytes, deque[Name]] = {}  # by task
+        for name, origin in recorded:
+            self._note_task(origin.task)
+            first_try = name._replace(tries=0)
+            if first_try not in self._recorded:
+                self._recorded[first_try] = origin
+                self._unclaimed.setdefault(origin.task, deque()).append(first_try)
+            self._recorded[name] = origin
+
+    def _note_task(self, task: bytes) -> None:
+        if self._first_task is None:
+            self._first_task = task
+        self.is_shared = self.is_shared or task != self._first_task
+
+    def take(self, origin: Origin, task_number: int) -> Name | None:
+        """None if it is not yet clear whether the operation is a recorded one."""
+        self._note_task(origin.task)
+        for retry in self._retries:
+            # A retry loop may start a task for each try, as ``wait_for`` does.
+            is_next_task = task_number > retry.tasks and origin.arguments == retry.origin.arguments
+            if origin.task == retry.origin.task or is_next_task:
+                self._retries.remove(retry)
+                return retry.name
+        own = self._unclaimed.get(origin.task)
+        if own and (self._recorded[own[0]] == origin or not (origin.task or self.is_shared)):
+            return self.claim(own[0], origin)
+        return None if self._unclaimed else self.take_new()
+
+    def take_new(self) -> Name:
+        while True:
+            self._occurrence += 1
+            name = name_of(self.digest, self._occurrence)
+            if name not in self._recorded:
+                return name
+
+    def take_next(self) -> Name:
+        """The first occurrence that nobody has taken in this attempt, whatever its recorded origin."""
+        unclaimed = self.unclaimed()
+        while True:
+            self._occurrence += 1
+            name = name_of(self.digest, self._occurrence)
+            if name in unclaimed:
+                return self.claim(name, unclaimed[name])
+            if name not in self._recorded:
+                return name
+
+    def claim(self, name: Name, origin: Origin) -> Name:
+        recorded = self._recorded[name]
+        self.is_stable = self.is_stable or recorded.arguments == origin.arguments
+        self._unclaimed[recorded.task].remove(name)
+        if not self._unclaimed[recorded.task]:
+            del self._unclaimed[recorded.task]
+        return name
+
+    def give_back(self, name: Name, origin: Origin, tasks: int) -> None:
+        """See ``Names.give_back``. A concurrent task does not get the name, since it might get a late result too."""
+        next_try = name._replace(tries=name.tries + 1)
+        recorded = self._recorded.get(next_try)
+        if recorded is None:
+            self._retries.append(_Retry(next_try, origin, tasks))
+        else:
+            self._unclaimed.setdefault(recorded.task, deque()).appendleft(next_try)
+
+    @property
+    def has_unclaimed(self) -> bool:
+        return bool(self._unclaimed)
+
+    def unclaimed(self) -> dict[Name, Origin]:
+        names = sorted((name for own in self._unclaimed.values() for name in own), key=lambda name: name.occurrence)
+        return {name: self._recorded[name] for name in names}
+
+
+def best_match(recorded: Origin, origins: Sequence[Origin]) -> Origin | None:
+    """The origin that stands for a recorded one by its task, or because it is the only one. None if that is unclear."""
+    same_task = [origin for origin in origins if origin.task == recorded.task]
+    same_position = [origin for origin in origins if origin.task[-POSITION_BYTES:] == recorded.task[-POSITION_BYTES:]]
+    best = same_task or same_position or origins
+    return best[0] if len({origin.task for origin in best}) == 1 else None

@@ -119,6 +119,7 @@ class StepOperation(Work):
         self.identity = step.identity
         self.legacy_identity = step.legacy_identity
         self.spelling = step.spelling
+        self.fingerprint = step.fingerprint
         self.function = step.call.func
         self._invocation = invocation
         self._step = step
@@ -285,7 +286,7 @@ class InputOperation(Work):
     def _deadline_ms(self, scope: Scope) -> int | None:
         if self._question.timeout_s is None:
             return None
-        if self.opened is not None:
+        if self.opened is not None and self.opened.data:
             return msgspec.msgpack.decode(self.opened.data, type=int)
         deadline_ms = scope.attempt.runtime.wall_ms() + int(self._question.timeout_s * 1000)
         scope.note_open(self, _encode(deadline_ms))
@@ -365,7 +366,7 @@ class SpawnOperation(Work):
         function: str,
         identity: bytes,
         spelling: bytes | None,
-        spawn: Callable[[], Awaitable[tuple[str, bool]]],
+        spawn: Callable[[Work], Awaitable[tuple[str, bool]]],
         limit_s: float,
     ) -> None:
         self.spelling = spelling
@@ -380,7 +381,7 @@ class SpawnOperation(Work):
         try:
             while True:
                 try:
-                    job_id, is_new = await self._spawn()
+                    job_id, is_new = await self._spawn(self)
                     return job_id.encode(), (job_id, is_new)
                 except NetworkError as error:
                     if not outage.covers(error):

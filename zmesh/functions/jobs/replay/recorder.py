@@ -24,7 +24,7 @@ from zmesh.functions.jobs.replay.history import (
     Try,
 )
 from zmesh.functions.jobs.replay.journal import Write
-from zmesh.functions.jobs.replay.names import Name
+from zmesh.functions.jobs.replay.names import Name, Namesakes, Origin
 from zmesh.functions.jobs.status import JobState, JobStep
 from zmesh.messaging.protocol.frames import encodable
 
@@ -40,10 +40,13 @@ class JobOperation:
     identity: bytes
     legacy_identity: bytes | None = None  # under which workers of earlier versions look for it
     spelling: bytes | None = None  # a call that is written like a recorded one keeps the identity of that
+    fingerprint = b""  # the arguments that are not part of its identity
 
     # The scope sets the rest.
     has_started = False  # in this attempt
-    name: Name
+    name: Name  # its text is empty while it is unclear which recorded operation this is, if any
+    namesakes: Namesakes | None = None  # None in a scope whose history has no origins
+    origin = Origin()
     legacy_name: Name | None = None
     spelling_digest = b""
     alias = ""
@@ -61,6 +64,11 @@ class JobOperation:
     writes: tuple[Write, ...] = ()  # that belong in the transaction of its result
 
     @property
+    def is_shared(self) -> bool:
+        """Whether another task has an operation of the same identity."""
+        return self.namesakes is not None and self.namesakes.is_shared
+
+    @property
     def of_try(self) -> Try:
         return self.name.text, self.name.tries
 
@@ -73,10 +81,12 @@ class JobOperation:
 class Recorder:
     """Knows where a scope is in its history, and turns what happens there into entries for the journal."""
 
-    def __init__(self, attempt: AttemptContext, parent: Recorder | None, step: JobOperation | None) -> None:
+    def __init__(
+        self, attempt: AttemptContext, parent: Recorder | None, step: JobOperation | None, clock: ScopeClock
+    ) -> None:
         self.id = "" if step is None else step.scope_id
         self.history = ScopeHistory(attempt.journal.entries_of(self.id))
-        self.clock = ScopeClock(attempt.lifecycle.loop)
+        self.clock = clock
         self.turn = 0  # the last that was delivered
         self.has_entries = self.history.end != START
         self.is_closed = False  # the body has ended
@@ -113,6 +123,8 @@ class Recorder:
             self._attempt.claim.require_format_5()
         if not operation.is_alone:  # workers of earlier versions do not replay the order
             self._attempt.claim.require_format_5()
+        if operation.is_shared:
+            self._journal.require_format_6()
         return Entry(
             step,
             data,
@@ -125,7 +137,9 @@ class Recorder:
             operation.began,
             changes=operation.changes,
             spelling=operation.spelling_digest,
-            digest=name.digest if operation.spelling_digest else b"",
+            digest=name.digest,
+            occurrence=0 if operation.namesakes is None else name.occurrence,
+            origin=operation.origin,
             set_orders=operation.set_orders if outcome is EntryOutcome.RESULT else b"",
         )
 
@@ -139,8 +153,24 @@ class Recorder:
 
     def put(self, entry: Entry) -> Write:
         self.announce()
+        self.note_wakeups()
         self.has_entries = True
         return self._journal.put(entry)
+
+    def note_wakeups(self) -> bool:
+        """Queue the wakeups that the code has got since the last entry. Returns False if there are none."""
+        log = self.clock.log
+        if log is None:
+            return False
+        self.clock.log = None
+        ended = self.position()
+        runtime = self._attempt.runtime
+        step = JobStep("", OperationKind.WAKEUPS.value, runtime.node_id, runtime.wall_ms(), runtime.wall_ms())
+        name = f"{self.id or 'job'} wakeups {ended[1]}"
+        self._journal.add_barrier(
+            self.put(Entry(step, log.encode(), EntryOutcome.OPEN, name, scope=self.id, ended=ended))
+        )
+        return True
 
     def announce(self) -> bool:
         """Record that this scope's step has begun, so that a replay requires it. Returns False if that is known."""
@@ -161,6 +191,7 @@ class Recorder:
 
     def note_mark(self, outcome: EntryOutcome, began: Position = NEVER) -> None:
         """Record something about the whole scope that takes effect now."""
+        self.note_wakeups()
         mark = self._mark(outcome, began)
         self.turn = self._last_turn
         self.clock.move_to(mark.ended[1])
@@ -180,6 +211,7 @@ class Recorder:
         causes = [vars(cause).get(SEEN_AT, {}).get(self.id, NEVER) for cause in causes_of(error)]
         unhandled = [position for position, _ in self._failures if position > self.history.progress]
         point = min(causes + unhandled)
+        self.clock.log = None  # a retry would forget them
         if self.has_entries:
             self._journal.add(self.put(self._mark(EntryOutcome.REWOUND, point)))
         return not any(outcome is EntryOutcome.UNSTORABLE and position >= point for position, outcome in self._failures)

@@ -16,11 +16,12 @@ from zmesh.errors import MessageTooLarge
 from zmesh.functions.jobs.records import MAX_VALUE_BYTES
 from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.replay.changes import ArgumentWatch, Unrestorable, WatchedObjects
-from zmesh.functions.jobs.replay.clock import CLOCK
+from zmesh.functions.jobs.replay.clock import ScopeClock
 from zmesh.functions.jobs.replay.driver import Driver
 from zmesh.functions.jobs.replay.errors import record_error, restore_error
 from zmesh.functions.jobs.replay.history import (
     LISTED,
+    REPEATABLE,
     Entry,
     EntryOutcome,
     OperationKind,
@@ -29,8 +30,9 @@ from zmesh.functions.jobs.replay.history import (
     step_key,
 )
 from zmesh.functions.jobs.replay.journal import MAX_DATA_BYTES
-from zmesh.functions.jobs.replay.names import Names
+from zmesh.functions.jobs.replay.names import Name, Names, Namesakes, Origin, name_of
 from zmesh.functions.jobs.replay.recorder import JobOperation, Recorder
+from zmesh.functions.jobs.replay.tasks import JOB_TASK, JobTask, TaskTree
 from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import as_failure
 from zmesh.functions.values.set_order import record_set_orders, restore_set_orders
@@ -80,6 +82,8 @@ class Scope:
         self._is_set_up = False
         self.objects: WatchedObjects = WatchedObjects(None if parent is None else parent.objects)
         self.id = "" if step is None else step.scope_id
+        self._tasks = TaskTree(ScopeClock(self._lifecycle.loop), self.id or attempt.claim.record.uid)
+        self._main = JobTask(self._tasks)
         self._slot.hold()
         if self._journal.entries_of(self.id):
             self._set_up()
@@ -91,7 +95,9 @@ class Scope:
         self._is_set_up = True
         parent = self._parent
         step = self._step
-        self._recorder: Recorder = Recorder(self.attempt, None if parent is None else parent._recorder, step)
+        self._recorder: Recorder = Recorder(
+            self.attempt, None if parent is None else parent._recorder, step, self._tasks.clock
+        )
         self._recorder.is_closed = self._is_closed
         self._history = self._recorder.history
         if parent is None or step is None:
@@ -100,18 +106,21 @@ class Scope:
             tries = (step.legacy_name or step.name).tries
             key = self._journal.prefix + step_key(parent.id, step.alias)
             self._names = Names(f"{key} {tries}" if tries else key)
-        self._driver = Driver(self.attempt, self._recorder)
+        self._driver = Driver(self.attempt, self._recorder, self._tasks)
+        self._namesakes: dict[bytes, Namesakes] = {}  # by digest
+        self._has_origins = self._history.has_origins and not self._journal.legacy.has_any
 
     @contextmanager
     def entered(self) -> Iterator[None]:
         """Within this context, the current task and the tasks that it creates belong to this scope."""
         scope_token = SCOPE.set(self)
-        clock_token = CLOCK.set(self._recorder.clock if self._is_set_up else None)
+        task_token = JOB_TASK.set(self._main)
+        self._main.task = asyncio.current_task()
         try:
             yield
         finally:
             with suppress(ValueError):  # the task is being destroyed, in another context
-                CLOCK.reset(clock_token)
+                JOB_TASK.reset(task_token)
                 SCOPE.reset(scope_token)
 
     def close(self) -> None:
@@ -119,6 +128,8 @@ class Scope:
         if self._is_closed:
             return
         self._is_closed = True
+        self._tasks.clock.is_closed = True
+        self._main.end()
         if self._is_set_up:
             self._recorder.is_closed = True
             self._driver.close()
@@ -126,11 +137,66 @@ class Scope:
             self._slot.release()
 
     def next_key(self, identity: bytes) -> str:
-        """The name of the next occurrence of something that is not recorded, such as an idempotency key."""
+        """The name of the next occurrence of something that is not recorded, such as the id of a child."""
         self._set_up()
-        if self._recorder.announce():  # that pins the step's alias, on which the name depends, against a deploy
-            self._journal.flush_soon(0.0)
+        self._on_loop(self._announce)
         return self._names.take(identity).text
+
+    def key_for(self, identity: bytes, operation: Work) -> str:
+        """What ``next_key`` returns for the occurrence that an operation has among its namesakes."""
+        return name_of(self._names.digest_of(identity), operation.name.occurrence).text
+
+    def take_key(self, name: str) -> str:
+        """An idempotency key. The history says which of several tasks has got it. Any thread may call this."""
+        self._set_up()
+        identity = b"key " + name.encode(errors="replace")
+        if not self._has_origins:
+            return self.next_key(identity)
+        task = self._current_task()
+        key = JobOperation()
+        key.kind = OperationKind.KEY
+        key.title = key.label = repr(name)
+        key.origin = Origin(task.path)
+        key.namesakes = namesakes = self._namesakes_of(self._names.digest_of(identity))
+        key.is_alone = len(self._tasks.running) == 1
+        if key.is_alone:  # such a key has no entry, unless the code has changed
+            key.name = namesakes.take_next()
+        else:  # a key cannot wait for the driver, but the order decides if no other task is on its way
+            taken = namesakes.take(key.origin, task.number)
+            key.name = taken or (namesakes.take_next() if self._tasks.is_idle else namesakes.take_new())
+        self._on_loop(partial(self._note_key, key))
+        return key.name.text
+
+    def _note_key(self, key: JobOperation) -> None:
+        self._announce()
+        known = self._history.find_open(key.of_try)
+        if known is not None:
+            self._driver.note_begin(known)
+            self._driver.consume(known)
+            self._driver.wake()
+        elif not (key.is_alone or self._lifecycle.is_over):
+            key.began = self._recorder.position()
+            self._recorder.note_open(key, b"")
+            self._journal.add_barrier()
+
+    def _announce(self) -> None:
+        if self._recorder.announce():  # that pins the step's alias, on which its keys depend, against a deploy
+            self._journal.flush_soon(0.0)
+
+    def _on_loop(self, call: Callable[[], object]) -> None:
+        if asyncio._get_running_loop() is self._lifecycle.loop:
+            call()
+        else:
+            self._lifecycle.loop.call_soon_threadsafe(call)
+
+    def _current_task(self) -> JobTask:
+        task = JOB_TASK.get()
+        return task if task is not None and task.tree is self._tasks else self._main
+
+    def _namesakes_of(self, digest: bytes) -> Namesakes:
+        if digest not in self._namesakes:
+            self._namesakes[digest] = Namesakes(digest, self._history.origins.pop(digest, ()))
+        return self._namesakes[digest]
 
     def note_open(self, operation: Work, data: bytes) -> None:
         """See ``Recorder.note_open``."""
@@ -157,7 +223,15 @@ class Scope:
         if operation.spelling is not None:
             operation.spelling_digest = self._names.digest_of(operation.spelling)
             digest = self._history.digest_for(operation.spelling_digest, digest)
-        operation.name = self._names.take_digest(digest)
+        task = self._current_task()
+        task.operations += 1
+        self._tasks.clock.has_operations = True
+        if self._has_origins:
+            operation.origin = Origin(task.path, operation.fingerprint and self._names.digest_of(operation.fingerprint))
+            operation.namesakes = self._namesakes_of(digest)
+            operation.name = operation.namesakes.take(operation.origin, task.number) or Name(digest, "", 0)
+        else:
+            operation.name = self._names.take_digest(digest)
         if operation.legacy_identity is not None:
             operation.legacy_name = self._names.take(operation.legacy_identity)
         if operation.step is not None:
@@ -169,7 +243,12 @@ class Scope:
             raise asyncio.CancelledError
         self._slot.hold()
         self._begin(operation)
+        task = self._current_task()
+        task.awaited_operations += 1
         try:
+            if operation.step is not None:
+                operation.step.fix_arguments()
+            await self._await_name(operation)
             self._watch_arguments(operation)
             is_replayed, value = await self._replay(operation)
             if is_replayed:
@@ -186,6 +265,7 @@ class Scope:
         finally:
             if operation.watch is not None:
                 operation.watch.close()
+            task.awaited_operations -= 1
             self._end(operation)
             self._slot.release()
         entry = operation.entry
@@ -193,6 +273,14 @@ class Scope:
             return value
         self._note_failure(operation, value, entry.ended, entry.outcome)
         raise value
+
+    async def _await_name(self, operation: Work) -> None:
+        """If the history has namesakes of another origin, the driver decides whether the operation is one of them."""
+        if operation.namesakes is not None and not operation.name.text:
+            self._driver.hold(operation)
+            await self._driver.park(operation)
+            if not operation.name.text:
+                operation.name = operation.namesakes.take_new()
 
     @asynccontextmanager
     async def waiting(self) -> AsyncIterator[None]:
@@ -253,6 +341,8 @@ class Scope:
     def _find(self, operation: Work) -> Entry | None:
         """Look an operation up, and choose its alias."""
         name = operation.name.text
+        if operation.is_shared and operation.legacy_name and operation.legacy_name.tries != operation.name.tries:
+            operation.legacy_name = None  # another task has given it back
         entry = self._history.find(operation.of_try)
         operation.opened = self._history.find_open(operation.of_try)
         known = entry or operation.opened
@@ -263,6 +353,7 @@ class Scope:
         key = step_key(self.id, alias)
         entry = self._journal.legacy.find(key)
         is_taken = entry is None and (self._journal.prefix + key) in self._journal.keys  # by a namesake
+        is_taken = is_taken or (operation.is_shared and self._history.alias_owners.get(alias, name) != name)
         operation.alias = name if is_taken else alias
         if (
             entry is not None
@@ -274,7 +365,6 @@ class Scope:
         return entry
 
     async def _restore(self, operation: Work, entry: Entry) -> tuple[Entry | None, Any]:
-        token = CLOCK.set(None)
         try:
             if entry.outcome is EntryOutcome.RESULT:
                 return entry, restore_set_orders(await operation.restore(entry.data), entry.set_orders)
@@ -286,8 +376,6 @@ class Scope:
                     f"{error}. Roll the code back, or unblock the job, which then repeats it"
                 )
                 raise asyncio.CancelledError from None
-        finally:
-            CLOCK.reset(token)
         self._driver.consume(entry)
         return None, None
 
@@ -299,11 +387,7 @@ class Scope:
             f"the replay needs {missing}, which could not be recorded for {describe(operation.kind, operation.label)}. "
             "Catch that error inside its step, or unblock the job to run the failed step again"
         )
-        with suppress(RuntimeError):  # this thread has no event loop
-            if asyncio.get_running_loop() is self._lifecycle.loop:
-                self._lifecycle.block(reason)
-                return
-        self._lifecycle.loop.call_soon_threadsafe(self._lifecycle.block, reason)
+        self._on_loop(partial(self._lifecycle.block, reason))
 
     async def _perform(self, operation: Work) -> Any:
         """Run an operation, and wait until its outcome is stored. Returns its result or its error."""
@@ -318,6 +402,7 @@ class Scope:
                 async with self._slot.waiting():
                     await asyncio.Event().wait()  # until the attempt is stopped: the next one runs it
             await self._slot.acquire()
+            self._note_start(operation)
             if self._journal.is_behind:
                 await self._journal.flush_shielded()
             if operation.watch is not None:
@@ -333,6 +418,13 @@ class Scope:
         self._driver.finished.append(operation)
         await self._driver.park(operation)
         return value
+
+    def _note_start(self, operation: Work) -> None:
+        """Before an operation has an effect, store the race that has led to it, so that a replay must get there too."""
+        is_raced = self._recorder.note_wakeups() or operation.is_shared
+        if is_raced and operation.opened is None and operation.kind not in REPEATABLE:
+            self._recorder.note_open(operation, b"")
+            self._journal.add_barrier()
 
     async def _outcome_of(self, operation: Work) -> tuple[EntryOutcome, bytes, Any]:
         """Raises ``MessageTooLarge`` if the history has no room even for an error."""
@@ -397,7 +489,10 @@ class Scope:
     def _note_failure(self, operation: Work, error: BaseException, position: Position, outcome: EntryOutcome) -> None:
         self._recorder.note_failure(error, position, outcome)
         if operation.kind is OperationKind.STEP:
-            self._names.give_back(operation.name)
+            if operation.namesakes is None:
+                self._names.give_back(operation.name)
+            elif operation.name.text:
+                operation.namesakes.give_back(operation.name, operation.origin, self._tasks.created)
             if operation.legacy_name is not None:
                 self._names.give_back(operation.legacy_name)
 
@@ -405,8 +500,6 @@ class Scope:
 
     def _watch_arguments(self, operation: Work) -> None:
         step = operation.step
-        if step is not None:
-            step.fix_arguments()
         if operation.arguments or self.objects.abandoned:
             operation.watch = ArgumentWatch(
                 self.objects,

@@ -1,0 +1,336 @@
+"""The tasks of a job's code, and the hooks by which an event loop reports their tasks, timers and threads.
+
+asyncio has a hook only for tasks. So four methods of the loop are wrapped too, for as long as jobs run on it. The
+wrappers act only on what a job's code asks for, and never on what zmesh does for that code.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import sys
+import zlib
+from collections.abc import Callable, Collection, Coroutine, Generator
+from contextvars import Context, ContextVar, copy_context
+from functools import partial
+from types import CoroutineType, FrameType
+from typing import Any, Final
+
+from zmesh.functions.jobs.replay.clock import CALLBACK, SLEEP, THREAD, ScopeClock, Wakeup
+from zmesh.functions.jobs.replay.names import POSITION_BYTES
+from zmesh.functions.jobs.replay.wakeups import WakeupSource
+from zmesh.functions.thread_pool import raise_as_failure
+
+HOOKED: Final = ("call_at", "call_later", "create_future", "run_in_executor")
+# These modules call the event loop on behalf of their callers.
+ASYNCIO_API: Final = frozenset(
+    f"asyncio.{name}" for name in ("tasks", "taskgroups", "timeouts", "threads", "locks", "queues")
+)
+TIMER_FUNCTIONS: Final = {"sleep": SLEEP, "wait": "wait", "wait_for": "wait_for"}  # any other is a "timeout"
+# The functions that put their argument into a set before they create tasks, with the name of that argument.
+AS_COMPLETED: Final = {"as_completed": "fs", "_AsCompletedIterator.__init__": "aws"}
+ORDINAL_BITS: Final = 20  # the low bits of a hash, which decide the order of a set
+
+
+class TaskTree:
+    """The running tasks of one scope."""
+
+    def __init__(self, clock: ScopeClock, seed: str) -> None:
+        """``seed`` keeps the hashes of all jobs' tasks apart, since asyncio has them in one set."""
+        self.clock = clock
+        self.seed = seed
+        self.running: dict[bytes, JobTask] = {}  # by path
+        self.ended: set[bytes] = set()  # during the replay
+        self.created = 0
+
+    @property
+    def is_sequential(self) -> bool:
+        """Whether nothing can happen beside what the current task waits for."""
+        return len(self.running) == 1 and not self.clock.has_pending
+
+    @property
+    def is_idle(self) -> bool:
+        return all(task.is_idle for task in list(self.running.values()))  # a thread may ask
+
+    def has_passed(self, source: WakeupSource) -> bool:
+        """Whether the code can no longer ask for a wakeup from this source."""
+        task = self.running.get(source.task)
+        return source.task in self.ended if task is None else task.operations > source.operations
+
+
+class JobTask:
+    """One task of a job's code.
+
+    Its *path* is the same in every attempt, however the tasks interleave. The path is a hash of its parent's path, of
+    its coroutine's name, and of how many such tasks the parent has created before. A second hash follows, of those
+    numbers alone, which survives renaming. The task that runs the scope's body has the empty path.
+    """
+
+    def __init__(self, tree: TaskTree, path: bytes = b"") -> None:
+        self.tree = tree
+        self.path = path
+        self.number = tree.created  # in this attempt
+        self.operations = 0  # that it has started
+        self.awaited_operations = 0
+        self.task: asyncio.Task[Any] | None = None
+        self._ordinals: dict[str, int] = {}
+        tree.running[path] = self
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it waits only for the replay or for other tasks, and not for I/O. False if in doubt."""
+        waiter = getattr(self.task, "_fut_waiter", self)
+        if isinstance(waiter, _StableFuture):
+            return self.tree.clock.is_exact or not waiter.is_wakeup
+        if self.awaited_operations or waiter is None:
+            return True
+        return isinstance(waiter, _StableTask) or type(waiter).__name__ == "_GatheringFuture"
+
+    def next_ordinal(self, name: str) -> int:
+        ordinal = self._ordinals.get(name, 0)
+        self._ordinals[name] = ordinal + 1
+        return ordinal
+
+    def hash_of(self, ordinal: int) -> int:
+        position = self.path[-POSITION_BYTES:]
+        return (zlib.crc32(self.tree.seed.encode() + position) << ORDINAL_BITS) + ordinal
+
+    def child(self, name: str, ordinal: int) -> JobTask:
+        position = self.path[-POSITION_BYTES:] or bytes(POSITION_BYTES)
+        if ordinal:  # so a task that only wraps another changes no position
+            position = zlib.crc32(b"%s%d" % (position, ordinal)).to_bytes(POSITION_BYTES)
+        digest = hashlib.blake2b(self.path + f"{name} {ordinal}".encode(), digest_size=8).digest()
+        self.tree.created += 1
+        return JobTask(self.tree, digest + position)
+
+    def source(self, function: str) -> WakeupSource:
+        return WakeupSource(self.path, self.operations, function)
+
+    def end(self, _task: object = None) -> None:
+        self.task = None
+        self.tree.running.pop(self.path, None)
+        if self.tree.clock.is_replaying:
+            self.tree.ended.add(self.path)
+            self.tree.clock.note_change()
+
+
+JOB_TASK: Final[ContextVar[JobTask | None]] = ContextVar("zmesh_job_task", default=None)
+
+
+class _StableTask(asyncio.Task[Any]):
+    """A task whose hash is not its address, so that a set of such tasks has the same order in every attempt."""
+
+    def __init__(self, coroutine: Any, stable_hash: int, **options: Any) -> None:
+        self._stable_hash = stable_hash
+        super().__init__(coroutine, **options)
+
+    def __hash__(self) -> int:
+        return self._stable_hash
+
+
+class _StableFuture(asyncio.Future[Any]):
+    """A future that asyncio has created for a job's code, such as that of ``shield``. It hashes like a task."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, owner: JobTask, function: str) -> None:
+        self._stable_hash = owner.hash_of(owner.next_ordinal(f"future of {function}"))
+        self.is_wakeup = function in (SLEEP, THREAD)
+        super().__init__(loop=loop)
+
+    def __hash__(self) -> int:
+        return self._stable_hash
+
+
+class _JobCoroutine(Coroutine[Any, Any, Any]):
+    """The coroutine of a ``JobTask``. A wrapping ``async def`` would leave it unawaited if it were cancelled early.
+
+    asyncio stops the whole loop when any task raises ``SystemExit``. A task of a job must fail alone.
+    """
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], task: JobTask) -> None:
+        self._coroutine = coroutine
+        self._unstarted: JobTask | None = task
+
+    def send(self, value: Any, /) -> Any:
+        if self._unstarted is not None:
+            JOB_TASK.set(self._unstarted)
+            self._unstarted = None
+        try:
+            return self._coroutine.send(value)
+        except (SystemExit, KeyboardInterrupt) as error:
+            raise_as_failure(error)
+            raise
+
+    def throw(self, *thrown: Any) -> Any:
+        try:
+            return self._coroutine.throw(*thrown)
+        except (SystemExit, KeyboardInterrupt) as error:
+            raise_as_failure(error)
+            raise
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self._coroutine.__await__()
+
+    def __getattr__(self, name: str) -> Any:  # ``cr_frame`` and the like, for asyncio and debuggers
+        return getattr(self._coroutine, name)
+
+
+def _asyncio_frames() -> list[FrameType] | None:
+    """The frames of asyncio through which a hook was called, innermost first; None unless a job's code has called."""
+    frames = []
+    frame: FrameType | None = sys._getframe(2)
+    while frame is not None:
+        module = frame.f_globals.get("__name__", "")
+        if module in ASYNCIO_API or frame.f_code.co_name == "create_task":
+            frames.append(frame)
+            frame = frame.f_back
+        elif frame.f_code in (_JobCoroutine.send.__code__, _JobCoroutine.throw.__code__):
+            return frames
+        else:
+            return None if module.startswith(("zmesh.", "asyncio.", "uvloop")) else frames
+    return None
+
+
+class LoopHooks:
+    """The task factory and the wrapped methods of an event loop, as a context manager for each job that runs on it."""
+
+    def __init__(self, loop: Any) -> None:
+        self._loop = loop
+        self._jobs = 0
+        self._factory = loop.get_task_factory()
+        self._call_at = loop.call_at
+        self._call_later = loop.call_later
+        self._create_future = loop.create_future
+        self._run_in_executor = loop.run_in_executor
+        self._attributes: dict[str, Any] = getattr(loop, "__dict__", {})  # without any, only tasks are hooked
+        self._shadowed = {name: self._attributes[name] for name in HOOKED if name in self._attributes}
+        self._created_early: dict[object, asyncio.Task[Any]] = {}  # by their coroutines
+
+    @classmethod
+    def of(cls, loop: asyncio.AbstractEventLoop) -> LoopHooks:
+        hooks = getattr(loop, "zmesh_hooks", loop.get_task_factory())
+        return hooks if isinstance(hooks, cls) else cls(loop)
+
+    def __enter__(self) -> None:
+        if not self._jobs:
+            self._loop.set_task_factory(self)
+            self._attributes.update({name: getattr(self, name) for name in HOOKED}, zmesh_hooks=self)
+        self._jobs += 1
+
+    def __exit__(self, *_: object) -> None:
+        self._jobs -= 1
+        if not self._jobs:
+            for name in (*HOOKED, "zmesh_hooks"):
+                del self._attributes[name]
+            self._attributes.update(self._shadowed)
+            if self._loop.get_task_factory() is self:
+                self._loop.set_task_factory(self._factory)
+
+    # -- tasks and futures ---------------------------------------------------------------------------------------------
+
+    def __call__(self, _loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
+        parent = JOB_TASK.get()
+        frames = None if parent is None or not isinstance(coroutine, CoroutineType) else _asyncio_frames()
+        if parent is None or frames is None:
+            return self._plain_task(coroutine, options)
+        if coroutine not in self._created_early and coroutine.__name__ != "_wrap_awaitable":
+            for each in _arguments_of_as_completed(frames):
+                self._created_early[each] = self._job_task(parent, each, options | {"context": copy_context()})
+        return self._created_early.pop(coroutine, None) or self._job_task(parent, coroutine, options)
+
+    def _plain_task(self, coroutine: Any, options: dict[str, Any]) -> Any:
+        if self._factory is not None:
+            return self._factory(self._loop, coroutine, **options)
+        return getattr(self._loop, "task_class", asyncio.Task)(coroutine, loop=self._loop, **options)
+
+    def _job_task(self, parent: JobTask, coroutine: Any, options: dict[str, Any]) -> asyncio.Task[Any]:
+        ordinal = parent.next_ordinal(coroutine.__name__)
+        child = parent.child(coroutine.__name__, ordinal)
+        wrapped = _JobCoroutine(coroutine, child)
+        task: asyncio.Task[Any]
+        if self._factory is None:
+            task = _StableTask(wrapped, parent.hash_of(ordinal), loop=self._loop, **options)
+        else:
+            task = self._plain_task(wrapped, options)
+        child.task = task
+        task.add_done_callback(child.end)
+        return task
+
+    def create_future(self) -> Any:
+        task = JOB_TASK.get()
+        frames = None if task is None else _asyncio_frames()
+        # Libraries use events to wait for I/O, so a task that waits for one is not idle.
+        if task is None or not frames or frames[-1].f_code.co_qualname.startswith(("Event.", "Condition.")):
+            return self._create_future()
+        return _StableFuture(self._loop, task, frames[-1].f_code.co_name)
+
+    # -- wakeups -------------------------------------------------------------------------------------------------------
+
+    def call_at(self, when: float, callback: Callable[..., object], *args: object, context: Any = None) -> Any:
+        task = JOB_TASK.get()
+        frames = None if task is None else _asyncio_frames()
+        if task is None or frames is None:
+            return self._call_at(when, callback, *args, context=context)
+        return self._timer(task, frames, when - self._loop.time(), partial(callback, *args), context)
+
+    def call_later(self, delay: float, callback: Callable[..., object], *args: object, context: Any = None) -> Any:
+        task = JOB_TASK.get()
+        frames = None if task is None else _asyncio_frames()
+        if task is None or frames is None:
+            return self._call_later(delay, callback, *args, context=context)
+        return self._timer(task, frames, delay, partial(callback, *args), context)
+
+    def _timer(
+        self,
+        task: JobTask,
+        frames: list[FrameType],
+        delay_s: float,
+        call: Callable[[], object],
+        context: Context | None,
+    ) -> Any:
+        clock = task.tree.clock
+        function = TIMER_FUNCTIONS.get(frames[-1].f_code.co_name, "timeout") if frames else CALLBACK
+        is_alone = function == SLEEP and task.tree.is_sequential
+        if clock.is_closed or (is_alone and not clock.is_replaying):
+            return self._call_later(delay_s, call, context=context)
+        in_context = partial((copy_context() if context is None else context).run, call)
+        wakeup = Wakeup(task.source(function), delay_s, in_context, is_alone=is_alone)
+        wakeup.handle = self._call_later(delay_s, clock.on_due, wakeup)
+        clock.add(wakeup)
+        return wakeup.handle
+
+    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: object) -> Any:
+        inner = self._run_in_executor(executor, func, *args)
+        task = JOB_TASK.get()
+        frames = None if task is None else _asyncio_frames()
+        if task is None or frames is None or task.tree.clock.is_closed or (frames and task.tree.is_sequential):
+            return inner
+        clock = task.tree.clock
+        outer = _StableFuture(self._loop, task, THREAD)
+        wakeup = Wakeup(task.source(THREAD), 0.0, partial(_copy_outcome, inner, outer), is_alone=False)
+        wakeup.handle = outer
+        clock.add(wakeup)
+        inner.add_done_callback(lambda _: clock.on_due(wakeup))
+        outer.add_done_callback(lambda _: inner.cancel())
+        return outer
+
+
+def _arguments_of_as_completed(frames: list[FrameType]) -> list[object]:
+    """The coroutines of a call of ``as_completed``, in their given order. It would start them by their addresses."""
+    for frame in frames:
+        if frame.f_code.co_qualname in AS_COMPLETED:
+            given = frame.f_locals.get(AS_COMPLETED[frame.f_code.co_qualname])
+            if isinstance(given, Collection):
+                return [each for each in dict.fromkeys(given) if isinstance(each, CoroutineType)]
+    return []
+
+
+def _copy_outcome(source: asyncio.Future[Any], target: asyncio.Future[Any]) -> None:
+    if source.cancelled():
+        target.cancel()
+    elif (error := source.exception()) is not None:
+        target.set_exception(error)
+    else:
+        target.set_result(source.result())

@@ -1,0 +1,55 @@
+"""The stored form of *wakeups*: the timers of a job's code that have expired, and its threads that have returned."""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from typing import Final, NamedTuple
+
+import msgspec
+
+MAX_ORDERED_GROUPS: Final = 32  # in one entry. Earlier wakeups are only counted, so polling does not fill the history
+MAX_SOURCES: Final = 256  # of one group
+
+
+class WakeupSource(NamedTuple):
+    """Where the code has asked for a wakeup. All rounds of a polling loop have the same source."""
+
+    task: bytes  # its path
+    operations: int  # how many that task had started
+    function: str  # of asyncio
+
+
+ANY_SOURCE: Final = WakeupSource(b"", 0, "")  # stands for those beyond ``MAX_SOURCES``
+
+
+class WakeupGroup(msgspec.Struct, array_like=True):
+    """Either wakeups that the code got together, or the numbers of many that it got one after another."""
+
+    time_us: int
+    together: list[tuple[WakeupSource, int]] = []  # each with its delay in microseconds
+    counts: dict[WakeupSource, int] = {}
+
+
+decode_wakeups: Final = msgspec.msgpack.Decoder(list[WakeupGroup]).decode
+
+
+class WakeupLog:
+    """The wakeups of one scope since its last entry, in bounded space."""
+
+    def __init__(self) -> None:
+        self._groups: deque[WakeupGroup] = deque()
+        self._counts: Counter[WakeupSource] = Counter()
+        self._counted_until_us = 0
+
+    def add(self, group: WakeupGroup) -> None:
+        self._groups.append(group)
+        if len(self._groups) > MAX_ORDERED_GROUPS:
+            oldest = self._groups.popleft()
+            self._counted_until_us = oldest.time_us
+            for source, _ in oldest.together:
+                has_room = source in self._counts or len(self._counts) < MAX_SOURCES
+                self._counts[source if has_room else ANY_SOURCE] += 1
+
+    def encode(self) -> bytes:
+        counted = [WakeupGroup(self._counted_until_us, counts=dict(self._counts))] if self._counts else []
+        return msgspec.msgpack.encode([*counted, *self._groups])
