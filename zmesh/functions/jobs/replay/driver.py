@@ -35,6 +35,7 @@ from zmesh.functions.jobs.replay.wakeups import ANY_SOURCE, WakeupGroup
 from zmesh.messaging.protocol.frames import encodable
 
 PATIENCE_S: Final = 3.0  # how much longer than the first time the code may take to get to its next operation
+IDLE_CHECK_S: Final = 0.05  # between two checks whether all tasks are idle
 MAX_GAP_S: Final = 300.0  # the most that counts of that first time
 TIMER_SLACK_US: Final = 100_000  # by which a timer may seem to be due after something that it has caused
 MAX_TIMERS: Final = 1000  # that a replay fires between two events, for a loop that polls
@@ -78,6 +79,7 @@ class Driver:
         self._task: asyncio.Task[None] | None = None
         self._activity = asyncio.Event()  # something has begun, finished or was abandoned
         self._is_settled = False  # the code has had its time to react
+        self._deadline: float | None = None  # of the first wait for the current event
         self._departure = NEVER  # the first event that the code has not followed
 
         if self._history.events:
@@ -327,6 +329,7 @@ class Driver:
             return
         if events and events[0] is event:
             events.popleft()
+            self._deadline = None
             self._recorder.turn = max(self._recorder.turn, event.position[0])
             self._clock.move_to(time_us)
 
@@ -410,12 +413,17 @@ class Driver:
         self._activity.clear()
         is_waiting = bool(self._matched or self._held) or (self._clock.is_exact and self._clock.has_pending)
         timeout_s = PATIENCE_S + min(expected_s, MAX_GAP_S) if is_waiting else None
+        if timeout_s is not None and self._clock.is_exact:  # a task that keeps setting timers must not extend the wait
+            now = self._lifecycle.loop.time()
+            self._deadline = self._deadline or now + timeout_s
+            if now > self._deadline + timeout_s:
+                self._clock.approximate()
         self._attempt.busy_replays -= 1
         try:
             async with self._slot.waiting():
                 with suppress(TimeoutError):
                     async with asyncio.timeout(timeout_s):
-                        await self._activity.wait()
+                        await self._wait_for_activity()
         finally:
             self._attempt.busy_replays += 1
         if not self._activity.is_set():  # the timeout may have passed while something blocked the loop
@@ -423,6 +431,16 @@ class Driver:
             await self._settle()
         self._is_settled = not self._activity.is_set()
         return self._activity.is_set()
+
+    async def _wait_for_activity(self) -> None:
+        """Unnamed operations also wait for all tasks to become idle, for which asyncio has no event."""
+        while self._unnamed and not self._activity.is_set() and not self._tasks.is_idle:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(IDLE_CHECK_S):
+                    await self._activity.wait()
+            if self._tasks.is_idle:
+                self._activity.set()
+        await self._activity.wait()
 
     def _adopt_sleep(self, entry: Entry) -> bool:
         """A sleep that has ended stays so if the code now gives it another duration."""
@@ -499,6 +517,7 @@ class Driver:
             await self._slot.acquire()
             for wakeup in wakeups:
                 clock.fire(wakeup)
+            self._deadline = None
             clock.move_to(min(wakeups[0].due_us, group.time_us) if group.counts else group.time_us)
             self._is_settled = False
             await self._settle()
@@ -530,7 +549,7 @@ class Driver:
     def _take_counted(self, group: WakeupGroup) -> list[Wakeup] | None:
         """The next of the wakeups that were only counted, which it takes off their count."""
         counts = group.counts
-        wakeup = self._clock.next_among(counts, group.time_us)
+        wakeup = self._clock.next_among(counts, group.time_us + TIMER_SLACK_US)
         if wakeup is None:
             if not all(self._tasks.has_passed(source) and not self._clock.pending_of(source) for source in counts):
                 return None

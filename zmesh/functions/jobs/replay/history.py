@@ -209,7 +209,8 @@ class ScopeHistory:
         events = []
         for entry in kept + unfinished:
             events += self._expect(entry, rewinds.after(entry.ended), unblocks.after(entry.ended))
-        actions = sorted(event.position for event in events if event.action <= Action.AWAIT_ABANDON)
+        abandoned = [event.position for event in events if event.action is Action.AWAIT_ABANDON]
+        actions = sorted(abandoned + [entry.began for entry in entries if entry.alias])
         for entry in wakeups:
             events += _wakeup_events(entry, actions, min(rewinds.after(entry.ended), unblocks.after(entry.ended)))
         self.events.extend(sorted(events, key=lambda event: (event.position, event.action)))
