@@ -28,7 +28,7 @@ from zmesh.functions.jobs.replay.history import (
 )
 from zmesh.functions.jobs.replay.journal import BATCH_BYTES, BATCH_OPERATIONS, Write
 from zmesh.functions.jobs.replay.lifecycle import AttemptState
-from zmesh.functions.jobs.replay.names import Origin, best_match
+from zmesh.functions.jobs.replay.names import CallOrigin, best_match
 from zmesh.functions.jobs.replay.recorder import JobOperation, Recorder
 from zmesh.functions.jobs.replay.tasks import TaskTree
 from zmesh.functions.jobs.replay.wakeups import ANY_SOURCE, WakeupGroup
@@ -594,7 +594,9 @@ class Driver:
                         return True
         return False
 
-    def _stand_in(self, recorded: Origin, origins: list[Origin], changed: list[Origin]) -> Origin | None:
+    def _stand_in(
+        self, recorded: CallOrigin, origins: list[CallOrigin], changed: list[CallOrigin]
+    ) -> CallOrigin | None:
         """Equal arguments count most, since tasks may trade their work. ``changed`` have those of no entry."""
         owner = self._tasks.running.get(recorded.task)
         own = [origin for origin in changed if origin.task == recorded.task]

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from zmesh.functions.jobs.replay.names import Name, Origin
+from zmesh.functions.jobs.replay.names import CallOrigin, Name
 from zmesh.functions.jobs.replay.wakeups import WakeupGroup, decode_wakeups
 from zmesh.functions.jobs.status import JobStep
 from zmesh.state.strong.access_check import JOB_STEP
@@ -77,7 +77,7 @@ class Entry(msgspec.Struct, array_like=True, frozen=True):
     set_orders: bytes = b""  # of the sets in its result
     changes: bytes = b""  # what the step has changed in its arguments
     occurrence: int = 0  # of its identity; 0 before format 6
-    origin: Origin = Origin()
+    origin: CallOrigin = CallOrigin()
 
     @property
     def is_listed(self) -> bool:
@@ -167,7 +167,7 @@ class ScopeHistory:
         self.cancelled_at: Position | None = None  # unless a retry has followed
         self.is_unblocked = False  # an operator has accepted a divergence
         self.has_origins = True  # no worker of format 5 has recorded an operation
-        self.origins: dict[bytes, list[tuple[Name, Origin]]] = {}  # by digest
+        self.origins: dict[bytes, list[tuple[Name, CallOrigin]]] = {}  # by digest
         self.alias_owners: dict[str, str] = {}  # the name that has each alias
         self._digests: dict[bytes, set[bytes]] = {}  # of the identities of the recorded calls, by their spelling
         self._results: dict[str, Entry] = {}  # by name

@@ -30,7 +30,7 @@ def name_of(digest: bytes, occurrence: int) -> Name:
     return Name(digest, hashlib.blake2b(b"%s%d" % (digest, occurrence), digest_size=16).hexdigest(), 0, occurrence)
 
 
-class Origin(NamedTuple):
+class CallOrigin(NamedTuple):
     """What tells apart the operations of one identity, other than their order."""
 
     task: bytes = b""  # the path of the task that has started it
@@ -79,7 +79,7 @@ class _Retry(NamedTuple):
     """The next try of a step that has no result."""
 
     name: Name
-    origin: Origin
+    origin: CallOrigin
     tasks: int  # how many the scope had created when the step failed
 
 
@@ -101,14 +101,14 @@ class Namesakes:
         "is_stable",
     )
 
-    def __init__(self, digest: bytes, recorded: Iterable[tuple[Name, Origin]] = ()) -> None:
+    def __init__(self, digest: bytes, recorded: Iterable[tuple[Name, CallOrigin]] = ()) -> None:
         self.is_shared = False  # by several tasks
         self.is_stable = False  # a call has had its recorded arguments again
         self.digest = digest
         self._occurrence = 0
         self._first_task: bytes | None = None
         self._retries: list[_Retry] = []
-        self._recorded: dict[Name, Origin] = {}
+        self._recorded: dict[Name, CallOrigin] = {}
         self._unclaimed: dict[bytes, deque[Name]] = {}  # by task
         for name, origin in recorded:
             self._note_task(origin.task)
@@ -123,7 +123,7 @@ class Namesakes:
             self._first_task = task
         self.is_shared = self.is_shared or task != self._first_task
 
-    def take(self, origin: Origin, task_number: int) -> Name | None:
+    def take(self, origin: CallOrigin, task_number: int) -> Name | None:
         """None if it is not yet clear whether the operation is a recorded one."""
         self._note_task(origin.task)
         for retry in self._retries:
@@ -155,7 +155,7 @@ class Namesakes:
             if name not in self._recorded:
                 return name
 
-    def claim(self, name: Name, origin: Origin) -> Name:
+    def claim(self, name: Name, origin: CallOrigin) -> Name:
         recorded = self._recorded[name]
         self.is_stable = self.is_stable or recorded.arguments == origin.arguments
         self._unclaimed[recorded.task].remove(name)
@@ -163,7 +163,7 @@ class Namesakes:
             del self._unclaimed[recorded.task]
         return name
 
-    def give_back(self, name: Name, origin: Origin, tasks: int) -> None:
+    def give_back(self, name: Name, origin: CallOrigin, tasks: int) -> None:
         """See ``Names.give_back``. A concurrent task does not get the name, since it might get a late result too."""
         next_try = name._replace(tries=name.tries + 1)
         recorded = self._recorded.get(next_try)
@@ -176,12 +176,12 @@ class Namesakes:
     def has_unclaimed(self) -> bool:
         return bool(self._unclaimed)
 
-    def unclaimed(self) -> dict[Name, Origin]:
+    def unclaimed(self) -> dict[Name, CallOrigin]:
         names = sorted((name for own in self._unclaimed.values() for name in own), key=lambda name: name.occurrence)
         return {name: self._recorded[name] for name in names}
 
 
-def best_match(recorded: Origin, origins: Sequence[Origin]) -> Origin | None:
+def best_match(recorded: CallOrigin, origins: Sequence[CallOrigin]) -> CallOrigin | None:
     """The origin that stands for a recorded one by its task, or because it is the only one. None if that is unclear."""
     same_task = [origin for origin in origins if origin.task == recorded.task]
     same_position = [origin for origin in origins if origin.task[-POSITION_BYTES:] == recorded.task[-POSITION_BYTES:]]

@@ -24,7 +24,7 @@ from zmesh.functions.jobs.replay.history import (
     Try,
 )
 from zmesh.functions.jobs.replay.journal import Write
-from zmesh.functions.jobs.replay.names import Name, Namesakes, Origin
+from zmesh.functions.jobs.replay.names import CallOrigin, Name, Namesakes
 from zmesh.functions.jobs.status import JobState, JobStep
 from zmesh.messaging.protocol.frames import encodable
 
@@ -46,7 +46,7 @@ class JobOperation:
     has_started = False  # in this attempt
     name: Name  # its text is empty while it is unclear which recorded operation this is, if any
     namesakes: Namesakes | None = None  # None in a scope whose history has no origins
-    origin = Origin()
+    origin = CallOrigin()
     legacy_name: Name | None = None
     spelling_digest = b""
     alias = ""

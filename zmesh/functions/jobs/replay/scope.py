@@ -30,9 +30,9 @@ from zmesh.functions.jobs.replay.history import (
     step_key,
 )
 from zmesh.functions.jobs.replay.journal import MAX_DATA_BYTES
-from zmesh.functions.jobs.replay.names import Name, Names, Namesakes, Origin, name_of
+from zmesh.functions.jobs.replay.names import CallOrigin, Name, Names, Namesakes, name_of
 from zmesh.functions.jobs.replay.recorder import JobOperation, Recorder
-from zmesh.functions.jobs.replay.tasks import JOB_TASK, JobTask, TaskTree
+from zmesh.functions.jobs.replay.tasks import JOB_TASK, ScopeTask, TaskTree
 from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import as_failure
 from zmesh.functions.values.set_order import record_set_orders, restore_set_orders
@@ -83,7 +83,7 @@ class Scope:
         self.objects: WatchedObjects = WatchedObjects(None if parent is None else parent.objects)
         self.id = "" if step is None else step.scope_id
         self._tasks = TaskTree(ScopeClock(self._lifecycle.loop), self.id or attempt.claim.record.uid)
-        self._main = JobTask(self._tasks)
+        self._main = ScopeTask(self._tasks)
         self._slot.hold()
         if self._journal.entries_of(self.id):
             self._set_up()
@@ -156,7 +156,7 @@ class Scope:
         key = JobOperation()
         key.kind = OperationKind.KEY
         key.title = key.label = repr(name)
-        key.origin = Origin(task.path)
+        key.origin = CallOrigin(task.path)
         key.namesakes = namesakes = self._namesakes_of(self._names.digest_of(identity))
         key.is_alone = len(self._tasks.running) == 1
         if key.is_alone:  # such a key has no entry, unless the code has changed
@@ -189,7 +189,7 @@ class Scope:
         else:
             self._lifecycle.loop.call_soon_threadsafe(call)
 
-    def _current_task(self) -> JobTask:
+    def _current_task(self) -> ScopeTask:
         task = JOB_TASK.get()
         return task if task is not None and task.tree is self._tasks else self._main
 
@@ -227,7 +227,9 @@ class Scope:
         task.operations += 1
         self._tasks.clock.has_operations = True
         if self._has_origins:
-            operation.origin = Origin(task.path, operation.fingerprint and self._names.digest_of(operation.fingerprint))
+            operation.origin = CallOrigin(
+                task.path, operation.fingerprint and self._names.digest_of(operation.fingerprint)
+            )
             operation.namesakes = self._namesakes_of(digest)
             operation.name = operation.namesakes.take(operation.origin, task.number) or Name(digest, "", 0)
         else:

@@ -39,7 +39,7 @@ class TaskTree:
         """``seed`` keeps the hashes of all jobs' tasks apart, since asyncio has them in one set."""
         self.clock = clock
         self.seed = seed
-        self.running: dict[bytes, JobTask] = {}  # by path
+        self.running: dict[bytes, ScopeTask] = {}  # by path
         self.ended: set[bytes] = set()  # during the replay
         self.created = 0
 
@@ -58,7 +58,7 @@ class TaskTree:
         return source.task in self.ended if task is None else task.operations > source.operations
 
 
-class JobTask:
+class ScopeTask:
     """One task of a job's code.
 
     Its *path* is the same in every attempt, however the tasks interleave. The path is a hash of its parent's path, of
@@ -95,13 +95,13 @@ class JobTask:
         position = self.path[-POSITION_BYTES:]
         return (zlib.crc32(self.tree.seed.encode() + position) << ORDINAL_BITS) + ordinal
 
-    def child(self, name: str, ordinal: int) -> JobTask:
+    def child(self, name: str, ordinal: int) -> ScopeTask:
         position = self.path[-POSITION_BYTES:] or bytes(POSITION_BYTES)
         if ordinal:  # so a task that only wraps another changes no position
             position = zlib.crc32(b"%s%d" % (position, ordinal)).to_bytes(POSITION_BYTES)
         digest = hashlib.blake2b(self.path + f"{name} {ordinal}".encode(), digest_size=8).digest()
         self.tree.created += 1
-        return JobTask(self.tree, digest + position)
+        return ScopeTask(self.tree, digest + position)
 
     def source(self, function: str) -> WakeupSource:
         return WakeupSource(self.path, self.operations, function)
@@ -114,7 +114,7 @@ class JobTask:
             self.tree.clock.note_change()
 
 
-JOB_TASK: Final[ContextVar[JobTask | None]] = ContextVar("zmesh_job_task", default=None)
+JOB_TASK: Final[ContextVar[ScopeTask | None]] = ContextVar("zmesh_job_task", default=None)
 
 
 class _StableTask(asyncio.Task[Any]):
@@ -131,7 +131,7 @@ class _StableTask(asyncio.Task[Any]):
 class _StableFuture(asyncio.Future[Any]):
     """A future that asyncio has created for a job's code, such as that of ``shield``. It hashes like a task."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, owner: JobTask, function: str) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, owner: ScopeTask, function: str) -> None:
         self._stable_hash = owner.hash_of(owner.next_ordinal(f"future of {function}"))
         self.is_wakeup = function in (SLEEP, THREAD)
         super().__init__(loop=loop)
@@ -141,14 +141,14 @@ class _StableFuture(asyncio.Future[Any]):
 
 
 class _JobCoroutine(Coroutine[Any, Any, Any]):
-    """The coroutine of a ``JobTask``. A wrapping ``async def`` would leave it unawaited if it were cancelled early.
+    """The coroutine of a ``ScopeTask``. A wrapping ``async def`` would leave it unawaited if it were cancelled early.
 
     asyncio stops the whole loop when any task raises ``SystemExit``. A task of a job must fail alone.
     """
 
-    def __init__(self, coroutine: Coroutine[Any, Any, Any], task: JobTask) -> None:
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], task: ScopeTask) -> None:
         self._coroutine = coroutine
-        self._unstarted: JobTask | None = task
+        self._unstarted: ScopeTask | None = task
 
     def send(self, value: Any, /) -> Any:
         if self._unstarted is not None:
@@ -245,7 +245,7 @@ class LoopHooks:
             return self._factory(self._loop, coroutine, **options)
         return getattr(self._loop, "task_class", asyncio.Task)(coroutine, loop=self._loop, **options)
 
-    def _job_task(self, parent: JobTask, coroutine: Any, options: dict[str, Any]) -> asyncio.Task[Any]:
+    def _job_task(self, parent: ScopeTask, coroutine: Any, options: dict[str, Any]) -> asyncio.Task[Any]:
         ordinal = parent.next_ordinal(coroutine.__name__)
         child = parent.child(coroutine.__name__, ordinal)
         wrapped = _JobCoroutine(coroutine, child)
@@ -284,7 +284,7 @@ class LoopHooks:
 
     def _timer(
         self,
-        task: JobTask,
+        task: ScopeTask,
         frames: list[FrameType],
         delay_s: float,
         call: Callable[[], object],
