@@ -272,3 +272,15 @@ async def test_an_owner_and_tags_are_limited_and_count_towards_the_size(mesh):
     for chars, size_class in (511, 10), (512, 11), (4096, 14):
         job = await jobs.spawn("f", b"{}", owner="x" * 200, tags={"key": "x" * (chars - 3)})
         assert (await stored.record(KEYS.status + job.id)).size_class == size_class
+
+
+@simulated
+async def test_a_job_of_format_6_says_that_it_waits_while_all_workers_are_of_format_5(mesh):
+    stored = Stored(await mesh.node("desk"))
+    await stored.add("earlier", JobState.QUEUED, format=5)
+    await stored.set_workers(b"\x05")
+    assert not (await stored.counts()).obstacle
+    await stored.add("later", JobState.QUEUED, format=6)
+    assert "earlier version of zmesh" in (await stored.counts()).obstacle
+    await stored.set_workers(b"\x05", write_worker(""))
+    assert not (await stored.counts()).obstacle
