@@ -434,13 +434,14 @@ class Driver:
 
     async def _wait_for_activity(self) -> None:
         """Unnamed operations also wait for all tasks to become idle, for which asyncio has no event."""
-        while self._unnamed and not self._activity.is_set() and not self._tasks.is_idle:
+        if not self._unnamed or self._tasks.is_idle:
+            await self._activity.wait()
+        while not self._activity.is_set():
             with suppress(TimeoutError):
                 async with asyncio.timeout(IDLE_CHECK_S):
                     await self._activity.wait()
             if self._tasks.is_idle:
                 self._activity.set()
-        await self._activity.wait()
 
     def _adopt_sleep(self, entry: Entry) -> bool:
         """A sleep that has ended stays so if the code now gives it another duration."""
