@@ -142,11 +142,13 @@ class Writer:
         if self._has_clock_times:
             self.quickly = self.write
 
-    def write(self, value: object, as_json: bool = False) -> bytes:
+    def write(self, value: object, as_json: bool = False, *, declared_only: bool = False) -> bytes:
         """Raises ``Mismatch``."""
         try:
             if not as_json:
                 data = self._write_msgpack(value)
+                if declared_only and graph.RECORDS in self._type.traits:
+                    data = self._without_undeclared(value, data)
                 if self._has_clock_times:
                     wire.check_offsets(value)
                 return data
@@ -180,6 +182,12 @@ class Writer:
         except UNWRITABLE as error:
             write(value)  # which says what is wrong with most values
             raise Mismatch("", str(error)) from None
+
+    def _without_undeclared(self, value: object, whole: bytes) -> bytes:
+        """``whole`` is the value's MessagePack. It is kept if possible, because it names the members of unions."""
+        if not self._has_serializers and declared.is_as_declared(self._type, value, enters_models=True):
+            return whole
+        return write(declared.as_in_schema(self._type, value, as_json=False))
 
     def write_declared(self, value: object) -> bytes:
         """JSON with only the declared fields. Unlike ``write``, it writes NaN as null. Raises ``Mismatch``."""
@@ -233,9 +241,13 @@ class Reader:
             if not traits >= {graph.PYDANTIC, graph.DECIMALS}:  # the hook would get floats
                 self._json = msgspec.json.Decoder(annotation, dec_hook=loading.load_from_json).decode
 
-    def read(self, payload: Payload, *, as_json: bool = False) -> Any:
-        """Raises ``Mismatch``."""
+    def read(self, payload: Payload, *, as_json: bool = False, declared_only: bool = False) -> Any:
+        """With ``declared_only``, MessagePack selects no subclass, like JSON. Raises ``Mismatch``."""
         try:
+            if declared_only and wire.CLASS_MARK in bytes(payload):
+                decoded = wire.Decoded(payload, is_json=False)
+                decoded.names_classes = decoded.is_declared_only = True
+                return Loader(decoded).load_whole(self.type, decoded.value)
             if as_json:
                 payload = wire.as_utf_8(payload)
             try:

@@ -143,7 +143,7 @@ class FunctionServer:
             self.fail(error, message, began)
             raise
         try:  # the hot path: ``reply_with`` inlined
-            reply = signature.write_result(result, is_json(payload))
+            reply = signature.write_reply(result, payload)
         except Exception:
             self.history.record_error(began)
             raise
@@ -171,7 +171,7 @@ class FunctionServer:
     def reply_with(self, result: object, message: ReceivedMessage, began: float) -> bytes:
         """Serialize a result, and count its call."""
         try:
-            reply = self.signature.write_result(result, is_json(message.payload))
+            reply = self.signature.write_reply(result, message.payload)
         except Exception:
             self.history.record_error(began)
             raise
@@ -275,7 +275,7 @@ class FunctionServer:
 
     async def _items(self, message: ReceivedMessage, arguments: dict[str, Any]) -> AsyncGenerator[bytes]:
         call, context = self._bound(message, arguments)
-        write = self.signature.write_result
+        write = self.signature.write_reply
         as_json = is_json(message.payload)
         skipped = message.offset
         began = self._clock()
@@ -287,7 +287,7 @@ class FunctionServer:
                         if skipped:
                             skipped -= 1
                         else:
-                            yield write(item, as_json) + b"\n" if as_json else write(item, as_json)
+                            yield write(item, message.payload) + b"\n" if as_json else write(item, message.payload)
                 except (asyncio.CancelledError, GeneratorExit):
                     if context is not None:
                         context.stop()

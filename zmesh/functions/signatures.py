@@ -195,12 +195,14 @@ class Signature:
 
     def read_arguments(self, payload: Payload) -> dict[str, Any]:
         """The checked arguments, from MessagePack or JSON. Raises ``InvalidArguments``."""
+        declared_only = payload[0] == wire.DECLARED_ONLY if payload else False
         try:
-            return asdict(self._arguments.quickly(payload))  # no JSON is a MessagePack map
+            if not declared_only:
+                return asdict(self._arguments.quickly(payload))  # no JSON is a MessagePack map
         except UNREADABLE:
             pass
         try:
-            return asdict(self._arguments.read(payload or b"{}", as_json=is_json(payload)))
+            return asdict(self._arguments.read(payload or b"{}", as_json=is_json(payload), declared_only=declared_only))
         except Mismatch as error:
             path = error.path
             problem = error.problem
@@ -243,15 +245,20 @@ class Signature:
     def _recorded_arguments(self) -> Reader:
         return Reader(typing.cast("graph.Record", self._arguments.type).as_typed_dict())
 
-    def write_result(self, value: object, as_json: bool) -> bytes:
-        """A result or an item. Raises ``TypeError``."""
-        if not (as_json or self._checks_result):
+    def write_reply(self, value: object, call: Payload) -> bytes:
+        """A result or an item, in the form that the payload of its call asks for. Raises ``TypeError``."""
+        is_ordinary = call and 0x80 <= call[0] < wire.DECLARED_ONLY
+        if is_ordinary and not self._checks_result:
             try:
                 return self._result_writer.quickly(value)
             except (Mismatch, *UNWRITABLE):
                 pass
+        return self.write_result(value, is_json(call), declared_only=not is_ordinary)
+
+    def write_result(self, value: object, as_json: bool, *, declared_only: bool = False) -> bytes:
+        """A result or an item. Raises ``TypeError``."""
         try:
-            data = self._result_writer.write(value, as_json)
+            data = self._result_writer.write(value, as_json, declared_only=declared_only)
             if self._checks_result:  # a caller without the signature cannot check it
                 with suppress(RecursionError):
                     check_constraints(self.result.type, value, all_of_them=True)

@@ -13,7 +13,7 @@ are ``Reader`` and ``Writer`` in ``zmesh.functions.encoding``, which leave a val
 - ``classes``: the names of classes in payloads, and the subclass that a name selects.
 - ``checks``: checks of typed values, for what msgspec and pydantic let through.
 - ``sending``: what is checked, and which classes are named, before a value is encoded.
-- ``declared``: reduces a value to its declared fields, for JSON.
+- ``declared``: reduces a value to its declared fields, for JSON and the gateway.
 - ``wire``: any value as MessagePack or JSON, with the UTC offsets of its datetimes.
 - ``arrays``: numpy's arrays.
 - ``snapshots``: the self-describing form in which a job records a value.

@@ -1,12 +1,14 @@
 """Reduces a value to the fields that its type declares, as its JSON schema describes it.
 
-A caller that gets JSON has only the schema. What a subclass adds, such as a password hash, must not reach that caller.
+A caller that gets JSON, or that uses the gateway, has only the schema. What a subclass adds, such as a password hash,
+must not reach that caller.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -18,8 +20,8 @@ from zmesh.functions.values.sending import COLLECTIONS, as_data, custom_fields, 
 from zmesh.functions.values.unions import candidates_for, member_of
 
 
-def is_as_declared(kind: Type, value: object) -> bool:
-    """Whether a value certainly has no undeclared field outside its models. The value must not contain itself.
+def is_as_declared(kind: Type, value: object, *, enters_models: bool = False) -> bool:
+    """Whether a value certainly has no undeclared field. The value must not contain itself.
 
     All values of one part of the type are checked together, so this costs far less than a conversion.
     """
@@ -29,7 +31,7 @@ def is_as_declared(kind: Type, value: object) -> bool:
         core = part.core
         if not _is_exact(core, column):
             return False
-        if column and not (isinstance(core, Record) and core.flavor is Flavor.MODEL):
+        if column and (enters_models or not (isinstance(core, Record) and core.flavor is Flavor.MODEL)):
             pending += core.part_columns(column, graph.RECORDS)
     return True
 
@@ -43,24 +45,28 @@ def _is_exact(core: Type, column: Collection[Any]) -> bool:
     return classes <= {getattr(core, "cls", dict)}
 
 
-def as_in_schema(kind: Type, value: Any) -> Any:
-    """The value with only its declared fields, and with pydantic's JSON wherever a type has its own serializer."""
+def as_in_schema(kind: Type, value: Any, as_json: bool = True) -> Any:
+    """The value with only its declared fields, and with pydantic's output wherever a type has its own serializer."""
     if graph.PYDANTIC not in kind.traits and graph.RECORDS not in kind.traits:
         return value
     if isinstance(kind, Delegated) and has_own_serializer(kind) and graph.is_instance(kind, value):
         with suppress(ValueError):  # it has an array, for example
-            return kind.adapter.dump_python(value, mode="json", by_alias=True)
+            if as_json:
+                return kind.adapter.dump_python(value, mode="json", by_alias=True)
+            if isinstance(kind.inner, Record):
+                return kind.adapter.dump_python(value, round_trip=True)
     if isinstance(kind, Wrapper):
-        return as_in_schema(kind.inner, value)
+        return as_in_schema(kind.inner, value, as_json)
     if isinstance(kind, Alternatives):
         member = member_of(kind, value) or _member_by_shape(kind, value)
-        return value if member is None else as_in_schema(member, value)
+        return value if member is None else as_in_schema(member, value, as_json)
     if isinstance(kind, Record):
-        return _record(kind, value)
+        return _record(kind, value, as_json)
     is_sequence = isinstance(value, COLLECTIONS) and (
         isinstance(kind, Container) or (isinstance(kind, FixedTuple) and len(value) == len(kind.items))
     )
-    return with_parts(kind, value, as_in_schema) if is_sequence or kind.is_class_of(value) else value
+    convert = partial(as_in_schema, as_json=as_json)
+    return with_parts(kind, value, convert) if is_sequence or kind.is_class_of(value) else value
 
 
 def has_own_serializer(kind: Type) -> bool:
@@ -80,10 +86,10 @@ def _member_by_shape(union: Alternatives, value: Any) -> Type | None:
     return None
 
 
-def _as_plain(value: Any) -> Any:
-    """The dict or the list that stands for a value in JSON. Its parts need not be plain."""
+def _as_plain(value: Any, as_json: bool = True) -> Any:
+    """The dict or the list that stands for a value. Its parts need not be plain."""
     if wire.is_model(type(value)):
-        return wire.dump_model_as_json(value)
+        return wire.dump_model_as_json(value) if as_json else wire.dump_model(value)
     if isinstance(value, Mapping):
         return dict(value)
     if isinstance(value, COLLECTIONS):
@@ -91,23 +97,24 @@ def _as_plain(value: Any) -> Any:
     return value if wire.field_names(type(value)) is None else as_data(value, {})
 
 
-def _record(kind: Record, value: Any) -> Any:
+def _record(kind: Record, value: Any, as_json: bool) -> Any:
     if is_framework_base(kind.cls):
         return value  # it declares nothing, like ``Any``
     if kind.flavor is Flavor.MODEL and kind.is_class_of(value):
-        return value if type(value) is kind.cls else _model(kind, value)
+        return value if type(value) is kind.cls else _model(kind, value, as_json)
+    convert = partial(as_in_schema, as_json=as_json)
     if type(value) is kind.cls:
-        return with_parts(kind, value, as_in_schema)
-    data = _as_plain(value)
+        return with_parts(kind, value, convert)
+    data = _as_plain(value, as_json)
     if kind.is_root:
-        return as_in_schema(kind.fields[0].type, data)
+        return convert(kind.fields[0].type, data)
     if kind.is_array and type(data) is list:
         start = 0 if kind.tag is None else 1
-        return [*data[:start], *map(as_in_schema, kind.parts(), data[start:])]
-    return _map(kind, data, is_instance=kind.cls in type(value).__mro__) if type(data) is dict else value
+        return [*data[:start], *map(convert, kind.parts(), data[start:])]
+    return _map(kind, data, as_json, is_instance=kind.cls in type(value).__mro__) if type(data) is dict else value
 
 
-def _map(kind: Record, data: dict[Any, Any], *, is_instance: bool) -> dict[Any, Any]:
+def _map(kind: Record, data: dict[Any, Any], as_json: bool, *, is_instance: bool) -> dict[Any, Any]:
     """A map that lacks a required field does not stand for the class, and keeps its keys."""
     model_fields = getattr(kind.cls, "model_fields", {})
     types: dict[Any, Type] = {}
@@ -121,19 +128,21 @@ def _map(kind: Record, data: dict[Any, Any], *, is_instance: bool) -> dict[Any, 
     computed = getattr(kind.cls, "model_computed_fields", {})
     other_keys = {kind.tag_field, *computed, *(each.alias for each in computed.values())}
     kept = [key for key in data if keeps_unknown or key in types or key in other_keys]
-    return {key: as_in_schema(types[key], data[key]) if key in types else data[key] for key in kept}
+    return {key: as_in_schema(types[key], data[key], as_json) if key in types else data[key] for key in kept}
 
 
-def _model(kind: Record, model: Any) -> Any:
+def _model(kind: Record, model: Any, as_json: bool) -> Any:
     """The declared class writes the instance, except for the fields that the subclass hides or masks."""
     cls: Any = type(model)
     overridden = (custom_fields(cls) - custom_fields(kind.cls)) & kind.cls.model_fields.keys()
     undeclared = {*cls.model_fields, *(() if kind.keeps_unknown else model.model_extra or ())} - kind.written_keys
-    options = {"by_alias": True, "warnings": False, "exclude": set(overridden | undeclared) or None}
+    by_alias = as_json or not wire.validates_by_name()
+    options = {"by_alias": by_alias, "warnings": False, "exclude": set(overridden | undeclared) or None}
     serializer = kind.cls.__pydantic_serializer__
     try:
-        data = serializer.to_python(model, mode="json", **options)
+        data = serializer.to_python(model, mode="json" if as_json else "python", round_trip=not as_json, **options)
     except ValueError:  # it has an array, for example
         data = serializer.to_python(model, round_trip=True, **options)
-    own = wire.dump_model_as_json(model, include=set(overridden)) if overridden else None
-    return data | _map(kind, own, is_instance=True) if type(data) is dict and type(own) is dict else data
+    dump: Any = wire.dump_model_as_json if as_json else wire.dump_model
+    own = dump(model, include=set(overridden)) if overridden else None
+    return data | _map(kind, own, as_json, is_instance=True) if type(data) is dict and type(own) is dict else data

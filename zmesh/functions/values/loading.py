@@ -120,6 +120,7 @@ class Loader:
         "_chosen",
         "_has_decimals",
         "_instances",
+        "_is_declared_only",
         "_is_json",
         "_is_plain",
         "_losses",
@@ -129,6 +130,7 @@ class Loader:
 
     def __init__(self, decoded: wire.Decoded | None = None, *, is_json: bool = False) -> None:
         self._is_json = decoded.is_json if decoded else is_json
+        self._is_declared_only = decoded.is_declared_only if decoded else is_json
         self._names_classes = bool(decoded and decoded.names_classes)
         self._has_decimals = bool(decoded and decoded.has_decimals)
         self._is_plain = not (self._names_classes or self._has_decimals or (decoded and decoded.has_arrays))
@@ -305,8 +307,8 @@ class Loader:
         return new_instance(kind, values)
 
     def _undeclared(self, kind: Record, value: dict[Any, Any]) -> dict[Any, Any]:
-        """The items that a ``TypedDict`` keeps beside its own. JSON has only declared fields."""
-        keys = [] if self._is_json else _unknown_keys(kind, value)
+        """The items that a ``TypedDict`` keeps beside its own."""
+        keys = [] if self._is_declared_only else _unknown_keys(kind, value)
         return {key: self._untyped(value[key]) for key in keys}
 
     def _check_map(self, kind: Record, value: Any) -> None:
@@ -322,7 +324,7 @@ class Loader:
 
     def _names_class(self, declared: Record, value: Any) -> bool:
         """Whether data names a subclass. An unrelated name is ignored: the sender may have a stub, or a new name."""
-        if self._is_json or type(value) is not dict or CLASS_KEY not in value:
+        if self._is_declared_only or type(value) is not dict or CLASS_KEY not in value:
             return False
         if declared.flavor is Flavor.TYPED_DICT or declared.is_root:
             return False

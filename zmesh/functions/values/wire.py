@@ -40,6 +40,8 @@ CLASS_MARK: Final = CLASS_KEY.encode()
 OFFSET_MARK: Final = b"\xc9\x00\x00\x00\x0c\xff"
 OFFSET_STEP: Final = datetime.timedelta(minutes=5)
 MAX_OFFSET_STEPS: Final = 216  # 18 hours. The code is at most 433 ns, which readers round down
+# Arguments with the header of "map 32" select no subclass, and their result has only declared fields.
+DECLARED_ONLY: Final = 0xDF
 SNAPSHOT: Final = 3  # the MessagePack extension type of a value that a job has recorded
 SMALL_BYTES: Final = 16 * 1024  # a search in this many bytes takes a few microseconds
 FEW_ITEMS: Final = 64  # in a large payload with so few items, skipping from item to item is faster than a search
@@ -56,6 +58,15 @@ _KEPT: Final = (*_TIMES, bytes, bytearray, memoryview, msgspec.msgpack.Ext, msgs
 def is_json(payload: Payload) -> bool:
     """Whether the arguments of a call are JSON. A MessagePack map begins with 0x80 to 0x8F, 0xDE or 0xDF."""
     return not payload or not 0x80 <= payload[0] < 0xE0
+
+
+def as_declared_only(payload: bytes) -> bytes:
+    """The same MessagePack map with the header ``DECLARED_ONLY``. Any other payload is returned as it is."""
+    if payload[:1] == b"\xde":
+        return bytes([DECLARED_ONLY, 0, 0]) + memoryview(payload)[1:]
+    if payload and 0x80 <= payload[0] <= 0x8F:
+        return bytes([DECLARED_ONLY, 0, 0, 0, payload[0] - 0x80]) + memoryview(payload)[1:]
+    return payload
 
 
 def is_model(cls: object) -> bool:
@@ -151,9 +162,9 @@ def plain(value: Any) -> Any:
     return _plain_by_pydantic(value)
 
 
-def dump_model(model: Any, exclude: set[str] | None = None) -> Any:
+def dump_model(model: Any, **options: Any) -> Any:
     """Between Python programs, fields have their own names: a field may have two different aliases."""
-    return model.model_dump(by_alias=not validates_by_name(), round_trip=True, exclude=exclude)
+    return model.model_dump(by_alias=not validates_by_name(), round_trip=True, **options)
 
 
 def dump_model_as_json(model: Any, **options: Any) -> Any:
@@ -370,6 +381,7 @@ class Decoded:
     def __init__(self, payload: Payload, *, is_json: bool, keeps_digits: bool = False) -> None:
         """With ``keeps_digits``, a number with a fraction in JSON becomes a ``Decimal``."""
         self.is_json = is_json
+        self.is_declared_only = is_json
         self.has_arrays = False
         self.has_decimals = is_json and keeps_digits
         if is_json:

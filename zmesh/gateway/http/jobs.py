@@ -30,6 +30,7 @@ from zmesh.gateway.http.operations import QueryParams, operation
 from zmesh.gateway.http.rest import NoParams, Seconds, json_response, payload_response, read_body
 from zmesh.gateway.http.sse import Events, event_stream, while_connected
 from zmesh.gateway.services.jobs import BulkAction, ClientFilters, ClientJob, ClientJobs
+from zmesh.gateway.services.payloads import for_message
 
 _DATE_TIME: Final = {"format": "date-time"}
 _UNESCAPED_PLUS: Final = re.compile(r"(:[\d.]+) (\d\d(?::?\d\d)?)$")  # in a query, "+" stands for a space
@@ -198,7 +199,7 @@ async def spawn(request: Request, params: SpawnParams) -> Response:
     caller_of(request).check("ask", function)  # before the upload
     job = await _jobs(request).spawn(
         function,
-        await read_body(request),
+        for_message(await read_body(request)),
         job_id=params.id,
         priority=MessagePriority[params.priority.upper()],
         delay_s=params.delay_s,

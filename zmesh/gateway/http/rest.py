@@ -56,6 +56,7 @@ from zmesh.gateway.services.functions import (
     visible_events,
     with_progress,
 )
+from zmesh.gateway.services.payloads import for_message, for_request
 from zmesh.gateway.services.state import STRONG, ClientState
 from zmesh.security import Act
 
@@ -257,6 +258,7 @@ async def request(request: Request, params: RequestParams) -> Response:
     network = gateway_of(request).network
     caller = caller_of(request)
     agent = await gateway_of(request).agent_of(caller)
+    payload = for_request(network, to, payload)
     name = function_at(network, to)
     if name is not None and is_json(payload):
         wants_events = EVENTS in request.headers.get("accept", "")
@@ -312,7 +314,7 @@ async def stream(request: Request, params: StreamParams) -> Response:
         with suggesting_names(caller_of(request), to):
             async with agent.stream(
                 to,
-                payload,
+                for_request(gateway_of(request).network, to, payload),
                 timeout_s=params.timeout_s,
                 idle_timeout_s=params.idle_timeout_s,
                 idempotent=params.idempotent,
@@ -327,7 +329,7 @@ async def stream(request: Request, params: StreamParams) -> Response:
 async def send(request: Request, params: SendParams) -> Response:
     """Send a message to an agent."""
     to = destination_of(request, params)
-    payload = await read_body(request)
+    payload = for_message(await read_body(request))
     agent = await gateway_of(request).agent_of(caller_of(request))
     priority = MessagePriority[params.priority.upper()]
     with suggesting_names(caller_of(request), to):
@@ -382,7 +384,7 @@ async def publish(request: Request, params: PublishParams) -> Response:
     """Publish a message to a group."""
     group = request.path_params["group"]
     caller_of(request).check(Act.PUBLISH, group)
-    payload = await read_body(request)
+    payload = for_message(await read_body(request))
     agent = await gateway_of(request).agent_of(caller_of(request))
     priority = MessagePriority[params.priority.upper()]
     receipt = await agent.publish(group, payload, key=params.key, priority=priority, durable=params.durable)

@@ -6,6 +6,7 @@ frontend can forget a check or reveal more than another. Nothing here depends on
 
 - ``authorization.py``: tokens, the rights of a client, and the repeated checks of a running request.
 - ``functions.py``: which functions a client sees, calls in JSON, and errors as clients get them.
+- ``payloads.py``: marks MessagePack arguments, so that a client gets only declared classes and fields.
 - ``jobs.py``: the jobs that a client may start, see and change.
 - ``state.py``: reading, writing and watching shared state.
 - ``subscriptions.py``: the capabilities and groups of a client's agent, which pause while they are forbidden.

@@ -44,6 +44,7 @@ from zmesh.gateway.services.functions import (
     visible_events,
     with_suggestions,
 )
+from zmesh.gateway.services.payloads import for_message, for_request
 from zmesh.gateway.services.state import ClientState
 from zmesh.gateway.services.subscriptions import ClientSubscriptions, GroupPaused
 from zmesh.gateway.websocket import messages as op
@@ -349,7 +350,7 @@ class ClientSession:
 
     async def _request(self, request: op.RequestOp) -> Reply:
         to = self._destination(request)
-        payload = check_content(request.text, request.data)
+        payload = for_request(self._network, to, check_content(request.text, request.data))
         timeout_s = request.timeout_s
         options = RequestOptions()
         if request.idle_timeout_s is not None:
@@ -374,7 +375,7 @@ class ClientSession:
         to = self._destination(request)
         stream = (await self._current_sender()).stream(
             to,
-            check_content(request.text, request.data),
+            for_request(self._network, to, check_content(request.text, request.data)),
             timeout_s=request.timeout_s,
             idle_timeout_s=request.idle_timeout_s,
             resume=request.resume,
@@ -412,7 +413,7 @@ class ClientSession:
         to = self._destination(request)
         receipt = await (await self._current_sender()).send(
             to,
-            check_content(request.text, request.data),
+            for_message(check_content(request.text, request.data)),
             priority=request.priority,
             ttl_ms=request.ttl_ms,
             durable=request.durable,
@@ -421,7 +422,7 @@ class ClientSession:
 
     async def _publish(self, request: op.PublishOp) -> Reply:
         self.caller.check(Act.PUBLISH, request.group)
-        payload = check_content(request.text, request.data)
+        payload = for_message(check_content(request.text, request.data))
         sender = await self._current_sender()
         receipt = await sender.publish(
             request.group, payload, key=request.key, priority=request.priority, durable=request.durable

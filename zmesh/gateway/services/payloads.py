@@ -1,0 +1,44 @@
+"""Marks a client's MessagePack arguments, so that a function treats their classes and fields as it does for JSON."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from zmesh.base.model import Capability
+from zmesh.errors import UnknownAgent
+from zmesh.functions.catalog import DESCRIBE
+from zmesh.functions.values import wire
+from zmesh.gateway.services.functions import function_at
+
+if TYPE_CHECKING:
+    from zmesh import AgentNetwork
+
+
+def for_request(network: AgentNetwork, to: int | Capability, payload: bytes) -> bytes:
+    """The payload to send. A destination that is not known yet may turn out to be a function."""
+    if wire.is_json(payload.lstrip(DESCRIBE)):
+        return payload
+    try:
+        agent_id = to if isinstance(to, int) else network.registry.capable(to.name)[0][0]
+    except UnknownAgent:
+        return _marked(payload)
+    takes_bytes = network.registry.agent(agent_id) is not None and function_at(network, agent_id) is None
+    return payload if takes_bytes else _marked(payload)
+
+
+def for_message(payload: bytes) -> bytes:
+    """The payload of a one-way message or a job. It gets no reply, so it needs the mark only if it names a class."""
+    return _marked(payload) if wire.CLASS_MARK in payload else payload
+
+
+def _marked(payload: bytes) -> bytes:
+    arguments = payload.lstrip(DESCRIBE)  # a function also builds the arguments that it only validates
+    try:
+        msgspec.msgpack.decode(arguments, type=msgspec.Raw)
+    except msgspec.DecodeError:
+        return payload
+    except RecursionError:
+        pass  # the worker may have a higher limit
+    return payload[: len(payload) - len(arguments)] + wire.as_declared_only(arguments)
