@@ -288,7 +288,7 @@ def has_instances(values: list[Any]) -> bool:
 
 def _write_named(value: Any, names_all: bool) -> bytes:
     data = wire.write(value)  # first, because it explains a value that contains itself
-    if type(value) in wire.ATOMS or _naming_of(type(value), names_all) == (False, ()):
+    if _is_plain(value) if type(value) in _PLAIN else _naming_of(type(value), names_all) == (False, ()):
         return data
     try:
         named = _with_names(value, names_all)
@@ -296,6 +296,16 @@ def _write_named(value: Any, names_all: bool) -> bytes:
     except (Mismatch, RecursionError) as error:
         warn_once(f"the instances in a `{type(value).__name__}` arrive as their declared classes: {error}")
         return data
+
+
+def _is_plain(value: Any) -> bool:
+    """Whether a built-in value without cycles has only built-in parts. It halves the cost of packing a small dict."""
+    level = gc.get_referents(value)
+    while not wire.ATOMS.issuperset(map(type, level)):
+        if not _PLAIN.issuperset(map(type, level)):
+            return False
+        level = gc.get_referents(*level)
+    return True
 
 
 def _naming_of(cls: Any, names_all: bool) -> _Naming | None:
