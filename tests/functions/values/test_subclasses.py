@@ -429,3 +429,38 @@ async def test_call_by_name_keeps_a_subclass_that_was_loaded_after_serving(desk)
 
     await desk.network.serve(describe)
     assert await desk.network.remote("describe")(plugin=type("Late", (base,), {})("a")) == "Late"
+
+
+@pytest.mark.parametrize("is_model", [False, True])
+def test_the_classes_of_its_items_choose_a_container_in_a_union(is_model):
+    def define(name):
+        return pydantic.create_model(name, pence=(int, ...)) if is_model else attrs.make_class(name, ["pence"])
+
+    income, expense, stub = map(define, ("Income", "Expense", "Stub"))
+    paid, earned = expense(pence=1), income(pence=1)
+    for value, kind in [
+        ([paid], list[income] | list[expense]),
+        ([earned], list[income] | list[expense]),
+        ([paid], list[income] | list[dict] | list[expense]),
+        ({"a": paid}, dict[str, income] | dict[str, expense]),
+        ((earned, paid), tuple[income, income] | tuple[expense, income] | tuple[income, expense]),
+    ]:
+        assert zmesh.unpack(zmesh.pack(value), kind) == value
+    assert zmesh.unpack(zmesh.pack([stub(pence=1)]), list[income] | list[dict]) == [earned]
+
+
+@pytest.mark.parametrize("path", ["call", "pack", "step"])
+def test_attributes_of_a_subclass_that_are_no_fields_are_dropped_with_a_warning(path, caplog):
+    @dataclasses.dataclass
+    class Ticket:
+        seat: int
+
+    class Gift(Ticket):
+        def __init__(self, seat):
+            super().__init__(seat)
+            setattr(self, f"note_for_{path}", "enjoy")
+
+    reader = reader_of(Ticket)
+    {"call": reader.writer.write, "pack": zmesh.pack, "step": reader.record}[path](Gift(1))
+    (warning,) = caplog.messages
+    assert f"note_for_{path}" in warning

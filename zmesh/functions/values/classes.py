@@ -12,7 +12,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from zmesh.functions.values.graph import Flavor, Record, Type, generic_origin
-from zmesh.functions.values.mismatch import Mismatch, shown
+from zmesh.functions.values.mismatch import Mismatch, shown, warn_once
 from zmesh.functions.values.resolver import CACHED_TYPES, resolve, specialized
 from zmesh.functions.values.wire import CLASS_KEY, UNDECLARED, field_names
 
@@ -112,6 +112,15 @@ def describe_loss(name: str, arrives_as: type, dropped: Iterable[object], reason
     loss = f"without its fields {fields}" if fields else "with all its fields"
     reason = reason or "this process has not loaded that class. Import its module here to keep the class"
     return f"an instance of {name!r:.200} arrives as `{arrives_as.__name__}`, {loss}: {reason}"
+
+
+def warn_of_undeclared_attributes(value: object) -> None:
+    """A subclass without its base's decorator can set attributes in its own ``__init__``, but only fields are sent."""
+    cls = type(value)
+    if "__init__" not in vars(cls) or vars(cls).keys() & {"__dataclass_fields__", "__attrs_attrs__"}:
+        return
+    if dropped := getattr(value, "__dict__", {}).keys() - set(field_names(cls) or ()):
+        warn_once(describe_loss(full_name(cls), cls, dropped, "they are only attributes. Declare them as fields"))
 
 
 def are_twins(one: Record, other: Record) -> bool:

@@ -119,11 +119,13 @@ class Loader:
         "_checks_floats",
         "_chosen",
         "_has_decimals",
+        "_ignored_names",
         "_instances",
         "_is_declared_only",
         "_is_json",
         "_is_plain",
         "_losses",
+        "_matched_names",
         "_names_classes",
         "_nearest",
     )
@@ -137,6 +139,8 @@ class Loader:
         self._checks_floats = False
         self._chosen: dict[tuple[Type, int], tuple[Type, Any] | Mismatch] = {}
         self._instances = 0  # how many were built for pydantic
+        self._matched_names = 0
+        self._ignored_names = 0
         self._nearest: dict[tuple[object, ...], tuple[type, int] | None] = {}
         self._losses: list[str] = []  # warnings, which are logged only if the whole value is accepted
 
@@ -328,7 +332,12 @@ class Loader:
             return False
         if declared.flavor is Flavor.TYPED_DICT or declared.is_root:
             return False
-        return self._nearest_class(declared, value) not in (None, (graph.generic_origin(declared.cls), 0))
+        nearest = self._nearest_class(declared, value)
+        if nearest is None:
+            self._ignored_names += 1
+            return False
+        self._matched_names += 1
+        return nearest != (graph.generic_origin(declared.cls), 0)
 
     def _nearest_class(self, declared: Record, value: dict[Any, Any]) -> tuple[type, int] | None:
         names = classes.names_in(value)
@@ -396,20 +405,32 @@ class Loader:
         key = (union, id(value))
         outcome = self._chosen.get(key)
         if outcome is None:
-            errors = []
-            for member in candidates:
-                try:
-                    outcome = member, self._member(union, member, value)
-                    break
-                except Mismatch as error:
-                    errors.append(error)
-            else:
-                outcome = errors[0]
+            outcome = self._best_member(union, candidates, value)
             if isinstance(value, dict | list):
                 self._chosen[key] = outcome
         if isinstance(outcome, Mismatch):
             raise Mismatch(outcome.path, outcome.problem)
         return outcome
+
+    def _best_member(self, union: Alternatives, candidates: list[Type], value: Any) -> tuple[Type, Any] | Mismatch:
+        """The first member that fits, unless it ignores class names within the value that a later member matches."""
+        errors = []
+        best = None
+        most_matches = -1
+        for member in candidates:
+            matched_before = self._matched_names
+            ignored_before = self._ignored_names
+            try:
+                loaded = self._member(union, member, value)
+            except Mismatch as error:
+                errors.append(error)
+                continue
+            if self._matched_names - matched_before > most_matches:
+                most_matches = self._matched_names - matched_before
+                best = member, loaded
+                if self._ignored_names == ignored_before:
+                    break
+        return best or errors[0]
 
     def _member(self, union: Alternatives, member: Type, value: Any) -> Any:
         """Among several ``TypedDict``s, the choice is a guess from the keys, so it must not lose any of them."""

@@ -55,6 +55,7 @@ def _for_conversion(kind: Type, value: Any) -> Any:
 
 def _subclass_instance(declared: Record, value: Any) -> Any:
     cls: Any = type(value)
+    classes.warn_of_undeclared_attributes(value)
     own = classes.record_of(cls, declared) or declared
     converted = with_parts(own, value, with_class_names)
     data = as_data(value, {}) if converted is value else converted
@@ -159,6 +160,7 @@ def has_serializer(metadata: Any) -> bool:
 def _named(value: Any, converted: Any) -> Any:
     """An instance with its name, if it is encoded as a map."""
     cls: Any = type(value)
+    classes.warn_of_undeclared_attributes(value)
     data = as_data(value, {}) if converted is value else converted
     return data | {CLASS_KEY: [cls.__name__, *classes.lineage(cls)]} if type(data) is dict else data
 

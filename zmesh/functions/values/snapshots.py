@@ -144,6 +144,7 @@ class Snapshots:
         cls: Any = type(value)
         notes = sorted(value.model_fields_set) if wire.is_model(cls) else []
         if cls not in self._classes:
+            classes.warn_of_undeclared_attributes(value)
             notes += [_BASE + name for name in classes.lineage(cls)]
         declared = next((each for base in cls.__mro__ for each in self._records if each.cls is base), None)
         inner = self._for_fields_of(cls)
