@@ -156,6 +156,9 @@ def objects_in(contents: Contents) -> list[tuple[Any, Any]]:
 
 def token_of(part: object) -> object:
     """Equal for equal scalars, and otherwise only for the same object."""
+    # 0.0 and -0.0 are equal, but are different values.
+    if type(part) is float:
+        return float, part.hex()
     return (type(part), part) if type(part) in SCALARS else id(part)
 
 

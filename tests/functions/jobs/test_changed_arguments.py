@@ -172,6 +172,25 @@ def test_sets_that_a_step_has_filled_have_the_same_order_in_a_replay():
     assert first[0] == set(range(0, 160, 8))
 
 
+def test_a_set_from_which_a_step_has_popped_pops_the_same_member_in_a_replay():
+    first, second = {1, 2, 3, 4}, {1, 2, 3, 4}
+    recording, replaying = watch_of(first), watch_of(second)
+    first.pop()
+    replaying.restore(recording.record(1000))
+    for watch, members in (recording, first), (replaying, second):
+        watch.advance()
+        members.add(0)
+    assert first.pop() == second.pop()
+
+
+def test_a_changed_sign_of_zero_is_restored():
+    first, second = [0.0], [0.0]
+    recording, replaying = watch_of(first), watch_of(second)
+    first[0] = -0.0
+    replaying.restore(recording.record(1000))
+    assert repr(second) == "[-0.0]"
+
+
 # -- in jobs -----------------------------------------------------------------------------------------------------------
 
 CALLS = []

@@ -263,6 +263,10 @@ class ArgumentWatch:
                 continue
             members = sorted(contents, key=hash)
             if not self._objects.is_shared(value) and len(members) == len(value):  # else a thread may be using it
+                # A set remembers where its last ``pop`` ended, even across ``clear``. This resets that position.
+                value.clear()
+                value.add(0)
+                value.pop()
                 value.clear()
                 value.update(members)
 
