@@ -66,6 +66,10 @@ def _cause(data: bytes, offset: int, problem: str) -> tuple[int, str]:
     rest = data[offset : offset + 4].decode(errors="ignore")
     if rest.startswith(("//", "/*", "#")):
         return offset, "JSON allows no comments: remove them"
+    if rest.startswith("'{"):
+        return offset, "remove the single quotes around the object"
+    if rest.startswith('\\"'):
+        return offset, "remove the backslashes before the quotes"
     if rest.startswith(tuple(_QUOTES[1:])):
         return offset, 'strings need straight double quotes (")'
     return offset, problem

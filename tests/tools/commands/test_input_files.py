@@ -175,6 +175,8 @@ def test_a_decimal_in_json_keeps_its_digits(word):
         ('{"text": "a"} # note', "line 1, column 15: JSON allows no comments"),
         ("{'text': 'a'}", "line 1, column 2: strings need straight double quotes"),
         ("{“text”: “a”}", "line 1, column 2: strings need straight double quotes"),
+        ("""'{"text": "a"}'""", "line 1, column 1: remove the single quotes around the object"),
+        (r"{\"text\": \"a\"}", "line 1, column 2: remove the backslashes"),
         ("{text:a,max_words:5}", "line 1, column 2: object keys must be strings; in a shell"),
         ('{"Txt": "a\n', "line 1, column 11: "),
         ('{"text": "a\nb"}', "line 1, column 12: "),

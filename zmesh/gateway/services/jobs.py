@@ -118,7 +118,7 @@ class ClientJobs:
         try:
             self.rights.check(*OPERATE)
         except Refused as error:
-            error.args = (f"{excess}: lower it, or omit it. More needs the 'administer' permission, but {error}",)
+            error.args = (f"{excess}, and {error}. Lower or omit the option, or use a token that may 'administer'",)
             raise
 
     async def job(self, job_id: str, function: str | None = None) -> ClientJob:
