@@ -89,6 +89,21 @@ async def test_workers_that_start_together_read_all_values_and_move_nothing(mesh
     assert await wait_for_replicas(mesh, a, "a", "b") == 1
 
 
+@pytest.mark.sweep
+@pytest.mark.parametrize("delay_s", [0.0, 0.2, 0.5, 0.9])
+@directed
+async def test_workers_read_all_values_right_after_the_whole_mesh_restarts(mesh: DirectedMesh, delay_s: float) -> None:
+    servers = await start(mesh, "a b c")
+    await write(servers[0], b"kept")
+    await asyncio.sleep(5.0)  # until all machines vote
+    for server in servers:
+        server.host.kill()
+    await asyncio.gather(*(server.start() for server in servers))
+    await asyncio.sleep(delay_s)
+    workers = await asyncio.gather(*(mesh.node(f"{server.name}/2") for server in servers))
+    assert await asyncio.gather(*(read(worker, EVENTUAL) for worker in workers)) == [{b"kept"}] * 3
+
+
 @directed
 async def test_a_write_needs_both_of_two_machines_until_one_is_removed(mesh: DirectedMesh) -> None:
     a, *_ = await start(mesh, "a a/2 a/3 b b/2")

@@ -45,7 +45,7 @@ from zmesh.state.weak.usage import KeyWatchers, ShardUse
 
 QuorumAnswer = Acked | QuorumRefused | ReadAnswered
 
-POLL_S: Final = 0.03  # between two checks whether other nodes have all writes of this one
+POLL_S: Final = 0.03  # between two checks whether other nodes have all writes of this one, or the reverse
 DIGEST_S: Final = 1.0  # how long a reader waits for the digest of a replica that is up, but may be blocked
 
 
@@ -225,6 +225,23 @@ class Replicator:
                 for node in copy.replicas:
                     while node not in copy.synchronised and copy.lacks(node):
                         await self.wait_for_message()
+
+    async def merge_one_replica(self, number: int, timeout_s: float) -> None:
+        """Wait for the copy of a replica that is up, if an open shard has only been compared with other nodes.
+
+        Nodes that start before they can read the epoch take each other for replicas, and exchange empty copies.
+        """
+        deadline = self._clock() + timeout_s
+        while self.machine is not None and self._lacks_replica_copy(number) and self._clock() < deadline:
+            self.perform(self.machine.ask_replicas(number))
+            await asyncio.sleep(POLL_S)
+
+    def _lacks_replica_copy(self, number: int) -> bool:
+        copy = self.copies.get(number)
+        if copy is None or not copy.synchronised:
+            return False
+        replicas = [node for group in self._shard_map.quorum_groups(number) for node in group if node != self._own]
+        return copy.synchronised.keys().isdisjoint(replicas) and any(map(self._shard_map.is_up, replicas))
 
     async def wait_for_message(self) -> None:
         """Wait for the next message of any node."""

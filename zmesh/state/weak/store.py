@@ -265,10 +265,9 @@ class WeakStore:
             self.access_check.check(Act.READ, key)
         await self.open()
         shard = self.shard(use)
-        if not use.was_read:
-            if self.shard_map.previous_replicas:
-                await self.replicator.merge_all_replicas(use.number, FIRST_S)
-            use.was_read = True
+        is_first = not use.was_read
+        if is_first and self.shard_map.previous_replicas:
+            await self.replicator.merge_all_replicas(use.number, FIRST_S)
         if self._is_client and not use.is_synchronised and not await use.wait_until_synchronised(CLIENT_S):
             raise MinorityPartition(
                 f"no replica of this key responded within {CLIENT_S:g} s: start a node that stores it, or try again"
@@ -276,6 +275,9 @@ class WeakStore:
         if not use.is_synchronised and not self.shard_map.is_alone(use.number):
             await self._wait_for_first_copy(use)
             use.is_synchronised = True  # or the replicas do not answer, and no better copy can be had
+        if is_first:
+            await self.replicator.merge_one_replica(use.number, FIRST_S)
+            use.was_read = True
         if use.number in self._recovery.unverified:
             return await self._verify_replica_id(use)
         return shard
