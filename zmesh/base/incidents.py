@@ -133,6 +133,7 @@ class IncidentKind(enum.StrEnum):
 
     # Shared state
     STATE_NOT_STORED = "state_not_stored"  # shared state cannot be written to the disk
+    STATE_MOVE_STALLED = "state_move_stalled"  # shared values cannot move, because their previous replicas are down
     FORBIDDEN_STATE_KEPT = "forbidden_state_kept"  # the disk still has shared values that the node may not read
     CLOCK_SKEW = "clock_skew"  # a write has a time far ahead of this node's clock
     DISK_SET_BACK = "disk_set_back"  # other nodes have writes of this node that its own disk lacks

@@ -104,6 +104,24 @@ async def test_workers_read_all_values_right_after_the_whole_mesh_restarts(mesh:
     assert await asyncio.gather(*(read(worker, EVENTUAL) for worker in workers)) == [{b"kept"}] * 3
 
 
+@directed_for_long
+async def test_a_move_that_waits_for_stopped_workers_is_a_problem_until_one_returns(mesh: DirectedMesh) -> None:
+    a, *workers = await start(mesh, "a a/2 a/3")
+    await write(a, b"kept")
+    await asyncio.sleep(2.0)
+
+    def reasons() -> list[str]:
+        return [problem.reason for problem in a.network.problems() if problem.kind == "state_move_stalled"]
+
+    for worker in workers:
+        worker.host.kill()
+    await mesh.until(reasons, 40.0)
+    assert "start a/2, a/3 until" in reasons()[0]
+    await workers[0].start()
+    await mesh.until(lambda: not reasons(), 5.0)
+    assert await read(a) == {b"kept"}
+
+
 @directed
 async def test_a_write_needs_both_of_two_machines_until_one_is_removed(mesh: DirectedMesh) -> None:
     a, *_ = await start(mesh, "a a/2 a/3 b b/2")

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from zmesh.base.incidents import IncidentLog
+from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.timers import Timers
 from zmesh.errors import MinorityPartition, NetworkError
@@ -77,6 +77,7 @@ class EpochFollower:
         timers: Timers,
     ) -> None:
         self._timers = timers
+        self._incidents = incidents
         self._access_check = access_check
         self._incarnation_of = incarnation_of
         self._strong = strong
@@ -256,7 +257,21 @@ class EpochFollower:
                     planner = EpochPlanner(EpochPlannerSettings())
                     while lock.is_held:
                         await self._begin_next(planner)
+                        self._report_stalled_move()
                         await asyncio.sleep(POLL_S)
+            self._incidents.end(IncidentKind.STATE_MOVE_STALLED, source="")  # the next planner reports it
+
+    def _report_stalled_move(self) -> None:
+        """Only list the problem, without logging it, because it is normal while the nodes of a mesh start."""
+        down = self._shard_map.replicas_blocking_move()
+        if not down:
+            self._incidents.end(IncidentKind.STATE_MOVE_STALLED, source="")
+            return
+        reason = (
+            "some shared values are unavailable, because the nodes that store them are down: "
+            f"start {', '.join(down)} until the values have moved (for workers, raise --workers)"
+        )
+        self._incidents.begin(IncidentKind.STATE_MOVE_STALLED, source="", reason=reason, is_quiet=True)
 
     async def _replace_partner(self) -> None:
         """Replace the other one of two replicas without the planner's lock, which that node may have died with."""

@@ -12,7 +12,15 @@ from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.protocol.anti_entropy import NOBODY
 from zmesh.state.protocol.crdt import shard_of
-from zmesh.state.protocol.placement import MIN_NODES, Epoch, MachineIds, Placement, PlacementCandidate, one_per_machine
+from zmesh.state.protocol.placement import (
+    MIN_NODES,
+    Epoch,
+    MachineIds,
+    Placement,
+    PlacementCandidate,
+    majority,
+    one_per_machine,
+)
 from zmesh.state.weak.access_check import WeakAccessCheck
 
 ReplicasByShard = Sequence[tuple[str, ...]]  # by shard number: the names of its replicas
@@ -123,6 +131,18 @@ class ShardMap:
         """The ``quorum_groups`` of every shard, by shard number."""
         previous = Placement(self.epoch.before if self.epoch is not None else ())
         return list(zip(self._placement.all_replicas(), previous.all_replicas(), strict=True))
+
+    def replicas_blocking_move(self) -> list[str]:
+        """The previous replicas that are down, of those shards for which a whole quorum is down."""
+        if self.epoch is None:
+            return []
+        up = {record.node_id for record in self._registry.records_up()}
+        blocking: set[str] = set()
+        for group in self.previous_replicas:
+            down = [node for node in group if node not in up]
+            if len(down) >= majority(group):
+                blocking.update(down)
+        return sorted(blocking)
 
     def is_alone(self, number: int) -> bool:
         """Whether no other node that is up could have more of this shard."""
