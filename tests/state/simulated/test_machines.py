@@ -101,7 +101,17 @@ async def test_workers_read_all_values_right_after_the_whole_mesh_restarts(mesh:
     await asyncio.gather(*(server.start() for server in servers))
     await asyncio.sleep(delay_s)
     workers = await asyncio.gather(*(mesh.node(f"{server.name}/2") for server in servers))
+    began = mesh.now
     assert await asyncio.gather(*(read(worker, EVENTUAL) for worker in workers)) == [{b"kept"}] * 3
+    assert mesh.now - began < 5.0, "a reader must not wait until its time limit"
+
+
+@directed
+async def test_the_first_read_of_a_single_node_does_not_wait(mesh: DirectedMesh) -> None:
+    (a,) = await start(mesh, "a")
+    began = mesh.now
+    assert await read(a, EVENTUAL) == {None}
+    assert mesh.now - began < 5.0
 
 
 @directed_for_long
