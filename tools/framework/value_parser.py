@@ -21,8 +21,14 @@ from typing import Any, Final
 import msgspec
 
 from zmesh.base.config import nearest
-from zmesh.base.json_syntax import INSPECTED_CHARS, LEADING_COMMENTS, describe_json_error, first_key, looks_like_json
 from zmesh.errors import InvalidArguments
+from zmesh.functions.values.json_syntax import (
+    INSPECTED_CHARS,
+    LEADING_COMMENTS,
+    describe_json_error,
+    first_key,
+    looks_like_json,
+)
 from zmesh.gateway.schemas import alternatives, linked
 from zmesh.tools.framework.json_arguments import parse_json, unknown_fields
 from zmesh.tools.framework.number_tables import parse_number, parse_table

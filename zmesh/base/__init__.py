@@ -13,7 +13,6 @@ of zmesh except ``zmesh.errors``. Put code here only if several components need 
     wildcards.py    names with ``*`` and ``>``, and an index that matches them
     backoff.py      exponential backoff with jitter
     decoders.py     MessagePack decoders that are built on first use
-    json_syntax.py  tells malformed JSON from ordinary text, and finds the line and column of its error
     public.py       gives public classes and functions the name of their public module
     extras.py       the optional dependencies, and the command that installs them
     lazy.py         deferred imports, which keep the start of a program short

@@ -30,7 +30,7 @@ from zmesh.functions.values.resolver import CACHED_TYPES, resolve
 from zmesh.functions.values.wire import UNWRITABLE, Payload, is_json, write
 
 if TYPE_CHECKING:
-    from zmesh.functions.values.snapshots import Snapshots
+    from zmesh.functions.values.recording.snapshots import Snapshots
 
 __all__ = [
     "ARGUMENTS_MODULE",
@@ -260,7 +260,7 @@ class Reader:
         except RecursionError:
             raise Mismatch("", "nested too deeply") from None
         except (msgspec.DecodeError, ValueError, TypeError, OverflowError) as error:
-            from zmesh.base.json_syntax import describe_json_error  # Only errors need it.
+            from zmesh.functions.values.json_syntax import describe_json_error  # Only errors need it.
 
             raise Mismatch("", describe_json_error(error, bytes(payload)) if as_json else str(error)) from None
 
@@ -354,7 +354,9 @@ class Reader:
 
     @cached_property
     def _snapshots(self) -> Snapshots:
-        snapshots: Snapshots = load_small("zmesh.functions.values.snapshots").Snapshots(self.type)  # only jobs need it
+        snapshots: Snapshots = load_small("zmesh.functions.values.recording.snapshots").Snapshots(
+            self.type
+        )  # only jobs need it
         return snapshots
 
 

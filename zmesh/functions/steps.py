@@ -17,10 +17,10 @@ from weakref import WeakKeyDictionary
 
 from zmesh.base.backoff import Backoff
 from zmesh.errors import UsageError
-from zmesh.functions.contents import SCALARS, ContentsCheckpoint
 from zmesh.functions.encoding import Mismatch, Reader, reader_of, write_in_order
 from zmesh.functions.signatures import ContextParameter, Signature, declared_signature, result_reader
-from zmesh.functions.values.canonical import canonical, qualified_name
+from zmesh.functions.values.recording.canonical import canonical, qualified_name
+from zmesh.functions.values.recording.contents import SCALARS, ContentsCheckpoint
 from zmesh.functions.values.wire import write_in_utc
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function
 

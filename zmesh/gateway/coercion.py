@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 from msgspec import Raw
 
-from zmesh.base.json_syntax import looks_like_json
 from zmesh.errors import InvalidArguments
+from zmesh.functions.values.json_syntax import looks_like_json
 from zmesh.gateway.raw_json import raw_of, validated
 from zmesh.gateway.schemas import alternatives
 

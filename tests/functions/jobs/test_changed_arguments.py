@@ -18,8 +18,8 @@ from tests.functions.jobs.test_replay import on_rig
 from tests.functions.jobs.test_store import Stored
 from zmesh import JobState
 from zmesh.functions.jobs.records import JobKeys
-from zmesh.functions.jobs.replay.changes import ArgumentWatch, Unrestorable, WatchedObjects
 from zmesh.functions.jobs.replay.history import decode_entry, encode_entry
+from zmesh.functions.jobs.replay.mutations.changes import ArgumentWatch, Unrestorable, WatchedObjects
 from zmesh.state.protocol.kv_store import Put
 from zmesh.testing import FakeContext
 

@@ -24,7 +24,7 @@ import zmesh
 from tests.support.typed_values import signature_for
 from zmesh.functions.encoding import Mismatch, reader_of
 from zmesh.functions.signatures import Signature
-from zmesh.functions.values.canonical import canonical
+from zmesh.functions.values.recording.canonical import canonical
 
 pytestmark = pytest.mark.computes
 

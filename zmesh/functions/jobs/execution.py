@@ -43,7 +43,7 @@ from zmesh.functions.jobs.replay.operations import (
     thread_waiting,
 )
 from zmesh.functions.jobs.replay.scope import SCOPE, Scope, Work
-from zmesh.functions.jobs.replay.tasks import LoopHooks
+from zmesh.functions.jobs.replay.timing.tasks import LoopHooks
 from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, encode_result
 from zmesh.functions.jobs.retry import MAX_TXN_OPERATIONS, delete_all
 from zmesh.functions.jobs.status import JobState

@@ -16,8 +16,7 @@ are ``Reader`` and ``Writer`` in ``zmesh.functions.encoding``, which leave a val
 - ``declared``: reduces a value to its declared fields, for JSON and the gateway.
 - ``wire``: any value as MessagePack or JSON, with the UTC offsets of its datetimes.
 - ``arrays``: numpy's arrays.
-- ``snapshots``: the self-describing form in which a job records a value.
-- ``canonical``: the bytes that identify the arguments of a step.
-- ``set_order``: keeps the iteration order of a job's sets across processes.
+- ``recording``: how a job identifies, compares and stores values.
+- ``json_syntax``: tells malformed JSON from ordinary text, and finds the line and column of its error.
 - ``references``: ``$ref`` and ``$defs`` in JSON schemas.
 """

@@ -16,13 +16,10 @@ starts before the replay has ended. docs/design/19-jobs.md gives the reasons.
 - ``claim``: the job's record, and the fenced writes of the worker that has claimed it.
 - ``slot``: holds a concurrency slot unless the job only waits.
 - ``lifecycle``: the states of an attempt, and its tasks.
-- ``tasks``: identifies the tasks of a job's code, and hooks into the event loop for their timers and threads.
-- ``clock``: the time of a scope, and when its code sees an expired timer or a finished thread.
 - ``history``: the stored entries, and what a replay expects from them.
-- ``wakeups``: the stored form of expired timers and finished threads.
+- ``timing``: the tasks of a job's code, and when that code sees an expired timer or a finished thread.
 - ``names``: the names of operations, idempotency keys and child jobs.
-- ``changes``: records what steps change in their arguments, and restores it.
-- ``edits``: the stored form of such a change.
+- ``mutations``: records what steps change in their arguments, and restores it.
 - ``arguments``: keeps the defaults of a job's arguments as they were at its first start.
 - ``errors``: stores an exception, and rebuilds it.
 - ``classes``: finds the class of a recorded exception.

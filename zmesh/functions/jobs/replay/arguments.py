@@ -16,7 +16,7 @@ from zmesh.errors import InvalidArguments
 from zmesh.functions.encoding import UNREADABLE, Mismatch, is_json, reader_of, write
 from zmesh.functions.jobs.records import MAX_VALUE_BYTES
 from zmesh.functions.signatures import Signature
-from zmesh.functions.values.set_order import record_set_orders, restore_set_orders
+from zmesh.functions.values.recording.set_order import record_set_orders, restore_set_orders
 
 JOB_DEFAULTS: Final = "defaults"  # below a job's data: a ``FilledDefaults``
 SCALARS: Final = (str, bytes, int, float, bool, type(None))  # they have no parts that could be defaults

@@ -12,7 +12,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, AttemptContext
-from zmesh.functions.jobs.replay.clock import SETTLE_TICKS, SLEEP, Wakeup
 from zmesh.functions.jobs.replay.history import (
     MAX_LABEL_CHARS,
     NEVER,
@@ -30,8 +29,9 @@ from zmesh.functions.jobs.replay.journal import BATCH_BYTES, BATCH_OPERATIONS, W
 from zmesh.functions.jobs.replay.lifecycle import AttemptState
 from zmesh.functions.jobs.replay.names import CallOrigin, best_match
 from zmesh.functions.jobs.replay.recorder import JobOperation, Recorder
-from zmesh.functions.jobs.replay.tasks import TaskTree
-from zmesh.functions.jobs.replay.wakeups import ANY_SOURCE, WakeupGroup
+from zmesh.functions.jobs.replay.timing.clock import SETTLE_TICKS, SLEEP, Wakeup
+from zmesh.functions.jobs.replay.timing.tasks import TaskTree
+from zmesh.functions.jobs.replay.timing.wakeups import ANY_SOURCE, WakeupGroup
 from zmesh.messaging.protocol.frames import encodable
 
 PATIENCE_S: Final = 3.0  # how much longer than the first time the code may take to get to its next operation

@@ -23,7 +23,7 @@ from zmesh.functions.jobs.replay.classes import ClassName, find_class, is_local,
 from zmesh.messaging.protocol.frames import encodable
 
 if TYPE_CHECKING:
-    from zmesh.functions.values.snapshots import Snapshots
+    from zmesh.functions.values.recording.snapshots import Snapshots
 
 MAX_TEXT_CHARS: Final = 4096
 MAX_VALUE_BYTES: Final = 16 * 1024  # of one argument or attribute
@@ -216,7 +216,7 @@ def _snapshots(hint: Any) -> Snapshots:
     kind = reader_of(Any).type
     with suppress(Mismatch):
         kind = reader_of(hint).type
-    snapshots: Snapshots = load_small("zmesh.functions.values.snapshots").Snapshots(kind, is_exact=True)
+    snapshots: Snapshots = load_small("zmesh.functions.values.recording.snapshots").Snapshots(kind, is_exact=True)
     return snapshots
 
 

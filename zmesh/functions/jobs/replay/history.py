@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from zmesh.functions.jobs.replay.names import CallOrigin, Name
-from zmesh.functions.jobs.replay.wakeups import WakeupGroup, decode_wakeups
+from zmesh.functions.jobs.replay.timing.wakeups import WakeupGroup, decode_wakeups
 from zmesh.functions.jobs.status import JobStep
 from zmesh.state.strong.access_check import JOB_STEP
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from zmesh.base.process.tasks import Tasks
 from zmesh.errors import check
-from zmesh.functions.jobs.replay.tasks import JOB_TASK
+from zmesh.functions.jobs.replay.timing.tasks import JOB_TASK
 
 
 class AttemptState(enum.Enum):

@@ -14,7 +14,6 @@ import msgspec
 from zmesh.base.backoff import Backoff
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import MessageTooLarge, MinorityPartition, NetworkError, PeerLost, UnknownAgent
-from zmesh.functions.contents import ContentsCheckpoint
 from zmesh.functions.context import Invocation, Question
 from zmesh.functions.encoding import Mismatch, is_json
 from zmesh.functions.jobs.records import checked_size
@@ -25,6 +24,7 @@ from zmesh.functions.jobs.replay.scope import Scope, Unstorable, Work
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.steps import RETRY_BACKOFF, Step
 from zmesh.functions.thread_pool import SERVED
+from zmesh.functions.values.recording.contents import ContentsCheckpoint
 from zmesh.functions.values.wire import is_snapshot
 from zmesh.messaging.protocol.frames import encodable
 from zmesh.state.protocol.kv_store import KIB, Delete

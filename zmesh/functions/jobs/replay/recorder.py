@@ -8,7 +8,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from zmesh.functions.jobs.replay.attempt import AttemptContext
-from zmesh.functions.jobs.replay.clock import ScopeClock
 from zmesh.functions.jobs.replay.errors import causes_of
 from zmesh.functions.jobs.replay.history import (
     BY_CANCEL,
@@ -25,6 +24,7 @@ from zmesh.functions.jobs.replay.history import (
 )
 from zmesh.functions.jobs.replay.journal import Write
 from zmesh.functions.jobs.replay.names import CallOrigin, Name, Namesakes
+from zmesh.functions.jobs.replay.timing.clock import ScopeClock
 from zmesh.functions.jobs.status import JobState, JobStep
 from zmesh.messaging.protocol.frames import encodable
 

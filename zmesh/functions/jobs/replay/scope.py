@@ -15,8 +15,6 @@ from zmesh.base.process.tasks import is_cancelled
 from zmesh.errors import MessageTooLarge
 from zmesh.functions.jobs.records import MAX_VALUE_BYTES
 from zmesh.functions.jobs.replay.attempt import AttemptContext
-from zmesh.functions.jobs.replay.changes import ArgumentWatch, Unrestorable, WatchedObjects
-from zmesh.functions.jobs.replay.clock import ScopeClock
 from zmesh.functions.jobs.replay.driver import Driver
 from zmesh.functions.jobs.replay.errors import record_error, restore_error
 from zmesh.functions.jobs.replay.history import (
@@ -30,12 +28,14 @@ from zmesh.functions.jobs.replay.history import (
     step_key,
 )
 from zmesh.functions.jobs.replay.journal import MAX_DATA_BYTES
+from zmesh.functions.jobs.replay.mutations.changes import ArgumentWatch, Unrestorable, WatchedObjects
 from zmesh.functions.jobs.replay.names import CallOrigin, Name, Names, Namesakes, name_of
 from zmesh.functions.jobs.replay.recorder import JobOperation, Recorder
-from zmesh.functions.jobs.replay.tasks import JOB_TASK, ScopeTask, TaskTree
+from zmesh.functions.jobs.replay.timing.clock import ScopeClock
+from zmesh.functions.jobs.replay.timing.tasks import JOB_TASK, ScopeTask, TaskTree
 from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import as_failure
-from zmesh.functions.values.set_order import record_set_orders, restore_set_orders
+from zmesh.functions.values.recording.set_order import record_set_orders, restore_set_orders
 from zmesh.messaging.protocol.frames import encodable
 
 

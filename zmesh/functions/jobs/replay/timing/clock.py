@@ -15,7 +15,7 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import Any, Final
 
-from zmesh.functions.jobs.replay.wakeups import ANY_SOURCE, MAX_SOURCES, WakeupGroup, WakeupLog, WakeupSource
+from zmesh.functions.jobs.replay.timing.wakeups import ANY_SOURCE, MAX_SOURCES, WakeupGroup, WakeupLog, WakeupSource
 
 MICROSECONDS: Final = 1_000_000  # per second
 # After an outcome, the code gets so many iterations of the event loop to react before it sees the next one. Each level

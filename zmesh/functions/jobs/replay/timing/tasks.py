@@ -16,9 +16,9 @@ from functools import partial
 from types import CoroutineType, FrameType
 from typing import Any, Final
 
-from zmesh.functions.jobs.replay.clock import CALLBACK, SLEEP, THREAD, ScopeClock, Wakeup
 from zmesh.functions.jobs.replay.names import POSITION_BYTES
-from zmesh.functions.jobs.replay.wakeups import WakeupSource
+from zmesh.functions.jobs.replay.timing.clock import CALLBACK, SLEEP, THREAD, ScopeClock, Wakeup
+from zmesh.functions.jobs.replay.timing.wakeups import WakeupSource
 from zmesh.functions.thread_pool import raise_as_failure
 
 HOOKED: Final = ("call_at", "call_later", "create_future", "run_in_executor")

@@ -16,7 +16,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from zmesh.base.lazy import load_small
-from zmesh.functions.contents import (
+from zmesh.functions.encoding import Mismatch, reader_of
+from zmesh.functions.values.graph import Record
+from zmesh.functions.values.recording.contents import (
     ABSENT,
     Contents,
     ObjectKind,
@@ -25,11 +27,9 @@ from zmesh.functions.contents import (
     set_contents,
     token_of,
 )
-from zmesh.functions.encoding import Mismatch, reader_of
-from zmesh.functions.values.graph import Record
 
 if TYPE_CHECKING:
-    from zmesh.functions.values.snapshots import Snapshots
+    from zmesh.functions.values.recording.snapshots import Snapshots
 
 EDIT_ERRORS: Final = (Mismatch, TypeError, ValueError, LookupError, AttributeError, RecursionError)
 MIN_PREFIX_CHARS: Final = 64  # a shorter string is stored again when it grows
@@ -41,7 +41,7 @@ Known = Mapping[ObjectPath, tuple[Any, Contents]]  # the objects in the argument
 
 @cache
 def _snapshots() -> Snapshots:
-    module = load_small("zmesh.functions.values.snapshots")
+    module = load_small("zmesh.functions.values.recording.snapshots")
     snapshots: Snapshots = module.Snapshots(reader_of(Any).type, is_exact=True)
     return snapshots
 

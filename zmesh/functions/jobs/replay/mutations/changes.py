@@ -18,7 +18,10 @@ from typing import Any, Final
 
 import msgspec
 
-from zmesh.functions.contents import (
+from zmesh.functions.encoding import Mismatch
+from zmesh.functions.jobs.replay.mutations.edits import EDIT_ERRORS, EditReader, EditWriter, Known, ObjectPath
+from zmesh.functions.values.recording.canonical import canonical
+from zmesh.functions.values.recording.contents import (
     ABSENT,
     Contents,
     ObjectKind,
@@ -31,9 +34,6 @@ from zmesh.functions.contents import (
     set_contents,
     token_of,
 )
-from zmesh.functions.encoding import Mismatch
-from zmesh.functions.jobs.replay.edits import EDIT_ERRORS, EditReader, EditWriter, Known, ObjectPath
-from zmesh.functions.values.canonical import canonical
 from zmesh.functions.values.wire import fields_of
 from zmesh.messaging.protocol.frames import encodable
 

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import msgspec
 
-from zmesh.functions.values.canonical import canonical
 from zmesh.functions.values.mismatch import Mismatch
+from zmesh.functions.values.recording.canonical import canonical
 from zmesh.functions.values.wire import ATOMS, fields_of
 
 MAX_MEMBERS: Final = 10_000  # of the ordered sets of one value: a loop cannot record more steps than that
