@@ -1,4 +1,4 @@
-"""Jobs move between real workers of today and of the formats 3 and 4, and no step runs twice."""
+"""Jobs move between real workers of today and of the formats 3 to 5, and no step runs twice."""
 
 import asyncio
 import json
@@ -130,3 +130,56 @@ async def test_a_released_node_reads_and_cancels_a_blocked_job_and_does_not_run_
         assert await old("cancel order one")
         assert (await job.status()).state == "cancelled"
     assert "reserve more" not in (tmp_path / "effects").read_text()
+
+
+@pytest.mark.slow
+@in_loop
+async def test_a_job_with_concurrent_steps_moves_between_workers_of_the_formats_5_and_6(tmp_path, monkeypatch):
+    # A step's module is part of its identity, and the released worker runs that module as a script.
+    monkeypatch.setattr(job_worker.Shop, "__module__", "job_worker")
+    shop = job_worker.Shop(tmp_path / "effects")
+    async with mixed_mesh("991073b9", tmp_path) as (new, old):
+        await old("serve")
+        job = await new.remote(shop.order).spawn_as("one", "one", True)
+        await asks(job, "First?", "old")
+        await old("rest")
+        agent = await new.serve(shop.order)
+        await asks(job, "First?", "new")
+        await job.answer("1")
+        await asks(job, "Second?", "new")
+        await agent.close()
+        await old("serve")
+        for question, answer in ("Second?", "2"), ("Third?", "3"):
+            await asks(job, question, "old")
+            await job.answer(answer)
+        assert await job.result() == RESULT
+    assert list(Counter((tmp_path / "effects").read_text().splitlines()).values()) == [1] * 5
+
+
+@pytest.mark.slow
+@in_loop
+async def test_a_worker_of_format_5_leaves_a_job_of_format_6_alone(tmp_path):
+    def reserve(effects: list[str]) -> None:
+        effects.append("reserve")
+
+    @zmesh.function(durable=True, name="order")
+    async def appending(context: zmesh.Context, job: str, is_parallel: bool) -> list[str]:
+        effects = []
+        await context.step(reserve, effects)
+        return [*effects, await context.input("First?", str)]
+
+    async with mixed_mesh("991073b9", tmp_path) as (new, old):
+        order = new.remote(appending)
+        agent = await new.serve(appending)
+        job = await order.spawn_as("one", "one", False)
+        await asks(job, "First?", "new")
+        await agent.close()
+
+        await old("serve")
+        await asks(await order.spawn_as("later", "later", False), "First?", "old")
+        waiting = await until(job, lambda status: "earlier version of zmesh" in status.obstacle)
+        assert waiting.starts == 1
+
+        await new.serve(appending)
+        await job.answer("1")
+        assert await job.result() == ["reserve", "1"]

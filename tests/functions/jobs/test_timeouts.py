@@ -120,7 +120,8 @@ async def test_a_replay_reaches_the_fallback_of_a_call_in_the_body(rig):
     await asyncio.sleep(21.0)
     await rig.restart()
     await rig.do("answer", "yes")
-    assert (await rig.do("result", 8.0), rig.effects) == ("yes", ["fallback"])
+    # A call outside a step is not recorded, so the replay waits for its timeout again.
+    assert (await rig.do("result", 28.0), rig.effects) == ("yes", ["fallback"])
 
 
 STORE_CALLS = {

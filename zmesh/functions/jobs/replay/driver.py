@@ -656,5 +656,6 @@ def _divergence(new: JobOperation | None, unreplayed: list[Entry]) -> str:
     return encodable(
         f"the code has diverged from the job's history: it starts {found}, but the history has {expected}, which it "
         "has not asked for. Roll the code back, or unblock the job to run the new step. If the code has not changed, "
-        "it is not deterministic: get times and random values from a step, and sort sets before you loop over them"
+        "it is not deterministic: get times and random values from a step, and sort sets before you loop over them. "
+        "Workers that are your own programs order their sets alike only if they share a PYTHONHASHSEED"
     )
