@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import random
 
 import msgspec
 import pytest
@@ -341,6 +342,81 @@ async def test_a_retry_loop_with_a_task_for_each_try_finds_its_result_again(rig)
     await rig.start(job, retries=1)
     await rig.do("result", 5.0)
     assert rig.effects == ["first", "charge", "charge", "first"]
+
+
+@pytest.mark.parametrize("has_own_task", [False, True])
+@pytest.mark.parametrize("prompts", ["xy", "xx"])
+@on_rig
+async def test_an_interrupted_step_does_not_get_the_result_of_a_later_one_with_its_id(rig, prompts, has_own_task):
+    async def ask(prompt: str) -> str:
+        number = rig.draw()
+        await asyncio.sleep(1000 if number == 1 else 0)
+        return f"{prompt} {number}"
+
+    async def ask_both(context):
+        return await asyncio.gather(*(context.step_with(id="model")(ask, prompt) for prompt in prompts))
+
+    async def job(context: zmesh.Context) -> list[str]:
+        return await (asyncio.create_task(ask_both(context)) if has_own_task else ask_both(context))
+
+    await rig.start(job)
+    await rig.mesh.until(lambda: len(rig.effects) == 2, 10.0)
+    await asyncio.sleep(1.0)
+    await rig.restart()
+    assert await rig.do("result", 1.0) == [f"{prompts[0]} 3", f"{prompts[1]} 2"]
+
+
+@on_rig
+async def test_a_result_that_came_too_late_does_not_go_to_a_step_with_other_arguments(rig):
+    async def body(context):
+        replies = {}
+        for number in range(20):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(0.1 + number / 1000):
+                    replies[str(number)] = await context.step_with(id="model")(rig.take, 0.1, str(number))
+        return replies
+
+    replies = await rig.replay(body)
+    assert 0 < len(replies) < len(rig.effects), "some steps have finished, but were abandoned while they were stored"
+    assert list(replies) == list(replies.values())
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("variant", range(8))
+@on_rig
+async def test_tasks_that_are_cancelled_at_any_moment_leave_each_result_with_its_task(rig, variant):
+    """Steps take about as long as a commit, so many are cancelled between their end and its delivery."""
+    chance = random.Random(variant)
+    rounds = {}
+
+    async def ask(prompt: int) -> tuple[int, int]:
+        await asyncio.sleep(chance.uniform(0, 0.02))
+        return prompt, rig.draw()
+
+    async def job(context: zmesh.Context) -> None:
+        step = context.step_with(id="model") if variant % 2 == 0 else context.step
+
+        async def agent(prompt):
+            return prompt, await step(ask, prompt), await step(ask, prompt)
+
+        for number in range(30):
+            agents = {asyncio.create_task(agent(prompt % 3)) for prompt in range(4)}
+            done, pending = await asyncio.wait(agents, timeout=0.01 * 1.5 ** (number % 10))
+            for task in pending:
+                task.cancel()
+            await context.step(rig.take, 0.3, f"round {number}")
+            rounds.setdefault(number, set()).add(tuple(task.result() for task in done))
+
+    await rig.start(job)
+    for count in (8, 16, 24):
+        await rig.mesh.until(lambda count=count: len(rounds) >= count, 10.0)
+        await asyncio.sleep(chance.uniform(0, 0.04))
+        await rig.restart()
+    await rig.do("result", 5.0)
+    assert [seen for seen in rounds.values() if len(seen) > 1] == []
+    replies = [reply for (seen,) in rounds.values() for reply in seen]
+    assert 0 < len(replies) < 4 * len(rounds)
+    assert all(prompt == first[0] == second[0] for prompt, first, second in replies)
 
 
 @pytest.mark.parametrize("wrap", [asyncio.ensure_future, asyncio.shield])

@@ -175,6 +175,7 @@ class ScopeHistory:
         self._open: dict[Try, Entry] = {}
         self._aliases: dict[str, str] = {}  # by name
         self._ordered: set[Try] = set()
+        self._late: set[Try] = set()
         entries = sorted(entries, key=lambda entry: entry.ended)
         if entries:
             self._load(entries)
@@ -238,7 +239,8 @@ class ScopeHistory:
             self.cancelled_at = min(self.cancelled_at or NEVER, entry.ended)
         if entry.outcome is EntryOutcome.CANCELLED:
             return [Event(entry.ended, Action.CANCEL, entry)]
-        if entry.outcome is EntryOutcome.RESULT and entry.of_try in self._failures:  # it came just too late
+        if entry.outcome is EntryOutcome.RESULT and entry.of_try in self._failures:
+            self._late.add(entry.of_try)
             return []
         has_effects = entry.step.kind not in REPEATABLE
         if not has_effects and entry.outcome is EntryOutcome.OPEN:  # the code may have changed its duration
@@ -282,9 +284,14 @@ class ScopeHistory:
     def unorder(self, entry: Entry) -> None:
         self._ordered.discard(entry.of_try)
 
-    def add_unordered(self, result: Entry) -> None:
+    def add_late(self, result: Entry) -> None:
         """Keep the result of an abandoned step for the next equal step."""
         self._results[result.name] = result
+        self._late.add(result.of_try)
+
+    def is_late(self, entry: Entry) -> bool:
+        """Whether this is a result that the code has not seen, because it had just abandoned the step."""
+        return entry.outcome is EntryOutcome.RESULT and entry.of_try in self._late
 
     def consume(self, entry: Entry) -> None:
         """The code has got to this entry."""

@@ -31,10 +31,11 @@ def name_of(digest: bytes, occurrence: int) -> Name:
 
 
 class CallOrigin(NamedTuple):
-    """What tells apart the operations of one identity, other than their order."""
+    """What tells apart the operations of one identity, however their tasks interleave."""
 
     task: bytes = b""  # the path of the task that has started it
     arguments: bytes = b""  # a hash of those that are not part of its identity
+    ordinal: int = 0  # how many calls of this identity the task has made before
 
 
 class Names:
@@ -91,6 +92,8 @@ class Namesakes:
     """
 
     __slots__ = (
+        "_by_call",
+        "_calls",
         "_first_task",
         "_occurrence",
         "_recorded",
@@ -110,7 +113,10 @@ class Namesakes:
         self._retries: list[_Retry] = []
         self._recorded: dict[Name, CallOrigin] = {}
         self._unclaimed: dict[bytes, deque[Name]] = {}  # by task
+        self._by_call: dict[tuple[bytes, int], Name] = {}  # the recorded names, by task and ordinal
+        self._calls: dict[bytes, int] = {}  # by task
         for name, origin in recorded:
+            self._by_call.setdefault((origin.task, origin.ordinal), name)
             self._note_task(origin.task)
             first_try = name._replace(tries=0)
             if first_try not in self._recorded:
@@ -123,19 +129,34 @@ class Namesakes:
             self._first_task = task
         self.is_shared = self.is_shared or task != self._first_task
 
+    def next_origin(self, task: bytes, arguments: bytes) -> CallOrigin:
+        ordinal = self._calls.get(task, 0)
+        self._calls[task] = ordinal + 1
+        return CallOrigin(task, arguments, ordinal)
+
     def take(self, origin: CallOrigin, task_number: int) -> Name | None:
         """None if it is not yet clear whether the operation is a recorded one."""
         self._note_task(origin.task)
+        own = self._unclaimed.get(origin.task, ())
+        recorded = self._by_call.get((origin.task, origin.ordinal))
+        if recorded is not None and recorded in own:
+            return self._claim_if_certain(recorded, origin)
         for retry in self._retries:
             # A retry loop may start a task for each try, as ``wait_for`` does.
             is_next_task = task_number > retry.tasks and origin.arguments == retry.origin.arguments
             if origin.task == retry.origin.task or is_next_task:
                 self._retries.remove(retry)
                 return retry.name
-        own = self._unclaimed.get(origin.task)
-        if own and (self._recorded[own[0]] == origin or not (origin.task or self.is_shared)):
-            return self.claim(own[0], origin)
+        # A retry of the job skips failed tries, which shifts the ordinals. But a call that has left no entry was
+        # interrupted, and must not take the name of a later one.
+        if own and (recorded is not None or self._recorded[own[0]].ordinal < origin.ordinal):
+            return self._claim_if_certain(own[0], origin)
         return None if self._unclaimed else self.take_new()
+
+    def _claim_if_certain(self, name: Name, origin: CallOrigin) -> Name | None:
+        """Other arguments may mean that tasks have traded their work, unless only the body's own task makes calls."""
+        is_certain = self._recorded[name].arguments == origin.arguments or not (origin.task or self.is_shared)
+        return self.claim(name, origin) if is_certain else None
 
     def take_new(self) -> Name:
         while True:

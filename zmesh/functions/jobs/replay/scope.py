@@ -50,6 +50,7 @@ class Work(JobOperation):
     step: Step | None = None
     arguments: dict[int | str, Any] | None = None  # that it may change
     watch: ArgumentWatch | None = None  # of those
+    late_result: bytes | None = None  # of an abandoned try, which this try records as its own instead of running
 
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
         """Returns the result, encoded and as the code gets it."""
@@ -227,10 +228,9 @@ class Scope:
         task.operations += 1
         self._tasks.clock.has_operations = True
         if self._has_origins:
-            operation.origin = CallOrigin(
-                task.path, operation.fingerprint and self._names.digest_of(operation.fingerprint)
-            )
+            arguments = operation.fingerprint and self._names.digest_of(operation.fingerprint)
             operation.namesakes = self._namesakes_of(digest)
+            operation.origin = operation.namesakes.next_origin(task.path, arguments)
             operation.name = operation.namesakes.take(operation.origin, task.number) or Name(digest, "", 0)
         else:
             operation.name = self._names.take_digest(digest)
@@ -347,6 +347,9 @@ class Scope:
             operation.legacy_name = None  # another task has given it back
         entry = self._history.find(operation.of_try)
         operation.opened = self._history.find_open(operation.of_try)
+        if entry is not None and self._has_origins and self._history.is_late(entry):
+            self._inherit(operation, entry)
+            return None
         known = entry or operation.opened
         if known is not None or operation.legacy_name is None:
             operation.alias = name if known is None else known.alias
@@ -365,6 +368,13 @@ class Scope:
             operation.opened = entry
             return None
         return entry
+
+    def _inherit(self, operation: Work, late: Entry) -> None:
+        """The next try replaces a result that came too late, so that the history says who has seen it, and when."""
+        operation.alias = late.alias
+        operation.is_counted = True
+        if late.origin.arguments == operation.origin.arguments and not late.changes:
+            operation.late_result = late.data
 
     async def _restore(self, operation: Work, entry: Entry) -> tuple[Entry | None, Any]:
         try:
@@ -433,7 +443,11 @@ class Scope:
         self._journal.check_room(0, is_new_step=False)
         try:
             self._count(operation)
-            data, value = await operation.perform(self)
+            if operation.late_result is None:
+                data, value = await operation.perform(self)
+            else:
+                data = operation.late_result
+                value = await operation.restore(data)
             operation.set_orders = record_set_orders(value)
             try:
                 self._journal.check_room(len(data), is_new_step=False)
@@ -479,7 +493,7 @@ class Scope:
                 position = entry.ended
         elif operation.has_started:
             if entry is not None and entry.outcome is EntryOutcome.RESULT:
-                self._history.add_unordered(entry)
+                self._history.add_late(entry)
             else:
                 self._uncount(operation)
             self._record_changes(operation)
