@@ -401,7 +401,7 @@ class Loader:
                     return member, self._load(member, value)
         candidates = candidates_for(union, value, is_json=self._is_json)
         if len(candidates) == 1:
-            return candidates[0], self._member(union, candidates[0], value)
+            return candidates[0], self._with_all_keys(union, candidates[0], value, self._load(candidates[0], value))
         key = (union, id(value))
         outcome = self._chosen.get(key)
         if outcome is None:
@@ -421,7 +421,7 @@ class Loader:
             matched_before = self._matched_names
             ignored_before = self._ignored_names
             try:
-                loaded = self._member(union, member, value)
+                loaded = self._with_all_keys(union, member, value, self._load(member, value))
             except Mismatch as error:
                 errors.append(error)
                 continue
@@ -432,9 +432,11 @@ class Loader:
                     break
         return best or errors[0]
 
-    def _member(self, union: Alternatives, member: Type, value: Any) -> Any:
-        """Among several ``TypedDict``s, the choice is a guess from the keys, so it must not lose any of them."""
-        loaded = self._load(member, value)
+    def _with_all_keys(self, union: Alternatives, member: Type, value: Any, loaded: Any) -> Any:
+        """Among several ``TypedDict``s, the choice is a guess from the keys, so it must not lose any of them.
+
+        The caller loads the member, because another frame in the recursion would lower the limit on nesting.
+        """
         if type(loaded) is dict and isinstance(member, Record) and graph.OVERLAPS in union.traits:
             return loaded | self._undeclared(member, value)
         return loaded
