@@ -51,7 +51,9 @@ async def test_only_an_operator_extends_a_time_limit_or_raises_a_priority(desk, 
         ("priority=critical&time_limit_s=1", "the priority critical is above normal"),
     ]:
         status, problem = await anna("POST", f"jobs/render?{query}")
-        assert (status, problem["text"].partition(":")[0]) == (403, reason)
+        assert status == 403
+        assert problem["text"].startswith(f"{reason}, and the ")
+        assert problem["text"].endswith("Lower or omit the option, or use a token that may 'administer'")
     assert await ids(anna) == []
 
     operator = client(desk, "olga", "ask render", "administer")

@@ -14,7 +14,8 @@ from tests.support.directed import directed
 from zmesh import JobState
 
 pytestmark = pytest.mark.computes
-FIRST_SEED = int(os.environ.get("ZMESH_TEST_FIRST_PROGRAM", "0"))  # to try other programs
+# Set this variable to try other programs. Its name cannot start with ZMESH_, because conftest.py removes those.
+FIRST_SEED = int(os.environ.get("FIRST_PROGRAM_SEED", "0"))
 SEEDS = range(FIRST_SEED, FIRST_SEED + 12)
 QUIET_S = 0.4  # after which a job has done all that it can
 
