@@ -31,7 +31,7 @@ else:
     # The names that a client needs, which must not import a node. ``zmesh.errors`` has further ones.
     _SMALL_MODULES = {
         "zmesh.base.config": "NetworkConfig Timings",
-        "zmesh.base.model": "Capability Choice MessagePriority",
+        "zmesh.base.model": "Capability Choice Encoding MessagePriority",
         "zmesh.client.async_client": "AsyncClient",
         "zmesh.client.blocking": "BlockingClient connect",
         "zmesh.client.blocking_jobs": "BlockingJobs",

@@ -25,6 +25,7 @@ __all__ = [
     "Choice",
     "ConsistencyLevel",
     "DistributedState",
+    "Encoding",
     "MessagePriority",
     "MessageState",
     "MessageType",
@@ -78,6 +79,25 @@ class MessagePriority(enum.IntEnum):
     NORMAL = 1  # the default
     HIGH = 2  # passes a link that lower priorities have filled
     CRITICAL = 3  # the same, before HIGH
+
+
+@exported_from("zmesh")
+class Encoding(enum.IntEnum):
+    """How a payload is encoded. It is sent beside the payload, whose bytes it never changes.
+
+    Typed subscribers, the command line and the gateway decode a payload by its encoding::
+
+        await agent.publish("sensors.hall", zmesh.pack(50), encoding=zmesh.Encoding.PACKED)
+
+    The numbers are on the wire.
+    """
+
+    BYTES = 0
+    """Opaque bytes. This is the default, and the encoding of all messages from nodes before version 0.6.0."""
+    JSON = 1
+    """One JSON value in UTF-8."""
+    PACKED = 2
+    """One value as ``zmesh.pack`` encodes it, which is MessagePack."""
 
 
 @exported_from("zmesh")
@@ -257,6 +277,8 @@ class AgentMessage(msgspec.Struct, gc=False):
     ttl: int = 0  # the message is dropped after so many ms in queues; 0: never
     priority: MessagePriority = MessagePriority.NORMAL  # which message goes first when several wait
     message_id: str = msgspec.field(default_factory=_new_message_id)  # for ``AgentNetwork.why``
+    encoding: Encoding = Encoding.BYTES
+    """How the sender has encoded the payload."""
 
     @property
     def sender_node(self) -> str | None:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
 import msgspec
 
 from zmesh.base.lazy import load_small
+from zmesh.base.model import Encoding
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, UsageError
 from zmesh.functions.values import checks, classes, declared, graph, loading, sending, wire
@@ -43,10 +44,12 @@ __all__ = [
     "Reader",
     "Writer",
     "as_json",
+    "decode_payload",
     "is_json",
     "message_writer",
     "name_of",
     "pack",
+    "payload_as_json",
     "read_untyped",
     "reader_of",
     "unpack",
@@ -59,6 +62,7 @@ T = TypeVar("T")
 EXPLAINED_BYTES: Final = 1024 * 1024  # a larger payload is not decoded a second time to show its wrong value
 UNREADABLE: Final = (Mismatch, msgspec.DecodeError, RecursionError, ValueError, TypeError, OverflowError)
 
+_JSON: Final = Encoding.JSON  # An attribute of an enumeration is slow to look up.
 _AT: Final = re.compile(r"(.*?)(?: - at `(?:key` in `)?\$(.*)`)?", re.DOTALL)  # how msgspec ends its errors
 _FIELD: Final = re.compile(r"Object (missing required|contains unknown) field `(.*)`", re.DOTALL)
 
@@ -100,6 +104,35 @@ def unpack(payload: Payload, kind: object = Any) -> Any:
     if reader.twins and not has_json and not wire.may_contain(payload, wire.CLASS_MARK):
         _warn_of_guesses(reader, value)
     return value
+
+
+def decode_payload(payload: Payload, encoding: int, reader: Reader) -> Any:
+    """Decode a message's payload to the reader's type, by its ``Encoding``. Raises ``Mismatch``.
+
+    Opaque bytes stay bytes, unless the receiver has declared another type. Then they are read as by ``unpack``, or as
+    UTF-8 for ``str``, so that senders of earlier versions reach typed receivers.
+    """
+    if encoding:
+        return reader.read(payload, as_json=encoding == _JSON)
+    kind = reader.type.core.annotation
+    if kind in (Any, object, bytes):
+        return reader.read(write(payload))
+    if kind is str:
+        with suppress(Mismatch):
+            return reader.read(payload)
+        try:
+            return reader.read(write(str(payload, "utf-8")))
+        except UnicodeDecodeError:
+            raise Mismatch("", "expected `str`, got bytes that are not UTF-8") from None
+    return reader.read(payload, as_json=len(payload) > 1 and is_json(payload))
+
+
+def payload_as_json(payload: Payload, encoding: int) -> bytes:
+    """Convert a message's payload to the JSON that a function would return, in one line. Raises ``Mismatch``.
+
+    Opaque bytes become a base64 string, like any other ``bytes`` value.
+    """
+    return as_json(bytes(payload), is_json=encoding == _JSON) if encoding else write(payload, as_json=True)
 
 
 def message_writer(reader: Reader, *, as_json: bool) -> Callable[[Any], bytes]:

@@ -22,6 +22,7 @@ from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES, 
 from zmesh.base.model import (
     AgentMessage,
     Capability,
+    Encoding,
     MessagePriority,
     MessageType,
     MissedMessages,
@@ -92,6 +93,7 @@ _NORMAL: Final = MessagePriority.NORMAL
 _USUAL: Final = RequestSettings()
 _REQUEST: Final = Kind.REQUEST
 _COMMAND: Final = MessageType.COMMAND
+_BYTES: Final = Encoding.BYTES
 _SECONDS: Final = (float, int)  # the types of a timeout; ``check_seconds`` refuses others
 ANNOUNCE_AGENT_S: Final = 1e-4  # between announcements, for each agent of the node
 MAX_AGENTS: Final = 10_000  # on one node
@@ -153,6 +155,7 @@ class Agent:
         message_type: MessageType = _COMMAND,
         durable: bool = False,
         sealed: bool = False,
+        encoding: Encoding = _BYTES,
     ) -> Receipt:
         """Send ``payload`` to an agent, or to one of those with a capability.
 
@@ -322,6 +325,7 @@ class Agent:
         priority: MessagePriority = _NORMAL,
         sealed: bool = False,
         durable: bool = False,
+        encoding: Encoding = _BYTES,
     ) -> Receipt:
         """Send to every other agent that has joined ``group``, by its name or by a pattern, on any node.
 
@@ -367,7 +371,7 @@ class Agent:
             return await self._tracing.send("publish", group, agent_id, payload, publish, agent_id, group, payload)
         return await publish(agent_id, group, payload)
 
-    async def broadcast(self, payload: bytes) -> Receipt:
+    async def broadcast(self, payload: bytes, *, encoding: Encoding = _BYTES) -> Receipt:
         """Send to every other agent of the mesh. Raises ``MessageTooLarge`` above 1 MiB."""
         if get_ident() != self._thread_ident or self._mailbox.closed:
             self._manager.check_open(self)

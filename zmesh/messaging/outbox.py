@@ -32,7 +32,7 @@ from zmesh.base.limits import (
     RECORD_OVERHEAD_BYTES,
     RESERVE_BYTES,
 )
-from zmesh.base.model import AgentMessage, MessagePriority, MessageType
+from zmesh.base.model import AgentMessage, Encoding, MessagePriority, MessageType
 from zmesh.base.process.loop import LoopThread
 from zmesh.errors import MessageTooLarge, NetworkError
 from zmesh.messaging.protocol.backpressure import FullMailbox, PriorityQueue, TicketQueue
@@ -63,6 +63,7 @@ if TYPE_CHECKING:
 NORMAL = MessagePriority.NORMAL
 HIGH = MessagePriority.HIGH
 CRITICAL = MessagePriority.CRITICAL
+BYTES = Encoding.BYTES
 
 
 class SendQueue(ABC):
@@ -1096,6 +1097,7 @@ def received_messages(
                     record_group.ttl_ms,
                     priority,
                     f"{origin.id_prefix}{first:x}",
+                    BYTES,
                     origin,
                     first,
                 ),
@@ -1111,6 +1113,7 @@ def received_messages(
         repeat(record_group.ttl_ms),
         repeat(priority),
         record_group.ids or message_ids(origin.id_prefix, first, len(payloads)),
+        repeat(BYTES),
         repeat(origin),
         count(first),
     )
@@ -1167,6 +1170,7 @@ def queued_messages(record_group: RecordGroup, first: int, timestamp: int, origi
             0,
             priority,
             message_id,
+            BYTES,
             origin,
             number,
             _key=key,
@@ -1197,6 +1201,7 @@ def retained_messages(records: Iterable[RetainedMessage], origin: Origin) -> Ite
             0,
             MessagePriority.NORMAL,
             f"{origin.id_prefix}{r.number:x}",
+            BYTES,
             origin,
             r.number,
             _key=r.key,

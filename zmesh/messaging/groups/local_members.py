@@ -24,6 +24,7 @@ from zmesh.messaging.groups.slow_consumers import GroupSource, SlowConsumers
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import (
+    BYTES,
     PRIORITIES,
     Origin,
     ReceivedMessage,
@@ -137,7 +138,9 @@ def published_messages(
     messages: Iterator[ReceivedMessage]
     if len(payloads) == 1 and keys is None:
         name = f"{origin.id_prefix}{first:x}"
-        messages = iter((ReceivedMessage(sender, None, payloads[0], _TYPE, timestamp, 0, _RANK, name, origin, first),))
+        messages = iter(
+            (ReceivedMessage(sender, None, payloads[0], _TYPE, timestamp, 0, _RANK, name, BYTES, origin, first),)
+        )
     else:
         messages = map(
             ReceivedMessage,
@@ -149,6 +152,7 @@ def published_messages(
             repeat(0),
             repeat(_RANK),
             message_ids(origin.id_prefix, first, len(payloads)),
+            repeat(BYTES),
             repeat(origin),
             count(first),
             *(() if keys is None else (repeat(None), repeat(None), repeat(False), keys)),

@@ -14,7 +14,7 @@ from typing import Final
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.mailboxes.batches import Batch, CreditWindow
 from zmesh.messaging.mailboxes.mailbox import InterleavedHandlers, Mailbox, Mailboxes
-from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, message_ids
+from zmesh.messaging.outbox import BYTES, MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, message_ids
 from zmesh.messaging.protocol.frames import ADDRESS_FIELDS, Kind, RecordGroup, split_interleaved
 
 MIN_MESSAGES_PER_START: Final = 3  # on average; with fewer, the general path is faster
@@ -86,6 +86,7 @@ def _messages(
         repeat(0),
         repeat(PRIORITIES[record_group.priority]),
         message_ids(origin.id_prefix, first, amount),
+        repeat(BYTES),
         repeat(origin),
         count(first),
     )

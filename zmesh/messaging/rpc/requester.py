@@ -14,7 +14,7 @@ from typing import Any, Final, TypedDict
 from msgspec import Struct
 
 from zmesh.base.limits import INLINE_BYTES
-from zmesh.base.model import AgentMessage, Capability, MessagePriority, MessageType
+from zmesh.base.model import AgentMessage, Capability, Encoding, MessagePriority, MessageType
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, PeerLost, RequestTimeout, UnknownAgent
 from zmesh.messaging.links.data_plane import DataPlane
@@ -36,6 +36,9 @@ MIN_TIMEOUT_S: Final = 0.001  # of a request whose agent became known, or was ch
 @exported_from("zmesh")
 class RequestOptions(TypedDict, total=False):
     """Keyword arguments of ``Agent.request`` that few requests need."""
+
+    encoding: Encoding
+    """How the payload is encoded. The handler finds it in ``message.encoding``."""
 
     idempotent: bool
     """The handler may run twice: if the agent of a capability is lost, or its node is late with its acknowledgement,
