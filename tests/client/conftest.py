@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 import zmesh
+from tests.client.apis import Awaiting
 from tests.support.real_meshes import PATIENCE_S, config, until
 from zmesh.node.clients.server import accepting_clients
 
@@ -107,3 +108,31 @@ def worker(request: pytest.FixtureRequest, make_worker: Callable[..., Worker]) -
 def mesh(worker: Worker) -> Iterator[zmesh.BlockingClient]:
     with zmesh.connect(config(worker.home, None)) as mesh:
         yield mesh
+
+
+@pytest.fixture(params=["blocking", "async", "network"])
+def api_kind(request: pytest.FixtureRequest) -> str:
+    """A test can also parametrize this with "blocking-own-node" and "async-own-node"."""
+    return request.param
+
+
+@pytest.fixture
+def node(api_kind: str, make_worker: Callable[..., Worker]) -> Worker:
+    """The joined node that ``api`` uses."""
+    node = make_worker(accepts_clients=not api_kind.endswith("own-node"))
+    node.serve()
+    return node
+
+
+@pytest.fixture
+def api(api_kind: str, node: Worker) -> Iterator[Any]:
+    """The blocking client, an ``AsyncClient`` or the node's ``AgentNetwork``. The test uses each without ``await``."""
+    settings = config(node.home, None)
+    if api_kind == "network":
+        yield Awaiting(node.network, node.loop)
+    elif api_kind.startswith("async"):
+        with Awaiting(zmesh.AsyncClient(settings), node.loop) as mesh:
+            yield mesh
+    else:
+        with zmesh.connect(settings) as mesh:
+            yield mesh

@@ -65,7 +65,7 @@ def call(request_id: int, function: str = "share", op: Op = Op.CALL, **arguments
 BAD_INPUT = {
     "text": b"GET / HTTP/1.1\r\n\r\n",
     "no hello": call(1, whole=2),
-    "another version": frame(ClientHello(4, 30.0, 1024)),
+    "another version": frame(ClientHello(messages.VERSION + 1, 30.0, 1024)),
     "two hellos": HELLO + HELLO,
     "empty frame": HELLO + bytes(4),
     "huge frame": HELLO + b"\xff\xff\xff\xff",

@@ -6,6 +6,8 @@ it starts its own. Either way it encodes arguments and decodes results itself, a
 
 An attached blocking client imports only the modules of the first two lists, which import neither asyncio nor a node.
 
+- ``sender``: the interface through which backends send requests, and its blocking implementation.
+- ``areas``: the attached backend of each area of the API.
 - ``stub``: turns the calls of one function into requests, and their replies into values.
 - ``attachment``: finds a node that accepts this client, and waits for one that restarts.
 - ``connection``: the state of one connection to a node, without I/O.
@@ -22,7 +24,6 @@ An attached blocking client imports only the modules of the first two lists, whi
 
 - ``async_client``: ``AsyncClient``, and its remotes.
 - ``async_channels``: the way of its requests to an attached node or to its own.
-- ``async_jobs``: its jobs.
 
 A client's own node:
 

@@ -11,6 +11,7 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Final, cast
+from weakref import WeakSet
 
 from zmesh.base.config import NetworkConfig
 from zmesh.base.lazy import load
@@ -232,6 +233,66 @@ Channel = AttachedChannel | OwnChannel
 _node_tasks: Final[set[asyncio.Task[None]]] = set()  # an event loop refers to its tasks only weakly
 
 
+class AsyncReplyStream:
+    """The ``ReplyStream`` of an ``AsyncClient``. A task reads ahead, so that a reader who gives up cancels nothing."""
+
+    def __init__(self, items: AsyncGenerator[bytes]) -> None:
+        self._items = asyncio.Queue[bytes](1)
+        self._changed = asyncio.Event()
+        self._has_ended = False
+        self._is_client_closed = False
+        self._task = asyncio.create_task(_read_ahead(items, self._items, self._changed))
+
+    async def receive(self, timeout_s: float | None = None) -> bytes | None:
+        if not self._is_ready():
+            async with asyncio.timeout(timeout_s):
+                while not self._is_ready():
+                    self._changed.clear()
+                    await self._changed.wait()
+        if self._is_client_closed:
+            raise NotJoined(CLOSED)
+        if self._has_ended:
+            return None
+        if not self._items.empty():
+            return self._items.get_nowait()
+        self._has_ended = True
+        error = self._task.result()
+        if error is not None:
+            raise error
+        return None
+
+    def _is_ready(self) -> bool:
+        return self._has_ended or not self._items.empty() or self._task.done()
+
+    async def aclose(self, *, with_client: bool = False) -> None:
+        if not self._has_ended:
+            self._has_ended = True
+            self._is_client_closed = with_client
+            self._changed.set()
+            self._task.cancel()
+            await asyncio.wait([self._task])
+
+    def __del__(self) -> None:
+        with suppress(AttributeError, RuntimeError):  # There was no event loop, or it is closed.
+            self._task.get_loop().call_soon_threadsafe(self._task.cancel)
+
+
+async def _read_ahead(
+    items: AsyncGenerator[bytes], queue: asyncio.Queue[bytes], changed: asyncio.Event
+) -> Exception | None:
+    """Returns the error that has ended the stream."""
+    try:
+        async with aclosing(items):
+            async for item in items:
+                await queue.put(item)
+                changed.set()
+    except Exception as error:  # noqa: BLE001 - the reader raises it
+        return error
+    finally:
+        changed.set()
+    return None
+
+
 class Dispatcher:
     """Sends each request of an ``AsyncClient`` to its current node, and again if that node has gone."""
 
@@ -242,6 +303,7 @@ class Dispatcher:
         self._attachment: Attachment | None = None
         self._channels: list[Channel] = []  # with earlier ones, which finish their calls
         self._closer: AsyncGenerator[None] | None = None  # of those channels
+        self._streams = WeakSet[AsyncReplyStream]()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._choosing = asyncio.Lock()
         self._pid = os.getpid()
@@ -260,6 +322,7 @@ class Dispatcher:
         self._choosing = asyncio.Lock()
         self.channel = None
         self._channels = []
+        self._streams.clear()
         self._closer = None
 
     async def perform(self, request: Request, on_progress: OnProgress | None = None) -> bytes:
@@ -295,12 +358,20 @@ class Dispatcher:
                     raise
             resends.count(request)
 
+    def open(self, request: Request) -> AsyncReplyStream:
+        self._check_usable()
+        stream = AsyncReplyStream(self.items(request))
+        self._streams.add(stream)
+        return stream
+
     async def close(self) -> None:
         self.is_closed = True
         self.channel = None
         closer = self._closer
         self._closer = None  # if it belongs to another event loop, that loop closes it now
         if closer is not None and self._loop is asyncio.get_running_loop():
+            for stream in list(self._streams):
+                await stream.aclose(with_client=True)
             await closer.aclose()
 
     @property

@@ -62,8 +62,8 @@ class AsyncClient(RemoteFactory):
     @property
     def jobs(self) -> Jobs:
         """As ``AgentNetwork.jobs``."""
-        load("zmesh.client.async_jobs")
-        from zmesh.client.async_jobs import AsyncClientJobs
+        load("zmesh.client.areas.jobs")
+        from zmesh.client.areas.jobs import AsyncClientJobs
 
         return AsyncClientJobs(self._dispatcher)
 
@@ -143,15 +143,15 @@ class BaseClientRemote(BaseRemote):
             raise stub.own_error(failure) from None
 
     async def _spawn(self, job_id: str | None, args: Positional, kwargs: dict[str, Any]) -> Job[Any]:
-        load("zmesh.client.async_jobs")
-        from zmesh.client.async_jobs import spawn_job
+        load("zmesh.client.areas.jobs")
+        from zmesh.client.areas.jobs import spawn_job
 
         request = self._stub.spawn_request(job_id, await self._pack(args, kwargs))
         return await spawn_job(self._dispatcher, self._stub, request)
 
     def _job_handle(self, job_id: str, *, is_new: bool = False) -> Job[Any]:
-        load("zmesh.client.async_jobs")
-        from zmesh.client.async_jobs import AsyncClientJob
+        load("zmesh.client.areas.jobs")
+        from zmesh.client.areas.jobs import AsyncClientJob
 
         return AsyncClientJob(self._dispatcher, self._stub, job_id, is_new=is_new)
 

@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import Generator
 from contextlib import ExitStack, suppress
+from math import inf
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +18,15 @@ from zmesh.base.process.portability import socket_path
 from zmesh.base.process.private_sockets import is_of_this_user
 from zmesh.client.connection import READ_BYTES, Connection, TimeLimits
 from zmesh.errors import ConfigurationError, ProtocolViolation
-from zmesh.node.clients.messages import SOCKET_NAME, VERSION, ClientHello, Request, frame, nodes_directory
+from zmesh.node.clients.messages import (
+    MIN_NODE_VERSION,
+    SOCKET_NAME,
+    VERSION,
+    ClientHello,
+    Request,
+    frame,
+    nodes_directory,
+)
 
 RESTART_WAIT_S: Final = 10.0  # for a client's node to return, before the client starts its own
 NEXT_NODE_S: Final = 0.5  # without a welcome, until the next node of the machine is asked too
@@ -61,7 +70,7 @@ class Attachment:
         self.config = config
         self.refusal = "no zmesh-node is running on this machine"  # why the last search has found no node
         self._hello = ClientHello(
-            VERSION,
+            MIN_NODE_VERSION,
             float(config.request_timeout_s),
             config.max_message_bytes,
             config.bootstrap,
@@ -69,6 +78,7 @@ class Attachment:
             config.join,
             config.strong,
             config.zone,
+            VERSION,
         )
         # A name from a variable is meant for the machine's node, as all processes read the same variables.
         has_own_name = config.node_id is not None and "node_id" not in config.found_elsewhere
@@ -80,19 +90,22 @@ class Attachment:
         self._missing_since: float | None = None
         self._next_look = 0.0
 
-    def search(self, request: Request, limits: TimeLimits, *, has_missed: bool = False) -> Search:
+    def search(self, request: Request, limits: TimeLimits, *, has_missed: bool = False, until: float = inf) -> Search:
         """Wait for a node that is slow or restarts. Raises ``RequestTimeout`` at the request's limit.
 
         Half of the request's time is left for a node of the client's own, unless that node ``has_missed`` the function.
-        Raises ``ConfigurationError`` if the process cannot open another file.
+        Raises ``ConfigurationError`` if the process cannot open another file, and ``TimeoutError`` after ``until``,
+        the time at which the reader of a stream stops waiting for an item.
         """
         wait_s = limits.left_s()
         began = time.monotonic()
         gives_up_at = began + (wait_s if has_missed else wait_s / 2)
         while self._is_possible:
             try:
-                connection = yield from self._ask_nodes(began + wait_s)
+                connection = yield from self._ask_nodes(min(began + wait_s, until + 2 * NEXT_NODE_S))
             except TimeoutError as error:
+                if until < began + wait_s:
+                    raise
                 raise limits.timeout(request, str(error)) from None
             except OSError:
                 raise ConfigurationError(f"cannot connect to this machine's node: {too_many_files()}") from None
@@ -105,6 +118,8 @@ class Attachment:
                     raise limits.timeout(request, "this machine's node has stopped: start zmesh-node")
             elif now >= min(self._missing_since + self._restart_wait_s, gives_up_at):
                 break
+            if now >= until:
+                raise TimeoutError
             yield MAX_DELAY_S / 2
         return None
 

@@ -8,6 +8,7 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from functools import lru_cache
+from math import inf
 from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack, overload
 from weakref import WeakSet
 
@@ -21,11 +22,11 @@ from zmesh.client.blocking_remotes import (
     BlockingRemote,
     BlockingRemoteStream,
     blocking_remote_for,
-    shorten,
 )
 from zmesh.client.connection import Connection, TimeLimits
 from zmesh.client.pool import CLOSED, AttachedSession, ConnectionPool
 from zmesh.client.request_queue import NodeSession, result_of
+from zmesh.client.sender import BlockingSender, shorten
 from zmesh.errors import NotJoined, UsageError
 from zmesh.functions.callee import CallOptions, OnProgress
 from zmesh.functions.signatures import FunctionInfo
@@ -216,6 +217,11 @@ class BlockingClient:
         return "<BlockingClient, attached>" if self._pool.is_attached else "<BlockingClient, not joined yet>"
 
     @property
+    def _sender(self) -> BlockingSender:
+        """The sender is not kept, because a reference cycle would delay the end of a client that is dropped."""
+        return BlockingSender(self)
+
+    @property
     def _attaching(self) -> Attachment:
         if self._attachment is None:
             self._attachment = Attachment(self._config or NetworkConfig())
@@ -233,7 +239,9 @@ class BlockingClient:
         connection = self._pool.take()
         return None if connection is None else AttachedSession(self._pool, connection, on_progress)
 
-    def _session_for(self, request: Request, limits: TimeLimits, on_progress: OnProgress | None) -> NodeSession:
+    def _session_for(
+        self, request: Request, limits: TimeLimits, on_progress: OnProgress | None, until: float = inf
+    ) -> NodeSession:
         """Choose the node for the calls of this thread."""
         portal = self._serving_portal()
         if portal is not None and self._config is None:
@@ -243,7 +251,7 @@ class BlockingClient:
             own = self._own
             has_own = own is not None and not own.node.is_ended
             connection = self._pool.take() or self._pool.open(
-                self._attaching.look() if has_own else self._attaching.search(request, limits)
+                self._attaching.look() if has_own else self._attaching.search(request, limits, until=until)
             )
             if connection is not None:
                 return self._attached_session(connection, on_progress)

@@ -9,8 +9,9 @@ from typing import Any, TypeVar
 
 from zmesh.base.model import MessagePriority
 from zmesh.base.public import exported_from
-from zmesh.client.blocking_remotes import BlockingJob, blocking_remote_for, shorten
+from zmesh.client.blocking_remotes import BlockingJob, blocking_remote_for
 from zmesh.client.request_queue import SessionSource, result_of
+from zmesh.client.sender import shorten
 from zmesh.client.stub import bulk_count, encoded_spawn_request
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.jobs.queries.filters import JobFilter

@@ -6,11 +6,11 @@ import time
 from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any, Final, Generic, ParamSpec, TypeVar
 
-from zmesh.base.process.tracebacks import own_lines
 from zmesh.base.public import exported_from
 from zmesh.client.request_queue import RequestQueue, SessionSource, result_of
+from zmesh.client.sender import shorten
 from zmesh.client.stub import Stub, checked_wait
-from zmesh.errors import HandlerFailed, InternalError, InvalidArguments, NetworkError, UnknownFunction, UsageError
+from zmesh.errors import HandlerFailed, InvalidArguments, UnknownFunction, UsageError
 from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.encoding import Mismatch
@@ -313,9 +313,3 @@ def blocking_remote_for(
 
 def _read_status(data: bytes) -> JobStatus:
     return decode(data, type=JobStatus)
-
-
-def shorten(error: BaseException, *expected: type[BaseException]) -> None:
-    """Leave only the program's own lines in the traceback, unless zmesh is at fault. A bare ``raise`` adds no line."""
-    if isinstance(error, (NetworkError, KeyboardInterrupt, *expected)) and not isinstance(error, InternalError):
-        error.__traceback__ = own_lines(error.__traceback__)

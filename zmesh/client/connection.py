@@ -18,13 +18,12 @@ import msgspec
 
 from zmesh.base.lazy import load
 from zmesh.base.model import Capability
-from zmesh.errors import MessageTooLarge, NetworkError, PeerLost, RequestTimeout, UsageError
+from zmesh.errors import ConfigurationError, MessageTooLarge, NetworkError, PeerLost, RequestTimeout, UsageError
 from zmesh.functions.callee import OnProgress
 from zmesh.messaging.protocol.progress import Progress
 from zmesh.node.clients.messages import (
     CALLS,
     HEARTBEAT_S,
-    READS,
     WINDOW_BYTES,
     Cancel,
     ClientCredit,
@@ -35,8 +34,10 @@ from zmesh.node.clients.messages import (
     Op,
     ReplyKind,
     Request,
+    Resend,
     decode,
     frame,
+    version_of,
     window_of,
 )
 
@@ -82,9 +83,9 @@ class TimeLimits(NamedTuple):
             timeout_s = request.arguments["timeout_s"]
             total_s = inf if timeout_s is None else max(timeout_s, MIN_RESULT_WAIT_S)
             silence_s = inf
-        elif op is Op.JOB_WATCH:
+        elif op.rules.waits:
             silence_s = inf
-        elif op not in (*CALLS, Op.PARAMETERS, Op.DESCRIBE):
+        elif op is Op.FUNCTIONS or op.startswith(("job", "spawn")):
             silence_s = default_s  # the timeouts of a remote do not apply to its jobs
         return cls(time.monotonic(), total_s, silence_s)
 
@@ -154,7 +155,8 @@ class OpenCall:
     def result(self) -> bytes:
         """The result of a call that is done. Raises its error, or ``MustResend``."""
         if self._error is not None:
-            raise self._error
+            # A stored exception would keep the frames of its traceback alive, and with them a stream that is dropped.
+            raise MustResend if self.must_resend else self._error
         return self._result
 
     def take_item(self) -> tuple[bytes, bytes]:
@@ -177,6 +179,7 @@ class Connection:
         self.socket = connected
         self.pid = os.getpid()  # of the process that may use it
         self.node_id = ""  # from the node's welcome
+        self.version = hello.version
         self.refusal = ""  # why the node does not accept this client
         self.is_usable = True  # for new requests
         self.calls: dict[int, OpenCall] = {}
@@ -187,7 +190,15 @@ class Connection:
         _connections.add(self)
 
     def begin(self, request: Request, limits: TimeLimits, on_progress: OnProgress | None) -> tuple[OpenCall, bytes]:
-        """Open a call, and return it with the bytes to send. Raises ``MessageTooLarge``, ``UsageError``."""
+        """Open a call, and return it with the bytes to send.
+
+        Raises ``MessageTooLarge``, ``UsageError``, and ``ConfigurationError`` if the node is too old for the request.
+        """
+        if version_of(request) > self.version and self.is_usable:
+            raise ConfigurationError(
+                f"{request.function or request.op}: {self.node_id}, the node that this client is attached to, runs an "
+                "older zmesh that does not support this operation: restart the node with the new version"
+            )
         if len(request.payload) > self._hello.max_message_bytes:
             raise MessageTooLarge(
                 f"the payload has {len(request.payload)} bytes, but max_message_bytes is "
@@ -228,6 +239,7 @@ class Connection:
                 self._deliver(call, reply)
             elif kind is ReplyKind.WELCOME:
                 self.node_id = reply.data.decode()
+                self.version = reply.id or self.version
             elif kind is ReplyKind.REFUSED:
                 self.refusal = reply.data.decode()
                 self.is_usable = False
@@ -239,8 +251,7 @@ class Connection:
         elif reply.kind is ReplyKind.FAILURE:
             self.end(call, decode(reply.data, type=Failure).to_error())
         elif reply.kind is ReplyKind.RESEND:
-            has_run = call.has_had_items and call.request.op in CALLS  # a second start would repeat those items
-            self.end(call, self._loss_of(call) if has_run else MustResend())
+            self.end(call, self._loss_of(call) if call.has_had_items else MustResend())
         elif call.is_done:  # it has timed out
             return
         elif reply.kind is ReplyKind.ITEM:
@@ -264,9 +275,14 @@ class Connection:
 
     def _loss_of(self, call: OpenCall) -> Exception:
         request = call.request
-        is_idempotent = request.op in CALLS and request.options.idempotent and not call.has_had_items
-        is_named_job = request.op in (Op.SPAWN, Op.JOBS_SPAWN) and request.job_id is not None
-        if request.op in READS or is_idempotent or is_named_job:
+        may_resend = {
+            Resend.NEVER: False,
+            Resend.ALWAYS: True,
+            Resend.UNTIL_FIRST_ITEM: not call.has_had_items,
+            Resend.IF_IDEMPOTENT: request.options.idempotent and not call.has_had_items,
+            Resend.IF_JOB_HAS_ID: request.job_id is not None,
+        }
+        if may_resend[request.op.rules.resend]:
             return MustResend()
         return PeerLost(
             f"{request.function or request.op}: lost the connection to {self.node_id}, the node that this client is "

@@ -19,7 +19,7 @@ from zmesh.client.attachment import Search
 from zmesh.client.connection import CHECK_S, READ_BYTES, Connection, MustResend, OpenCall, TimeLimits, disown_inherited
 from zmesh.errors import NotJoined, ProtocolViolation
 from zmesh.functions.callee import OnProgress
-from zmesh.node.clients.messages import Request
+from zmesh.node.clients.messages import VERSION, Request, version_of
 
 MAX_IDLE_CONNECTIONS: Final = 32  # each costs the node a file descriptor
 CLOSED: Final = "this client is closed: create a new one with zmesh.connect()"
@@ -107,8 +107,10 @@ class AttachedSession:
 
     def start(self, request: Request, limits: TimeLimits) -> AttachedAttempt:
         connection = self._connection
+        if connection.version < VERSION and connection.version < version_of(request):
+            self.poll()  # The node may have been upgraded while this connection was idle.
         call, data = connection.begin(request, limits, self._on_progress)
-        if not self.send(data, call) and not call.is_done:
+        if not (connection.is_usable and self.send(data, call)) and not call.is_done:
             connection.end(call, MustResend())  # the node has not got all of it
         return AttachedAttempt(self, call)
 
@@ -142,6 +144,28 @@ class AttachedSession:
             if now >= check_at and not self.poll():  # what has arrived counts, however late this thread reads it
                 check_at = now + CHECK_S
                 connection.expire(now)
+
+    def wait_for_item(self, call: OpenCall, until: float) -> None:
+        """Like ``wait``, but it raises ``TimeoutError`` at ``until``, and the call survives Ctrl-C.
+
+        The thread sleeps in a peek, which consumes nothing, so an interruption there loses no bytes.
+        """
+        connection = self._connection
+        if not self._is_in_step and connection.is_usable:
+            connection.lose()
+        connection.heard_at = time.monotonic()
+        while not (call.is_done or call.items):
+            if self.poll():
+                continue
+            now = time.monotonic()
+            connection.expire(now)
+            if call.is_done:
+                return
+            if now >= until:
+                raise TimeoutError
+            connection.socket.settimeout(min(CHECK_S, until - now))
+            with suppress(OSError):
+                connection.socket.recv(1, socket.MSG_PEEK)
 
     def poll(self) -> bool:
         """Read what has arrived, without waiting. Returns whether there was anything."""
@@ -202,10 +226,12 @@ class AttachedAttempt:
         self._session.wait(self._call)
         return self._call.result()
 
-    def next_item(self) -> bytes | None:
+    def next_item(self, until: float | None = None) -> bytes | None:
         call = self._call
-        if not call.items:
+        if not call.items and until is None:
             self._session.wait(call)
+        elif not call.items and until is not None:
+            self._session.wait_for_item(call, until)
         if not call.items:
             call.result()
             return None

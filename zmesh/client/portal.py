@@ -12,6 +12,7 @@ import contextlib
 import contextvars
 import logging
 import threading
+import time
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
@@ -22,7 +23,7 @@ from zmesh.errors import NotJoined
 from zmesh.functions.thread_pool import SERVED, check_cancelled
 from zmesh.messaging.pending_requests import OnProgress
 from zmesh.messaging.protocol.progress import Progress
-from zmesh.node.clients.messages import STREAMS, Request, window_of
+from zmesh.node.clients.messages import Request, window_of
 from zmesh.node.network import AgentNetwork
 
 logger = logging.getLogger("zmesh.requests")
@@ -97,15 +98,18 @@ class ThreadWaiter:
             self._reports.append(progress)
             self.wake()
 
-    def wait(self, call: LoopCall) -> None:
-        """Wait until the call has an item, or has ended."""
+    def wait(self, call: LoopCall, until: float | None = None) -> None:
+        """Wait until the call has an item, or has ended. Raises ``TimeoutError`` at ``until``."""
         while not (call.is_done or call.items):
             failure = self.portal.failure()
             if failure is not None and not call.is_done:
                 raise failure
             if SERVED.get() is not None:
                 check_cancelled()
-            self._wakeup.acquire(timeout=POLL_S)
+            wait_s = POLL_S if until is None else min(POLL_S, until - time.monotonic())
+            if wait_s <= 0:
+                raise TimeoutError
+            self._wakeup.acquire(timeout=wait_s)
             if self._reports:
                 self._deliver_progress(self._reports)
         if self._reports:
@@ -140,9 +144,9 @@ class LoopCall:
     def is_ready(self) -> bool:
         return self.is_done
 
-    def next_item(self) -> bytes | None:
+    def next_item(self, until: float | None = None) -> bytes | None:
         """Wait for an item in ``items``. Returns None at the end, and raises the coroutine's error."""
-        self._waiter.wait(self)
+        self._waiter.wait(self, until)
         if self.items:
             return self.items.popleft()
         self.result()
@@ -218,10 +222,10 @@ class LoopStream(LoopCall):
         self._limit = min(ahead, MAX_ITEMS)
         self._room: asyncio.Future[None] | None = None  # while the pump waits for the reader
 
-    def next_item(self) -> bytes | None:
+    def next_item(self, until: float | None = None) -> bytes | None:
         if not self.items and self._room is not None:
             self._waiter.portal.post(self._resume)
-        return super().next_item()
+        return super().next_item(until)
 
     def _resume(self) -> None:
         if self._room is not None and not self._room.done():
@@ -254,7 +258,7 @@ class PortalSession:
 
     def start(self, request: Request, _limits: object) -> LoopCall:
         operations = self._waiter.portal.operations
-        if request.op in STREAMS:
+        if request.op.rules.window:
             return self.submit(LoopStream(self._waiter, operations.items(request, self._report), window_of(request)))
         return self.submit(LoopCall(self._waiter, partial(operations.perform, request, self._report)))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from math import inf
 from typing import Protocol
 
 from zmesh.client.connection import MustResend, ResendCounter, TimeLimits
@@ -15,15 +16,15 @@ class Attempt(Protocol):
     """A request that one node has got. The methods that wait raise its error, or ``MustResend``."""
 
     @property
-    def must_resend(self) -> bool: ...
+    def must_resend(self, until: float = inf) -> bool: ...
 
     def is_ready(self) -> bool:
         """Whether ``result`` would return without waiting."""
 
     def result(self) -> bytes: ...
 
-    def next_item(self) -> bytes | None:
-        """The next item of a stream; None at its end."""
+    def next_item(self, until: float | None = None) -> bytes | None:
+        """The next item of a stream; None at its end. Raises ``TimeoutError`` at the monotonic time ``until``."""
 
 
 class NodeSession(Protocol):
@@ -48,7 +49,9 @@ class SessionSource(Protocol):
 
     def _idle_session(self, on_progress: OnProgress | None) -> NodeSession | None: ...
 
-    def _session_for(self, request: Request, limits: TimeLimits, on_progress: OnProgress | None) -> NodeSession: ...
+    def _session_for(
+        self, request: Request, limits: TimeLimits, on_progress: OnProgress | None, until: float = inf
+    ) -> NodeSession: ...
 
     def _session_after_miss(
         self, request: Request, limits: TimeLimits, on_progress: OnProgress | None
@@ -110,12 +113,12 @@ class RequestQueue:
                 return result
             self._resend()
 
-    def next_item(self) -> bytes | None:
-        """Wait for an item of the oldest request; None at the end of its stream."""
+    def next_item(self, until: float | None = None) -> bytes | None:
+        """Wait for an item of the oldest request; None at the end of its stream. See ``Attempt.next_item``."""
         first = self.pending[0]
         while True:
             try:
-                item = first.attempt.next_item()
+                item = first.attempt.next_item(until)
             except MustResend:
                 pass
             except UnknownFunction:
@@ -125,25 +128,26 @@ class RequestQueue:
             else:
                 first.may_have_missed = False
                 return item
-            self._resend()
+            self._resend(inf if until is None else until)
 
     def close(self) -> None:
         while self._sessions:
             self._sessions.pop().close()
 
-    def _session(self, request: Request, limits: TimeLimits) -> NodeSession:
+    def _session(self, request: Request, limits: TimeLimits, until: float = inf) -> NodeSession:
         if not (self._sessions and self._sessions[-1].is_usable):
-            self._sessions.append(self._client._session_for(request, limits, self._on_progress))
+            self._sessions.append(self._client._session_for(request, limits, self._on_progress, until))
         return self._sessions[-1]
 
-    def _resend(self) -> None:
+    def _resend(self, until: float = inf) -> None:
         if len(self.pending) == 1:
             self.close()
         for each in self.pending:
             if each.attempt.must_resend:
+                session = self._session(each.request, each.limits, until)
                 each.resends = each.resends or ResendCounter()
                 each.resends.count(each.request)
-                each.send(self._session(each.request, each.limits))
+                each.send(session)
 
     def _retry_attached(self, missed: PendingRequest) -> bool:
         """Send a request that has found no worker to the machine's node. Returns False if there is no such node."""

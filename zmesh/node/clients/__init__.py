@@ -5,6 +5,10 @@ a node of its machine; a client with a node of its own hands it over directly. E
 with the node's ordinary remotes and jobs. ``zmesh.client`` has the other side.
 
 - ``messages``: the messages on the socket, and their framing. Clients import only this module.
-- ``operations``: carries out one request.
+- ``operations``: passes a request to the module for its area.
 - ``server``: accepts clients, and runs their requests with flow control.
+
+The areas:
+
+- ``functions``: calls, streams and descriptions of functions.
 """

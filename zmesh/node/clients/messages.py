@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from datetime import datetime
 from pathlib import Path
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, NamedTuple, Self
 
 import msgspec
 from msgspec import Meta, Struct
@@ -20,7 +20,9 @@ from zmesh.base.config import NetworkConfig
 from zmesh.base.model import Capability, MessagePriority
 from zmesh.errors import InternalError, NetworkError, ProtocolViolation
 
-VERSION: Final = 3  # a node refuses a later client, whose options and filters it would ignore
+VERSION: Final = 4
+# The oldest node that this client can use. An older one would ignore its options and filters.
+MIN_NODE_VERSION: Final = 3
 FIRST_VERSION: Final = 1  # a node still accepts such clients, which do not know the job state "blocked"
 SOCKET_NAME: Final = "clients"  # in the directory of a node
 MAX_OPEN_REQUESTS: Final = 16_384  # of one connection
@@ -31,52 +33,92 @@ _LENGTH: Final = struct.Struct(">I")
 _PLAIN: Final = (str, bytes, int, float, type(None))
 
 
-class Op(enum.StrEnum):
-    """What a request asks for. Each stands for the method of that name of a remote, a job or ``Jobs``."""
+class Resend(enum.Enum):
+    """Whether a client sends a request to the next node, if the node that had started the request has gone."""
 
-    CALL = "call"
-    STREAM = "stream"
-    MAP = "map"  # one call of a map
-    ALL = "all"
-    PARAMETERS = "parameters"
-    DESCRIBE = "describe"  # before a call by name
-    FUNCTIONS = "functions"
-    SPAWN = "spawn"
-    JOB_STATUS = "job.status"
-    JOB_WATCH = "job.watch"
-    JOB_RESULT = "job.result"
-    JOB_STEPS = "job.steps"
-    JOB_ATTEMPTS = "job.attempts"
-    JOB_ARGUMENTS = "job.arguments"
-    JOB_ANSWER = "job.answer"
-    JOB_CANCEL = "job.cancel"
-    JOB_RETRY = "job.retry"
-    JOB_UNBLOCK = "job.unblock"
-    JOB_CHILDREN = "job.children"
-    JOBS_SPAWN = "jobs.spawn"
-    JOBS_FIND = "jobs.find"
-    JOBS_LIST = "jobs.list"
-    JOBS_COUNTS = "jobs.counts"
-    JOBS_SCHEDULES = "jobs.schedules"
-    JOBS_RETRY_ALL = "jobs.retry_all"
-    JOBS_CANCEL_ALL = "jobs.cancel_all"
+    NEVER = enum.auto()
+    ALWAYS = enum.auto()
+    UNTIL_FIRST_ITEM = enum.auto()
+    IF_IDEMPOTENT = enum.auto()
+    IF_JOB_HAS_ID = enum.auto()
+
+
+class OpRules(NamedTuple):
+    """How clients and nodes handle the requests of one operation."""
+
+    area: str
+    """The module of this package that carries the operation out."""
+    resend: Resend
+    window: int = 0
+    """How many items the node sends without credit, or 0 if the operation is not answered with items."""
+    waits: bool = False
+    """The operation waits for an event, so a silent node does not make the client time out."""
+    needs_worker: bool = False
+    """A node that is starting holds the request until its function is served."""
+    since: int = 4
+    """The first version of the protocol that has the operation."""
+
+
+_CALL: Final = OpRules("functions", Resend.IF_IDEMPOTENT, needs_worker=True, since=1)
+_LOOKUP: Final = OpRules("functions", Resend.ALWAYS, needs_worker=True, since=1)
+_SPAWN: Final = OpRules("functions", Resend.IF_JOB_HAS_ID, needs_worker=True, since=1)
+_JOB_READ: Final = OpRules("functions", Resend.ALWAYS, since=1)
+_JOB_WRITE: Final = OpRules("functions", Resend.NEVER, since=1)
+
+
+class Op(enum.StrEnum):
+    """What a request asks for: the operation's name on the wire, and its rules."""
+
+    rules: OpRules
+
+    def __new__(cls, name: str, rules: OpRules) -> Self:
+        op = str.__new__(cls, name)
+        op._value_ = name
+        op.rules = rules
+        return op
+
+    # Functions.
+    CALL = "call", _CALL
+    STREAM = "stream", _CALL._replace(window=MAX_WINDOW_ITEMS)
+    MAP = "map", _CALL
+    ALL = "all", _CALL
+    PARAMETERS = "parameters", _LOOKUP
+    DESCRIBE = "describe", _LOOKUP
+    FUNCTIONS = "functions", _LOOKUP
+
+    # Jobs.
+    SPAWN = "spawn", _SPAWN
+    JOB_STATUS = "job.status", _JOB_READ
+    JOB_WATCH = "job.watch", _JOB_READ._replace(window=1, waits=True)
+    JOB_RESULT = "job.result", _JOB_READ._replace(waits=True)
+    JOB_STEPS = "job.steps", _JOB_READ
+    JOB_ATTEMPTS = "job.attempts", _JOB_READ
+    JOB_ARGUMENTS = "job.arguments", _JOB_READ
+    JOB_CHILDREN = "job.children", _JOB_READ
+    JOB_ANSWER = "job.answer", _JOB_WRITE
+    JOB_CANCEL = "job.cancel", _JOB_WRITE
+    JOB_RETRY = "job.retry", _JOB_WRITE
+    JOB_UNBLOCK = "job.unblock", _JOB_WRITE
+    JOBS_SPAWN = "jobs.spawn", _SPAWN
+    JOBS_FIND = "jobs.find", _JOB_READ
+    JOBS_LIST = "jobs.list", _JOB_READ
+    JOBS_COUNTS = "jobs.counts", _JOB_READ
+    JOBS_SCHEDULES = "jobs.schedules", _JOB_READ
+    JOBS_RETRY_ALL = "jobs.retry_all", _JOB_WRITE
+    JOBS_CANCEL_ALL = "jobs.cancel_all", _JOB_WRITE
+
+    # The registry, and messages to agents.
+
+    # Topics.
+
+    # State and locks.
+
+    # Actors.
+
+    # Observers.
 
 
 CALLS: Final = frozenset({Op.CALL, Op.STREAM, Op.MAP, Op.ALL})
-STREAMS: Final = frozenset({Op.STREAM, Op.JOB_WATCH})  # they are answered with items
-WRITES: Final = frozenset(
-    {
-        Op.SPAWN,
-        Op.JOB_ANSWER,
-        Op.JOB_CANCEL,
-        Op.JOB_RETRY,
-        Op.JOB_UNBLOCK,
-        Op.JOBS_SPAWN,
-        Op.JOBS_RETRY_ALL,
-        Op.JOBS_CANCEL_ALL,
-    }
-)
-READS: Final = frozenset(Op) - CALLS - WRITES  # they change nothing, so they can always be sent again
 
 
 class ClientHello(Struct, tag="hello", omit_defaults=True):
@@ -90,6 +132,8 @@ class ClientHello(Struct, tag="hello", omit_defaults=True):
     join: str | None = None
     strong: str | None = None
     zone: str = ""
+    max_version: int = 0
+    """The newest version that the client speaks. ``version`` is the oldest one that it accepts."""
 
 
 class Options(Struct, frozen=True, cache_hash=True, omit_defaults=True):
@@ -142,7 +186,7 @@ class Cancel(Struct, tag="cancel"):
 class ReplyKind(enum.IntEnum):
     """What a message of the node means."""
 
-    WELCOME = 1  # the data is the node's name
+    WELCOME = 1  # the data is the node's name, and the id is the agreed version
     REFUSED = 2  # the data is the reason
     RESULT = 3  # ends a request, or a stream
     FAILURE = 4  # ends a request with a ``Failure``
@@ -249,7 +293,12 @@ class FrameReader:
 
 def window_of(request: Request) -> int:
     """How many items of a stream the node sends without credit."""
-    return 1 if request.op is Op.JOB_WATCH else min(request.options.ahead or MAX_WINDOW_ITEMS, MAX_WINDOW_ITEMS)
+    return min(request.options.ahead or MAX_WINDOW_ITEMS, request.op.rules.window)
+
+
+def version_of(request: Request) -> int:
+    """The first version of the protocol whose nodes understand all of a request."""
+    return request.op.rules.since
 
 
 def nodes_directory(config: NetworkConfig) -> Path:

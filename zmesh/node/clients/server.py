@@ -22,14 +22,12 @@ from zmesh.functions.catalog import timed_out
 from zmesh.functions.service import FunctionService
 from zmesh.messaging.pending_requests import DEADLINE, OnProgress
 from zmesh.messaging.protocol.progress import Progress
+from zmesh.node.clients.functions import for_first_version
 from zmesh.node.clients.messages import (
-    CALLS,
     FIRST_VERSION,
     HEARTBEAT_S,
     MAX_OPEN_REQUESTS,
-    READS,
     SOCKET_NAME,
-    STREAMS,
     VERSION,
     WINDOW_BYTES,
     Cancel,
@@ -41,12 +39,13 @@ from zmesh.node.clients.messages import (
     Op,
     ReplyKind,
     Request,
+    Resend,
     encode,
     frame,
     nodes_directory,
     window_of,
 )
-from zmesh.node.clients.operations import Operations, for_first_version
+from zmesh.node.clients.operations import Operations
 from zmesh.node.context import Context
 from zmesh.node.network import AgentNetwork
 
@@ -63,7 +62,6 @@ STALLED_HEARTBEATS: Final = 3  # without room in the socket, after which a clien
 REPLY_OVERHEAD_BYTES: Final = 128  # the memory of a waiting reply, beyond its bytes
 CANCELLED_S: Final = 1.0  # for cancelled requests to end, before the node leaves without them
 STARTUP_POLL_S: Final = 0.1  # between two checks whether a starting node is ready
-NEED_WORKERS: Final = CALLS | {Op.DESCRIBE, Op.PARAMETERS, Op.FUNCTIONS, Op.SPAWN, Op.JOBS_SPAWN}
 _HELLOS: Final = msgspec.msgpack.Decoder(ClientHello)
 _MESSAGES: Final = msgspec.msgpack.Decoder(Request | ClientCredit | Cancel)
 
@@ -226,11 +224,12 @@ _listening: Final[set[ClientServer]] = set()
 class ClientWindow:
     """The items of one stream that its reader has not acknowledged."""
 
-    __slots__ = ("changed", "items", "size")
+    __slots__ = ("changed", "has_had_items", "items", "size")
 
     def __init__(self) -> None:
         self.items = 0
         self.size = 0
+        self.has_had_items = False
         self.changed = asyncio.Event()
 
 
@@ -287,10 +286,11 @@ class ClientConnection(asyncio.Protocol):
             self._heartbeat.cancel()
 
     def shut_down(self) -> None:
-        """Start no more requests, and close when the open calls have ended. Waits for jobs move to another node."""
+        """Start no more requests, and close when the open calls have ended. Reads and waits move to another node."""
         self._send(ReplyKind.CLOSING, self._last_id)
         for request_id, (op, _) in list(self._open.items()):
-            if op in READS:
+            has_had_items = request_id in self._windows and self._windows[request_id].has_had_items
+            if op.rules.resend is Resend.ALWAYS or (op.rules.resend is Resend.UNTIL_FIRST_ITEM and not has_had_items):
                 self._cancel(request_id)
                 self._send(ReplyKind.RESEND, request_id)
         self._close_if_done()
@@ -335,7 +335,7 @@ class ClientConnection(asyncio.Protocol):
         self._version = hello.version
         self._frames.decoder = _MESSAGES
         self._frames.max_bytes = config.max_message_bytes + HEADER_BYTES
-        self._send(ReplyKind.WELCOME, 0, self._server.network.node_id.encode())
+        self._send(ReplyKind.WELCOME, min(hello.max_version, VERSION), self._server.network.node_id.encode())
 
     def _start(self, request: Request) -> None:
         if self._server.is_closing:  # the client learns from CLOSING that this request has not run
@@ -395,9 +395,9 @@ class ClientConnection(asyncio.Protocol):
         if request.deadline_s is not None:
             DEADLINE.set(self._server.runtime.clock() + request.deadline_s)
         on_progress = partial(self._report, request.id) if request.wants_progress else None
-        if not self._server.is_ready and request.op in NEED_WORKERS:
+        if not self._server.is_ready and request.op.rules.needs_worker:
             await self._server.wait_for_startup(request, self._default_timeout_s)
-        if request.op in STREAMS:
+        if request.op.rules.window:
             await self._stream(request, on_progress)
             return b""
         options = request.options
@@ -418,6 +418,7 @@ class ClientConnection(asyncio.Protocol):
                     while not self._writable.is_set():
                         await self._writable.wait()
                     self._send(ReplyKind.ITEM, request.id, self._for_client(request, item))
+                    window.has_had_items = True
                     window.items += 1
                     window.size += len(item)
                     while window.items >= max_items or window.size >= WINDOW_BYTES:

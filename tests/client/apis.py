@@ -1,0 +1,70 @@
+"""Lets a test that is written for the blocking client drive ``AsyncClient`` and ``AgentNetwork`` too."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from tests.support.real_meshes import PATIENCE_S
+
+
+class Awaiting:
+    """A proxy that uses its target on an event loop of another thread, and awaits whatever can be awaited.
+
+    ``with``, ``for`` and ``close`` become their async forms. Handles are wrapped in turn, and values are not.
+    """
+
+    def __init__(self, target: Any, loop: asyncio.AbstractEventLoop) -> None:
+        self.target = target
+        self._loop = loop
+
+    def _run(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        async def call() -> Any:
+            result = function(*map(_unwrapped, args), **{name: _unwrapped(each) for name, each in kwargs.items()})
+            return await result if inspect.isawaitable(result) and not hasattr(result, "__aenter__") else result
+
+        future = asyncio.run_coroutine_threadsafe(call(), self._loop)
+        try:
+            result = future.result(PATIENCE_S)
+        finally:
+            is_stuck = future.cancel()
+            assert not is_stuck, f"{function} did not return"
+        return Awaiting(result, self._loop) if _is_handle(result) else result
+
+    def __getattr__(self, name: str) -> Any:
+        return self._run(getattr, self.target, "aclose" if name == "close" and hasattr(self.target, "aclose") else name)
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        return self._run(self.target, *args, **kwargs)
+
+    def __enter__(self) -> Any:
+        return self._run(self.target.__aenter__)
+
+    def __exit__(self, *error: object) -> Any:
+        return self._run(self.target.__aexit__, *error)
+
+    def __iter__(self) -> Any:
+        return self._run(aiter, self.target)
+
+    def __next__(self) -> Any:
+        try:
+            return self._run(anext, self.target)
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+
+def _unwrapped(value: object) -> object:
+    return value.target if isinstance(value, Awaiting) else value
+
+
+def _is_handle(value: object) -> bool:
+    if inspect.isroutine(value) or hasattr(value, "__aiter__") or hasattr(value, "__aenter__"):
+        return True
+    is_data = (
+        isinstance(value, msgspec.Struct | tuple | str | int | Exception) or type(value).__eq__ is not object.__eq__
+    )
+    return type(value).__module__.startswith("zmesh") and not is_data

@@ -1,0 +1,7 @@
+"""The client's side of each area of the API: its attached backend, and its blocking classes.
+
+Each module is loaded on first use, and imports neither asyncio nor a node. The module of the same name in
+``zmesh.node.clients`` carries out its requests.
+
+- ``jobs``: the backends of ``Job`` and ``Jobs``.
+"""

@@ -1,0 +1,128 @@
+"""``RequestSender``: how an attached backend reaches its node, from asyncio and from blocking code alike.
+
+Backends and public classes are written once, as coroutines. The sender of a blocking client blocks where that of an
+``AsyncClient`` suspends, so the same coroutines finish in one step, and ``run_blocking`` needs no event loop.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncGenerator, Coroutine, Generator
+from math import inf
+from typing import Any, Protocol, TypeVar
+
+from zmesh.base.process.tracebacks import own_lines
+from zmesh.client.request_queue import RequestQueue, SessionSource, result_of
+from zmesh.errors import InternalError, NetworkError
+from zmesh.functions.callee import OnProgress
+from zmesh.node.clients.messages import Request
+
+T = TypeVar("T")
+
+
+class ReplyStream(Protocol):
+    """An open request that is answered with items. It has one reader at a time."""
+
+    async def receive(self, timeout_s: float | None = None) -> bytes | None:
+        """Return the next item, or None once the stream has ended or is closed.
+
+        Raises the request's error once, or ``TimeoutError``. A timeout, cancellation and Ctrl-C leave the stream open.
+        """
+
+    async def aclose(self) -> None:
+        """Cancel the request, without waiting for the node. Dropping the stream does the same."""
+
+
+class RequestSender(Protocol):
+    """Sends requests to the client's current node, and again to the next node if their ``Resend`` rule allows."""
+
+    async def perform(self, request: Request, on_progress: OnProgress | None = None) -> bytes:
+        """Return the encoded result of a request."""
+
+    def open(self, request: Request) -> ReplyStream:
+        """Start a request that is answered with items. Only its first item shows that the node has received it."""
+
+
+class BlockingSender:
+    """The ``RequestSender`` of a ``BlockingClient``. Its coroutines never suspend, and any thread may use it."""
+
+    def __init__(self, client: SessionSource) -> None:
+        self._client = client
+
+    async def perform(self, request: Request, on_progress: OnProgress | None = None) -> bytes:
+        return result_of(self._client, request, on_progress)
+
+    def open(self, request: Request) -> ReplyStream:
+        return BlockingReplyStream(self._client, request)
+
+
+class BlockingReplyStream:
+    """A ``ReplyStream`` with a connection of its own, which is read only during ``receive``."""
+
+    def __init__(self, client: SessionSource, request: Request) -> None:
+        self._requests = RequestQueue(client, None)
+        self._is_closed = False
+        try:
+            self._requests.start(request)
+        except BaseException:
+            self._close()
+            raise
+
+    async def receive(self, timeout_s: float | None = None) -> bytes | None:
+        if self._is_closed:
+            return None
+        try:
+            item = self._requests.next_item(inf if timeout_s is None else time.monotonic() + timeout_s)
+        except TimeoutError:
+            raise
+        except (NetworkError, OSError):
+            if self._close():
+                raise
+            return None  # Another thread has closed the stream.
+        if item is None:
+            self._close()
+        return item
+
+    async def aclose(self) -> None:
+        self._close()
+
+    def _close(self) -> bool:
+        """Returns whether the stream was open."""
+        was_open = not self._is_closed
+        self._is_closed = True
+        self._requests.close()
+        return was_open
+
+    def __del__(self) -> None:
+        self._close()
+
+
+def run_blocking(work: Coroutine[Any, Any, T], *expected: type[BaseException]) -> T:
+    """Run a coroutine that awaits only a ``BlockingSender``. ``expected`` is passed to ``shorten``."""
+    try:
+        work.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    except BaseException as error:
+        shorten(error, *expected)
+        raise
+    work.close()
+    raise InternalError(f"{work!r} needs an event loop, so a blocking client cannot run it")
+
+
+def iterate_blocking(items: AsyncGenerator[T]) -> Generator[T]:
+    """Like ``run_blocking``, for an async generator."""
+    try:
+        while True:
+            yield run_blocking(items.asend(None))
+    except StopAsyncIteration:
+        return
+    finally:
+        run_blocking(items.aclose())
+
+
+def shorten(error: BaseException, *expected: type[BaseException]) -> None:
+    """Leave only the program's own lines in the traceback, unless zmesh is at fault. A bare ``raise`` adds no line."""
+    if isinstance(error, (NetworkError, KeyboardInterrupt, *expected)) and not isinstance(error, InternalError):
+        error.__traceback__ = own_lines(error.__traceback__)
