@@ -49,7 +49,7 @@ from zmesh.messaging.groups.publisher import Groups
 from zmesh.messaging.groups.queue_groups import Queues
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
-from zmesh.messaging.mailboxes.handlers import Answer, Handler, is_streamed, joined_items
+from zmesh.messaging.mailboxes.handlers import Answer, Handler, encoded_answer, is_streamed, joined_items
 from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox
 from zmesh.messaging.outbox import Label, Outbox, ReceivedMessage, Route
 from zmesh.messaging.pending_requests import DEADLINE, OnProgress
@@ -66,6 +66,7 @@ from zmesh.messaging.validation import (
     check_agent_id,
     check_ahead,
     check_destination,
+    check_encoding,
     check_mailbox,
     check_options,
     check_progress,
@@ -177,18 +178,22 @@ class Agent:
             self._thread.check()
         if sealed:
             is_slow = durable or (self._tracing.is_on and self._tracing.applies())
-            receipt = None if is_slow else self._routes.send_sealed(to, payload, priority, ttl_ms, message_type)
+            receipt = (
+                None if is_slow else self._routes.send_sealed(to, payload, priority, ttl_ms, message_type, encoding)
+            )
             return receipt or await self._manager.send_sealed(
-                self, to, payload, priority, ttl_ms, message_type, durable
+                self, to, payload, priority, ttl_ms, message_type, encoding, durable
             )
         if durable:
             journal = self._durable.outbox
             storing = None
             if journal is not None and not (self._mailbox.closed or (self._tracing.is_on and self._tracing.applies())):
-                storing = journal.append(self.agent_id, to, payload, priority, ttl_ms, message_type)
-            return await (storing or self._manager.send_durable(self, to, payload, priority, ttl_ms, message_type))
+                storing = journal.append(self.agent_id, to, payload, priority, ttl_ms, message_type, encoding)
+            return await (
+                storing or self._manager.send_durable(self, to, payload, priority, ttl_ms, message_type, encoding)
+            )
         if self._tracing.is_on and self._tracing.applies():
-            return await self._manager.send_traced(self, to, payload, priority, ttl_ms, message_type)
+            return await self._manager.send_traced(self, to, payload, priority, ttl_ms, message_type, encoding)
         try:
             route = self._by_agent.get(to)
         except TypeError:  # a list has no hash
@@ -200,6 +205,7 @@ class Agent:
             and priority is route.priority
             and ttl_ms is route.ttl_ms  # a float that is equal would be an error
             and message_type is route.message_type
+            and encoding is route.encoding
             and (budget := (outbox := route.outbox).budget) > 0
             and type(payload) is bytes
         ):
@@ -212,10 +218,10 @@ class Agent:
             number = outbox.add_to_bundle(route, payload) if size <= self._max_bytes else 0
             receipt = Receipt(outbox, number) if number else None
         elif (found := self._by_capability.get(to)) is not None:
-            receipt = found.send(payload, priority, ttl_ms, message_type, None)
+            receipt = found.send(payload, priority, ttl_ms, message_type, encoding, None)
         else:
-            receipt = self._routes.set_no_delay(self.agent_id, to, payload, priority, ttl_ms, message_type)
-        return receipt or await self._manager.send(self, to, payload, priority, ttl_ms, message_type)
+            receipt = self._routes.set_no_delay(self.agent_id, to, payload, priority, ttl_ms, message_type, encoding)
+        return receipt or await self._manager.send(self, to, payload, priority, ttl_ms, message_type, encoding)
 
     async def request(
         self,
@@ -282,6 +288,7 @@ class Agent:
         ahead: int = 1024,
         on_progress: OnProgress | None = None,
         priority: MessagePriority = _NORMAL,
+        encoding: Encoding = _BYTES,
     ) -> Stream:
         """Request an answer in items: ``async for item in agent.stream(9, b"tell me"): ...``. Each item is bytes.
 
@@ -303,10 +310,12 @@ class Agent:
         check_progress(on_progress)
         check_ahead(ahead)
         idle_s = self._timeout_s if idle_timeout_s is None else idle_timeout_s
-        settings = settings_of(Kind.STREAM, priority, {"idle_timeout_s": idle_s, "idempotent": idempotent})
+        settings = settings_of(
+            Kind.STREAM, priority, {"idle_timeout_s": idle_s, "idempotent": idempotent, "encoding": encoding}
+        )
         return Stream(self._requester, to, data, settings, timeout_s, on_progress, resume=resume, ahead=ahead)
 
-    async def reply(self, message: AgentMessage, payload: Answer = b"") -> None:
+    async def reply(self, message: AgentMessage, payload: Answer = b"", *, encoding: Encoding = _BYTES) -> None:
         """Answer a request that was read by iterating over this agent, or confirm that a durable message is handled.
 
         The payload may be an async generator: this returns when its items have been sent. They are joined into one
@@ -314,7 +323,7 @@ class Agent:
         its reader asks for the next one. Raises ``UsageError`` for any other message, and for one that is already
         answered.
         """
-        await self._manager.reply(self, message, payload)
+        await self._manager.reply(self, message, payload, encoding)
 
     async def publish(
         self,
@@ -351,22 +360,25 @@ class Agent:
         agent_id = self.agent_id
         groups = self._groups
         tracing = self._tracing
-        if priority is not _NORMAL:
-            check_options(agent_id, _COMMAND, priority, 0)
-        elif not (key or sealed or durable or (tracing.is_on and tracing.applies())):
-            return groups.publish_at_once(agent_id, group, payload) or await groups.publish(agent_id, group, payload)
+        if priority is _NORMAL and not (key or sealed or durable or (tracing.is_on and tracing.applies())):
+            receipt = groups.publish_at_once(agent_id, group, payload, encoding)
+            return receipt or await groups.publish(agent_id, group, payload, encoding=encoding)
+        if priority is not _NORMAL or type(encoding) is not Encoding:
+            check_options(agent_id, _COMMAND, priority, 0, encoding)
         if (sealed or durable) and key:
             raise UsageError(
                 "key= cannot be combined with durable=True or sealed=True: durable messages have no key, and the key "
                 "of a sealed (end-to-end encrypted) message would be visible to every node that retains it"
             )
         if not (sealed or durable or tracing.has_spans):
-            return await groups.publish(agent_id, group, payload, key, None, priority)
-        publish: Callable[..., Awaitable[Receipt]] = partial(groups.publish, key=key, priority=priority)
+            return await groups.publish(agent_id, group, payload, key, None, priority, encoding)
+        publish: Callable[..., Awaitable[Receipt]] = partial(
+            groups.publish, key=key, priority=priority, encoding=encoding
+        )
         if durable:
-            publish = partial(self._manager.recipients.publish, is_sealed=sealed, priority=priority)
+            publish = partial(self._manager.recipients.publish, is_sealed=sealed, priority=priority, encoding=encoding)
         elif sealed:
-            publish = partial(groups.publish_sealed, priority=priority)
+            publish = partial(groups.publish_sealed, priority=priority, encoding=encoding)
         if self._tracing.has_spans:
             return await self._tracing.send("publish", group, agent_id, payload, publish, agent_id, group, payload)
         return await publish(agent_id, group, payload)
@@ -379,10 +391,10 @@ class Agent:
         groups = self._groups
         tracing = self._tracing
         if not (tracing.is_on and tracing.applies()):
-            return groups.publish_at_once(agent_id, None, payload) or await groups.publish(agent_id, None, payload)
-        if tracing.has_spans:
-            return await tracing.send("publish", None, agent_id, payload, groups.publish, agent_id, None, payload)
-        return await groups.publish(agent_id, None, payload)
+            receipt = groups.publish_at_once(agent_id, None, payload, encoding)
+            return receipt or await groups.publish(agent_id, None, payload, encoding=encoding)
+        publish = partial(groups.publish, agent_id, None, payload, encoding=encoding)
+        return await (tracing.send("publish", None, agent_id, payload, publish) if tracing.has_spans else publish())
 
     async def join_group(
         self, group: str, *, last: int = 0, last_values: bool = False, queue: str | None = None, newest: bool = False
@@ -849,6 +861,7 @@ class AgentManager:
         priority: MessagePriority,
         ttl_ms: int,
         message_type: MessageType,
+        encoding: Encoding,
     ) -> Receipt:
         """Send a message that gets a span, or belongs to a trace."""
         tracing = self.tracing
@@ -856,9 +869,13 @@ class AgentManager:
         span = tracing.begin("send", to, from_agent, payload)
         if span is None or not span.is_recording():  # only its headers matter
             trace = tracing.headers(span)
-            if receipt := agent._routes.set_no_delay(from_agent, to, payload, priority, ttl_ms, message_type, trace):
+            if receipt := agent._routes.set_no_delay(
+                from_agent, to, payload, priority, ttl_ms, message_type, encoding, trace
+            ):
                 return receipt
-        return await tracing.send_in(span, partial(self.send, agent, to, payload, priority, ttl_ms, message_type))
+        return await tracing.send_in(
+            span, partial(self.send, agent, to, payload, priority, ttl_ms, message_type, encoding)
+        )
 
     async def send(
         self,
@@ -868,21 +885,24 @@ class AgentManager:
         priority: MessagePriority,
         ttl_ms: int,
         message_type: MessageType,
+        encoding: Encoding,
     ) -> Receipt:
         """Send a message that the hot path cannot: the first to its agent, a large one, or one without credit."""
         data = checked_payload(payload, self._runtime.max_message_bytes)
         if not self._peers.is_synced:
-            check_options(agent.agent_id, message_type, priority, ttl_ms)
+            check_options(agent.agent_id, message_type, priority, ttl_ms, encoding)
             ttl_ms = await self._ttl_once_known(agent, to, ttl_ms)
         if isinstance(to, Capability):
-            return await self._send_by_capability(agent, to, data, priority, ttl_ms, message_type)
+            return await self._send_by_capability(agent, to, data, priority, ttl_ms, message_type, encoding)
         while True:
             self.check_open(agent)
             route = agent.plain_route(to) if type(to) is int else None
             if route is None:
-                route = self._route(agent.agent_id, to, message_type, priority, ttl_ms)
+                route = self._route(agent.agent_id, to, message_type, priority, ttl_ms, encoding)
             else:
-                route = with_options(route, agent.agent_id, priority, ttl_ms, message_type, self.tracing.headers())
+                route = with_options(
+                    route, agent.agent_id, priority, ttl_ms, message_type, encoding, self.tracing.headers()
+                )
             agent._routes.remember(route)
             self.routing[agent] = None
             try:
@@ -902,11 +922,12 @@ class AgentManager:
         priority: MessagePriority,
         ttl_ms: int,
         message_type: MessageType,
+        encoding: Encoding,
     ) -> Receipt:
         """Send to the chosen agent. If all links are full, send to the first agent that has room again."""
         router = self.router
         from_agent = agent.agent_id
-        check_options(from_agent, message_type, priority, ttl_ms)
+        check_options(from_agent, message_type, priority, ttl_ms, encoding)
         self.check_open(agent)
         waits_alone = len(payload) > INLINE_BYTES or ttl_ms or priority > MessagePriority.NORMAL
         checked_capability(to.name)
@@ -916,7 +937,7 @@ class AgentManager:
         while True:
             self.check_open(agent)
             destination, outbox = router.choose_open(to, from_agent)
-            fields = int(message_type), int(priority), ttl_ms, self.tracing.headers()
+            fields = int(message_type), int(priority), ttl_ms, self.tracing.headers(), encoding
             route = Route(outbox, Kind.MESSAGE, destination.agent_id, from_agent, *fields)
             try:
                 if has_room(outbox, destination.agent_id) and len(payload) <= outbox.whole_bytes:
@@ -995,12 +1016,13 @@ class AgentManager:
         priority: MessagePriority,
         ttl_ms: int,
         message_type: MessageType,
+        encoding: Encoding,
         is_durable: bool,
     ) -> Receipt:
         """Send a message that only the node of its receiver can open."""
         self.check_open(agent)
         from_agent = agent.agent_id
-        check_options(from_agent, message_type, priority, ttl_ms)
+        check_options(from_agent, message_type, priority, ttl_ms, encoding)
         ttl_ms = await self._ttl_once_known(agent, to, ttl_ms)
         to_agent = self.router.choose(to, from_agent).agent_id if isinstance(to, Capability) else to
         node_id = self._runtime.node_id if to_agent in self._agents else self._home_of(to_agent)
@@ -1023,13 +1045,15 @@ class AgentManager:
         if is_durable:  # without a session key: the reader may be downgraded while the message is stored
             data = sealer.seal(data, [node_id], purpose)
             checked_payload(data, ATTACHMENT_BYTES, "the limit for durable messages")
-            return await self.durable.send(from_agent, to_agent, data, message_type, priority, ttl_ms, is_sealed=True)
+            return await self.durable.send(
+                from_agent, to_agent, data, message_type, priority, ttl_ms, encoding, is_sealed=True
+            )
         key = None
         # The header of a session key is larger, and must not push a message over the size limit.
         if len(data) <= min(self.max_message_bytes // 2, MAX_SESSION_PAYLOAD_BYTES):
             key = self._session_key(sealer, agent, to_agent, node_id)
         data = sealer.seal(data, [node_id], purpose) if key is None else key.seal(data)
-        route = self._route(from_agent, to_agent, message_type, priority, ttl_ms)
+        route = self._route(from_agent, to_agent, message_type, priority, ttl_ms, encoding)
         route.message_type += SEALED
         if route.outbox is not self.local and len(data) > INLINE_BYTES:  # a peer would end the session over it
             checked_payload(data, self.max_message_bytes, "the limit after sealing (max_message_bytes)")
@@ -1063,13 +1087,14 @@ class AgentManager:
         priority: MessagePriority,
         ttl_ms: int,
         message_type: MessageType,
+        encoding: Encoding,
     ) -> Awaitable[Receipt]:
         """Send a message that survives restarts: this node keeps it until the receiving node has it on its disk."""
         self.check_open(agent)
         data = checked_payload(payload, ATTACHMENT_BYTES, "the limit for durable messages")
         if isinstance(to, Capability):
-            return self._send_durable_to_one_of(agent, to, data, priority, ttl_ms, message_type)
-        return self.durable.send(agent.agent_id, to, data, message_type, priority, ttl_ms)
+            return self._send_durable_to_one_of(agent, to, data, priority, ttl_ms, message_type, encoding)
+        return self.durable.send(agent.agent_id, to, data, message_type, priority, ttl_ms, encoding)
 
     async def _send_durable_to_one_of(
         self,
@@ -1079,10 +1104,11 @@ class AgentManager:
         priority: MessagePriority,
         ttl_ms: int,
         message_type: MessageType,
+        encoding: Encoding,
     ) -> Receipt:
         await self._until_known(agent, to)
         chosen = self.router.choose(to, agent.agent_id).agent_id
-        return await self.durable.send(agent.agent_id, chosen, data, message_type, priority, ttl_ms, to)
+        return await self.durable.send(agent.agent_id, chosen, data, message_type, priority, ttl_ms, encoding, to)
 
     def send_message(self, message: AgentMessage) -> Awaitable[Receipt]:
         """Send a message that the caller has made, with its own id and timestamp."""
@@ -1101,28 +1127,37 @@ class AgentManager:
         message_type = message.message_type
         priority = message.priority
         ttl_ms = message.ttl
+        encoding = message.encoding
         label = checked_label(message)
         trace = self.tracing.headers() if self.tracing.is_on else None
-        if receipt := self._labelled.set_no_delay(from_agent, to, data, priority, ttl_ms, message_type, trace, label):
+        if receipt := self._labelled.set_no_delay(
+            from_agent, to, data, priority, ttl_ms, message_type, encoding, trace, label
+        ):
             return receipt
         data = checked_payload(data, self.max_message_bytes)
         if not self._peers.is_synced:
-            check_options(from_agent, message_type, priority, ttl_ms)
+            check_options(from_agent, message_type, priority, ttl_ms, encoding)
             check_destination(to)
             await self._peers.wait_for_agent(to, ttl_ms / 1000 if ttl_ms else inf)
-        route = self._route(from_agent, to, message_type, priority, ttl_ms)
+        route = self._route(from_agent, to, message_type, priority, ttl_ms, encoding)
         self._labelled.remember(route)
         return Receipt(route.outbox, await self._append(route, data, label), message.message_id)
 
-    async def reply(self, agent: Agent, message: AgentMessage, payload: Answer) -> None:
+    async def reply(self, agent: Agent, message: AgentMessage, payload: Answer, encoding: Encoding) -> None:
         """See ``Agent.reply``."""
         self.thread.check()
         max_bytes = self._runtime.max_message_bytes
+        if isinstance(payload, AgentMessage):
+            encoding = encoding or payload.encoding
+            payload = payload.payload
         is_items = is_streamed(payload)
         if is_items and not message.is_stream:
             payload = await joined_items(payload, max_bytes)
             is_items = False
         data = payload if is_items else checked_payload(payload, max_bytes)
+        if encoding is not _BYTES and isinstance(data, bytes):
+            check_encoding(encoding)
+            data = encoded_answer(data, encoding)
         mailbox = self._mailboxes.get(agent.agent_id)
         if mailbox is None or not isinstance(message, ReceivedMessage) or message._reply_to is None:
             raise UsageError(
@@ -1134,11 +1169,17 @@ class AgentManager:
             await rest
 
     def _route(
-        self, from_agent: int, to: int, message_type: MessageType, priority: MessagePriority, ttl_ms: int
+        self,
+        from_agent: int,
+        to: int,
+        message_type: MessageType,
+        priority: MessagePriority,
+        ttl_ms: int,
+        encoding: Encoding,
     ) -> Route:
-        check_options(from_agent, message_type, priority, ttl_ms)
+        check_options(from_agent, message_type, priority, ttl_ms, encoding)
         trace = self.tracing.headers()
-        return Route(self._outbox_to(to), Kind.MESSAGE, to, from_agent, message_type, priority, ttl_ms, trace)
+        return Route(self._outbox_to(to), Kind.MESSAGE, to, from_agent, message_type, priority, ttl_ms, trace, encoding)
 
     def _outbox_to(self, agent_id: int) -> Outbox:
         check_agent_id(agent_id)

@@ -42,6 +42,7 @@ from zmesh.messaging.protocol.frames import (
     TRACEPARENT_CHARS,
     AllowanceUpdate,
     ControlMessage,
+    EncodedRecordGroup,
     Kind,
     MultiTraceRecordGroup,
     RecordGroup,
@@ -50,6 +51,7 @@ from zmesh.messaging.protocol.frames import (
     checked_progress,
     encode_control,
     encode_failure,
+    trace_of,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.streams import StreamSource
@@ -239,6 +241,7 @@ class Route:
     """
 
     __slots__ = (
+        "encoding",
         "from_agent",
         "kind",
         "message_type",
@@ -260,6 +263,7 @@ class Route:
         priority: int,
         ttl_ms: int,
         trace: TraceHeaders | None = None,
+        encoding: Encoding = BYTES,
     ) -> None:
         self.outbox = outbox
         self.kind = kind
@@ -269,11 +273,12 @@ class Route:
         self.priority = priority
         self.ttl_ms = ttl_ms
         self.trace = trace
+        self.encoding = encoding
         self.payloads: list[bytes] | None = None  # of this route's open record group, if it has one
 
     def copy(self) -> Route:
         """A route with the same fields, and without an open record group."""
-        fields = self.message_type, self.priority, self.ttl_ms, self.trace
+        fields = self.message_type, self.priority, self.ttl_ms, self.trace, self.encoding
         return Route(self.outbox, self.kind, self.to_agent, self.from_agent, *fields)
 
     @property
@@ -302,7 +307,7 @@ class OpenRequest(Struct, eq=False):
 Label = tuple[str, int]  # the message id and the time (ms since the epoch) that a user gave a message
 LABEL_OVERHEAD_BYTES: Final = 12  # in a frame: the timestamp, and the header of the id
 TRACE_OVERHEAD_BYTES: Final = 64  # the names of the headers, and the record group that they need
-GROUP_OVERHEAD_BYTES: Final = 34  # the longest header of a record group
+GROUP_OVERHEAD_BYTES: Final = 37  # the longest header of a record group
 MAX_INTERLEAVED_RUN: Final = 4  # messages in a row on one route; more are cheaper in a record group of their own
 # Looked up once: they are on the hot path.
 MESSAGE = Kind.MESSAGE
@@ -584,7 +589,7 @@ class Outbox(SendQueue):
         """Continue the open record group with the address of ``route``, if possible. Returns its payloads if so."""
         record_group = self.record_groups[-1]
         has_options = route.ttl_ms or route.trace is not None or route.message_type >= SEALED
-        if has_options or route.priority != record_group.priority:
+        if has_options or route.priority != record_group.priority or route.encoding is not record_group.encoding:
             return None
         if record_group.kind is not INTERLEAVED and not self._make_interleaved(record_group):
             return None
@@ -606,7 +611,7 @@ class Outbox(SendQueue):
         """Convert a record group if it has a few messages without options. Returns whether it has."""
         if not (
             self.frame_bytes <= FRAME_BYTES  # in larger frames, the receiver needs each agent's share of the bytes
-            and type(record_group) is RecordGroup  # it has no trace
+            and trace_of(record_group) is None
             and record_group.message_type < SEALED
             and record_group.ids is None
             and not record_group.ttl_ms
@@ -628,8 +633,9 @@ class Outbox(SendQueue):
         """
         record_group = self.record_groups[-1]
         if not (
-            type(record_group) is MultiTraceRecordGroup
-            and before.trace is not None
+            isinstance(record_group, MultiTraceRecordGroup)
+            and type(before.trace) is UnsampledTrace
+            and before.encoding is route.encoding
             and route.trace is not None
             and before.to_agent == route.to_agent
             and before.from_agent == route.from_agent
@@ -650,11 +656,15 @@ class Outbox(SendQueue):
         kind = route.kind
         trace = route.trace
         make: Any = RecordGroup
-        if trace is not None:
+        if route.encoding is not BYTES:
+            make = EncodedRecordGroup
+        elif trace is not None:
             make = MultiTraceRecordGroup if type(trace) is UnsampledTrace else TracedRecordGroup
         record_group = make(
             kind, route.to_agent, route.from_agent, route.message_type, route.priority, route.ttl_ms, []
         )
+        if make is EncodedRecordGroup:
+            record_group.encoding = route.encoding
         if kind >= REPLY and (kind <= FAILURE or CANCEL <= kind <= WATCH):
             record_group.correlations = self.correlations = []
         if trace is not None:
@@ -663,7 +673,7 @@ class Outbox(SendQueue):
         if self.frame_bytes > FRAME_BYTES:  # a smaller frame stays far below ``MAX_PART_BYTES`` with any headers
             self.budget -= GROUP_OVERHEAD_BYTES
         self.record_groups.append(record_group)
-        return record_group  # type: ignore[no-any-return]  # one of the three
+        return record_group  # type: ignore[no-any-return]  # one of the four
 
     def end_record_group(self) -> None:
         """Let the next record start a new record group."""
@@ -1097,7 +1107,7 @@ def received_messages(
                     record_group.ttl_ms,
                     priority,
                     f"{origin.id_prefix}{first:x}",
-                    BYTES,
+                    record_group.encoding,
                     origin,
                     first,
                 ),
@@ -1113,7 +1123,7 @@ def received_messages(
         repeat(record_group.ttl_ms),
         repeat(priority),
         record_group.ids or message_ids(origin.id_prefix, first, len(payloads)),
-        repeat(BYTES),
+        repeat(record_group.encoding),
         repeat(origin),
         count(first),
     )
@@ -1170,7 +1180,7 @@ def queued_messages(record_group: RecordGroup, first: int, timestamp: int, origi
             0,
             priority,
             message_id,
-            BYTES,
+            record_group.encoding,
             origin,
             number,
             _key=key,
@@ -1201,7 +1211,7 @@ def retained_messages(records: Iterable[RetainedMessage], origin: Origin) -> Ite
             0,
             MessagePriority.NORMAL,
             f"{origin.id_prefix}{r.number:x}",
-            BYTES,
+            r.encoding,
             origin,
             r.number,
             _key=r.key,

@@ -14,7 +14,16 @@ from math import inf
 from typing import Final
 
 from zmesh.base.limits import GROUP_NAME_BYTES, MAX_NUMBER, MAX_TTL_MS, MESSAGE_ID_BYTES
-from zmesh.base.model import AgentMessage, Capability, MessagePriority, MessageType, Overflow, is_agent_id, is_number
+from zmesh.base.model import (
+    AgentMessage,
+    Capability,
+    Encoding,
+    MessagePriority,
+    MessageType,
+    Overflow,
+    is_agent_id,
+    is_number,
+)
 from zmesh.base.wildcards import is_pattern, name_error
 from zmesh.errors import ConfigurationError, MessageTooLarge, UnknownAgent, UsageError
 
@@ -81,7 +90,9 @@ def check_destination(to: object) -> None:
         check_agent_id(to)
 
 
-def check_options(from_agent: object, message_type: object, priority: object, ttl_ms: object) -> None:
+def check_options(
+    from_agent: object, message_type: object, priority: object, ttl_ms: object, encoding: object = Encoding.BYTES
+) -> None:
     """Raises ``UsageError``."""
     if not is_agent_id(from_agent):
         raise UsageError(f"from_agent={from_agent!r} must be an integer from 0 to 2**64 - 1")
@@ -91,6 +102,13 @@ def check_options(from_agent: object, message_type: object, priority: object, tt
         raise UsageError(f"priority={priority!r} must be a zmesh.MessagePriority")
     if type(ttl_ms) is not int or not 0 <= ttl_ms <= MAX_TTL_MS:
         raise UsageError(f"the TTL must be an integer from 0 (no limit) to {MAX_TTL_MS} ms, not {ttl_ms!r}")
+    check_encoding(encoding)
+
+
+def check_encoding(encoding: object) -> None:
+    """Raises ``UsageError``."""
+    if type(encoding) is not Encoding:
+        raise UsageError(f"encoding={encoding!r:.100} must be zmesh.Encoding.BYTES, JSON or PACKED")
 
 
 def check_seconds(**named: float | None) -> None:

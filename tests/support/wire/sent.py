@@ -8,8 +8,11 @@ from zmesh.messaging.protocol.frames import (
     BundleFrame,
     DurableBatch,
     DurableRecord,
+    EncodedRecordGroup,
+    EncodedTopicRecordGroup,
     Frame,
     MultiTraceRecordGroup,
+    RankedTopicRecordGroup,
     RecordGroup,
     TopicFrame,
     TopicFrameWithOptions,
@@ -31,7 +34,10 @@ def _plain(traced: RecordGroup | TopicRecordGroup | DurableRecord) -> RecordGrou
     return PLAIN[type(traced)](*fields) if trace is None else traced
 
 
-def _record_group_as_sent(record_group: MultiTraceRecordGroup) -> RecordGroup:
+def _record_group_as_sent(record_group: EncodedRecordGroup) -> RecordGroup:
+    if record_group.encoding:
+        return record_group
+    record_group = MultiTraceRecordGroup(*astuple(record_group)[:-1])
     return _plain(TracedRecordGroup(*astuple(record_group)[:-1])) if record_group.parents is None else record_group
 
 
@@ -46,11 +52,15 @@ def frame_as_sent(frame: Frame) -> Frame:
     return AgedFrame(*astuple(fields)[:-1]) if fields.age_ms else Frame(*astuple(fields)[:-2])
 
 
+def _topic_group_as_sent(record_group: EncodedTopicRecordGroup) -> TopicRecordGroup:
+    if record_group.encoding:
+        return record_group
+    ranked = RankedTopicRecordGroup(*astuple(record_group)[:-1])
+    return ranked if ranked.priority != 1 else _plain(TracedTopicRecordGroup(*astuple(ranked)[:-2]))
+
+
 def topic_frame_as_sent(frame: TopicFrame) -> TopicFrame:
-    record_groups = [
-        record_group if record_group.priority != 1 else _plain(TracedTopicRecordGroup(*astuple(record_group)[:-2]))
-        for record_group in frame.record_groups
-    ]
+    record_groups = list(map(_topic_group_as_sent, frame.record_groups))
     *fields, options = astuple(replace(frame, record_groups=record_groups))
     return TopicFrame(*fields) if options is None else TopicFrameWithOptions(*fields, options)
 

@@ -119,6 +119,7 @@ def _stored_span(
         earlier_attempts=options.attempts,
         is_poison_candidate=options.is_poison_candidate,
         origin=origin,
+        encoding=options.encoding,
         may_defer_outcome=batch.may_defer_outcomes,
     )
 

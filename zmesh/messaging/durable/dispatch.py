@@ -17,7 +17,7 @@ from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.mailboxes.batches import Batch, NoCredit
 from zmesh.messaging.mailboxes.handlers import CANCEL_GRACE_S
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
-from zmesh.messaging.outbox import BYTES, MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, Route
+from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, Route
 from zmesh.messaging.protocol.durable import ReceivedSpan, SequenceKey
 from zmesh.messaging.protocol.frames import Kind, decode_failure
 
@@ -104,7 +104,7 @@ class DispatchedSpan:
                 0,
                 priority,
                 next(ids),
-                BYTES,
+                stored.encoding,
                 origin,
                 delivery_id,
                 _trace=stored.trace,

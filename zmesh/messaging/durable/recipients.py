@@ -16,7 +16,7 @@ from itertools import starmap
 from typing import Final, Protocol
 
 from zmesh.base.limits import ATTACHMENT_BYTES
-from zmesh.base.model import MessagePriority, MessageState
+from zmesh.base.model import Encoding, MessagePriority, MessageState
 from zmesh.base.wildcards import matches
 from zmesh.errors import NetworkError, Refused, UnknownAgent, UsageError
 from zmesh.messaging.durable.locator import GroupQueue, Target, encode_target
@@ -175,6 +175,7 @@ class Recipients:
         *,
         is_sealed: bool = False,
         priority: int = MessagePriority.NORMAL,
+        encoding: Encoding = Encoding.BYTES,
     ) -> Receipt:
         """Store a copy for each member of a group, and one for each of its queues.
 
@@ -200,11 +201,18 @@ class Recipients:
                 "allows, now or at this node's last durable publish. Subscribe an agent first"
             )
         self._durable.check_room(sum(map(len, copies.values())))  # all of them are stored, or none
-        publish = partial(self._durable.publish, from_agent, group, is_sealed=is_sealed, priority=int(priority))
+        publish = partial(
+            self._durable.publish, from_agent, group, is_sealed=is_sealed, priority=int(priority), encoding=encoding
+        )
         storing = asyncio.gather(*starmap(publish, copies.items()))
         if unsent:
             dead_letter_unsent = partial(
-                self._durable.dead_letter_unsent, from_agent, group, is_sealed=is_sealed, priority=int(priority)
+                self._durable.dead_letter_unsent,
+                from_agent,
+                group,
+                is_sealed=is_sealed,
+                priority=int(priority),
+                encoding=encoding,
             )
             await asyncio.gather(storing, *starmap(dead_letter_unsent, unsent.items()))
         receipts = await storing

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.model import MessagePriority, MessageState, MessageType, message_sources
+from zmesh.base.model import Encoding, MessagePriority, MessageState, MessageType, message_sources
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.timers import earliest
 from zmesh.base.sqlite.journal import Done
@@ -31,7 +31,7 @@ from zmesh.messaging.durable.spans import RETRY_S, OutboxSpans, expiry_of, read_
 from zmesh.messaging.durable.tables import MAX_NUMBER, MessageJournal, OutboxTable, StoredSpan
 from zmesh.messaging.durable.work_queue import MAX_QUEUE_SPAN, MOVED_AT_ONCE, Reassignment, WorkQueue
 from zmesh.messaging.links.receipts import Receipt
-from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Outbox
+from zmesh.messaging.outbox import BYTES, MESSAGE_TYPES, PRIORITIES, Outbox
 from zmesh.messaging.protocol.durable import RECORD_BYTES, SPAN_BYTES, OutboxKey, SentSpan
 from zmesh.messaging.protocol.frames import SEALED, DurableBatch, DurableBatchAck, DurableOutcome
 from zmesh.messaging.protocol.work_queue import Reachability
@@ -151,6 +151,7 @@ class DurableOutbox:
         payload: bytes,
         target: str,
         group: str = "",
+        encoding: Encoding = BYTES,
     ) -> asyncio.Future[Receipt]:
         """Store a message. The future is done once it is on the disk. Raises ``JournalError``.
 
@@ -170,6 +171,7 @@ class DurableOutbox:
             or span.ttl_ms != ttl_ms
             or span.stored.message_type != message_type
             or span.stored.target != target
+            or span.stored.encoding is not encoding
             or trace is not None  # a traced message has a span of its own
             or span.stored.trace is not None
             or span.stored.group != group
@@ -193,6 +195,7 @@ class DurableOutbox:
                 target=target,
                 group=group,
                 trace=trace,
+                encoding=encoding,
             )
             span = self._open[to_agent, priority] = SubmittedSpan(stored, ttl_ms)
             self._submit(span)
@@ -210,7 +213,14 @@ class DurableOutbox:
         return future
 
     def append(
-        self, from_agent: int, to: object, payload: object, priority: object, ttl_ms: object, message_type: object
+        self,
+        from_agent: int,
+        to: object,
+        payload: object,
+        priority: object,
+        ttl_ms: object,
+        message_type: object,
+        encoding: object,
     ) -> asyncio.Future[Receipt] | None:
         """Add an untraced message to the last span for its agent. Returns None if the message needs ``submit``.
 
@@ -224,7 +234,7 @@ class DurableOutbox:
             return None
         size = len(payload)
         held_bytes = self._spans.held_bytes + size
-        if size > span.room or held_bytes > self._limit_bytes:
+        if size > span.room or held_bytes > self._limit_bytes or encoding is not span.stored.encoding:
             return None
         self._spans.held_bytes = held_bytes
         span.room -= size + RECORD_BYTES
@@ -530,6 +540,7 @@ def resent_span(letter: StoredSpan, to_agent: int, wall_ms: int, target: str = "
         payload_bytes=letter.payload_bytes,
         target=target,
         trace=letter.trace,
+        encoding=letter.encoding,
     )
 
 

@@ -18,7 +18,15 @@ from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
-from zmesh.base.model import AgentMessage, Capability, MessagePriority, MessageState, MessageType, message_sources
+from zmesh.base.model import (
+    AgentMessage,
+    Capability,
+    Encoding,
+    MessagePriority,
+    MessageState,
+    MessageType,
+    message_sources,
+)
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.base.sqlite.files import JournalLoss, holds_messages
@@ -254,6 +262,7 @@ class DurableMessages:
         message_type: MessageType,
         priority: MessagePriority,
         ttl_ms: int,
+        encoding: Encoding,
         capability: Capability | None = None,
         *,
         is_sealed: bool = False,
@@ -273,8 +282,9 @@ class DurableMessages:
             and last[2] is message_type
             and last[3] is priority
             and last[4] is ttl_ms
+            and type(encoding) is Encoding
         ):
-            check_options(from_agent, message_type, priority, ttl_ms)
+            check_options(from_agent, message_type, priority, ttl_ms, encoding)
             check_agent_id(to_agent)
             last = self._checked = (
                 from_agent,
@@ -288,14 +298,26 @@ class DurableMessages:
         target = "" if capability is None else encode_target(capability)
         kind = last[5] + SEALED if is_sealed else last[5]
         if self.outbox is None:
-            return self._open_and_submit(from_agent, to_agent, last[6], kind, ttl_ms, payload, target)
-        return self.outbox.submit(from_agent, to_agent, last[6], kind, ttl_ms, payload, target)
+            return self._open_and_submit(
+                from_agent, to_agent, last[6], kind, ttl_ms, payload, target, encoding=encoding
+            )
+        return self.outbox.submit(from_agent, to_agent, last[6], kind, ttl_ms, payload, target, encoding=encoding)
 
     async def _open_and_submit(
-        self, from_agent: int, to_agent: int, priority: int, message_type: int, ttl_ms: int, payload: bytes, target: str
+        self,
+        from_agent: int,
+        to_agent: int,
+        priority: int,
+        message_type: int,
+        ttl_ms: int,
+        payload: bytes,
+        target: str,
+        encoding: Encoding,
     ) -> Receipt:
         outbox, _ = await self._open()
-        return await outbox.submit(from_agent, to_agent, priority, message_type, ttl_ms, payload, target)
+        return await outbox.submit(
+            from_agent, to_agent, priority, message_type, ttl_ms, payload, target, encoding=encoding
+        )
 
     # -- messages to groups --------------------------------------------------------------------------------------------
 
@@ -306,16 +328,34 @@ class DurableMessages:
         self.outbox.check_room(size)
 
     def publish(
-        self, from_agent: int, group: str, copy: MemberCopy, payload: bytes, *, is_sealed: bool, priority: int
+        self,
+        from_agent: int,
+        group: str,
+        copy: MemberCopy,
+        payload: bytes,
+        *,
+        is_sealed: bool,
+        priority: int,
+        encoding: Encoding,
     ) -> Awaitable[Receipt]:
         """Store one copy of a message to a group. Call this in the same tick of the event loop as ``check_room``."""
         if self.outbox is None:
             raise NotJoined("this node has left the mesh: join again, then publish")
         kind = MessageType.BROADCAST + (SEALED if is_sealed else 0)
-        return self.outbox.submit(from_agent, copy.to_agent, priority, kind, copy.ttl_ms, payload, copy.target, group)
+        return self.outbox.submit(
+            from_agent, copy.to_agent, priority, kind, copy.ttl_ms, payload, copy.target, group, encoding
+        )
 
     def dead_letter_unsent(
-        self, from_agent: int, group: str, copy: MemberCopy, payload: bytes, *, is_sealed: bool, priority: int
+        self,
+        from_agent: int,
+        group: str,
+        copy: MemberCopy,
+        payload: bytes,
+        *,
+        is_sealed: bool,
+        priority: int,
+        encoding: Encoding,
     ) -> Awaitable[None]:
         """Like ``publish``, for a member that the policy no longer lets hear the group: its copy is a dead letter."""
         if self.inbox is None:
@@ -339,6 +379,7 @@ class DurableMessages:
             from_node=runtime.node_id,
             group=group,
             target=copy.target,
+            encoding=encoding,
             node=node_id,
         )
         return self.inbox.dead_letter_unsent(message, runtime.access.explain(node_id, Act.SUBSCRIBE, group))

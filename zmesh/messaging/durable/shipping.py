@@ -320,11 +320,11 @@ class Shipper:
                 span_payloads = span_payloads[first - span.first :]
             target = stored.target if len(stored.target) <= MAX_TARGET_CHARS else ""
             of_work = target, stored.earlier_attempts, stored.is_poison_candidate, stored.origin
-            needed = span.to_agent, span.priority, stored.producer_id, of_work
+            needed = span.to_agent, span.priority, stored.producer_id, of_work, stored.encoding
             if in_force != needed:
                 in_force = needed
                 oldest = self.oldest(span.to_agent, span.priority)
-                options.append(DurableBatchOptions(len(spans), stored.producer_id, oldest, *of_work))
+                options.append(DurableBatchOptions(len(spans), stored.producer_id, oldest, *of_work, stored.encoding))
             spans.append(
                 DurableSpan(
                     span.to_agent,

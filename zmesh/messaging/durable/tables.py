@@ -18,7 +18,7 @@ from zlib import crc32
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
-from zmesh.base.model import MessagePriority, MessageType
+from zmesh.base.model import Encoding, MessagePriority, MessageType
 from zmesh.base.public import exported_from
 from zmesh.base.sqlite.files import JOURNAL_ID_BYTES, META_TABLE, JournalLoss, Schema, Unreadable, keep_damaged
 from zmesh.base.sqlite.journal import BulkStatement, Done, Journal, Row, Sink
@@ -109,6 +109,7 @@ class StoredSpan(Struct):
     earlier_attempts: int = 0  # that its only message has had at other agents
     is_poison_candidate: bool = False  # a node was lost while it had them
     may_defer_outcome: bool = False  # in the inbox, and not stored: the sender is unlikely to wait for it
+    encoding: Encoding = Encoding.BYTES
 
     @property
     def sender_node(self) -> str:
@@ -282,6 +283,7 @@ class InboxEntry(NamedTuple):
     timestamp_ms: int
     payload_bytes: int
     attempts: int
+    encoding: Encoding = Encoding.BYTES
 
 
 @exported_from("zmesh")
@@ -317,6 +319,11 @@ class DeadLetter(NamedTuple):
     def message_type(self) -> MessageType:
         """The type with which it was sent."""
         return MessageType(self.message.message_type % len(MessageType))  # sealed messages have higher numbers
+
+    @property
+    def encoding(self) -> Encoding:
+        """How its payload is encoded."""
+        return self.message.encoding
 
     @property
     def priority(self) -> MessagePriority:
@@ -525,6 +532,7 @@ class InboxTable(SpanTable):
             span.timestamp_ms,
             span.payload_bytes,
             attempts,
+            span.encoding,
         )
 
 
@@ -1061,6 +1069,19 @@ def _sequence_checksum(sequence: int, key: bytes, last: int) -> int:
 # From version 4 on, if the type includes ``EXTENDED``, the head ends with a MessagePack array, and four bytes with its
 # length. The array has ``producer_id``, the ``target`` in the inbox, ``node``, ``origin``, ``earlier_attempts`` and
 # ``is_poison_candidate``. A count of -1 in the table ``attempts`` marks a message that has ended.
+#
+# From version 5 on, that array ends with the encoding, unless it is BYTES.
+
+
+class _Extension(NamedTuple):
+    producer_id: int = UNKNOWN
+    target: str = ""
+    node: str = ""
+    origin: str = ""
+    earlier_attempts: int = 0
+    is_poison_candidate: bool = False
+    encoding: Encoding = Encoding.BYTES
+
 
 _FIELDS: Final = struct.Struct("<QQQQqqBBIIB")
 _FOLLOWS: Final = slice(24, 32)  # the bytes of ``follows`` in a head
@@ -1073,8 +1094,8 @@ _MARKS: Final = "\0"
 REASSIGNABLE: Final = "\1"
 _payloads_decoder: Final = msgpack.Decoder(list[bytes])
 _trace_decoder: Final = msgpack.Decoder(dict[str, str])
-_extension_decoder: Final = msgpack.Decoder(tuple[int, str, str, str, int, bool])
-_NO_EXTENSION: Final[tuple[int, str, str, str, int, bool]] = (UNKNOWN, "", "", "", 0, False)
+_extension_decoder: Final = msgpack.Decoder(_Extension)
+_NO_EXTENSION: Final = _Extension()
 
 
 def number_of(row: int) -> int:
@@ -1126,11 +1147,19 @@ def pack_row(sequence: int, span: StoredSpan) -> Row:
         kind |= TRACED
         trace = msgpack.encode(span.trace)
         trace += _COUNT.pack(len(trace))
-    fields = (span.producer_id, inbox_target, span.node, span.origin, span.earlier_attempts, span.is_poison_candidate)
+    fields = (
+        span.producer_id,
+        inbox_target,
+        span.node,
+        span.origin,
+        span.earlier_attempts,
+        span.is_poison_candidate,
+        span.encoding,
+    )
     extension = b""
     if fields != _NO_EXTENSION:
         kind |= EXTENDED
-        extension = msgpack.encode(fields)
+        extension = msgpack.encode(fields if span.encoding else fields[:-1])
         extension += _COUNT.pack(len(extension))
     body = _FIELDS.pack(
         row,
@@ -1178,7 +1207,7 @@ def unpack_head(row: int, head: object) -> StoredSpan | None:
     if kind & TRACED:
         body, tail = _split_tail(body)
         trace = _trace_decoder.decode(tail)
-    producer_id, target, node, origin, earlier_attempts, is_poison_candidate = extension
+    producer_id, target, node, origin, earlier_attempts, is_poison_candidate, encoding = extension
     last = number_of(row)
     from_node, _, marks = body[at + length :].decode().partition(_MARKS)
     return StoredSpan(
@@ -1206,6 +1235,7 @@ def unpack_head(row: int, head: object) -> StoredSpan | None:
         origin=origin,
         earlier_attempts=earlier_attempts,
         is_poison_candidate=is_poison_candidate,
+        encoding=encoding,
     )
 
 
@@ -1258,7 +1288,7 @@ def _repair_sequences(connection: sqlite3.Connection) -> list[JournalLoss]:
     return [JournalLoss("repaired_stream", detail, repaired)] if repaired else []
 
 
-MESSAGES_FILE: Final = Schema("durable messages", _TABLES, _repair_sequences, version=4, oldest=1)
+MESSAGES_FILE: Final = Schema("durable messages", _TABLES, _repair_sequences, version=5, oldest=1)
 
 
 class MessageStorage(Protocol):

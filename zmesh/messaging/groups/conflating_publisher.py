@@ -55,7 +55,7 @@ def latest_of(group: str, frame: PublishedMessages) -> tuple[list[LatestMessage]
             key = "" if record_group.keys is None else record_group.keys[at]
             begin = at + 1
             fields = first + at, frame.timestamp, record_group.payloads[at], False, trace_of(record_group)
-            messages.append(LatestMessage(group, record_group.from_agent, key, *fields))
+            messages.append(LatestMessage(group, record_group.from_agent, key, *fields, record_group.encoding))
         first += len(record_group.payloads)
     return messages, replaced
 
@@ -224,7 +224,10 @@ class ConflatingPublisher:
     def offer_retained(self, node_id: str, topic: bytes, group: str, records: Iterable[RetainedMessage]) -> None:
         """Add the retained messages of a group to a subscription, unless newer ones wait for it."""
         buffers = self.buffers[node_id, topic]
-        messages = [LatestMessage(group, r.from_agent, r.key, r.number, r.timestamp, r.payload, True) for r in records]
+        messages = [
+            LatestMessage(group, r.from_agent, r.key, r.number, r.timestamp, r.payload, True, encoding=r.encoding)
+            for r in records
+        ]
         live = {
             subject for buffer in buffers for subject, one in buffer.waiting.by_subject.items() if not one.is_retained
         }

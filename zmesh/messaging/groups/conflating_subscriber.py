@@ -283,7 +283,9 @@ class ConflatingSubscriber:
             return
         prefix = id_prefix_of(node_id, feed.incarnation, topic_of(group))
         origin = Origin(node_id, prefix, group, is_retained=message.is_retained)
-        record = RetainedMessage(message.number, message.timestamp, message.from_agent, message.key, message.payload)
+        record = RetainedMessage(
+            message.number, message.timestamp, message.from_agent, message.key, message.payload, message.encoding
+        )
         if (opened := opened_record(runtime, origin, record)) is None:
             return
         messages = with_priority(retained_messages([opened], origin), feed.priority)

@@ -24,7 +24,6 @@ from zmesh.messaging.groups.slow_consumers import GroupSource, SlowConsumers
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import (
-    BYTES,
     PRIORITIES,
     Origin,
     ReceivedMessage,
@@ -39,7 +38,6 @@ from zmesh.messaging.protocol.frames import (
     TopicRecordGroup,
     TracedTopicRecordGroup,
     TraceHeaders,
-    trace_of,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import RetainedMessage
@@ -135,11 +133,12 @@ def published_messages(
     payloads = record_group.payloads
     sender = record_group.from_agent
     keys = record_group.keys
+    encoding = record_group.encoding
     messages: Iterator[ReceivedMessage]
     if len(payloads) == 1 and keys is None:
         name = f"{origin.id_prefix}{first:x}"
         messages = iter(
-            (ReceivedMessage(sender, None, payloads[0], _TYPE, timestamp, 0, _RANK, name, BYTES, origin, first),)
+            (ReceivedMessage(sender, None, payloads[0], _TYPE, timestamp, 0, _RANK, name, encoding, origin, first),)
         )
     else:
         messages = map(
@@ -152,7 +151,7 @@ def published_messages(
             repeat(0),
             repeat(_RANK),
             message_ids(origin.id_prefix, first, len(payloads)),
-            repeat(BYTES),
+            repeat(encoding),
             repeat(origin),
             count(first),
             *(() if keys is None else (repeat(None), repeat(None), repeat(False), keys)),
@@ -371,10 +370,7 @@ class LocalMembers:
         except Refused as error:
             self._refuse(origin, record_group, frame.first, f"cannot decrypt a sealed message: {error}")
             return None
-        return replace(
-            frame,
-            record_groups=[TracedTopicRecordGroup(record_group.from_agent, payloads, trace=trace_of(record_group))],
-        )
+        return replace(frame, record_groups=[replace(record_group, payloads=payloads, keys=None)])
 
     def _refuse(
         self,

@@ -25,7 +25,7 @@ from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import ATTACHMENT_BYTES, GROUP_NAME_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES
-from zmesh.base.model import AgentMessage, MessagePriority, MessageState, MessageType, MissedMessages
+from zmesh.base.model import AgentMessage, Encoding, MessagePriority, MessageState, MessageType, MissedMessages
 from zmesh.base.records import MAX_QUEUES, NodeRecord
 from zmesh.base.wildcards import is_pattern, name_error
 from zmesh.errors import MessageTooLarge, NetworkError, UsageError
@@ -50,12 +50,14 @@ from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.links.status_reports import UNKNOWN, MessageIdParts, report_with
+from zmesh.messaging.outbox import BYTES
 from zmesh.messaging.protocol.frames import BroadcastOptions, MessageReport, TopicControl, TopicControlKind
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import RetainedRequest
 from zmesh.messaging.protocol.topics import TAIL_WAIT, PastTopic
 from zmesh.messaging.validation import (
     check_callback,
+    check_encoding,
     check_options,
     checked_group,
     checked_group_name,
@@ -193,7 +195,9 @@ class Groups:
 
     # -- publishing ----------------------------------------------------------------------------------------------------
 
-    def publish_at_once(self, from_agent: int, group: str | None, payload: bytes) -> Receipt | None:
+    def publish_at_once(
+        self, from_agent: int, group: str | None, payload: bytes, encoding: Encoding = BYTES
+    ) -> Receipt | None:
         """``publish`` for a plain message that need not wait. Returns None, and does nothing, for any other.
 
         This is the hot path. The checks of the first message hold for all that follow it in the same frame.
@@ -212,7 +216,7 @@ class Groups:
             and self._conflating_publisher.is_watched(group)
         ):
             return None
-        return topic.append_plain(from_agent, payload)
+        return topic.append_plain(from_agent, payload, encoding)
 
     async def publish(
         self,
@@ -222,11 +226,14 @@ class Groups:
         key: str = "",
         options: BroadcastOptions | None = None,
         priority: MessagePriority = MessagePriority.NORMAL,
+        encoding: Encoding = BYTES,
     ) -> Receipt:
         """Send to every other agent in a group, or in the mesh if ``group`` is None. ``options`` are for broadcasts."""
         runtime = self._runtime
         if type(payload) is not bytes or len(payload) > self._plain_bytes:
             payload = self._checked(group, payload)
+        if encoding is not BYTES:
+            check_encoding(encoding)
         key = checked_key(key) if key else ""  # before the topic is opened, so that a wrong key opens none
         if runtime.access.policy is not None:
             self._check_publish(from_agent, group)
@@ -239,13 +246,13 @@ class Groups:
             topic = self._published.get(group) or await self._open_topic(group)  # it may have been forgotten meanwhile
         trace = runtime.tracing.headers() if runtime.tracing.is_on else None
         if options is None:
-            number = topic.append(from_agent, payload, key, priority, trace)
+            number = topic.append(from_agent, payload, key, priority, trace, encoding)
         else:
-            number = topic.send_alone(from_agent, payload, key, options, trace, priority)
+            number = topic.send_alone(from_agent, payload, key, options, trace, priority, encoding)
         receipt = Receipt(topic, number)
         if group is not None and self._queues.exist_for(group):
             topic.end_plain()
-            if queued := await self._queues.publish(from_agent, group, payload, key, priority):
+            if queued := await self._queues.publish(from_agent, group, payload, key, priority, encoding):
                 receipt = Receipt(QueuedDelivery(topic, queued), number)
         if (self._conflating_publisher.buffers and self._conflating_publisher.is_watched(group)) or len(
             payload
@@ -313,7 +320,12 @@ class Groups:
         return self._members.is_in_groups or bool(self._conflating_subscribers.by_topic)
 
     async def publish_sealed(
-        self, from_agent: int, group: str, payload: bytes, priority: MessagePriority = MessagePriority.NORMAL
+        self,
+        from_agent: int,
+        group: str,
+        payload: bytes,
+        priority: MessagePriority = MessagePriority.NORMAL,
+        encoding: Encoding = BYTES,
     ) -> Receipt:
         """Send a message that only the nodes with agents in the group now can read."""
         if self._runtime.sealer is None:
@@ -328,7 +340,9 @@ class Groups:
         purpose = purpose_of_publication(from_agent, group)
         data = self._runtime.sealer.seal(payload, readers, purpose)
         checked_payload(data, max(max_bytes, LAST_CHUNK_BYTES), "the limit after sealing (max_message_bytes)")
-        receipt = Receipt(topic, topic.send_sealed(from_agent, data, self._runtime.tracing.headers(), priority))
+        receipt = Receipt(
+            topic, topic.send_sealed(from_agent, data, self._runtime.tracing.headers(), priority, encoding)
+        )
         if self._conflating_publisher.is_watched(group) or len(data) > ATTACHMENT_BYTES:
             await self._pause()
         return receipt
@@ -369,7 +383,7 @@ class Groups:
         is_default = message.message_type is MessageType.COMMAND
         message_type = MessageType.BROADCAST if is_default else message.message_type
         options = BroadcastOptions(message_id, timestamp, message_type, message.priority, message.ttl)
-        receipt = await self.publish(message.from_agent, None, payload, options=options)
+        receipt = await self.publish(message.from_agent, None, payload, options=options, encoding=message.encoding)
         return replace(receipt, _given_id=message_id)
 
     async def _wait_for_subscribers(self, *, is_broadcast: bool) -> None:

@@ -14,7 +14,7 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES
-from zmesh.base.model import MessagePriority, MessageType
+from zmesh.base.model import Encoding, MessageType
 from zmesh.errors import MessageFailed, NetworkError, PeerLost, UnknownAgent
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.links.receipts import DeliveryProgress, DeliveryStatus, failure_of
@@ -72,7 +72,7 @@ class Queues:
         return bool(self._registry.queues_of(group))
 
     async def publish(
-        self, from_agent: int, group: str, payload: bytes, key: str = "", priority: int = MessagePriority.NORMAL
+        self, from_agent: int, group: str, payload: bytes, key: str, priority: int, encoding: Encoding
     ) -> Sequence[QueuedMessage]:
         """Send a message to one member of each queue of the group; waits for room. Empty if the group has no queue."""
         tracing = self._runtime.tracing
@@ -81,7 +81,7 @@ class Queues:
         queued = []
         trace = tracing.headers() if tracing.is_on else None
         for queue in self._registry.queues_of(group):
-            message = QueuedMessage(self._requests, queue, group, from_agent, envelope, priority, trace)
+            message = QueuedMessage(self._requests, queue, group, from_agent, envelope, priority, trace, encoding)
             if self._unhandled < MAX_UNHANDLED:
                 self._unhandled += 1
             else:
@@ -169,9 +169,19 @@ class Queues:
         if last is not None and last[0] == message.group:
             route = last[1]
             is_alike = route.from_agent == from_agent and route.priority == priority and route.trace == trace
-            if is_alike and route.outbox is outbox:
+            if is_alike and route.outbox is outbox and route.encoding is message.encoding:
                 return route
-        route = Route(outbox, Kind.QUEUED, destination.agent_id, from_agent, MessageType.BROADCAST, priority, 0, trace)
+        route = Route(
+            outbox,
+            Kind.QUEUED,
+            destination.agent_id,
+            from_agent,
+            MessageType.BROADCAST,
+            priority,
+            0,
+            trace,
+            message.encoding,
+        )
         self._routes[destination] = message.group, route
         return route
 
@@ -285,6 +295,7 @@ class QueuedMessage(Struct, eq=False):
     envelope: bytes
     priority: int
     trace: TraceHeaders | None
+    encoding: Encoding
     tried: tuple[Destination, ...] = ()
     attempts: int = 1
     destination: Destination | None = None  # None while it looks for a member

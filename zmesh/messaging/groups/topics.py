@@ -25,7 +25,7 @@ from zmesh.base.limits import (
     RECORD_OVERHEAD_BYTES,
     WIRE_VERSION,
 )
-from zmesh.base.model import MessageType
+from zmesh.base.model import Encoding, MessageType
 from zmesh.base.wildcards import WildcardIndex, matches
 from zmesh.errors import NetworkError, UsageError
 from zmesh.messaging.context import NodeContext
@@ -48,10 +48,11 @@ from zmesh.messaging.links.link import LinkTable
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.batches import NoCredit
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
-from zmesh.messaging.outbox import AckWaiters, Origin, SendQueue
+from zmesh.messaging.outbox import BYTES, AckWaiters, Origin, SendQueue
 from zmesh.messaging.protocol.frames import (
     SEALED,
     BroadcastOptions,
+    EncodedTopicRecordGroup,
     RankedTopicRecordGroup,
     RetainedPage,
     RetainedRecord,
@@ -80,6 +81,7 @@ from zmesh.messaging.protocol.topics import (
     SubscriberLagging,
     TopicPublisher,
 )
+from zmesh.messaging.validation import check_encoding
 from zmesh.transport.interfaces import PublishSocket
 
 logger = logging.getLogger("zmesh.publish")
@@ -174,6 +176,7 @@ class PublishedTopic(SendQueue):
     """
 
     __slots__ = (
+        "_encoding",
         "_held_here_bytes",
         "_last_urgent",
         "_next",
@@ -211,6 +214,7 @@ class PublishedTopic(SendQueue):
         self._priority = NORMAL  # of its messages
         self._options: BroadcastOptions | None = None  # of its only message
         self._trace: TraceHeaders | None = None  # of its last record group
+        self._encoding = BYTES  # of its last record group
         self._last_urgent = (0, 0)  # the numbers of the last frames that were at least HIGH, and CRITICAL
         self._overdrawn_bytes = 0  # by urgent frames, since there was no credit
         self._next = past.next_record  # the number of the next message
@@ -218,15 +222,20 @@ class PublishedTopic(SendQueue):
         self._held_here_bytes = 0
         self._receipts = AckWaiters(runtime.loop)
 
-    def append_plain(self, from_agent: int, payload: bytes) -> Receipt:
+    def append_plain(self, from_agent: int, payload: bytes, encoding: Encoding) -> Receipt:
         """``append`` for a small message without a key, of normal priority. This is the hot path."""
-        if self.sender == from_agent:
+        if self.sender == from_agent and encoding is self._encoding:
             self._payloads.append(payload)
-        elif self._record_groups:
-            return Receipt(self, self.append(from_agent, payload))
+        elif self._record_groups or type(encoding) is not Encoding:
+            check_encoding(encoding)
+            return Receipt(self, self.append(from_agent, payload, encoding=encoding))
         else:
             self._payloads = payloads = [payload]
-            self._record_groups = [TopicRecordGroup(from_agent, payloads)]
+            if encoding is BYTES:
+                self._record_groups = [TopicRecordGroup(from_agent, payloads)]
+            else:
+                self._record_groups = [EncodedTopicRecordGroup(from_agent, payloads, encoding=encoding)]
+            self._encoding = encoding
             self.sender = from_agent
             self._priority = NORMAL
             self._trace = None
@@ -241,7 +250,13 @@ class PublishedTopic(SendQueue):
         self.sender = -1
 
     def append(
-        self, from_agent: int, payload: bytes, key: str = "", priority: int = NORMAL, trace: TraceHeaders | None = None
+        self,
+        from_agent: int,
+        payload: bytes,
+        key: str = "",
+        priority: int = NORMAL,
+        trace: TraceHeaders | None = None,
+        encoding: Encoding = BYTES,
     ) -> int:
         """Number a message and add it to the next frame. Returns the number."""
         if priority != self._priority or len(payload) > MAX_BURST_BYTES:
@@ -254,8 +269,9 @@ class PublishedTopic(SendQueue):
             or record_group.from_agent != from_agent
             or (record_group.keys is None) is bool(key)  # either all messages of a record group have keys, or none
             or trace is not self._trace
+            or encoding is not self._encoding
         ):
-            record_group = self._open_record_group(from_agent, key, trace)
+            record_group = self._open_record_group(from_agent, key, trace, encoding)
         record_group.payloads.append(payload)
         if record_group.keys is not None:
             record_group.keys.append(key)
@@ -266,23 +282,27 @@ class PublishedTopic(SendQueue):
             self.flush()
         return number
 
-    def _open_record_group(self, from_agent: int, key: str, trace: TraceHeaders | None) -> TopicRecordGroup:
+    def _open_record_group(
+        self, from_agent: int, key: str, trace: TraceHeaders | None, encoding: Encoding
+    ) -> TopicRecordGroup:
         keys: list[str] | None = [] if key else None
         payloads: list[bytes] = []
         self._payloads = payloads
-        self.sender = -1
+        self.sender = from_agent if self._priority == NORMAL and trace is None and not key else -1
         self._trace = trace
+        self._encoding = encoding
         if trace is not None:
             self.budget -= sum(len(name) + len(value) for name, value in trace.items())
         record_group: TopicRecordGroup
-        if self._priority != NORMAL:
-            after = self._last_urgent[self._priority - HIGH] if self._priority >= HIGH else 0
+        after = self._last_urgent[self._priority - HIGH] if self._priority >= HIGH else 0
+        if encoding is not BYTES:
+            record_group = EncodedTopicRecordGroup(from_agent, payloads, keys, trace, self._priority, after, encoding)
+        elif self._priority != NORMAL:
             record_group = RankedTopicRecordGroup(from_agent, payloads, keys, trace, self._priority, after)
         elif trace is not None:
             record_group = TracedTopicRecordGroup(from_agent, payloads, keys, trace)
         else:
             record_group = TopicRecordGroup(from_agent, payloads, keys)
-            self.sender = -1 if key else from_agent
         if not self._record_groups:
             self._parts.flusher.add(self)
         self._record_groups.append(record_group)
@@ -296,12 +316,13 @@ class PublishedTopic(SendQueue):
         options: BroadcastOptions | None = None,
         trace: TraceHeaders | None = None,
         priority: int = NORMAL,
+        encoding: Encoding = BYTES,
     ) -> int:
         """Number a message and send it in a frame of its own, with its options and its trace. Returns the number."""
         self.flush()
         self._options = options
         self._priority = priority
-        record_group = self._open_record_group(from_agent, key, trace)
+        record_group = self._open_record_group(from_agent, key, trace, encoding)
         record_group.payloads.append(payload)
         if record_group.keys is not None:
             record_group.keys.append(key)
@@ -321,11 +342,13 @@ class PublishedTopic(SendQueue):
         ]
         return list(dict.fromkeys([self._runtime.node_id, *names]))
 
-    def send_sealed(self, from_agent: int, sealed: bytes, trace: TraceHeaders | None, priority: int) -> int:
+    def send_sealed(
+        self, from_agent: int, sealed: bytes, trace: TraceHeaders | None, priority: int, encoding: Encoding
+    ) -> int:
         """Number a sealed message and send it alone, with options that mark it as sealed. Returns the number."""
         message_id = f"{self.receipt_prefix}{self._next:x}"
         options = BroadcastOptions(message_id, self._runtime.wall_ms(), MessageType.BROADCAST + SEALED, priority, 0)
-        return self.send_alone(from_agent, sealed, "", options, trace, priority)
+        return self.send_alone(from_agent, sealed, "", options, trace, priority, encoding)
 
     def flush_into(self, batch: FlushBatch) -> bool:
         """Send a small, ordinary frame over the links, with those of other topics. False if ``end_tick`` is due.
@@ -564,7 +587,9 @@ class PublishedTopic(SendQueue):
         evicted = retained.evicted
         for record_group in record_groups:
             for payload, key in zip(record_group.payloads, record_group.keys or repeat(""), strict=False):
-                retained.add(RetainedMessage(first, timestamp, record_group.from_agent, key, payload))
+                retained.add(
+                    RetainedMessage(first, timestamp, record_group.from_agent, key, payload, record_group.encoding)
+                )
                 first += 1
         self._runtime.statistics.retained_evicted += retained.evicted - evicted
 
@@ -576,7 +601,9 @@ class PublishedTopic(SendQueue):
         page = ReplayPage(end if last else min(control.position, end), end, ())
         if retained is not None:
             page = retained.page_of_last(last, end) if last else retained.page_from(control.position, end)
-        records = [RetainedRecord(r.number, r.timestamp, r.from_agent, r.key, r.payload) for r in page.records]
+        records = [
+            RetainedRecord(r.number, r.timestamp, r.from_agent, r.key, r.payload, r.encoding) for r in page.records
+        ]
         answer = RetainedPage(WIRE_VERSION, self._runtime.incarnation, last, page.first, page.until, records)
         data = encode_retained(self.topic, answer)
         parts = self._parts

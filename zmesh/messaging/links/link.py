@@ -66,6 +66,7 @@ from zmesh.messaging.protocol.frames import (
     record_count,
     traced,
     with_bundle,
+    with_encoding,
     with_features,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
@@ -632,6 +633,7 @@ class Link(Outbox):
         )
         if route.trace is not None:
             record_group = traced(record_group, route.trace)
+        record_group = with_encoding(record_group, route.encoding)
         attachment = view[offset:end]
         self.flush()
         number = self.next_record

@@ -20,15 +20,16 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from zmesh.base.limits import INLINE_BYTES
-from zmesh.base.model import AgentMessage, MessageType
+from zmesh.base.model import AgentMessage, Encoding, MessageType
 from zmesh.base.public import exported_from
 from zmesh.errors import ExpectedError, InvalidArguments, MessageTooLarge
-from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, Route, StreamState, answer_route
+from zmesh.messaging.outbox import BYTES, Origin, Outbox, ReceivedMessage, Route, StreamState, answer_route
 from zmesh.messaging.pending_requests import EXPECTED, INVALID_ARGUMENTS, MAILBOX_FULL, UNKNOWN_AGENT
 from zmesh.messaging.protocol.frames import MAX_DETAIL_CHARS, Kind, encodable, encode_failure
+from zmesh.messaging.validation import check_encoding
 
 logger = logging.getLogger("zmesh.handlers")
-Answer = bytes | None | AsyncIterator[bytes]
+Answer = bytes | AgentMessage | None | AsyncIterator[bytes]
 Handler = Callable[[AgentMessage], Awaitable[Answer] | Answer]
 Declared = TypeVar("Declared", bound=Callable[..., object])
 MARK: Final = "_zmesh_is_resumable"
@@ -250,29 +251,33 @@ class ResponseSender:
         self._agent_id = agent_id
         self._max_bytes = max_bytes
         self._load = load
-        self._routes: dict[Outbox, dict[int, Route]] = {}  # then by the requester
+        self._routes: dict[Outbox, dict[tuple[int, Encoding], Route]] = {}  # then by the requester
         self._last_route: Route | None = None
 
     def answer(self, outbox: Outbox, message: ReceivedMessage, result: object) -> None:
-        """Send what a handler has returned. Raises ``TypeError`` if that is neither bytes nor None."""
-        route = self._last_route
-        if route is None or route.outbox is not outbox or route.to_agent != message.from_agent:
-            route = self._last_route = self._route(outbox, message.from_agent)
-        if route.payloads is None:
-            route.ttl_ms = self._load()  # an answer has the load in place of a ttl (docs/spec/03, section 8)
-        if type(result) is bytes:
-            if outbox.closed is None:
-                outbox.append_reply(route, message._number, result, message.priority)
-            return
+        """Send what a handler has returned. Raises ``TypeError`` unless that is bytes, a message or None."""
+        encoding = BYTES
         if result is None:
             result = b""
-        elif not isinstance(result, bytes | bytearray | memoryview):
-            raise TypeError(_why_not_run(result) or f"a handler must return bytes or None, not {type(result).__name__}")
+        elif type(result) is not bytes:
+            result, encoding = _payload_of(result)
+        route = self._last_route
+        if (
+            route is None
+            or route.outbox is not outbox
+            or route.to_agent != message.from_agent
+            or route.encoding is not encoding
+        ):
+            route = self._last_route = self._route(outbox, message.from_agent, encoding)
+        if route.payloads is None:
+            route.ttl_ms = self._load()  # an answer has the load in place of a ttl (docs/spec/03, section 8)
         if outbox.closed is None:
-            outbox.append_reply(route, message._number, bytes(result), message.priority)
+            outbox.append_reply(route, message._number, result, message.priority)
 
     async def stream(self, outbox: Outbox, message: ReceivedMessage, result: object) -> None:
         """Send the items of a stream, and then its end. Raises what its generator raises, and ``PeerLost``."""
+        if isinstance(result, AgentMessage):
+            result = result.payload
         await send_items(outbox, message, result, self._max_bytes)
         if not message._is_cancelled:
             self.answer(outbox, message, b"")
@@ -286,17 +291,35 @@ class ResponseSender:
             payload = encode_failure(error_type, error_text, details)
             outbox.append_reply(route, message._number, payload, message.priority)
 
-    def _route(self, outbox: Outbox, to_agent: int) -> Route:
+    def _route(self, outbox: Outbox, to_agent: int, encoding: Encoding) -> Route:
         routes = self._routes.get(outbox)
         if routes is None:  # a closed link still has the frames that were not acknowledged, so it must not stay here
             self._routes = {each: known for each, known in self._routes.items() if each.closed is None}
             routes = self._routes[outbox] = {}
-        route = routes.get(to_agent)
+        route = routes.get((to_agent, encoding))
         if route is None:
             if len(routes) >= MAX_ROUTES:
                 routes.clear()  # most are probably for agents that were closed
-            route = routes[to_agent] = answer_route(outbox, REPLY, to_agent, self._agent_id)
+            route = routes[to_agent, encoding] = answer_route(outbox, REPLY, to_agent, self._agent_id)
+            route.encoding = encoding
         return route
+
+
+def encoded_answer(payload: bytes, encoding: Encoding) -> AgentMessage:
+    """A handler's result that has an encoding. The other fields of the message are not sent."""
+    return AgentMessage(0, payload=payload, timestamp=0, message_id="", encoding=encoding)
+
+
+def _payload_of(result: object) -> tuple[bytes, Encoding]:
+    """The payload and the encoding of a handler's result. Raises ``TypeError``, ``UsageError``."""
+    encoding = BYTES
+    if isinstance(result, AgentMessage):
+        encoding = result.encoding
+        result = result.payload
+        check_encoding(encoding)
+    if not isinstance(result, bytes | bytearray | memoryview):
+        raise TypeError(_why_not_run(result) or f"a handler must return bytes or None, not {type(result).__name__}")
+    return bytes(result), encoding
 
 
 def check_no_answer(message: AgentMessage, result: object) -> None:

@@ -14,8 +14,8 @@ from typing import Final
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.mailboxes.batches import Batch, CreditWindow
 from zmesh.messaging.mailboxes.mailbox import InterleavedHandlers, Mailbox, Mailboxes
-from zmesh.messaging.outbox import BYTES, MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, message_ids
-from zmesh.messaging.protocol.frames import ADDRESS_FIELDS, Kind, RecordGroup, split_interleaved
+from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, message_ids
+from zmesh.messaging.protocol.frames import ADDRESS_FIELDS, Kind, RecordGroup, split_interleaved, with_encoding
 
 MIN_MESSAGES_PER_START: Final = 3  # on average; with fewer, the general path is faster
 
@@ -86,7 +86,7 @@ def _messages(
         repeat(0),
         repeat(PRIORITIES[record_group.priority]),
         message_ids(origin.id_prefix, first, amount),
-        repeat(BYTES),
+        repeat(record_group.encoding),
         repeat(origin),
         count(first),
     )
@@ -94,4 +94,4 @@ def _messages(
 
 def _record_group_of(message: ReceivedMessage) -> RecordGroup:
     fields = message.to_agent or 0, message.from_agent, message.message_type, message.priority
-    return RecordGroup(Kind.MESSAGE, *fields, 0, [message.payload])
+    return with_encoding(RecordGroup(Kind.MESSAGE, *fields, 0, [message.payload]), message.encoding)

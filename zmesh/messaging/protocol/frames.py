@@ -33,7 +33,7 @@ from zmesh.base.limits import (
     MESSAGE_ID_BYTES,
     WIRE_VERSION,
 )
-from zmesh.base.model import is_number
+from zmesh.base.model import Encoding, is_number
 from zmesh.errors import ProtocolViolation, UsageError
 from zmesh.messaging.protocol.progress import Progress as Progress
 
@@ -124,6 +124,7 @@ class RecordGroup(msgspec.Struct, array_like=True, gc=False):
     ids: list[str] | None = None
     timestamps: list[_Timestamp] | None = None
     part: tuple[_Number, _Number] | None = None
+    encoding = Encoding.BYTES  # This is a field, and on the wire, only in ``EncodedRecordGroup``.
 
 
 class TracedRecordGroup(RecordGroup):
@@ -144,6 +145,21 @@ class MultiTraceRecordGroup(TracedRecordGroup):
     """
 
     parents: list[Annotated[str, Meta(max_length=TRACEPARENT_CHARS)]] | None = None
+
+
+class EncodedRecordGroup(MultiTraceRecordGroup):
+    """A record group that says how its payloads are encoded. Earlier versions ignore that."""
+
+    encoding: Encoding = Encoding.BYTES
+
+
+def with_encoding(record_group: RecordGroup, encoding: Encoding) -> RecordGroup:
+    """Return the same record group with the encoding of its payloads."""
+    if not encoding:
+        return record_group
+    encoded = EncodedRecordGroup(*msgspec.structs.astuple(record_group))
+    encoded.encoding = encoding
+    return encoded
 
 
 def traced(record_group: RecordGroup, headers: TraceHeaders) -> TracedRecordGroup:
@@ -199,7 +215,7 @@ class FeatureFrame(BundleFrame):
 class ReceivedFrame(FeatureFrame):
     """A received frame, whose record groups may belong to traces."""
 
-    record_groups: list[MultiTraceRecordGroup]  # type: ignore[assignment]  # a list is invariant, but nothing is added to this one
+    record_groups: list[EncodedRecordGroup]  # type: ignore[assignment]  # a list is invariant, but nothing is added to this one
 
 
 class TopicRecordGroup(msgspec.Struct, array_like=True, gc=False):
@@ -208,6 +224,7 @@ class TopicRecordGroup(msgspec.Struct, array_like=True, gc=False):
     from_agent: _AgentId
     payloads: list[bytes]
     keys: list[str] | None = None
+    encoding = Encoding.BYTES  # This is a field, and on the wire, only in ``EncodedTopicRecordGroup``.
 
 
 class TracedTopicRecordGroup(TopicRecordGroup):
@@ -224,6 +241,12 @@ class RankedTopicRecordGroup(TracedTopicRecordGroup):
 
     priority: _Priority = 1
     after: _Number = 0  # from HIGH on: the first number of the topic's last frame with this priority or a higher one
+
+
+class EncodedTopicRecordGroup(RankedTopicRecordGroup):
+    """Like ``EncodedRecordGroup``, for a topic."""
+
+    encoding: Encoding = Encoding.BYTES
 
 
 class TopicFrame(msgspec.Struct, array_like=True, gc=False):
@@ -253,7 +276,7 @@ class TopicFrameWithOptions(TopicFrame):
 
 
 class ReceivedTopicFrame(TopicFrameWithOptions):
-    record_groups: list[RankedTopicRecordGroup]  # type: ignore[assignment]  # as in ``ReceivedFrame``
+    record_groups: list[EncodedTopicRecordGroup]  # type: ignore[assignment]  # as in ``ReceivedFrame``
 
 
 class _Versioned(msgspec.Struct, array_like=True):
@@ -315,13 +338,15 @@ def split_interleaved(record_group: RecordGroup, start: int = 0) -> Iterator[tup
     addresses = record_group.correlations or []
     payloads = record_group.payloads
     priority = record_group.priority
+    encoding = record_group.encoding
     address = addresses[start * ADDRESS_FIELDS : (start + 1) * ADDRESS_FIELDS]
     for end in range(start + 1, len(addresses) // ADDRESS_FIELDS + 1):
         following = addresses[end * ADDRESS_FIELDS : (end + 1) * ADDRESS_FIELDS]
         if following != address:
             to_agent, from_agent, message_type = address
             run = payloads[start:end] if following else payloads[start:]
-            yield RecordGroup(_MESSAGE, to_agent, from_agent, message_type, priority, 0, run), start
+            plain = RecordGroup(_MESSAGE, to_agent, from_agent, message_type, priority, 0, run)
+            yield with_encoding(plain, encoding) if encoding else plain, start
             start = end
             address = following
 
@@ -965,6 +990,7 @@ class DurableBatchOptions(msgspec.Struct, array_like=True, frozen=True, gc=False
     attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # that each has had at other agents
     is_poison_candidate: bool = False  # a node was lost while it had them
     origin: Annotated[str, Meta(max_length=MAX_TOPIC_BYTES)] = ""  # the node whose work items the sender has taken over
+    encoding: Encoding = Encoding.BYTES
 
 
 class DurableSpan(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -1139,6 +1165,7 @@ class RetainedRecord(msgspec.Struct, array_like=True, gc=False):
     from_agent: _AgentId
     key: str
     payload: bytes
+    encoding: Encoding = Encoding.BYTES
 
 
 class RetainedPage(msgspec.Struct, array_like=True, gc=False):

@@ -13,6 +13,7 @@ from msgspec import Meta, Struct
 
 from zmesh.base.decoders import LateDecoder
 from zmesh.base.limits import GROUP_NAME_BYTES, MAX_NUMBER, MAX_TOPIC_BYTES
+from zmesh.base.model import Encoding
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import TraceHeaders
 
@@ -53,6 +54,7 @@ class LatestMessage(Struct, array_like=True, frozen=True, gc=False):
     payload: bytes
     is_retained: bool = False
     trace: TraceHeaders | None = None
+    encoding: Encoding = Encoding.BYTES
 
 
 class ConflatedRound(Struct, array_like=True, frozen=True, gc=False, tag=1):

@@ -19,6 +19,7 @@ from typing import Final, Generic, TypeVar
 from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.model import Encoding
 
 __all__ = [
     "Deliver",
@@ -627,6 +628,7 @@ class RetainedMessage(Struct, frozen=True):
     from_agent: int
     key: str
     payload: bytes
+    encoding: Encoding = Encoding.BYTES
 
     @property
     def size(self) -> int:

@@ -1,8 +1,8 @@
 """The cached routes of messages, whatever their options and their destination.
 
-A message's *options* are its type, priority, ttl and trace. A sender keeps the route of its last message to each agent.
-The next message with the same options uses it, and joins its record group. One with other options gets a new route to
-the same outbox. Neither has to look up the agent, and only options that are new are checked.
+A message's *options* are its type, priority, ttl, encoding and trace. A sender keeps the route of its last message to
+each agent. The next message with the same options uses it, and joins its record group. One with other options gets a
+new route to the same outbox. Neither has to look up the agent, and only options that are new are checked.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from zmesh.base.limits import INLINE_BYTES, MAX_TTL_MS, RECORD_OVERHEAD_BYTES
-from zmesh.base.model import Capability, MessagePriority, MessageType
+from zmesh.base.model import Capability, Encoding, MessagePriority, MessageType
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.outbox import Label, Route
 from zmesh.messaging.protocol.frames import Kind, TraceHeaders
@@ -55,6 +55,7 @@ class MessageRoutes:
         priority: MessagePriority,
         ttl_ms: int,
         message_type: MessageType,
+        encoding: Encoding,
         trace: TraceHeaders | None = None,
         label: Label | None = None,
     ) -> Receipt | None:
@@ -65,12 +66,12 @@ class MessageRoutes:
         if type(to) is not int:
             check_destination(to)
             found = self.by_capability.get(to)
-            return None if found is None else found.send(payload, priority, ttl_ms, message_type, trace)
+            return None if found is None else found.send(payload, priority, ttl_ms, message_type, encoding, trace)
         route = (self.by_agent.get(to) if trace is None else None) or self._others.get(to)
         if route is None or type(payload) is not bytes or len(payload) > self.max_bytes:
             return None
         outbox = route.outbox
-        route = with_options(route, from_agent, priority, ttl_ms, message_type, trace)
+        route = with_options(route, from_agent, priority, ttl_ms, message_type, encoding, trace)
         if (outbox.budget <= 0 or outbox.full_mailboxes) and not take_room(route):
             return None
         (self.by_agent if trace is None and to not in outbox.full_mailboxes else self._others)[to] = route
@@ -79,7 +80,13 @@ class MessageRoutes:
         return Receipt(outbox, outbox.append_labelled(route, payload, label), label[0])
 
     def send_sealed(
-        self, to: int | Capability, payload: bytes, priority: MessagePriority, ttl_ms: int, message_type: MessageType
+        self,
+        to: int | Capability,
+        payload: bytes,
+        priority: MessagePriority,
+        ttl_ms: int,
+        message_type: MessageType,
+        encoding: Encoding,
     ) -> Receipt | None:
         """Seal and append a message that has the options of the one before it. Returns None if that is not possible."""
         found = self.sealed.get(to) if type(to) is int else None
@@ -87,7 +94,9 @@ class MessageRoutes:
             return None
         route, key, plain_type = found
         is_alike = priority is route.priority and ttl_ms is route.ttl_ms and message_type is plain_type
-        if not is_alike or route.trace is not None or len(payload) + key.overhead_bytes > self.max_bytes:
+        if not is_alike or encoding is not route.encoding or route.trace is not None:
+            return None
+        if len(payload) + key.overhead_bytes > self.max_bytes:
             return None
         if not (key.is_valid() and take_room(route)):
             return None
@@ -133,20 +142,22 @@ def with_options(
     priority: MessagePriority,
     ttl_ms: int,
     message_type: MessageType,
+    encoding: Encoding,
     trace: TraceHeaders | None,
 ) -> Route:
     """``route`` if it has these options, else a new route to the same agent. Raises ``UsageError``."""
     is_alike = (
         priority is route.priority
         and message_type is route.message_type
+        and encoding is route.encoding
         and type(ttl_ms) is type(from_agent) is int
         and from_agent == route.from_agent
     )
     if is_alike and ttl_ms == route.ttl_ms and trace is route.trace:
         return route
     if not (is_alike and 0 <= ttl_ms <= MAX_TTL_MS):
-        check_options(from_agent, message_type, priority, ttl_ms)
-    return Route(route.outbox, MESSAGE, route.to_agent, from_agent, message_type, priority, ttl_ms, trace)
+        check_options(from_agent, message_type, priority, ttl_ms, encoding)
+    return Route(route.outbox, MESSAGE, route.to_agent, from_agent, message_type, priority, ttl_ms, trace, encoding)
 
 
 class CapabilityRoute:
@@ -193,6 +204,7 @@ class CapabilityRoute:
         priority: MessagePriority,
         ttl_ms: int,
         message_type: MessageType,
+        encoding: Encoding,
         trace: TraceHeaders | None,
     ) -> Receipt | None:
         """As ``MessageRoutes.set_no_delay``, to the chosen agent."""
@@ -209,9 +221,10 @@ class CapabilityRoute:
             or priority is not route.priority
             or ttl_ms is not route.ttl_ms
             or message_type is not route.message_type
+            or encoding is not route.encoding
             or trace is not route.trace
         ):
-            route = self._choose(priority, ttl_ms, message_type, trace)
+            route = self._choose(priority, ttl_ms, message_type, encoding, trace)
         outbox = route.outbox
         if (outbox.budget <= 0 or outbox.full_mailboxes) and not take_room(route):
             return None
@@ -226,17 +239,24 @@ class CapabilityRoute:
         return Receipt(outbox, number)
 
     def _choose(
-        self, priority: MessagePriority, ttl_ms: int, message_type: MessageType, trace: TraceHeaders | None
+        self,
+        priority: MessagePriority,
+        ttl_ms: int,
+        message_type: MessageType,
+        encoding: Encoding,
+        trace: TraceHeaders | None,
     ) -> Route:
         self._end_streak()
         from_agent = self._from_agent
         destination, outbox = self._router.choose_open(self._capability, from_agent)
         route = self._routes.get(destination)
         if route is None or route.outbox is not outbox:
-            check_options(from_agent, message_type, priority, ttl_ms)
-            route = Route(outbox, MESSAGE, destination.agent_id, from_agent, message_type, priority, ttl_ms, trace)
+            check_options(from_agent, message_type, priority, ttl_ms, encoding)
+            route = Route(
+                outbox, MESSAGE, destination.agent_id, from_agent, message_type, priority, ttl_ms, trace, encoding
+            )
         else:
-            route = with_options(route, from_agent, priority, ttl_ms, message_type, trace)
+            route = with_options(route, from_agent, priority, ttl_ms, message_type, encoding, trace)
         self._destination = destination
         self._route = route
         self._routes[destination] = route

@@ -63,6 +63,7 @@ class RequestSettings(Struct, frozen=True, cache_hash=True, gc=False):
     idle_s: float = inf
     idempotent: bool = False
     hedge_after_s: float | None = None
+    encoding: Encoding = Encoding.BYTES
 
 
 def settings_of(kind: Kind, priority: MessagePriority, options: RequestOptions) -> RequestSettings:
@@ -81,11 +82,12 @@ def _checked_settings(kind: Kind, priority: MessagePriority, /, **options: Any) 
             raise TypeError(f"request() got an unexpected keyword argument {name!r}")
     idle_s = options.get("idle_timeout_s")
     hedge_after_s = options.get("hedge_after_s")
-    check_options(0, MessageType.QUERY, priority, 0)
+    encoding = options.get("encoding", Encoding.BYTES)
+    check_options(0, MessageType.QUERY, priority, 0, encoding)
     check_seconds(idle_timeout_s=idle_s)
     idempotent = options.get("idempotent", False)
     check_hedge(idempotent, hedge_after_s)
-    return RequestSettings(kind, priority, idle_s or inf, idempotent, hedge_after_s)
+    return RequestSettings(kind, priority, idle_s or inf, idempotent, hedge_after_s, encoding)
 
 
 # While the node starts, waits until the destination is known, for at most so many seconds. Returns how long it waited.
@@ -212,7 +214,17 @@ class Requester:
             self._check_open()
             outbox = self._outbox_to(to)
             priority = int(settings.priority)
-            route = Route(outbox, settings.kind, to, self.agent_id, int(MessageType.QUERY), priority, key[2], trace)
+            route = Route(
+                outbox,
+                settings.kind,
+                to,
+                self.agent_id,
+                int(MessageType.QUERY),
+                priority,
+                key[2],
+                trace,
+                settings.encoding,
+            )
             if len(self.routes) >= MAX_ROUTES:
                 self.routes.clear()
             if trace is None:
