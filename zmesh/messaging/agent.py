@@ -1110,6 +1110,10 @@ class AgentManager:
         chosen = self.router.choose(to, agent.agent_id).agent_id
         return await self.durable.send(agent.agent_id, chosen, data, message_type, priority, ttl_ms, encoding, to)
 
+    async def broadcast(self, payload: bytes, encoding: Encoding) -> Receipt:
+        """See ``AgentNetwork.broadcast_message``."""
+        return await self.groups.publish(SYSTEM_AGENT, None, payload, encoding=encoding)
+
     def send_message(self, message: AgentMessage) -> Awaitable[Receipt]:
         """Send a message that the caller has made, with its own id and timestamp."""
         if self.tracing.has_spans:

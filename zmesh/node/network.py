@@ -31,7 +31,7 @@ from zmesh.base.config import NetworkConfig, parse_peer_addresses
 from zmesh.base.function_history import FunctionHistory
 from zmesh.base.incidents import Incident
 from zmesh.base.lazy import load
-from zmesh.base.model import AgentMessage, Capability, DistributedState, Overflow, message_sources
+from zmesh.base.model import AgentMessage, Capability, DistributedState, Encoding, Overflow, message_sources
 from zmesh.base.process.loop import finished
 from zmesh.base.process.startup_watchdog import starting
 from zmesh.base.public import exported_from
@@ -43,7 +43,7 @@ from zmesh.functions.middleware import Middleware
 from zmesh.functions.remote import BaseRemote, remote_for
 from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import FunctionInfo
-from zmesh.messaging.agent import SYSTEM_AGENT, Agent
+from zmesh.messaging.agent import Agent
 from zmesh.messaging.durable.tables import DeadLetter
 from zmesh.messaging.explain import Explanation, explain
 from zmesh.messaging.groups.retention import Retention
@@ -323,9 +323,9 @@ class AgentNetwork(RemoteFactory):
             raise UsageError(f"send_message takes a zmesh.AgentMessage, not {message!r:.100}")
         return await self._node_on_loop.agent_manager.send_message(message)
 
-    async def broadcast_message(self, payload: bytes) -> Receipt:
+    async def broadcast_message(self, payload: bytes, *, encoding: Encoding = Encoding.BYTES) -> Receipt:
         """Send to every agent of the mesh, including those of this node. The sender is agent 0."""
-        return await self._node_on_loop.agent_manager.groups.publish(SYSTEM_AGENT, None, payload)
+        return await self._node_on_loop.agent_manager.broadcast(payload, encoding)
 
     def retain(self, group: str, retention: Retention | None = _LAST_VALUE) -> None:
         """Retain messages that this node publishes to a group, or to all groups that match a pattern, for late joiners.

@@ -211,7 +211,8 @@ def _kind_of(copy: Path, path: Path) -> Schema:
         if schema is None:
             raise Unreadable("the file is not a journal that this version of zmesh can read")
         verify(connection, schema)
-        if connection.execute("PRAGMA user_version").fetchone() != (schema.version,):
+        (version,) = connection.execute("PRAGMA user_version").fetchone()
+        if not schema.oldest <= version <= schema.version:
             raise Unreadable("the file has an unknown schema version")
     return schema
 

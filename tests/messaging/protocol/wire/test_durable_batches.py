@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from tests.support.wire.sent import batch_as_sent
 from tests.support.wire.vectors import accepted
+from zmesh.base.model import Encoding
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import (
     DurableBatch,
@@ -68,6 +69,8 @@ def test_vectors(name: str) -> None:
         meaning += [[], False]
     elif name == "note":
         meaning[3][0].append(1)
+    if name in ("post", "spans"):
+        meaning[3] = [[*options, Encoding.BYTES] for options in meaning[3]]
     said = DECODERS[name](data)
     said = batch_as_sent(said) if isinstance(said, DurableBatch) else said
     assert msgpack.unpackb(msgpack.packb(msgspec.to_builtins(said, builtin_types=(bytes,)))) == meaning

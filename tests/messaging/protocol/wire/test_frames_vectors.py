@@ -14,6 +14,7 @@ import pytest
 
 from tests.support.wire.sent import frame_as_sent, topic_frame_as_sent
 from tests.support.wire.vectors import accepted, refused
+from zmesh.base.model import Encoding
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import (
     Frame,
@@ -27,7 +28,7 @@ from zmesh.messaging.protocol.frames import (
     encode_retained,
     split_interleaved,
 )
-from zmesh.messaging.protocol.topic_codec import decode_unicast
+from zmesh.messaging.protocol.topic_codec import ConflatedRound, decode_unicast
 
 ONLY_OTHERS_SEND = {"short", "longer"}
 
@@ -42,7 +43,7 @@ WRONG_PAGES = refused("05-broadcast", of="retained page")
 
 
 def test_the_pages_have_every_vector() -> None:
-    assert (len(FRAMES), len(TOPICS)) == (26, 6)
+    assert (len(FRAMES), len(TOPICS)) == (27, 7)
     assert (len(WRONG_FRAMES), len(WRONG_TOPIC_FRAMES), len(WRONG_PAGES)) == (45, 13, 4)
 
 
@@ -137,18 +138,27 @@ def test_a_published_part_is_its_topic_and_a_topic_frame(name: str) -> None:
         assert encode(frame) == body
 
 
+def with_default_encoding(meaning: list[Any]) -> list[Any]:
+    """The vectors of pages and rounds are from version 0.5.0, whose messages have no encoding."""
+    return [*meaning[:5], [[*message, Encoding.BYTES] for message in meaning[5]], *meaning[6:]]
+
+
 def test_a_retained_part_is_its_name_and_a_page() -> None:
     data, (name, meaning) = RETAINED
     body = data.removeprefix(name)
     assert msgpack.unpackb(body) == meaning
     page = decode_retained(body)
+    meaning = with_default_encoding(meaning)
     assert msgspec.to_builtins(page, builtin_types=[bytes]) == meaning
-    assert encode_retained(b"glab\0", page) == data
+    assert encode_retained(b"glab\0", page) == name + msgpack.packb(meaning)
 
 
 def test_unicast_messages_are_read_and_made_as_the_page_says() -> None:
     for data, meaning in accepted("05-broadcast", of="parcel").values():
-        assert msgpack.packb(meaning) == data == encode(decode_unicast(data))
+        assert msgpack.packb(meaning) == data
+        message = decode_unicast(data)
+        expected = with_default_encoding(meaning) if isinstance(message, ConflatedRound) else meaning
+        assert encode(message) == msgpack.packb(expected)
     for data, reason in refused("05-broadcast", of="parcel").values():
         with pytest.raises(ProtocolViolation) as refusal:
             decode_unicast(data)

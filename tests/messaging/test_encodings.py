@@ -9,7 +9,7 @@ import pytest
 
 import zmesh
 from tests.support.meshes import SimulatedMesh, simulated
-from tests.support.real_meshes import link_of, statistics, until
+from tests.support.real_meshes import Mesh, in_loop, link_of, statistics, until
 from zmesh import Encoding
 
 BYTES, JSON, PACKED = Encoding
@@ -59,7 +59,7 @@ def ways_to_send(network: zmesh.AgentNetwork, sender: zmesh.Agent) -> list:
         assert (reply.payload, reply.encoding) == (payload, encoding)
 
     anyone = zmesh.Capability("inbox")
-    options = [{}, {"priority": HIGH}, {"sealed": True}, {"durable": True}, {"durable": True, "sealed": True}]
+    options = [{}, {"priority": HIGH}, {"durable": True}]
     return [
         *(partial(sender.send, to, **each) for to in (2, anyone) for each in [*options, {"ttl_ms": 60_000}]),
         *(partial(sender.publish, "news", **each) for each in [*options, {"key": "hall"}]),
@@ -116,8 +116,8 @@ async def test_retained_and_newest_messages_keep_the_encoding(mesh: SimulatedMes
         await (await sender.publish("sensors.hall", b"2", key=encoding.name, encoding=encoding)).delivered()
     await receiver.join_group("sensors.*", last_values=True, newest=newest)
     await inbox.expect([(b"2", encoding) for encoding in Encoding])
-    for size, sealed in ((1, False), (1, True), (70_000, False)):
-        await inbox.check(partial(sender.publish, "sensors.hall", sealed=sealed), size, [PACKED])
+    for size in (1, 70_000):
+        await inbox.check(partial(sender.publish, "sensors.hall"), size, [PACKED])
 
 
 @simulated
@@ -145,9 +145,9 @@ async def test_messages_with_an_encoding_are_batched(mesh: SimulatedMesh):
             await sender.send(to, b"2", encoding=encoding)
     assert [len(each.payloads) for each in link_of(a, "b").record_groups] == [22, 22, 22]
     await inbox.expect([(b"2", encoding) for encoding in Encoding for _ in range(22)])
-    before = statistics(a).bytes_sent
+    before = statistics(a)["bytes_sent"]
     await inbox.check(partial(sender.publish, "news"), 1, [PACKED] * 200)
-    assert statistics(a).bytes_sent - before < 4 * 200
+    assert statistics(a)["bytes_sent"] - before < 4 * 200
 
 
 @simulated
@@ -162,3 +162,21 @@ async def test_a_dead_letter_keeps_the_encoding(mesh: SimulatedMesh):
     assert [each.encoding for each in letters] == list(Encoding)
     await b.replay_dead_letters([each.letter for each in letters], to=2)
     await inbox.expect([(b"2", encoding) for encoding in Encoding])
+
+
+@in_loop
+async def test_sealed_messages_and_those_in_shared_memory_keep_the_encoding(tmp_path):
+    async with Mesh(tmp_path) as mesh:
+        a, b = await mesh.pair()
+        inbox = Inbox()
+        sender = await a.register_agent(1)
+        receiver = await b.register_agent(2, handler=inbox)
+        await receiver.join_group("news")
+        await receiver.join_group("newest", newest=True)
+        await a.registry.wait_for_agent(2)
+        for send in (partial(sender.send, 2), partial(sender.publish, "news")):
+            for durable in (False, True):
+                await inbox.check(partial(send, sealed=True, durable=durable), 1, [JSON])
+                await inbox.check(partial(send, sealed=True, durable=durable))
+            await inbox.check(send, 200_000)
+        await inbox.check(partial(sender.publish, "newest", sealed=True), 1, [PACKED])
