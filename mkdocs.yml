@@ -160,6 +160,7 @@ nav:
       - Gateway:
           - HTTP API: reference/http.md
           - WebSocket API: reference/websocket.md
+          - Functions in other languages: reference/external-functions.md
           - MCP server: reference/mcp.md
           - A2A server: reference/a2a.md
       - Operations:

@@ -20,11 +20,11 @@ from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, until
 from zmesh.base.model import now_ms
 from zmesh.gateway import app
 from zmesh.gateway.errors import Overloaded
-from zmesh.gateway.http.context import MAX_SENDER_AGENTS, TOKEN_CHECK_S
 from zmesh.gateway.http.dashboard import FILES
 from zmesh.gateway.http.rest import BODY_IDLE_TIMEOUT_S
 from zmesh.gateway.limits import Limits, LoadLimiter
 from zmesh.gateway.server import MAX_IDLE_ANONYMOUS, IdleConnections, ServerSettings, serving
+from zmesh.gateway.services.gateway import MAX_SENDER_AGENTS, TOKEN_CHECK_S
 from zmesh.security import Token
 from zmesh.security.crypto.keys import save
 from zmesh.security.tokens import TokenFile

@@ -13,6 +13,7 @@ so it is the same on all of them. ``app(network)`` returns an ASGI application, 
 - ``json_input.py``: JSON that is nested too deeply, or has lone surrogates.
 - ``raw_json.py``: takes a request apart without decoding the arguments in it.
 - ``schemas.py``: reads the unions and references of JSON schemas.
+- ``validation.py``: validates values against the JSON schemas that clients declare.
 - ``coercion.py``: typed values from the free text that language models write.
 - ``metrics.py``: the node's Prometheus metrics.
 - ``services/``: authorization, and the operations that all frontends share.

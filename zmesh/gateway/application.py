@@ -33,12 +33,13 @@ from zmesh.base.public import exported_from
 from zmesh.gateway.a2a import endpoint as a2a
 from zmesh.gateway.errors import Overloaded, Unauthenticated, status_of
 from zmesh.gateway.http import dashboard, jobs, rest
-from zmesh.gateway.http.context import Gateway, gateway_of
+from zmesh.gateway.http.context import authenticate, gateway_of
 from zmesh.gateway.http.operations import OPERATIONS
 from zmesh.gateway.limits import Limits
 from zmesh.gateway.mcp import endpoint as mcp
 from zmesh.gateway.services.authorization import AuthorizedRequest
 from zmesh.gateway.services.functions import problem_of
+from zmesh.gateway.services.gateway import Gateway
 from zmesh.gateway.websocket import endpoint as websocket
 
 ROUTES: Final = (rest, jobs, mcp, a2a, dashboard, websocket)  # modules with lists ``routes`` and ``open_routes``
@@ -160,7 +161,7 @@ class _Authenticator:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         connection = HTTPConnection(scope)
         gateway = gateway_of(connection)
-        scope["state"]["caller"] = caller = gateway.authenticate(connection)
+        scope["state"]["caller"] = caller = authenticate(connection)
         gateway.load.count(caller.name)
         scope["state"]["authorized"] = authorized = AuthorizedRequest(caller)
         with authorized, gateway.network.continue_trace(connection.headers if scope["type"] == "http" else {}):

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from zmesh.errors import NetworkError, Refused, http_status
+from zmesh.errors import HandledElsewhere, NetworkError, Refused, http_status
 
 BUSY_S: Final = 1  # when to retry if it is unknown when there will be room
+GONE: Final = "the gateway's client has disconnected"
 
 
 class Unauthenticated(Refused):
@@ -31,6 +32,21 @@ class KeyNotFound(NetworkError):
 
 class ValueChanged(NetworkError):
     """A key of the shared state has changed since the caller read it."""
+
+
+class ClientGone(HandledElsewhere):
+    """The client closed its connection and did not return."""
+
+
+class ExternalWorkerLost(HandledElsewhere):
+    """The client that serves a function has disconnected. Callers recognize this class name, and raise ``PeerLost``."""
+
+    def __init__(self) -> None:
+        super().__init__("the program that serves the function has disconnected, so the call may or may not have run")
+
+
+class ClientError(HandledElsewhere):
+    """An error that a handler of the client has raised. Its text has the form ``NAME: MESSAGE``."""
 
 
 # Clients compare the field ``error`` of a response with these names, so they are part of the API.

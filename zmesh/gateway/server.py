@@ -35,8 +35,8 @@ from zmesh.base.process.portability import limit_unacknowledged
 from zmesh.base.process.tasks import Tasks
 from zmesh.gateway.application import app
 from zmesh.gateway.errors import BUSY_S
-from zmesh.gateway.http.context import Gateway
 from zmesh.gateway.limits import Limits
+from zmesh.gateway.services.gateway import Gateway
 from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.security import Keystore
 

@@ -33,6 +33,7 @@ from zmesh.errors import (
     InvalidArguments,
     MailboxFull,
     NetworkError,
+    PeerLost,
     ProtocolViolation,
     Refused,
     RequestTimeout,
@@ -55,6 +56,7 @@ logger = logging.getLogger("zmesh.requests")
 TOO_LATE: Final = (
     "the deadline of the request that this handler is processing has passed, so its caller is no longer waiting"
 )
+EXTERNAL_WORKER_LOST: Final = "ExternalWorkerLost"  # The gateway raises an exception of this name.
 MAILBOX_FULL: Final = "MailboxFull"  # the error type of a FAILURE where the agent is too slow
 UNKNOWN_AGENT: Final = "UnknownAgent"  # and where the node does not have the agent
 REFUSED: Final = "Refused"  # and where the policy of the mesh does not allow the request
@@ -396,6 +398,8 @@ def _failure(reply: ReceivedMessage) -> NetworkError:
         return violation
     if error_type == UNKNOWN_AGENT:
         return UnknownAgent(error_text)
+    if error_type == EXTERNAL_WORKER_LOST:
+        return PeerLost(error_text)
     if error_type == MAILBOX_FULL:
         return MailboxFull(error_text)
     if error_type == REFUSED:

@@ -111,7 +111,7 @@ class Client:
             came.append(op)
         return came
 
-    async def ask(self, name: str, **fields: Any) -> Op:
+    async def ask(self, name: str, /, **fields: Any) -> Op:
         """Have something done. Returns the next op with its id."""
         self._last_id = number = self._last_id + 1
         await self.send(op=name, id=number, **fields)

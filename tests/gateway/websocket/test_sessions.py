@@ -9,8 +9,8 @@ import pytest
 from tests.gateway.support.clients import Client, SimulatedSocket
 from tests.gateway.support.simulated import at_desk
 from zmesh import HandlerFailed, RequestTimeout
-from zmesh.gateway.http.context import TOKEN_CHECK_S
 from zmesh.gateway.limits import Limits
+from zmesh.gateway.services.gateway import TOKEN_CHECK_S
 from zmesh.gateway.websocket import endpoint as websocket
 from zmesh.gateway.websocket.endpoint import AWAY_S, CHECK_S, HELLO_TIMEOUT_S, WINDOW_S
 from zmesh.gateway.websocket.flow_control import BUFFER_BYTES, STREAM_AHEAD

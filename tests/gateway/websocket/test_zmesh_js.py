@@ -318,7 +318,7 @@ async def test_an_unknown_option_is_refused_with_those_that_the_manual_lists(tmp
             number: () => mesh.request("7", "", 5000),
         };
         for (const name of ["request", "send", "publish", "put"]) calls[name] = () => mesh[name]("7", "", wrong);
-        for (const name of ["join", "watch"]) calls[name] = () => mesh[name]("k", () => {}, wrong);
+        for (const name of ["join", "watch", "serve"]) calls[name] = () => mesh[name]("k", () => {}, wrong);
         for (const name of ["get", "delete", "keys"]) calls[name] = () => mesh[name]("k", wrong);
         const told = {};
         for (const [name, call] of Object.entries(calls)) {
@@ -372,6 +372,32 @@ async def test_a_gateway_is_found_below_a_path_and_at_a_path_of_a_proxy(tmp_path
             told = await node(program.replace("PATH", json.dumps(str(LIBRARY))).replace("WHERE", where))
         await gateway.state.sessions.close()
     assert told == ["/mesh", "/mesh/", "/mesh/v1/socket", "/renamed"]
+
+
+@in_loop
+async def test_functions_that_javascript_serves_are_called_from_python(tmp_path: Path) -> None:
+    program = """
+        import { connect } from PATH;
+        const mesh = await connect(WHERE);
+        const stop = await mesh.serve("text", () => "before");
+        await stop();
+        await mesh.serve("text", ({ number }) => String(number), { arguments: { properties: { number: {} } } });
+        const result = { contentEncoding: "base64" };
+        await mesh.serve("parts", function* () { yield Buffer.from("a"); yield; }, { result });
+        const refused = await mesh.serve("bad", () => 1, { result: { type: "int" } }).catch((error) => error.name);
+        console.log(JSON.stringify([refused, (await mesh.request("7")).text]));
+        mesh.close();
+    """.replace("PATH", json.dumps(str(LIBRARY)))
+
+    async def call(_: AgentMessage) -> bytes:
+        return repr([await network.remote("text")(7), await network.remote("parts")()]).encode()
+
+    async with Mesh(tmp_path) as mesh:
+        network = await mesh.node("desk")
+        await network.register_agent(7, handler=call)
+        async with serving(network, ServerSettings()) as url:
+            printed = await node(program.replace("WHERE", json.dumps({"url": url, "token": new_token(network)})))
+    assert printed == ["UsageError", "['7', [b'a', None]]"]
 
 
 @in_loop

@@ -4,7 +4,7 @@ Each route of the API is an *operation*: a handler with the decorator ``@operati
 query parameters and response type. Both the Starlette route and the OpenAPI description are derived from that
 declaration, so they cannot disagree. Responses that last, such as watches and streams, are server-sent events.
 
-- ``context.py``: ``Gateway``, the state that the handlers of all frontends share.
+- ``context.py``: the gateway and the caller of a request.
 - ``operations.py``: the decorator, the parsing of query parameters, and the OpenAPI document.
 - ``rest.py``: the operations on nodes, messages, groups and shared state.
 - ``jobs.py``: the operations on jobs.

@@ -1,155 +1,24 @@
-"""The gateway, as the handlers of routes use it: who is calling, and which agent sends for them."""
+"""What the handlers of routes know about a request: its gateway, and who is calling."""
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-from collections import Counter
-from collections.abc import Callable
-from functools import cached_property
-from typing import Final
-
 from starlette.requests import HTTPConnection
 
-from zmesh import Agent, AgentMessage, AgentNetwork, NetworkError, UsageError
-from zmesh.base.incidents import IncidentLog
-from zmesh.base.process.tasks import Tasks
-from zmesh.gateway.limits import Limits, LoadLimiter
-from zmesh.gateway.services.authorization import AuthorizedRequest, Caller, Frontend, TokenValidator
-from zmesh.gateway.services.mesh_view import MeshSampler
-from zmesh.security import Tokens
-
-MAX_SENDER_AGENTS: Final = 1000  # callers with an agent of their own; all others share one
-TOKEN_CHECK_S: Final = 10.0  # between checks whether the tokens of agents are still valid
+from zmesh.gateway.services.authorization import AuthorizedRequest, Caller, Frontend
+from zmesh.gateway.services.gateway import Gateway
 
 
-def _refuse(_: AgentMessage) -> None:
-    raise UsageError("this agent only sends on behalf of HTTP gateway clients, and cannot receive messages")
-
-
-class Gateway:
-    """The state that all handlers of routes share: the network, the tokens, the load, and the clients' agents.
-
-    Only agents can send messages in a mesh, so the gateway registers a *sender agent* for each token that needs one.
-    Receivers see the token's name in that agent's metadata. The agent is closed once the token is no longer valid and
-    no WebSocket session uses the agent.
-    """
-
-    def __init__(self, network: AgentNetwork, limits: Limits) -> None:
-        self.network = network
-        self.tasks = Tasks(
-            IncidentLog(lambda incident: network.report_incident(incident.kind, incident.reason, incident.source))
-        )
-        self.load = LoadLimiter(limits)
-        self.sampler = MeshSampler(network)
-        self.session_counts: Counter[int] = Counter()  # the number of sessions that use an agent, by its id
-        self._senders: dict[str, tuple[Caller, Agent]] = {}  # by the names of their tokens
-        self._registering = asyncio.Lock()
-        self._callers: dict[Agent, tuple[Caller, Callable[[], None]]] = {}  # to close when the tokens end
-        self._check_timer: asyncio.TimerHandle | None = None
-        self._closing_agents: set[asyncio.Task[None]] = set()
-
-    @cached_property
-    def closing(self) -> asyncio.Future[None]:
-        """Done when streams must end."""
-        return asyncio.get_running_loop().create_future()
-
-    @cached_property
-    def _tokens(self) -> TokenValidator:
-        directory = self.network.config.home / self.network.info().mesh  # known after joining
-        return TokenValidator(self.network, Tokens(directory), self.tasks)
-
-    def close(self) -> None:
-        """End all streams and WebSockets."""
-        if not self.closing.done():
-            self.closing.set_result(None)
-
-    async def agent_of(self, caller: Caller) -> Agent:
-        """The agent that sends for a caller. Receivers see the token's name in its metadata. Raises ``NotJoined``."""
-        async with self._registering:  # simultaneous requests share the agent
-            name = caller.name if caller.name in self._senders or len(self._senders) < MAX_SENDER_AGENTS else ""
-            known = self._senders.get(name)
-            if known is not None and self.is_registered(known[1]) and (not name or known[0].has_same_token(caller)):
-                return known[1]
-            metadata = {"kind": "gateway"} | ({"token": name} if name else {})
-            agent = await self.network.register_agent(handler=_refuse, metadata=metadata)
-            self._senders[name] = caller, agent
-        if name:
-            self.close_when_token_ends(caller, agent)
-        return agent
-
-    def close_when_token_ends(self, caller: Caller, agent: Agent, on_close: Callable[[], None] = lambda: None) -> None:
-        """Close an agent once its caller's token is no longer valid and no session uses the agent."""
-        self._callers[agent] = caller, on_close
-        if self._check_timer is None:
-            self._check_later()
-
-    def _check_later(self) -> None:
-        self._check_timer = asyncio.get_running_loop().call_later(TOKEN_CHECK_S, self._begin_check)
-
-    def _begin_check(self) -> None:
-        """Schedule the next check first, so that a failure does not end the checks."""
-        self._check_timer = None
-        if not self.network.is_joined:
-            for _, on_close in self._callers.values():
-                on_close()
-            self._callers.clear()
-            self._senders.clear()
-        if self._callers:
-            self._check_later()
-            self.tasks.spawn(self._check(), "checking the tokens of agents")
-
-    async def _check(self) -> None:
-        for agent, (caller, _) in list(self._callers.items()):
-            if not self.is_registered(agent) or not (agent.agent_id in self.session_counts or caller.is_valid()):
-                closing = self.tasks.spawn(self._close(agent, *self._callers.pop(agent)))
-                self._closing_agents.add(closing)
-                closing.add_done_callback(self._closing_agents.discard)
-
-    async def _close(self, agent: Agent, caller: Caller, on_close: Callable[[], None]) -> None:
-        on_close()
-        if self._senders.get(caller.name) == (caller, agent):
-            del self._senders[caller.name]
-        with contextlib.suppress(NetworkError):  # the network was left, or the agent is already closed
-            await agent.close()
-
-    def release(self, agent: Agent) -> None:
-        """Record that a session no longer uses this agent."""
-        self.session_counts[agent.agent_id] -= 1
-        if not self.session_counts[agent.agent_id]:
-            del self.session_counts[agent.agent_id]
-
-    async def leave(self) -> None:
-        """Close the agents of all callers, because the gateway stops."""
-        if self._check_timer is not None:
-            self._check_timer.cancel()
-        if "_tokens" in vars(self):
-            self._tokens.close()
-        callers = self._callers
-        self._callers = {}
-        await asyncio.gather(*self._closing_agents, *(self._close(agent, *rest) for agent, rest in callers.items()))
-        await self.tasks.close()
-
-    def is_registered(self, agent: Agent) -> bool:
-        """Whether an agent still exists: it was not closed, and its network was not left."""
-        found = self.network.registry.agent(agent.agent_id)
-        return found is not None and found.node_id == self.network.node_id
-
-    def caller(self, token: str, frontend: Frontend = Frontend.WEBSOCKET, address: str = "") -> Caller:
-        """The owner of a token. ``address`` is where it came from, for the audit log. Raises ``Unauthenticated``."""
-        return self._tokens.caller(token, frontend, address)
-
-    def authenticate(self, connection: HTTPConnection) -> Caller:
-        """Identify the sender of a request by its header. Raises ``Unauthenticated``."""
-        kind, _, token = connection.headers.get("authorization", "").partition(" ")
-        path = connection.scope["path"].removeprefix(connection.scope.get("root_path", ""))
-        if path == "/mcp":
-            frontend = Frontend.MCP
-        elif path.startswith("/a2a/"):
-            frontend = Frontend.A2A
-        else:
-            frontend = Frontend.HTTP
-        return self.caller(token if kind.lower() == "bearer" else "", frontend, address_of(connection))
+def authenticate(connection: HTTPConnection) -> Caller:
+    """Identify the sender of a request by its header. Raises ``Unauthenticated``."""
+    kind, _, token = connection.headers.get("authorization", "").partition(" ")
+    path = connection.scope["path"].removeprefix(connection.scope.get("root_path", ""))
+    if path == "/mcp":
+        frontend = Frontend.MCP
+    elif path.startswith("/a2a/"):
+        frontend = Frontend.A2A
+    else:
+        frontend = Frontend.HTTP
+    return gateway_of(connection).caller(token if kind.lower() == "bearer" else "", frontend, address_of(connection))
 
 
 def address_of(connection: HTTPConnection) -> str:

@@ -4,8 +4,10 @@ HTTP, WebSocket, MCP, A2A and the commands of ``zmesh`` are frontends: they pars
 the result. A service wraps one part of the node's API together with the checks of the client's rights, so that no
 frontend can forget a check or reveal more than another. Nothing here depends on Starlette.
 
+- ``gateway.py``: what the requests of a frontend share: tokens, load, and the agents that send for clients.
 - ``authorization.py``: tokens, the rights of a client, and the repeated checks of a running request.
 - ``functions.py``: which functions a client sees, calls in JSON, and errors as clients get them.
+- ``external_functions.py``: the functions that clients serve.
 - ``payloads.py``: marks MessagePack arguments, so that a client gets only declared classes and fields.
 - ``jobs.py``: the jobs that a client may start, see and change.
 - ``state.py``: reading, writing and watching shared state.

@@ -140,6 +140,21 @@ export interface JoinOptions {
   queue?: string;
 }
 
+export interface ServeOptions {
+  /** The documentation that lists of functions show. */
+  description?: string;
+  /** The JSON schema of the arguments: an object with a property for each parameter. */
+  arguments?: object;
+  /** The JSON schema of the result, or of each item. */
+  result?: object;
+  /** Whether the function returns items to iterate over. The default is true for a generator function. */
+  stream?: boolean;
+  /** The names of the errors that the function throws on purpose. */
+  raises?: string[];
+  /** The maximum number of calls at a time. */
+  concurrency?: number;
+}
+
 export type Consistency = "eventual" | "causal" | "quorum" | "strong";
 
 /** What a handler returns: an answer, or a generator of items for a stream. */
@@ -185,6 +200,9 @@ export class Mesh extends EventTarget {
   request(to: string, content?: Payload, options?: RequestOptions): Promise<Answer>;
   stream(to: string, content?: Payload, options?: StreamOptions): AsyncGenerator<Content, void, undefined>;
   send(to: string, content?: Payload, options?: SendOptions): Promise<{ messageId: string }>;
+
+  /** Serve a function that any program of the mesh can call. Returns a function that stops serving it. */
+  serve<A = any>(name: string, run: (args: A, call: Message) => unknown, options?: ServeOptions): Promise<() => Promise<void>>;
 
   publish(group: string, content?: Payload, options?: { key?: string; durable?: boolean; priority?: "low" | "normal" | "high" | "critical" }): Promise<{ messageId: string }>;
   /** Returns a function that leaves the group. */

@@ -27,7 +27,7 @@ const STREAM_AHEAD = 256; // items that their reader has not used
 const STREAM_BYTES = 1024 * 1024;
 const TOKEN_REFUSED = 4401;
 const MOST_REFUSED = 3; // tokens of a function, one after the other
-const LEAVES_OPEN = new Set(["item", "progress", "change"]); // whatever else comes for a call ends it
+const LEAVES_OPEN = new Set(["item", "progress", "change", "serving"]); // whatever else comes for a call ends it
 const FOR_HANDLERS = new Set(["message", "taken", "cancel"]); // their ids are the gateway's
 const CALLER_AT_FAULT = new Set([4400, 4409]); // another attempt would end in the same way
 
@@ -47,6 +47,7 @@ const OPTIONS = {
   send: ["durable", "ttlMs", ...ROUTE_OPTIONS],
   publish: ["key", "durable", "priority"],
   join: ["last", "lastValues", "queue", "newest"],
+  serve: ["description", "arguments", "result", "stream", "raises", "concurrency"],
   presence: [],
   get: ["consistency"],
   put: ["consistency", "ttlMs", "seen"],
@@ -584,6 +585,18 @@ class Presence {
   }
 }
 
+/** Adapt a served function to a message handler. Its results are always JSON, with bytes in base64. */
+function handlerOf(run, isStream) {
+  function replacer(key, value) {
+    return this[key] instanceof Uint8Array ? toBase64(this[key]) : value;
+  }
+  const encode = (value) => JSON.stringify(value ?? null, replacer);
+  if (!isStream) return async (message) => encode(await run(message.json(), message));
+  return async function* (message) {
+    for await (const item of await run(message.json(), message)) yield encode(item);
+  };
+}
+
 /** A message that the handler works on. */
 class Work {
   #sizes = []; // of items that the requester has not used
@@ -624,6 +637,7 @@ export class Mesh extends EventTarget {
   #handler;
   #joined = new Map(); // by group or pattern: { listeners, options }
   #presences = new Set();
+  #functions = new Map(); // the handlers of served functions, by name
   #works = new Map(); // by the gateway's id
   #isOver = false;
 
@@ -724,6 +738,30 @@ export class Mesh extends EventTarget {
     const op = { op: "send", to, ...contentOf(content), ...routeOf(options), durable, ttl_ms: ttlMs };
     const done = await this.#session.call(op).ended;
     return { messageId: done.message_id };
+  }
+
+  // -- functions --
+
+  async serve(name, run, options = {}) {
+    checked("serve", options);
+    if (typeof run !== "function") throw new MeshError("UsageError", "serve takes a name, a function, and options");
+    if (this.#functions.has(name)) throw new MeshError("UsageError", `this connection already serves '${name}'`);
+    const declared = { stream: run.constructor.name.endsWith("GeneratorFunction"), ...options };
+    let onOp;
+    const serving = new Promise((resolve) => {
+      onOp = resolve;
+    });
+    const call = this.#session.call({ op: "serve", name, function: declared }, { again: true, onOp });
+    this.#functions.set(name, handlerOf(run, declared.stream));
+    const ended = call.ended.finally(() => this.#functions.delete(name));
+    await Promise.race([serving, ended]);
+    ended.catch((error) => {
+      if (error.name !== "Cancelled" && !this.#isOver) this.#tell("error", { error });
+    });
+    return async () => {
+      this.#session.cancel(call);
+      await ended.catch(() => {});
+    };
   }
 
   // -- groups --
@@ -868,7 +906,8 @@ export class Mesh extends EventTarget {
     };
     const progress = (fraction, text) => tell({ op: "progress", fraction, text });
     try {
-      const handler = op.group === undefined ? this.#handler : this.#memberOf(op.group);
+      const receiver = op.group === undefined ? this.#handler : this.#memberOf(op.group);
+      const handler = op.function === undefined ? receiver : this.#functions.get(op.function);
       if (!handler) throw new MeshError("NoHandler", "this client does not accept messages");
       const answer = await handler(new Message(op, work.abort.signal, progress));
       if (typeof answer?.next === "function") await this.#sendItems(answer, op.kind === "stream", work, tell);

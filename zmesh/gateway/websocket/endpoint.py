@@ -22,9 +22,10 @@ from starlette.types import Message, Receive, Scope, Send
 
 from zmesh import NetworkError, NotJoined, UsageError
 from zmesh.gateway.errors import Overloaded, Unauthenticated, api_name_of
-from zmesh.gateway.http.context import Gateway, address_of
+from zmesh.gateway.http.context import address_of
 from zmesh.gateway.limits import MIB
 from zmesh.gateway.services.authorization import Frontend
+from zmesh.gateway.services.gateway import Gateway
 from zmesh.gateway.websocket.flow_control import BUFFER_BYTES, PublishedOpCache
 from zmesh.gateway.websocket.messages import (
     CODECS,
@@ -45,6 +46,7 @@ logger = logging.getLogger("zmesh.gateway")
 STATIC: Final = Path(__file__).parents[1] / "static"
 WINDOW_S: Final = 300.0  # how long a session waits for its client
 AWAY_S: Final = 5.0  # after so long, the disconnected client's agent is not chosen by capability, or in a queue
+FUNCTIONS_AWAY_S: Final = 1.0  # Its functions get no calls after this time, because the client may have been killed.
 GONE: Final = (1000, 1001)  # the close codes of a program that ends, and of a page that the user leaves
 CLOSE_TIMEOUT_S: Final = 1.0  # for sending a client the reason why it is disconnected
 HELLO_TIMEOUT_S: Final = 10.0  # how long a new connection may take to send ``hello``
@@ -171,7 +173,11 @@ class SessionTable:
             self._end(entry)
         else:
             self._away[entry.name] = entry
-            entry.ending = asyncio.get_running_loop().call_later(AWAY_S, self._mark_away, entry)
+            entry.ending = asyncio.get_running_loop().call_later(FUNCTIONS_AWAY_S, self._withdraw_functions, entry)
+
+    def _withdraw_functions(self, entry: SessionEntry) -> None:
+        entry.session.withdraw_functions()
+        entry.ending = asyncio.get_running_loop().call_later(AWAY_S - FUNCTIONS_AWAY_S, self._mark_away, entry)
 
     def _mark_away(self, entry: SessionEntry) -> None:
         """Handle a client that is disconnected for longer than a short break."""

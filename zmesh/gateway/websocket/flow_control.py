@@ -16,22 +16,13 @@ from starlette.types import Send
 
 from zmesh import AgentMessage, UsageError
 from zmesh.base.process.tasks import Tasks
-from zmesh.errors import HandledElsewhere
+from zmesh.gateway.errors import GONE, ClientGone
 from zmesh.gateway.websocket.messages import Codec, Line, PublishedOp
 
 BUFFER_BYTES: Final = 1024 * 1024  # waiting for a client; above this, group messages are dropped, and others wait
 BATCH_BYTES: Final = 64 * 1024  # the ops in one WebSocket message fill about this much
 STREAM_AHEAD: Final = 256  # items of a client's stream that its reader has not used yet
 STREAM_BYTES: Final = 1024 * 1024  # the same in bytes, for any stream
-GONE: Final = "the gateway's client has disconnected"
-
-
-class ClientGone(HandledElsewhere):
-    """The client closed its connection and did not return."""
-
-
-class ClientError(HandledElsewhere):
-    """An error that a handler of the client has raised."""
 
 
 class ResumeBuffer:

@@ -18,6 +18,7 @@ from zmesh import RegistryEventKind
 from zmesh.base.model import AgentNode, Choice, ConsistencyLevel, MessagePriority, NodeInfo
 from zmesh.errors import MessageTooLarge, UsageError
 from zmesh.gateway.json_input import TOO_DEEP, decode_json
+from zmesh.gateway.services.external_functions import FunctionDeclaration
 
 VERSION: Final = 1
 MAX_PAYLOAD_BYTES: Final = 1024 * 1024
@@ -258,6 +259,14 @@ class LeaveOp(_FromClient):
     group: str
 
 
+class ServeOp(_FromClient):
+    """Serve a function until ``cancel``. Answered by ``serving``, after which calls arrive as ``message``."""
+
+    id: int
+    name: str
+    function: FunctionDeclaration = FunctionDeclaration()
+
+
 class WatchOp(_FromClient):
     """Receive the shared values whose keys begin with ``prefix``, and each change, as ``value``, until ``cancel``.
 
@@ -337,6 +346,13 @@ class MessageOp(_Op):
     key: str = ""
     timeout_s: float | None = None  # how long the requester will wait
     offset: int = 0  # of a stream: the number of items that the requester has
+    function: str = ""  # set for a call of a function that the client serves
+
+
+class ServingOp(_Op):
+    """The function of a ``serve`` op can now be called."""
+
+    id: int
 
 
 class PublishedOp(_Op):
@@ -439,6 +455,7 @@ FromClient: TypeAlias = (
     | PublishOp
     | JoinOp
     | LeaveOp
+    | ServeOp
     | WatchOp
     | PresenceOp
     | GetOp

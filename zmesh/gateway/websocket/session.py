@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any, Final, TypeAlias, cast
@@ -23,6 +23,7 @@ from zmesh import (
     ConcurrentWrites,
     ConsistencyLevel,
     DistributedState,
+    InvalidArguments,
     MessagePriority,
     MessageType,
     NetworkError,
@@ -34,9 +35,10 @@ from zmesh import (
 )
 from zmesh.base.model import destination, now_ms
 from zmesh.base.process.tasks import is_cancelled
-from zmesh.gateway.http.context import Gateway
+from zmesh.gateway.errors import GONE, ClientError, ClientGone, ExternalWorkerLost
 from zmesh.gateway.json_input import for_json, outline
 from zmesh.gateway.services.authorization import AuthorizedRequest, Caller
+from zmesh.gateway.services.external_functions import ExternalFunction
 from zmesh.gateway.services.functions import (
     capability_destination,
     name_function,
@@ -44,15 +46,13 @@ from zmesh.gateway.services.functions import (
     visible_events,
     with_suggestions,
 )
+from zmesh.gateway.services.gateway import Gateway
 from zmesh.gateway.services.payloads import for_message, for_request
 from zmesh.gateway.services.state import ClientState
 from zmesh.gateway.services.subscriptions import ClientSubscriptions, GroupPaused
 from zmesh.gateway.websocket import messages as op
 from zmesh.gateway.websocket.flow_control import (
     BUFFER_BYTES,
-    GONE,
-    ClientError,
-    ClientGone,
     ClientWork,
     PublishedOpCache,
     ResumeBuffer,
@@ -104,10 +104,11 @@ class ClientSession:
         self._is_sender_outdated = False  # it has the name of an earlier token
         self._agent: Agent | None = None  # the client's own agent, if it has one
         self._tasks: dict[int, asyncio.Task[None]] = {}  # by the client's id
-        self._watches: set[int] = set()  # those of them that only report changes
+        self._watches: set[int] = set()  # those of them that last until they are cancelled
         self._windows: dict[int, StreamWindow] = {}  # of streams to the client, by the same id
         self._works: dict[int, ClientWork] = {}  # by the gateway's id
         self._last_work = 0
+        self._functions: dict[ExternalFunction, set[int]] = {}  # each with the ids of its running calls
         self._missed: Counter[str | None] = Counter()  # by group
         self._needs_filtering = False  # whether rights have changed since the client last resumed
         self._stop_listening = caller.listen(self._rights_changed)
@@ -191,6 +192,12 @@ class ClientSession:
         if self._subscriptions is not None:
             self._subscriptions.set_away(is_away=True)
 
+    def withdraw_functions(self) -> None:
+        """Stop serving the functions of a disconnected client until it returns, and fail their running calls."""
+        for function, calls in self._functions.items():
+            function.set_away(is_away=True)
+            self._abort_calls(calls)
+
     def resume(self, received: int) -> None:
         """Continue after a reconnection. ``received`` is the number of ops that the client has.
 
@@ -203,6 +210,8 @@ class ClientSession:
         self._emit_missed()
         if self._subscriptions is not None:
             self._subscriptions.set_away(is_away=False)
+        for function in self._functions:
+            function.set_away(is_away=False)
 
     @property
     def expires_in_s(self) -> float:
@@ -214,6 +223,7 @@ class ClientSession:
         self._stop_listening()
         if self._subscriptions is not None:
             self._subscriptions.close()
+        self.withdraw_functions()
         self.buffer.close()
         for work in list(self._works.values()):
             work.end(error=ClientGone(GONE))
@@ -580,6 +590,57 @@ class ClientSession:
         except UsageError as error:
             self._emit(op.ErrorOp("UsageError", f"progress: {error}"))
 
+    # -- functions of the client ---------------------------------------------------------------------------------------
+
+    async def _serve(self, request: op.ServeOp) -> Reply:
+        calls: set[int] = set()
+        invoke = partial(self._invoke, request, calls)
+        function = ExternalFunction(
+            self.caller, request.name, request.function, invoke, self._background, self._emit_paused
+        )
+        self._functions[function] = calls
+        try:
+            self._emit(op.ServingOp(request.id))
+            return await asyncio.Future[None]()  # Only cancellation ends this op.
+        finally:
+            self._abort_calls(self._functions.pop(function))
+            await function.close()
+
+    async def _invoke(
+        self, served: op.ServeOp, calls: set[int], message: AgentMessage, arguments: bytes, on_end: Callable[[], None]
+    ) -> AsyncGenerator[bytes]:
+        self._last_work = number = self._last_work + 1
+        work = self._works[number] = ClientWork(message)
+        calls.add(number)
+        try:
+            if len(arguments) > op.MAX_PAYLOAD_BYTES:
+                raise InvalidArguments(
+                    f"{served.name}: the arguments have {len(arguments)} bytes, but the limit of a function that is "
+                    f"served over a WebSocket is {op.MAX_PAYLOAD_BYTES}: send them in parts"
+                )
+            await self.buffer.wait_for_room()
+            if not work.ended.done():
+                sender = str(message.from_agent), message.sender_node or self._network.node_id
+                kind = "stream" if served.function.stream else "request"
+                text, data = content_of(arguments)
+                left_s = message.remaining_s
+                self._emit(op.MessageOp(number, *sender, kind, text, data, timeout_s=left_s, function=served.name))
+            if not served.function.stream:
+                yield await work.ended or b""
+                return
+            async with aclosing(work.items(lambda count: self._emit(op.TakenOp(number, count)))) as items:
+                async for item in items:
+                    yield item
+        finally:
+            calls.remove(number)
+            self._finish_work(number)
+            on_end()
+
+    def _abort_calls(self, calls: set[int]) -> None:
+        for number in sorted(calls):
+            self._works[number].end(error=ExternalWorkerLost())
+            self._emit(op.CancelOp(number))
+
     # -- nodes, agents and shared state --------------------------------------------------------------------------------
 
     async def _presence(self, request: op.PresenceOp) -> Reply:
@@ -629,7 +690,7 @@ class ClientSession:
         return op.KeyListOp(request.id, await self._state.keys(request.prefix))
 
 
-_WATCHES: Final = (op.PresenceOp, op.WatchOp)
+_WATCHES: Final = (op.PresenceOp, op.WatchOp, op.ServeOp)
 _ASYNC_HANDLERS: Final[Mapping[type, Callable[[ClientSession, Any], Awaitable[Reply]]]] = {  # operations with an answer
     op.TokenOp: ClientSession._renew,
     op.RequestOp: ClientSession._request,
@@ -638,6 +699,7 @@ _ASYNC_HANDLERS: Final[Mapping[type, Callable[[ClientSession, Any], Awaitable[Re
     op.PublishOp: ClientSession._publish,
     op.JoinOp: ClientSession._join,
     op.LeaveOp: ClientSession._leave,
+    op.ServeOp: ClientSession._serve,
     op.PresenceOp: ClientSession._presence,
     op.WatchOp: ClientSession._watch,
     op.GetOp: ClientSession._get,

@@ -1,0 +1,186 @@
+"""Functions that a client of the gateway serves, in any language (docs/spec/14-functions.md is what callers see)."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+
+import msgspec
+from msgspec import Meta, Struct
+
+from zmesh.base.model import AgentMessage
+from zmesh.errors import ExpectedError, InvalidArguments, UsageError
+from zmesh.functions.catalog import DESCRIBE, DESCRIPTION_HASH_KEY, MAX_DESCRIPTION_BYTES, hash_of
+from zmesh.functions.encoding import Mismatch, as_json, is_json, write
+from zmesh.gateway.errors import ClientError, ExternalWorkerLost
+from zmesh.gateway.json_input import decode_json
+from zmesh.gateway.services.subscriptions import OFFER, ClientSubscriptions
+from zmesh.gateway.validation import SchemaValidator
+from zmesh.messaging.routes.router import CONCURRENCY_KEY
+from zmesh.messaging.rpc.slots import Slots
+from zmesh.node.network import node_of
+
+if TYPE_CHECKING:
+    from zmesh.base.process.tasks import Tasks
+    from zmesh.gateway.services.authorization import ClientRights
+    from zmesh.messaging.outbox import ReceivedMessage
+
+MAX_CONCURRENCY: Final = 1000  # The node keeps the arguments of each running call.
+
+# Sends a call's arguments to the client, and yields the result or the items. It calls its third argument once, when
+# the client no longer works on the call, to free the concurrency slot. Raises ``ClientError``, ``ExternalWorkerLost``.
+Invoke = Callable[[AgentMessage, bytes, Callable[[], None]], AsyncGenerator[bytes]]
+
+
+class FunctionDeclaration(Struct, frozen=True, forbid_unknown_fields=True):
+    """What a client declares about a function. The first five fields are those of ``FunctionInfo``."""
+
+    description: str = ""
+    stream: bool = False
+    arguments: dict[str, Any] = {}
+    result: dict[str, Any] = {}
+    raises: tuple[str, ...] = ()
+    concurrency: Annotated[int, Meta(ge=1, le=MAX_CONCURRENCY)] | None = None
+    encoding: Literal["json", "msgpack"] = "json"
+
+
+class ExternalFunction:
+    """The agent of a function whose code runs in a client of the gateway.
+
+    To callers, the agent behaves like that of a Python function: it describes itself, validates arguments and results,
+    grants concurrency slots, and answers in the encoding of the call. The client sees only valid arguments, in the one
+    encoding that it has declared. The frontend supplies ``invoke``, which carries a call to the client.
+    """
+
+    def __init__(
+        self,
+        rights: ClientRights,
+        name: str,
+        declared: FunctionDeclaration,
+        invoke: Invoke,
+        tasks: Tasks,
+        on_pause: Callable[[str], None],
+    ) -> None:
+        """Start serving. ``on_pause`` is called if a policy forbids that later. Raises ``NetworkError``."""
+        rights.decide(OFFER, name)
+        self.name = name
+        self._declared = declared
+        self._invoke = invoke
+        self._uses_json = declared.encoding == "json"
+        self._arguments = SchemaValidator({"type": "object"} | declared.arguments, f"'arguments' of {name}")
+        self._result = SchemaValidator(declared.result, f"'result' of {name}")
+        self._description = _describe(name, declared)
+        node = node_of(rights.network)
+        self._clock = node.plane.runtime.clock
+        self._max_bytes = node.config.max_message_bytes
+        self._slots = Slots(declared.concurrency or MAX_CONCURRENCY, self._clock)
+        metadata = {DESCRIPTION_HASH_KEY: hash_of(self._description), "token": rights.name}
+        if declared.concurrency:
+            metadata[CONCURRENCY_KEY] = str(declared.concurrency)
+        handlers = node.config.handler_concurrency + (declared.concurrency or 0)
+        handler: Any = self._handle
+        self._agent = node.agent_manager.register(None, [name], handler, metadata, None, 1, concurrency=handlers)
+        node.agent_manager.slot_server.add(self._agent.agent_id, self._slots)
+        self._history = node.plane.runtime.history.series(name, "calls")
+        self._offer = ClientSubscriptions(rights, self._agent, tasks, on_pause)
+
+    def set_away(self, *, is_away: bool) -> None:
+        """While its client is away, the function is not listed and gets no calls."""
+        self._offer.set_away(is_away=is_away)
+
+    async def close(self) -> None:
+        """Stop serving. The frontend must first fail the running calls."""
+        self.set_away(is_away=True)
+        self._offer.close()
+        await self._agent.close()
+
+    async def _handle(self, message: ReceivedMessage) -> bytes | AsyncGenerator[bytes] | None:
+        if message.to_agent is None:  # A broadcast is not a call.
+            return None
+        if message.payload == DESCRIBE:
+            self._slots.forgo(message)
+            return self._description
+        if message.is_stream:
+            return self._results(message)
+        results = []
+        size = 0
+        async with aclosing(self._results(message)) as items:
+            async for item in items:
+                results.append(item)
+                size += len(item)
+                if size > self._max_bytes:
+                    raise ClientError(f"the result exceeds {self._max_bytes} bytes: read it as a stream")
+        if self._declared.stream and not is_json(message.payload):
+            return write([msgspec.Raw(item) for item in results])
+        return b"".join(results)
+
+    async def _results(self, message: ReceivedMessage) -> AsyncGenerator[bytes]:
+        """Run one call. Yields its result or its items, in the encoding of the call."""
+        began = self._clock()
+        try:
+            arguments = self._checked_arguments(message)
+            await self._slots.enter(message)
+            if not self._agent.capabilities:
+                self._slots.leave()
+                raise ExternalWorkerLost
+            async with aclosing(self._invoke(message, arguments, self._slots.leave)) as results:
+                async for result in results:
+                    yield self._checked_result(result, to_json=is_json(message.payload))
+        except Exception as error:
+            name, _, text = str(error).partition(": ") if isinstance(error, ClientError) else (None, "", "")
+            if name in self._declared.raises:
+                self._history.record(began)
+                raise ExpectedError(name, text) from None
+            self._history.record_error(began)
+            if name == InvalidArguments.__name__:
+                raise InvalidArguments(f"{self.name}: {text}") from None
+            raise
+        self._history.record(began)
+
+    def _checked_arguments(self, message: ReceivedMessage) -> bytes:
+        payload = message.payload or b"{}"
+        try:
+            return _converted(payload, self._arguments, from_json=is_json(payload), to_json=self._uses_json)
+        except Mismatch as error:
+            self._slots.forgo(message)
+            where = f"argument `{error.path}`" if error.path else "the arguments are invalid"
+            raise InvalidArguments(f"{self.name}: {where}: {error.problem}") from None
+
+    def _checked_result(self, payload: bytes, *, to_json: bool) -> bytes:
+        payload = payload or write(None, self._uses_json)
+        try:
+            result = _converted(payload, self._result, from_json=self._uses_json, to_json=to_json)
+        except Mismatch as error:
+            raise ClientError(f"the result of {self.name} is invalid: {error}") from None
+        return result + b"\n" if to_json and self._declared.stream else result
+
+
+def _converted(payload: bytes, validator: SchemaValidator, *, from_json: bool, to_json: bool) -> bytes:
+    """Validate a value in its JSON form, and return it in the receiver's encoding. Raises ``Mismatch``."""
+    text = payload if from_json else as_json(payload, is_json=False)
+    try:
+        value = validator.validate(decode_json(msgspec.json.decode, text), len(text))
+    except msgspec.DecodeError as error:
+        raise Mismatch("", str(error)) from None
+    return write(value, to_json) if from_json or to_json else payload
+
+
+def _describe(name: str, declared: FunctionDeclaration) -> bytes:
+    if declared.arguments.get("type", "object") != "object":
+        raise UsageError(f"'arguments' of {name} must be the schema of an object, with a property for each parameter")
+    fields = {
+        "name": name,
+        "description": declared.description,
+        "stream": declared.stream,
+        "arguments": {"type": "object", "properties": {}} | declared.arguments,
+        "result": declared.result,
+        "raises": declared.raises,
+    }
+    try:
+        description = write(fields, as_json=True)
+    except Mismatch as error:
+        raise UsageError(f"the declaration of {name} cannot be serialized as JSON: {error}") from None
+    if len(description) > MAX_DESCRIPTION_BYTES:
+        raise UsageError(f"the declaration of {name} exceeds {MAX_DESCRIPTION_BYTES} bytes: shorten its schemas")
+    return description
