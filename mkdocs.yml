@@ -145,6 +145,7 @@ nav:
           - reference/replay.md
           - reference/workers.md
           - reference/clients.md
+          - reference/topics.md
           - Agents and messages: reference/agents.md
           - Shared state: reference/state.md
           - Coordinator: reference/coordinator.md
@@ -175,6 +176,7 @@ nav:
           - Overview: reference/api/README.md
           - reference/api/functions.md
           - reference/api/jobs.md
+          - reference/api/topics.md
           - reference/api/clients.md
           - reference/api/network.md
           - reference/api/agents.md

@@ -255,8 +255,9 @@ def _warn_of_unserved_schedules(definitions: Sequence[AgentDefinition]) -> None:
 
 def _is_marked(value: object) -> bool:
     from zmesh.functions.decorator import is_decorated  # 'zmesh-node --help' does not import the library
+    from zmesh.topics.decorator import subscriber_options_of
 
-    return is_decorated(value)
+    return is_decorated(value) or subscriber_options_of(value) is not None
 
 
 def _marked_methods(target: object) -> list[tuple[str, Any]]:

@@ -120,8 +120,13 @@ async def register(
 
 def served_names(agents: Sequence[Agent]) -> list[str]:
     """What callers can ask for: the capabilities of the agents, or their ids if they have none."""
-    names = (name for agent in agents for name in agent.capabilities or [f"agent {agent.agent_id}"])
+    names = (name for agent in agents for name in agent.capabilities or [_label(agent)])
     return list(dict.fromkeys(names))
+
+
+def _label(agent: Agent) -> str:
+    is_subscriber = agent.metadata.keys() == {"name", "topic"}
+    return "{name} (on {topic})".format_map(agent.metadata) if is_subscriber else f"agent {agent.agent_id}"
 
 
 async def _call_start(definition: AgentDefinition, start: Callable[..., object], agent: Agent) -> None:

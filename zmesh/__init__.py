@@ -36,6 +36,7 @@ else:
         "zmesh.client.blocking": "BlockingClient connect",
         "zmesh.client.blocking_jobs": "BlockingJobs",
         "zmesh.client.blocking_remotes": "BlockingJob BlockingNamedRemote BlockingRemote BlockingRemoteStream",
+        "zmesh.client.topics.blocking": "BlockingSubscription BlockingTopic",
         "zmesh.functions.callee": "CallOptions",
         "zmesh.functions.decorator": "function lifespan",
         "zmesh.functions.encoding": "pack unpack",
@@ -44,6 +45,8 @@ else:
         "zmesh.functions.signatures": "FunctionInfo",
         "zmesh.messaging.protocol.progress": "Progress",
         "zmesh.node.context": "Context StepCaller",
+        "zmesh.topics.decorator": "subscriber",
+        "zmesh.topics.topic": "Event Subscription Topic",
     }
 
     def __getattr__(name: str) -> object:

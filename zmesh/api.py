@@ -32,6 +32,7 @@ from zmesh.client.async_client import AsyncClient
 from zmesh.client.blocking import BlockingClient, connect
 from zmesh.client.blocking_jobs import BlockingJobs
 from zmesh.client.blocking_remotes import BlockingJob, BlockingNamedRemote, BlockingRemote, BlockingRemoteStream
+from zmesh.client.topics.blocking import BlockingSubscription, BlockingTopic
 from zmesh.coordinator.drain import Unfinished
 from zmesh.errors import (
     AddressInUse,
@@ -95,6 +96,8 @@ from zmesh.node.network import AgentNetwork
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.member_table import RegistryEvent, RegistryEventKind
 from zmesh.registry.registry import Registry, RegistryView
+from zmesh.topics.decorator import subscriber
+from zmesh.topics.topic import Event, Subscription, Topic
 
 if TYPE_CHECKING:
     from zmesh.coordinator.coordination import Coordination, Holder
@@ -166,6 +169,8 @@ __all__ = [
     "BlockingNamedRemote",
     "BlockingRemote",
     "BlockingRemoteStream",
+    "BlockingSubscription",
+    "BlockingTopic",
     "CallInfo",
     "CallOptions",
     "Capability",
@@ -184,6 +189,7 @@ __all__ = [
     "ElectedLeader",
     "Election",
     "Encoding",
+    "Event",
     "Explanation",
     "Fence",
     "Flag",
@@ -272,7 +278,9 @@ __all__ = [
     "StrongMember",
     "StrongStatus",
     "StrongValue",
+    "Subscription",
     "Timings",
+    "Topic",
     "Transaction",
     "Unfinished",
     "UnknownAgent",
@@ -295,6 +303,7 @@ __all__ = [
     "restore_strong_state",
     "resumable",
     "run",
+    "subscriber",
     "unpack",
     "why_in_journal",
     "without_deadline",

@@ -33,6 +33,18 @@ def name_error(name: str) -> str | None:
     return None
 
 
+def mqtt_hint(name: str) -> str | None:
+    """Explain a subscription that has the wildcards of MQTT, which are ordinary characters here; None for any other."""
+    tokens = name.replace("/", ".").split(".")
+    if "+" not in tokens and tokens[-1] != "#":
+        return None
+    pattern = ".".join({"+": ONE, "#": REST}.get(token, token) for token in tokens if token)
+    return (
+        f"{name!r} looks like an MQTT filter, but '+' and '#' are not wildcards in zmesh: subscribe to {pattern!r}, "
+        "and separate the tokens of topic names with dots"
+    )
+
+
 def matches(pattern: str, name: str) -> bool:
     """Whether ``pattern`` matches ``name``. A pattern without wildcards matches only itself."""
     wanted = pattern.split(".")

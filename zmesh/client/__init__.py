@@ -25,6 +25,8 @@ An attached blocking client imports only the modules of the first two lists, whi
 - ``async_client``: ``AsyncClient``, and its remotes.
 - ``async_channels``: the way of its requests to an attached node or to its own.
 
+``topics/`` publishes and subscribes for both clients.
+
 A client's own node:
 
 - ``own_node``: that node's settings, and its errors while it is alone.

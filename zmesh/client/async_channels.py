@@ -375,6 +375,10 @@ class Dispatcher:
             await closer.aclose()
 
     @property
+    def config(self) -> NetworkConfig:
+        return self._attaching.config
+
+    @property
     def _attaching(self) -> Attachment:
         if self._attachment is None:
             self._attachment = Attachment(self._config or NetworkConfig())

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from math import inf
-from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, overload
 
 from zmesh.base.config import NetworkConfig
 from zmesh.base.lazy import forward_reference, load
@@ -22,13 +22,17 @@ from zmesh.node.clients.messages import Op, Request, decode
 from zmesh.node.remote_factory import RemoteFactory
 
 if TYPE_CHECKING:  # they are imported when a program first uses a job
+    from zmesh.client.topics.asynchronous import AsyncClientTopics
     from zmesh.functions.jobs.handle import Job
     from zmesh.functions.jobs.service import Jobs
+    from zmesh.topics.topic import Topic
 else:
+    Topic = forward_reference("Topic")
     Jobs = forward_reference("Jobs")
 
 P = ParamSpec("P")
 R = TypeVar("R")
+T = TypeVar("T")
 
 
 @exported_from("zmesh")
@@ -46,6 +50,7 @@ class AsyncClient(RemoteFactory):
     def __init__(self, config: NetworkConfig | None = None) -> None:
         """Without ``config`` it has the settings of the ``ZMESH_*`` variables. Raises ``ConfigurationError``."""
         self._dispatcher = Dispatcher(checked_config(config, "AsyncClient"))
+        self._topics: AsyncClientTopics | None = None
 
     def _remote_for(self, function: Callable[..., Any] | str, options: CallOptions) -> BaseRemote:
         stub = Stub(Callee.of(function), options)
@@ -59,6 +64,26 @@ class AsyncClient(RemoteFactory):
             raise UsageError(f"functions() takes the name of a function, not {name!r:.100}")
         return decode(await self._dispatcher.perform(Request(Op.FUNCTIONS, name or "")), type=list[FunctionInfo])
 
+    @overload
+    def topic(self, name: str, kind: type[T]) -> Topic[T]: ...
+    @overload
+    def topic(self, name: str, kind: object = ...) -> Topic[Any]: ...
+    def topic(self, name: str, kind: object = Any) -> Topic[Any]:
+        """Return a topic to publish or subscribe to: ``await mesh.topic("sensors.hall", float).publish(21.5)``.
+
+        Args:
+            name: Tokens separated by dots. For subscribing, ``*`` matches one token, and a final ``>`` the rest.
+            kind: The type of the values, which can be any type that a function can take.
+
+        Raises:
+            UsageError: The name is invalid, or the type cannot be serialized.
+        """
+        if self._topics is None:
+            self._topics = load("zmesh.client.topics.asynchronous").AsyncClientTopics(self._dispatcher)
+        from zmesh.topics.topic import Topic
+
+        return Topic(self._topics, name, kind)
+
     @property
     def jobs(self) -> Jobs:
         """As ``AgentNetwork.jobs``."""
@@ -69,7 +94,11 @@ class AsyncClient(RemoteFactory):
 
     async def close(self) -> None:
         """Detach, or leave the mesh. Open calls are cancelled and raise ``NotJoined``, as later ones do."""
-        await self._dispatcher.close()
+        try:
+            if self._topics is not None:
+                await self._topics.close()
+        finally:
+            await self._dispatcher.close()
 
     async def __aenter__(self) -> Self:
         """A closed client can be entered again, as the lifespan of an application is in its tests."""

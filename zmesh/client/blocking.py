@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, Type
 from weakref import WeakSet
 
 from zmesh.base.config import NetworkConfig
-from zmesh.base.lazy import forward_reference, load
+from zmesh.base.lazy import forward_reference, load, load_small
 from zmesh.base.public import exported_from
 from zmesh.client.attachment import Attachment, checked_config, green_library
 from zmesh.client.blocking_jobs import BlockingJobs
@@ -26,7 +26,7 @@ from zmesh.client.blocking_remotes import (
 from zmesh.client.connection import Connection, TimeLimits
 from zmesh.client.pool import CLOSED, AttachedSession, ConnectionPool
 from zmesh.client.request_queue import NodeSession, result_of
-from zmesh.client.sender import BlockingSender, shorten
+from zmesh.client.sender import BlockingSender, run_blocking, shorten
 from zmesh.errors import NotJoined, UsageError
 from zmesh.functions.callee import CallOptions, OnProgress
 from zmesh.functions.signatures import FunctionInfo
@@ -36,8 +36,11 @@ from zmesh.node.context import Context, TakesAnything
 if TYPE_CHECKING:  # an attached client imports no node
     from zmesh.client.node_thread import NodeHandle
     from zmesh.client.portal import LoopPortal
+    from zmesh.client.topics.blocking import BlockingClientTopics, BlockingTopic
+    from zmesh.client.topics.publishing import Bursts
     from zmesh.node.network import AgentNetwork
 else:
+    BlockingTopic = forward_reference("BlockingTopic")
     AgentNetwork = forward_reference("AgentNetwork")
 
 P = ParamSpec("P")
@@ -48,6 +51,7 @@ GREEN: Final = (
     "machine, or run gunicorn with '--worker-class gthread --threads N'"
 )
 _starting = threading.RLock()  # for the node of any client
+T = TypeVar("T")
 
 
 @exported_from("zmesh")
@@ -75,6 +79,7 @@ class BlockingClient:
         self._pool = ConnectionPool()
         self._config = checked_config(config, "connect")
         self._attachment: Attachment | None = None  # from the first call on, which reads the variables
+        self._bursts: Bursts | None = None
         self._own: NodeHandle | None = None
         self._handles: WeakSet[NodeHandle] = WeakSet()  # with earlier nodes, which finish their calls
 
@@ -149,6 +154,22 @@ class BlockingClient:
             raise
         return found
 
+    @overload
+    def topic(self, name: str, kind: type[T]) -> BlockingTopic[T]: ...
+    @overload
+    def topic(self, name: str, kind: object = ...) -> BlockingTopic[Any]: ...
+    def topic(self, name: str, kind: object = Any) -> BlockingTopic[Any]:
+        """Return a topic to publish or subscribe to: ``mesh.topic("sensors.hall", float).publish(21.5)``.
+
+        Args:
+            name: Tokens separated by dots. For subscribing, ``*`` matches one token, and a final ``>`` the rest.
+            kind: The type of the values, which can be any type that a function can take.
+
+        Raises:
+            UsageError: The name is invalid, or the type cannot be serialized.
+        """
+        return self._topics().topic(name, kind)
+
     @property
     def jobs(self) -> BlockingJobs:
         """``AgentNetwork.jobs`` without ``await``."""
@@ -190,11 +211,15 @@ class BlockingClient:
 
     def close(self) -> None:
         """Detach, or leave the mesh. Open calls are cancelled and raise ``NotJoined``, as all later ones do."""
-        with _starting:
-            self._pool.close()
-            handles = list(self._handles)
-        for handle in handles:
-            handle.close()
+        try:
+            if self._bursts is not None:
+                run_blocking(self._topics().flush_all())
+        finally:
+            with _starting:
+                self._pool.close()
+                handles = list(self._handles)
+            for handle in handles:
+                handle.close()
 
     def __enter__(self) -> Self:
         return self
@@ -226,6 +251,21 @@ class BlockingClient:
         if self._attachment is None:
             self._attachment = Attachment(self._config or NetworkConfig())
         return self._attachment
+
+    def _topics(self) -> BlockingClientTopics:
+        if self._bursts is None:
+            load_small("zmesh.client.topics.blocking")
+        from zmesh.client.topics.blocking import BlockingClientTopics
+        from zmesh.client.topics.publishing import Bursts
+
+        with _starting:
+            self._bursts = self._bursts or Bursts()
+        return BlockingClientTopics(self._sender, self._bursts, self._background_limit)
+
+    def _background_limit(self) -> int:
+        """The size limit of requests that another thread sends for this one, or 0 if it would reach another node."""
+        is_tied_to_thread = self._serving_portal() is not None or _is_in_accepting_loop() or green_library()
+        return 0 if is_tied_to_thread else self._attaching.config.max_message_bytes
 
     def _limits_of(self, request: Request) -> TimeLimits:
         return TimeLimits.of(request, self._attaching.config.request_timeout_s)

@@ -25,7 +25,7 @@ _RETURNED: Final = object()
 class CallInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The call, job or step that a middleware surrounds."""
 
-    kind: Literal["call", "job", "step"]  # a stream is a call
+    kind: Literal["call", "job", "step", "event"]  # a stream is a call, and a subscriber handles an event
     function: str  # the name under which the function is served; for a step, that of its job or call
     step: str | None = None  # a step's id, or else the name of its function
     job_id: str | None = None  # None in a call and in its steps

@@ -94,6 +94,7 @@ class Signature:
         for at, each in enumerate(parameters):
             parameters[at], hints[each.name] = _without_field(each, hints[each.name])
         self.parameters = tuple(parameters)  # without the context
+        self.hints = hints
         self.names = tuple(each.name for each in parameters)
         self._by_position = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD)
         self._defaults = {each.name: each.default for each in parameters if each.default is not _EMPTY}

@@ -23,6 +23,8 @@ from typing import (
     ClassVar,
     Final,
     Self,
+    TypeVar,
+    overload,
 )
 
 from msgspec.structs import replace
@@ -72,6 +74,10 @@ from zmesh.security.ca.administration import Outcome
 from zmesh.security.ca.inventory import InventoryListing
 from zmesh.security.crypto.sealing import Unsealed, purpose_of_data
 from zmesh.security.propagation import Reach, Unreached
+from zmesh.topics.decorator import subscriber_options_of
+from zmesh.topics.local import LocalTopics
+from zmesh.topics.server import SubscriberServer
+from zmesh.topics.topic import Topic
 
 if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
     from zmesh.coordinator.coordination import Coordination
@@ -84,6 +90,7 @@ logger = logging.getLogger("zmesh")
 
 _LAST_VALUE: Final = Retention()
 MAX_INCIDENTS: Final = 1000
+T = TypeVar("T")
 
 
 @contextmanager
@@ -230,7 +237,14 @@ class AgentNetwork(RemoteFactory):
         names a parameter whose type cannot be serialized, and ``NotJoined``.
 
         ``middleware`` runs around each call, job and step, the first one outermost: see ``zmesh.middleware``.
+
+        A function with ``@zmesh.subscriber`` is subscribed to its topic instead.
         """
+        subscriber = subscriber_options_of(function)
+        if subscriber is not None:
+            server = SubscriberServer(function, name, middleware, self._node_on_loop, partial(Context, self))
+            subscriber = subscriber if concurrency is None else subscriber._replace(concurrency=concurrency)
+            return await server.start(subscriber, agent_id, health, self)
         agent = self._functions.serve(function, name, concurrency, agent_id, health, middleware)
         self._node_on_loop.policy.warn_of(agent.capabilities)
         return agent
@@ -326,6 +340,22 @@ class AgentNetwork(RemoteFactory):
     async def broadcast_message(self, payload: bytes, *, encoding: Encoding = Encoding.BYTES) -> Receipt:
         """Send to every agent of the mesh, including those of this node. The sender is agent 0."""
         return await self._node_on_loop.agent_manager.broadcast(payload, encoding)
+
+    @overload
+    def topic(self, name: str, kind: type[T]) -> Topic[T]: ...
+    @overload
+    def topic(self, name: str, kind: object = ...) -> Topic[Any]: ...
+    def topic(self, name: str, kind: object = Any) -> Topic[Any]:
+        """Return a topic to publish or subscribe to: ``await network.topic("sensors.hall", float).publish(21.5)``.
+
+        Args:
+            name: Tokens separated by dots. For subscribing, ``*`` matches one token, and a final ``>`` the rest.
+            kind: The type of the values, which can be any type that a function can take.
+
+        Raises:
+            UsageError: The name is invalid, or the type cannot be serialized.
+        """
+        return Topic(LocalTopics(self._functions), name, kind)
 
     def retain(self, group: str, retention: Retention | None = _LAST_VALUE) -> None:
         """Retain messages that this node publishes to a group, or to all groups that match a pattern, for late joiners.

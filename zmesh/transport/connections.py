@@ -32,7 +32,7 @@ from zmesh.transport.interfaces import (
     PeerAddress,
     SharedPlaneState,
     SubscriberReceiver,
-    Subscription,
+    SubscribeSocket,
 )
 from zmesh.transport.relay.thread import RelayThread
 from zmesh.transport.tls import TlsConnection, TlsListener
@@ -370,7 +370,7 @@ class NodeTransports:
         """Create the publish socket over the XPUB and the Unix socket."""
         return NodePublishSocket(XpubSocket(self._loop, self._xpub, receiver), self._subscribers, receiver)
 
-    def new_subscription(self, address: PeerAddress, received: Callable[[bytes], None]) -> Subscription:
+    def new_subscription(self, address: PeerAddress, received: Callable[[bytes], None]) -> SubscribeSocket:
         """Subscribe over a Unix socket or a SUB."""
         new_socket = partial(SubSocket, self._context, self._loop, self._keys, address, received, self._plane_state)
         if not self._uses_unix:
@@ -410,7 +410,7 @@ class NodePublishSocket:
 
 
 class ChosenSubscription:
-    """Implements ``Subscription``: over the publisher's Unix socket if it runs on this machine, else over a SUB.
+    """Implements ``SubscribeSocket``: over the publisher's Unix socket if it runs on this machine, else over a SUB.
 
     Messages published while it switches may arrive twice or not at all. They are numbered, and the subscriber has gaps
     repaired (``messaging/protocol/topics.py``).

@@ -145,7 +145,7 @@ class PublishSocket(Protocol):
         """Stop publishing."""
 
 
-class Subscription(Protocol):
+class SubscribeSocket(Protocol):
     """Receives what one peer publishes, from its creation on, and passes it to the callback given at its creation."""
 
     def subscribe(self, topic: bytes) -> None:
@@ -162,7 +162,7 @@ class Transports(Protocol):
     """Creates a node's connections, and provides its clocks.
 
     This is all that the data plane uses to reach other nodes. A ``Transport`` sends to one peer, an ``Inbound``
-    receives what peers send, a ``PublishSocket`` publishes to subscribers, and a ``Subscription`` receives what one
+    receives what peers send, a ``PublishSocket`` publishes to subscribers, and a ``SubscribeSocket`` receives what one
     peer publishes. The clocks are here so that a simulation replaces time and network together.
     """
 
@@ -187,7 +187,7 @@ class Transports(Protocol):
     def new_publish_socket(self, receiver: SubscriberReceiver) -> PublishSocket:
         """Create the node's only ``PublishSocket``."""
 
-    def new_subscription(self, address: PeerAddress, received: Callable[[bytes], None]) -> Subscription:
+    def new_subscription(self, address: PeerAddress, received: Callable[[bytes], None]) -> SubscribeSocket:
         """Connect to the peer that publishes at this address.
 
         Raises ``OSError`` if there are no free file descriptors.

@@ -83,6 +83,8 @@ class Recipients:
         # by agent id: the node of a member that the registry does not list yet, and until when to wait for that
         self._unlisted: dict[int, tuple[str, float]] = {}
         self._is_loaded = False
+        # The agents of this node that stay members of their queues after they are closed.
+        self._kept: dict[int, ReportedMember] = {}
         self._asked: dict[str, tuple[Outbox, asyncio.Event]] = {}  # by node: the link it was asked over, and its answer
         self._askers: dict[Outbox, None] = {}  # nodes that are notified of the members here
         self._outdated: dict[str, None] = {}  # those of ``_asked`` whose members were checked by an earlier policy
@@ -295,6 +297,7 @@ class Recipients:
             self._update_members(self._own_members())
 
     def _own_members(self) -> Iterator[ReportedMember]:
+        yield from self._kept.values()
         for group, agent_id in self._groups.memberships():
             if agent_id in self._agents:
                 yield ReportedMember(group, agent_id, "", self._agents[agent_id].is_lasting)
@@ -368,6 +371,12 @@ class Recipients:
 
     # -- members on other nodes ----------------------------------------------------------------------------------------
 
+    async def ask_all_nodes(self, from_agent: int, group: str) -> None:
+        """Learn of the members that other nodes keep for absent subscribers, which no node's record lists."""
+        await self._groups.readers(from_agent, group)  # This checks the policy, and waits until the mesh is known.
+        await self._load()
+        await self._wait_for_members(record.node_id for record in self._registry.records_up() if not record.client)
+
     async def _wait_for_members(self, nodes: Iterable[str]) -> None:
         """Wait until these nodes have reported which of their agents are in groups. They report changes unasked."""
         answers = [self._ask(node_id) for node_id in nodes]
@@ -435,6 +444,13 @@ class Recipients:
             async with asyncio.timeout(self._runtime.with_min_wait(GROUP_TIMEOUT_S)):
                 await asyncio.gather(*flushes, return_exceptions=True)
 
+    async def keep_membership(self, agent: LocalMember, group: str, queue: str) -> None:
+        """If the agent is lasting, let it count as absent from its queue when it is closed, and not as having left."""
+        self._kept.pop(agent.agent_id, None)
+        if agent.is_lasting:
+            self._kept[agent.agent_id] = ReportedMember(group, agent.agent_id, queue, True)
+            await self._load()
+
     def groups_of(self, agent: LocalMember) -> list[tuple[str, str]]:
         """The groups that an agent here is in, each with its queue or ""."""
         plainly = [(group, "") for group, agent_id in self._groups.memberships() if agent_id == agent.agent_id]
@@ -442,6 +458,8 @@ class Recipients:
 
     async def forget(self, agent: LocalMember, groups: Collection[tuple[str, str]]) -> None:
         """Announce that an agent here, which was closed, has left these groups."""
+        if agent.agent_id in self._kept:
+            return
         for group, queue in groups:
             await self.announce_membership(agent, group, queue, is_present=False)
 

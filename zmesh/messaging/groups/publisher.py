@@ -27,7 +27,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import ATTACHMENT_BYTES, GROUP_NAME_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES
 from zmesh.base.model import AgentMessage, Encoding, MessagePriority, MessageState, MessageType, MissedMessages
 from zmesh.base.records import MAX_QUEUES, NodeRecord
-from zmesh.base.wildcards import is_pattern, name_error
+from zmesh.base.wildcards import is_pattern, mqtt_hint, name_error
 from zmesh.errors import MessageTooLarge, NetworkError, UsageError
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
 from zmesh.messaging.groups.conflating_publisher import ConflatingPublisher
@@ -443,6 +443,11 @@ class Groups:
             if topic.matches(group):
                 self._retain(topic)
 
+    def retain_last_values(self, group: str) -> None:
+        """Retain a group's last values, whatever their size, unless the group already has a retention."""
+        if self._retentions.of(group) is None:
+            self.retain(group, Retention(limit_bytes=max(Retention().limit_bytes, self._runtime.max_message_bytes)))
+
     def _retain(self, topic: PublishedTopic) -> None:
         """Apply the retention that was declared last for the topic's name."""
         retention = self._retentions.of(topic.origin.group) if topic.origin.group is not None else None
@@ -462,6 +467,8 @@ class Groups:
         if is_conflated and queue is not None:
             raise UsageError("queue= and newest=True cannot be combined: a queue group receives every message")
         self._runtime.access.check(Act.SUBSCRIBE, checked_group(group), agent.agent_id)
+        if hint := mqtt_hint(group):
+            logger.warning("%s", hint)
         if queue is not None:
             self._join_queue(agent, group, queue, last)
             return
@@ -588,6 +595,10 @@ class Groups:
         replays.drop(replays.of(agent_id), is_closed=True)
         self._members.on_missed(agent_id, None)
         self._members.slow_consumers.forget(agent_id)
+
+    def never_stall_for(self, agent_id: int) -> None:
+        """See ``SlowConsumers.never_stall_for``."""
+        self._members.slow_consumers.never_stall_for(agent_id)
 
     def on_missed(self, agent_id: int, callback: Callable[[MissedMessages], object] | None) -> None:
         """See ``Agent.on_missed``."""

@@ -60,6 +60,7 @@ class Consumer:
     def __init__(self, agent_id: int) -> None:
         self.agent_id = agent_id
         self.credits_held: dict[GroupSource, ConsumerCredit] = {}
+        self.may_stall_publishers = True
         self.held_bytes = 0
         self.released_bytes = self.checked_bytes = 0  # in total: now, and at the last check
         self.progress_at = 0.0
@@ -143,6 +144,10 @@ class SlowConsumers:
         else:
             self._missed(agent_id, origin, first, count)
 
+    def never_stall_for(self, agent_id: int) -> None:
+        """Stop waiting for this agent when it is stuck, even if it is the only receiver."""
+        self._consumers.setdefault(agent_id, Consumer(agent_id)).may_stall_publishers = False
+
     def forget(self, agent_id: int) -> None:
         """Forget an agent that was closed."""
         consumer = self._consumers.pop(agent_id, None)
@@ -179,7 +184,8 @@ class SlowConsumers:
             "give it a handler, register it with Overflow.DROP_OLDEST, or close it"
         )
         self._runtime.incidents.begin(IncidentKind.LAGGING_AGENT, source=f"agent {consumer.agent_id}", reason=reason)
-        if any(source.serves_other_nodes or self._receivers(credit.topic) > 1 for source, credit in late):
+        delays_others = any(source.serves_other_nodes or self._receivers(credit.topic) > 1 for source, credit in late)
+        if delays_others or not consumer.may_stall_publishers:
             self._stop_waiting(consumer)
 
     def _stop_waiting(self, consumer: Consumer) -> None:

@@ -62,7 +62,7 @@ from zmesh.messaging.protocol.topics import (
     TopicSubscriber,
 )
 from zmesh.security.policy.rules import Act
-from zmesh.transport.interfaces import PeerAddress, Subscription
+from zmesh.transport.interfaces import PeerAddress, SubscribeSocket
 
 logger = logging.getLogger("zmesh.publish")
 
@@ -566,7 +566,7 @@ class PeerSubscription:
         self._links = links
         self._received = received
         self._report_later = report_later
-        self._subscription: Subscription | None = None
+        self._subscription: SubscribeSocket | None = None
         self._groups_first_until = 0.0
         self.move(address)
 

@@ -11,4 +11,5 @@ with the node's ordinary remotes and jobs. ``zmesh.client`` has the other side.
 The areas:
 
 - ``functions``: calls, streams and descriptions of functions.
+- ``topics``: publishing and subscribing.
 """

@@ -110,6 +110,8 @@ class Op(enum.StrEnum):
     # The registry, and messages to agents.
 
     # Topics.
+    TOPIC_PUBLISH = "topic.publish", OpRules("topics", Resend.IF_IDEMPOTENT)
+    TOPIC_SUBSCRIBE = "topic.subscribe", OpRules("topics", Resend.ALWAYS, window=1, waits=True)
 
     # State and locks.
 

@@ -62,6 +62,8 @@ STALLED_HEARTBEATS: Final = 3  # without room in the socket, after which a clien
 REPLY_OVERHEAD_BYTES: Final = 128  # the memory of a waiting reply, beyond its bytes
 CANCELLED_S: Final = 1.0  # for cancelled requests to end, before the node leaves without them
 STARTUP_POLL_S: Final = 0.1  # between two checks whether a starting node is ready
+# For so long, a starting node holds published events for its own subscribers. Startup code may itself be the publisher.
+SUBSCRIBERS_STARTUP_S: Final = 5.0
 _HELLOS: Final = msgspec.msgpack.Decoder(ClientHello)
 _MESSAGES: Final = msgspec.msgpack.Decoder(Request | ClientCredit | Cancel)
 
@@ -113,6 +115,7 @@ class ClientServer:
         self._has_warned = False
         self._listener = contextlib.ExitStack()
         self._grace_ends = 0.0
+        self._subscribers_due = self.runtime.clock() + self.runtime.with_min_wait(SUBSCRIBERS_STARTUP_S)
 
     async def listen(self) -> None:
         config = self.network.config.with_changes(mesh=self.network.info().mesh)  # a join string may have named it
@@ -153,6 +156,11 @@ class ClientServer:
                 raise RequestTimeout(f"{timed_out(request.function or request.op, timeout_s)}: {why}")
             with contextlib.suppress(RequestTimeout):
                 await registry.table.wait(may_start, STARTUP_POLL_S, "")
+
+    async def wait_for_subscribers(self) -> None:
+        """Wait until the node's module and workers have subscribed, or have had their time for that."""
+        while not (self.is_ready or self.is_closing) and self.runtime.clock() < self._subscribers_due:  # noqa: ASYNC110 - only at startup
+            await asyncio.sleep(STARTUP_POLL_S)
 
     def add(self, connection: ClientConnection) -> bool:
         """Returns False if the node takes no further client."""
@@ -397,6 +405,8 @@ class ClientConnection(asyncio.Protocol):
         on_progress = partial(self._report, request.id) if request.wants_progress else None
         if not self._server.is_ready and request.op.rules.needs_worker:
             await self._server.wait_for_startup(request, self._default_timeout_s)
+        if not self._server.is_ready and request.op is Op.TOPIC_PUBLISH:
+            await self._server.wait_for_subscribers()
         if request.op.rules.window:
             await self._stream(request, on_progress)
             return b""

@@ -19,9 +19,9 @@ from zmesh.functions.jobs.replay.history import (
     Action,
     Entry,
     EntryOutcome,
-    Event,
     OperationKind,
     Position,
+    ReplayEvent,
     Try,
     describe,
 )
@@ -308,7 +308,7 @@ class Driver:
         self._deliver(operation)
         await self._settle_if_concurrent()
 
-    async def _follow(self, event: Event) -> None:
+    async def _follow(self, event: ReplayEvent) -> None:
         """Replay one event. If the code does not get there, skip it or depart from the history."""
         events = self._history.events
         time_us = event.position[1]
@@ -333,7 +333,7 @@ class Driver:
             self._recorder.turn = max(self._recorder.turn, event.position[0])
             self._clock.move_to(time_us)
 
-    async def _replay_turn(self, first: Event) -> None:
+    async def _replay_turn(self, first: ReplayEvent) -> None:
         events = self._history.events
         await self._fire_timers(first.position[1])
         await self._slot.acquire()
@@ -346,13 +346,13 @@ class Driver:
                 self._deliver(operation)
         await self._settle_if_concurrent()
 
-    def _has_reached(self, event: Event) -> bool:
+    def _has_reached(self, event: ReplayEvent) -> bool:
         entry = event.entry
         if event.action is Action.AWAIT_BEGIN:
             return entry.of_try in self._begun
         return event.action is Action.DELIVER or entry.key not in self._matched
 
-    async def _reach(self, event: Event) -> bool:
+    async def _reach(self, event: ReplayEvent) -> bool:
         """Wait for the code to begin or abandon an operation. Returns False if the driver must look again first."""
         time_us = event.position[1]
         if self._has_reached(event):
@@ -372,7 +372,7 @@ class Driver:
             self._clock.move_to(time_us)
         return await self._wait_or_skip(event)
 
-    async def _wait_or_skip(self, event: Event) -> bool:
+    async def _wait_or_skip(self, event: ReplayEvent) -> bool:
         """The code has had its time to react, and has not reached an event. Returns True if the replay skips that."""
         if self._unnamed and self._tasks.is_idle and self._name_recorded(event.entry):
             return False

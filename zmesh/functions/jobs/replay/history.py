@@ -141,7 +141,7 @@ class Action(enum.IntEnum):
     WAKE = 5
 
 
-class Event(NamedTuple):
+class ReplayEvent(NamedTuple):
     position: Position
     action: Action
     entry: Entry
@@ -160,7 +160,7 @@ class ScopeHistory:
     """
 
     def __init__(self, entries: Iterable[Entry]) -> None:
-        self.events: deque[Event] = deque()
+        self.events: deque[ReplayEvent] = deque()
         self.required: dict[Try, Entry] = {}
         self.end = START  # the latest position
         self.progress = START  # when the latest step, question or spawn began that has succeeded
@@ -229,16 +229,16 @@ class ScopeHistory:
             elif entry.alias:
                 self.has_origins = False
 
-    def _expect(self, entry: Entry, rewound_to: Position, unblocked_at: Position) -> list[Event]:
+    def _expect(self, entry: Entry, rewound_to: Position, unblocked_at: Position) -> list[ReplayEvent]:
         """Note what the replay expects for an entry, and return its events."""
         cut = min(rewound_to, unblocked_at)
         if entry.outcome in (EntryOutcome.REWOUND, EntryOutcome.UNBLOCKED):
-            return [Event(entry.ended, Action.RESTART, entry)] if entry.ended < cut else []
+            return [ReplayEvent(entry.ended, Action.RESTART, entry)] if entry.ended < cut else []
         is_by_cancel = entry.outcome is EntryOutcome.ABANDONED and entry.data == BY_CANCEL
         if is_by_cancel or entry.outcome is EntryOutcome.CANCELLED:
             self.cancelled_at = min(self.cancelled_at or NEVER, entry.ended)
         if entry.outcome is EntryOutcome.CANCELLED:
-            return [Event(entry.ended, Action.CANCEL, entry)]
+            return [ReplayEvent(entry.ended, Action.CANCEL, entry)]
         if entry.outcome is EntryOutcome.RESULT and entry.of_try in self._failures:
             self._late.add(entry.of_try)
             return []
@@ -251,11 +251,11 @@ class ScopeHistory:
             return []
         if has_effects and entry.outcome is not EntryOutcome.ABANDONED and unblocked_at == NEVER:
             self.required[entry.of_try] = entry
-        events = [Event(entry.began, Action.AWAIT_BEGIN, entry)]
+        events = [ReplayEvent(entry.began, Action.AWAIT_BEGIN, entry)]
         if entry.ended < cut and entry.outcome is not EntryOutcome.OPEN:
             self._ordered.add(entry.of_try)
             is_abandoned = entry.outcome is EntryOutcome.ABANDONED
-            events.append(Event(entry.ended, Action.AWAIT_ABANDON if is_abandoned else Action.DELIVER, entry))
+            events.append(ReplayEvent(entry.ended, Action.AWAIT_ABANDON if is_abandoned else Action.DELIVER, entry))
         return events
 
     def find(self, of_try: Try) -> Entry | None:
@@ -303,7 +303,7 @@ class ScopeHistory:
             self._failures.pop(entry.of_try, None)
 
 
-def _wakeup_events(entry: Entry, actions: Sequence[Position], cut: Position) -> list[Event]:
+def _wakeup_events(entry: Entry, actions: Sequence[Position], cut: Position) -> list[ReplayEvent]:
     """``actions`` are the positions at which the code has begun or abandoned an operation.
 
     A retry forgets the wakeups on which the code had not acted before the cut, since a timeout may be its cause.
@@ -312,7 +312,7 @@ def _wakeup_events(entry: Entry, actions: Sequence[Position], cut: Position) -> 
     for group in decode_wakeups(entry.data):
         position = entry.ended[0], group.time_us
         if cut == NEVER or bisect_right(actions, position) < bisect_right(actions, cut):
-            events.append(Event(position, Action.WAKE, entry, group))
+            events.append(ReplayEvent(position, Action.WAKE, entry, group))
     return events
 
 

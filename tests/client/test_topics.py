@@ -1,0 +1,167 @@
+"""Typed topics behave alike on the blocking client, ``AsyncClient`` and ``AgentNetwork``."""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from dataclasses import dataclass
+
+import numpy as np
+import pytest
+
+import zmesh
+from tests.support.real_meshes import PATIENCE_S, config
+
+with_own_nodes = pytest.mark.parametrize(
+    "api_kind", ["blocking", "async", "network", "blocking-own-node", "async-own-node"]
+)
+attached = pytest.mark.parametrize("api_kind", ["blocking", "async"])
+
+
+@dataclass
+class Opened:
+    door: str
+
+
+@dataclass
+class Closed:
+    door: str
+
+
+def values(events, count):
+    return [events.receive(PATIENCE_S).value for _ in range(count)]
+
+
+def wait_until_unsubscribed(node):
+    def has_subscribers():
+        return any("name" in agent.metadata for agent in node.network.registry.agents())
+
+    node.until(lambda: not has_subscribers(), "the subscription's agent is closed")
+
+
+def test_values_keep_their_types(api):
+    with api.topic("doors.*", Opened | Closed).subscribe() as doors, api.topic("cam", np.ndarray).subscribe() as frames:
+        api.topic("doors.front", Opened | Closed).publish(Closed("front"), key="k")
+        api.topic("cam", np.ndarray).publish(np.ones((720, 1280, 3), np.uint8))
+        assert next(iter(doors)) == zmesh.Event("doors.front", Closed("front"), "k")
+        assert frames.receive().value.shape == (720, 1280, 3)
+    assert list(doors) == []
+    with pytest.raises(zmesh.UsageError, match="is closed"):
+        doors.receive(1)
+
+
+def test_mistakes_are_refused_at_once(api):
+    for wrong in ("front", Opened(7), Closed("front"), None, object()):
+        with pytest.raises(zmesh.UsageError, match=r"cannot publish this value to 'doors', whose type is .*Opened"):
+            api.topic("doors", Opened).publish(wrong)
+    with pytest.raises(zmesh.UsageError, match="only for subscribing"):
+        api.topic("doors.*").publish(1)
+    with pytest.raises(zmesh.UsageError, match="cannot be serialized"):
+        api.topic("doors", threading.Thread)
+    with pytest.raises(zmesh.UsageError, match="retain=True cannot be combined"):
+        api.topic("doors").publish(1, retain=True, durable=True)
+    with pytest.raises(zmesh.UsageError, match=r"MQTT.* 'a\.\*\.b\.>'"):
+        api.topic("a/+/b/#").subscribe()
+    with pytest.raises(zmesh.UsageError, match="add queue="):
+        api.topic("doors").subscribe(durable=True)
+    with pytest.raises(zmesh.UsageError, match="cannot be combined"):
+        api.topic("doors").subscribe(queue="q", newest=True)
+    with pytest.raises(zmesh.UnknownAgent):
+        api.topic("doors").publish(1, durable=True)
+
+
+def test_timeouts_and_undecodable_events_do_not_end_a_subscription(api, caplog):
+    with api.topic("level", float).subscribe() as events:
+        with pytest.raises(zmesh.RequestTimeout, match=r"'level' within 0\.01 s"):
+            events.receive(0.01)
+        for _ in range(3):
+            api.topic("level", str).publish("high")
+        api.topic("level", float).publish(2)
+        assert values(events, 1) == [2.0]
+        assert events.undecodable == 3
+    assert caplog.text.count("cannot decode an event of 'level'") == 2
+
+
+def test_retained_values_outlive_their_publisher(api, node):
+    with zmesh.connect(config(node.home, None)) as publisher:
+        for level in range(100):
+            publisher.topic("level", int).publish(level, key="ab"[level % 2], retain=True)
+    with api.topic("level", int).subscribe(last_values=True) as events:
+        assert events.receive(PATIENCE_S) == zmesh.Event("level", 98, "a", retained=True)
+        assert events.receive(PATIENCE_S) == zmesh.Event("level", 99, "b", retained=True)
+
+
+@with_own_nodes
+def test_newest_event_is_chosen_when_the_subscriber_asks(api):
+    topic = api.topic("level", int)
+    with topic.subscribe(newest=True) as newest, topic.subscribe() as every:
+        for last in (10, 20):
+            for level in range(last - 4, last + 1):
+                topic.publish(level)
+                assert values(every, 1) == [level]
+            time.sleep(0.1)  # The subscriber is busy for longer than an event counts as fresh.
+            assert values(newest, 1) == [last]
+
+
+def test_waiting_events_of_a_closed_queue_member_go_to_another(api):
+    topic = api.topic("orders", int)
+    with topic.subscribe(queue="packers") as staying:
+        with topic.subscribe(queue="packers"):
+            for order in range(6):
+                topic.publish(order)
+        assert sorted(values(staying, 6)) == list(range(6))
+
+
+@pytest.mark.parametrize("api_kind", ["blocking-own-node"])
+def test_durable_events_need_a_node_with_a_disk(api):
+    with pytest.raises(zmesh.JournalError, match="start zmesh-node"):
+        api.topic("orders").publish(1, durable=True)
+    with pytest.raises(zmesh.JournalError, match="start zmesh-node"):
+        api.topic("orders").subscribe(queue="billing", durable=True)
+
+
+def test_durable_event_is_kept_until_it_is_handled(api, node):
+    topic = api.topic("orders", int)
+    with topic.subscribe(queue="billing", durable=True):
+        pass
+    wait_until_unsubscribed(node)
+    for order in range(3):
+        topic.publish(order, durable=True)
+
+    with pytest.raises(KeyError) as failure, topic.subscribe(queue="billing", durable=True) as events:
+        raise KeyError(events.receive(PATIENCE_S), events.receive(PATIENCE_S))
+    wait_until_unsubscribed(node)
+    with topic.subscribe(queue="billing", durable=True) as events:
+        assert events.receive(PATIENCE_S) == failure.value.args[1]
+    wait_until_unsubscribed(node)
+    with topic.subscribe(queue="billing", durable=True) as events:
+        assert values(events, 1) == [2]
+
+
+@attached
+def test_subscription_resumes_after_each_restart_and_reports_the_gap(api, node):
+    topic = api.topic("level", int)
+    with topic.subscribe(last_values=True) as events:
+        for level in (1, 2):
+            node.stop_accepting()
+            node.accept()
+            topic.publish(level, retain=True)
+            assert events.receive(PATIENCE_S) == zmesh.Event("level", level, retained=True, after_gap=True)
+            topic.publish(0)
+            assert events.receive(PATIENCE_S) == zmesh.Event("level", 0)
+
+
+@pytest.mark.parametrize("api_kind", ["blocking"])
+def test_ctrl_c_interrupts_receiving(api):
+    topic = api.topic("level", int)
+    previous = signal.signal(signal.SIGUSR1, signal.default_int_handler)
+    interrupt = threading.Timer(0.1, signal.pthread_kill, (threading.get_ident(), signal.SIGUSR1))
+    with topic.subscribe(last_values=True) as events:
+        with pytest.raises(KeyboardInterrupt):  # noqa: PT012 - the signal may come at any moment
+            interrupt.start()
+            events.receive()
+        interrupt.join()
+        signal.signal(signal.SIGUSR1, previous)
+        topic.publish(1, retain=True)
+        assert values(events, 1) == [1]

@@ -1,0 +1,6 @@
+"""The clients' side of topics. ``zmesh.node.clients.topics`` carries out the requests.
+
+- ``publishing``: sends single events as requests, and bursts in batches from a thread.
+- ``blocking``: ``BlockingTopic``, ``BlockingSubscription`` and their backend.
+- ``asynchronous``: the backend of an ``AsyncClient``.
+"""

@@ -1,0 +1,46 @@
+"""``AsyncClientTopics``: the ``TopicBackend`` of an ``AsyncClient``."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+
+from zmesh.client.async_channels import AttachedChannel, Dispatcher
+from zmesh.client.blocking import BlockingClient
+from zmesh.client.sender import BlockingSender
+from zmesh.client.topics.publishing import Burst, Bursts, ClientPublisher, subscribe_request
+from zmesh.node.clients.messages import Request, decode
+from zmesh.topics.backend import EventBatch, PublishOptions, SubscribeOptions
+from zmesh.topics.reader import AsyncBatchStream
+
+
+class AsyncClientTopics(ClientPublisher):
+    """Uses the client's connection, except for bursts, whose threads share a blocking client."""
+
+    def __init__(self, dispatcher: Dispatcher) -> None:
+        super().__init__(dispatcher, Bursts())
+        self._dispatcher = dispatcher
+        self._burst_client: BlockingClient | None = None
+
+    def _start_burst(self, topic: str, options: PublishOptions) -> None:
+        if isinstance(self._dispatcher.channel, AttachedChannel):
+            config = self._dispatcher.config
+            self._burst_client = self._burst_client or BlockingClient(config)
+            self._bursts.start(topic, options, BlockingSender(self._burst_client), config.max_message_bytes)
+
+    async def _wait(self, burst: Burst) -> Exception | None:
+        return await asyncio.wrap_future(burst.done)
+
+    async def close(self) -> None:
+        """The blocking client ends when the last burst drops it."""
+        self._burst_client = None
+        await self.flush_all()
+
+    def subscribe(self, options: SubscribeOptions) -> AsyncBatchStream:
+        return AsyncBatchStream(self._batches(subscribe_request(options)))
+
+    async def _batches(self, request: Request) -> AsyncGenerator[EventBatch]:
+        async with aclosing(self._dispatcher.items(request)) as items:
+            async for item in items:
+                yield decode(item, type=EventBatch)

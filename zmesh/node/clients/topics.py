@@ -1,0 +1,27 @@
+"""``TopicOperations``: publishes and subscribes for clients. The node does not decode their values."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+
+from zmesh.functions.service import FunctionService
+from zmesh.node.clients.messages import Request, decode, encode
+from zmesh.topics.backend import PublishBatch, SubscribeOptions
+from zmesh.topics.local import LocalTopics
+
+
+class TopicOperations:
+    """The ``Area`` of ``topic.publish`` and ``topic.subscribe``."""
+
+    def __init__(self, _network: object, functions: FunctionService) -> None:
+        self._topics = LocalTopics(functions)
+
+    async def perform(self, request: Request, _on_progress: object) -> bytes:
+        await self._topics.publish_batch(decode(request.payload, type=PublishBatch))
+        return b""
+
+    async def items(self, request: Request, _on_progress: object) -> AsyncGenerator[bytes]:
+        async with aclosing(self._topics.batches(decode(request.payload, type=SubscribeOptions))) as batches:
+            async for batch in batches:
+                yield encode(batch)

@@ -1,0 +1,14 @@
+"""Typed publish/subscribe: ``mesh.topic(name, Type)`` and ``@zmesh.subscriber`` (docs/reference/topics.md).
+
+This is a thin layer on groups. A topic is a group, a subscription is an agent that has joined it, and a value is
+serialized like an argument of a function. Delivery, backpressure and the policy all come from ``zmesh.messaging``.
+
+Clients import the first three modules, so those import neither asyncio nor a node.
+
+- ``topic``: ``Topic``, ``Subscription`` and ``Event``, which serialize and check values.
+- ``backend``: what those classes need from a node, in terms of bytes.
+- ``decorator``: ``@zmesh.subscriber``.
+- ``local``: the backend on a node, which also serves the node's clients.
+- ``reader``: reads the batches of a subscription in asyncio, with a timeout.
+- ``server``: the handler of a decorated function's agent.
+"""

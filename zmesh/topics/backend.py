@@ -1,0 +1,103 @@
+"""The interface between typed topics and a node, which may be in another process (docs/spec/17-clients.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import Final, Protocol
+
+from msgspec import Struct
+
+from zmesh.base.wildcards import mqtt_hint
+from zmesh.errors import UsageError
+from zmesh.messaging.validation import checked_group, checked_queue
+
+NO_JOURNAL: Final = "durable events are stored on a node's disk, which a client lacks: start zmesh-node on this machine"
+# The topic, the payload, its encoding, the key, whether it was retained, and the id if the event is durable.
+EncodedEvent = tuple[str, bytes, int, str, bool, str]
+
+
+class PublishOptions(Struct, frozen=True, omit_defaults=True):
+    """The options of ``Topic.publish``, except the key."""
+
+    retain: bool = False
+    durable: bool = False
+    sealed: bool = False
+
+
+PLAIN: Final = PublishOptions()
+
+
+class PublishBatch(Struct):
+    """The payload of a client's request to publish. Each event is a packed value and its key."""
+
+    topic: str
+    events: list[tuple[bytes, str]]
+    options: PublishOptions
+
+
+class SubscribeOptions(Struct, frozen=True, omit_defaults=True):
+    """A topic or pattern, and the options of ``Topic.subscribe``. Raises ``UsageError`` if they are invalid."""
+
+    topic: str
+    queue: str | None = None
+    newest: bool = False
+    last_values: bool = False
+    durable: bool = False
+    program: str = ""
+    """The name under which ``zmesh topics`` shows a client's subscription."""
+
+    def __post_init__(self) -> None:
+        hint = mqtt_hint(checked_group(self.topic))
+        if hint:
+            raise UsageError(hint)
+        for name in ("newest", "last_values", "durable"):
+            if type(getattr(self, name)) is not bool:
+                raise UsageError(f"{name}={getattr(self, name)!r:.60} must be True or False")
+        if self.queue is not None:
+            checked_queue(self.queue)
+            if self.newest or self.last_values:
+                raise UsageError("queue= cannot be combined with newest or last_values: a queue gets each new event")
+        elif self.durable:
+            raise UsageError("durable=True needs a name under which the events are kept: add queue='NAME'")
+
+
+class EventBatch(Struct, omit_defaults=True):
+    """One item of a subscription's stream.
+
+    The node prepares the next batch as soon as the subscriber has taken the previous one. Where the node must know that
+    the subscriber has *finished* an event, it sends an empty batch next, which the subscriber takes only afterwards.
+    """
+
+    events: list[EncodedEvent] = []
+    is_first: bool = False
+    """The node has subscribed. A second such batch means that the client has subscribed again, on another node."""
+    missed: int = 0
+    """How many events were dropped just before this batch."""
+
+
+# So many empty batches follow a durable event. Taking the first one acknowledges the event, and the second one confirms
+# that. The third one keeps the node from handing another event to a subscriber that is only closing.
+ACKNOWLEDGEMENT_BATCHES: Final = 3
+
+
+class BatchStream(Protocol):
+    """An open subscription. It never reads ahead, because taking a batch can acknowledge an event."""
+
+    def clock(self) -> float:
+        """The monotonic time in seconds, which is virtual in a simulation."""
+
+    async def receive(self, timeout_s: float | None) -> EventBatch | None:
+        """Return None once the stream has ended. ``TimeoutError``, cancellation and Ctrl-C leave it open."""
+
+    async def aclose(self) -> None: ...
+
+
+class TopicBackend(Protocol):
+    """Publishes packed values and opens subscriptions."""
+
+    def publish(self, topic: str, payload: bytes, key: str, options: PublishOptions) -> Awaitable[object]: ...
+
+    async def flush(self, topic: str) -> None:
+        """Wait until the node has all events that were published to the topic."""
+
+    def subscribe(self, options: SubscribeOptions) -> BatchStream: ...

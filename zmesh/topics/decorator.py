@@ -1,0 +1,78 @@
+"""``@zmesh.subscriber``, which attaches a subscription to a function and changes nothing else about it."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from types import MethodType
+from typing import Any, Final, NamedTuple
+
+from zmesh.base.public import exported_from
+from zmesh.errors import UsageError
+from zmesh.functions.decorator import FunctionOptions, Marked, check_function_options
+from zmesh.topics.backend import SubscribeOptions
+
+SUBSCRIBER_ATTRIBUTE: Final = "_zmesh_subscriber"
+
+
+class SubscriberOptions(NamedTuple):
+    """The arguments of ``@zmesh.subscriber``."""
+
+    subscription: SubscribeOptions
+    concurrency: int
+
+
+@exported_from("zmesh")
+def subscriber(
+    topic: str,
+    /,
+    *,
+    queue: str | None = None,
+    newest: bool = False,
+    last_values: bool = False,
+    durable: bool = False,
+    concurrency: int = 1,
+) -> Callable[[Marked], Marked]:
+    """Declare a function or a method that is called for each event of a topic. The function is returned unchanged.
+
+        @zmesh.subscriber("sensors.*", queue="alarms")
+        def check(reading: Reading) -> None: ...
+
+    Serve it with ``zmesh-node --agent MODULE`` or ``AgentNetwork.serve``. The parameter's annotation is the type of the
+    values. With ``zmesh.Event[Reading]``, the function gets the whole event. A ``zmesh.Context`` may come first.
+    A plain ``def`` runs in a thread. An exception is logged, and a durable event is then delivered again.
+
+    Args:
+        topic: The topic's name. ``*`` matches one token between dots, and a final ``>`` matches the rest.
+        queue: The name of a queue group, whose members share the events. Without it, every worker gets every event.
+        newest: Skip to the newest event of each topic and key. Publishers never wait for this subscriber.
+        last_values: Receive the retained values first.
+        durable: Keep durable events for the ``queue`` while none of its subscribers is running.
+        concurrency: How many events one worker handles at a time. The default of 1 keeps them in order.
+
+    Raises:
+        UsageError: An option is invalid, or the name has MQTT's wildcards.
+    """
+    if callable(topic):
+        raise UsageError('@zmesh.subscriber needs the name of a topic, as in @zmesh.subscriber("sensors.*")')
+    options = SubscriberOptions(SubscribeOptions(topic, queue, newest, last_values, durable), concurrency)
+    check_function_options(FunctionOptions(concurrency=concurrency))
+
+    def mark(target: Any) -> Any:
+        inner = target.__func__ if isinstance(target, staticmethod | classmethod) else target
+        if not inspect.isfunction(inner) or inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
+            raise UsageError(f"@zmesh.subscriber decorates a 'def' or 'async def' without yield, not {inner!r:.100}")
+        if subscriber_options_of(inner) is not None:
+            raise UsageError(f"{inner.__qualname__} already subscribes: use a wildcard, or one function per topic")
+        setattr(inner, SUBSCRIBER_ATTRIBUTE, options)
+        return target
+
+    return mark
+
+
+def subscriber_options_of(value: Any) -> SubscriberOptions | None:
+    """Return None unless the value has ``@zmesh.subscriber``. This triggers no proxy, such as Flask's ``request``."""
+    if type(value) in (MethodType, staticmethod, classmethod):
+        value = value.__func__
+    options = inspect.getattr_static(value, SUBSCRIBER_ATTRIBUTE, None)
+    return options if type(options) is SubscriberOptions else None

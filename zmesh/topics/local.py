@@ -1,0 +1,177 @@
+"""``LocalTopics``: the backend of topics on a node, for its own program and for its clients."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, Awaitable
+from hashlib import blake2b
+from typing import Final, cast
+
+from zmesh.base.model import Encoding, MissedMessages
+from zmesh.errors import JournalError, NotJoined
+from zmesh.functions.node_interface import NodeParts
+from zmesh.functions.service import FunctionService
+from zmesh.messaging.agent import Agent
+from zmesh.messaging.mailboxes.mailbox import Mailbox
+from zmesh.messaging.outbox import ReceivedMessage
+from zmesh.topics.backend import (
+    ACKNOWLEDGEMENT_BATCHES,
+    NO_JOURNAL,
+    PLAIN,
+    EncodedEvent,
+    EventBatch,
+    PublishBatch,
+    PublishOptions,
+    SubscribeOptions,
+)
+from zmesh.topics.reader import AsyncBatchStream
+
+# A batch for a subscriber ends with the frame that reaches this size.
+BATCH_BYTES: Final = 256 * 1024
+# How many events may wait for one member of a queue group. A publishing node tracks only 4,096 events for all queue
+# groups together, so a higher limit would let one stalled member block other topics.
+QUEUE_LIMIT: Final = 1000
+# A durable subscription that has lost its zmesh-node retries until that node is back. This delay paces the retries.
+NO_JOURNAL_DELAY_S: Final = 0.25
+_PACKED: Final = Encoding.PACKED
+
+
+class LocalTopics:
+    """Publishes from the agent that also calls functions, and registers one agent for each subscription."""
+
+    def __init__(self, functions: FunctionService) -> None:
+        self._functions = functions
+
+    def publish(self, topic: str, payload: bytes, key: str, options: PublishOptions) -> Awaitable[object]:
+        if options is PLAIN:
+            return self._functions.caller().publish(topic, payload, key=key, encoding=_PACKED)
+        return self.publish_batch(PublishBatch(topic, [(payload, key)], options))
+
+    async def publish_batch(self, batch: PublishBatch) -> None:
+        agent = self._functions.caller()
+        node = self._functions.node()
+        manager = node.agent_manager
+        topic = batch.topic
+        durable = batch.options.durable
+        sealed = batch.options.sealed
+        if batch.options.retain:
+            manager.groups.retain_last_values(topic)
+        if durable:
+            if node.config.client:
+                raise JournalError(NO_JOURNAL)
+            await manager.recipients.ask_all_nodes(agent.agent_id, topic)
+        for payload, key in batch.events:
+            await agent.publish(topic, payload, key=key, durable=durable, sealed=sealed, encoding=_PACKED)
+
+    async def flush(self, topic: str) -> None:
+        """The node has each event when ``publish`` returns."""
+
+    def subscribe(self, options: SubscribeOptions) -> AsyncBatchStream:
+        return AsyncBatchStream(self.batches(options))
+
+    async def batches(self, options: SubscribeOptions) -> AsyncGenerator[EventBatch]:
+        """Subscribe until the generator is closed. Unread events stay in the agent's mailbox, which is bounded."""
+        node = self._functions.node()
+        if options.durable and node.config.client:
+            await asyncio.sleep(NO_JOURNAL_DELAY_S)
+            raise JournalError(NO_JOURNAL)
+        metadata = {"name": options.program} if options.program else None
+        agent = node.agent_manager.register(queue_member_id(node, options), (), None, metadata, None, 1, QUEUE_LIMIT)
+        mailbox = node.plane.mailboxes[agent.agent_id]
+        reader = MailboxReader(mailbox)
+        # An event that is sent ahead would be stale with ``newest``, and in a queue it could go to an idle member.
+        is_on_demand = options.newest or options.queue is not None
+        try:
+            agent.on_missed(reader.record_gap)
+            node.agent_manager.groups.never_stall_for(agent.agent_id)
+            await join(node, agent, options)
+            yield EventBatch(is_first=True)
+            while True:
+                if is_on_demand:
+                    yield EventBatch()
+                message = await reader.next_message()
+                if message is None:
+                    raise NotJoined(f"the subscription to {options.topic!r} has ended: its node has left the mesh")
+                yield reader.batch_from(message, is_alone=is_on_demand or message.is_durable)
+                if message.is_durable:
+                    yield EventBatch()
+                    mailbox.reply(message, b"")
+                    for _ in range(ACKNOWLEDGEMENT_BATCHES - 1):
+                        yield EventBatch()
+        finally:
+            if not mailbox.closed:
+                await agent.close()
+
+
+def queue_member_id(node: NodeParts, options: SubscribeOptions) -> int | None:
+    """An agent id that the next subscriber with this queue gets again, so that absent members do not accumulate."""
+    if options.queue is None:
+        return None
+    name = f"{node.plane.runtime.node_id}\0{options.topic}\0{options.queue}"
+    agent_id = int.from_bytes(blake2b(name.encode(), digest_size=6).digest())
+    while node.registry.home_of(agent_id) is not None:
+        agent_id += 1
+    return agent_id
+
+
+async def join(node: NodeParts, agent: Agent, options: SubscribeOptions) -> None:
+    """Subscribe an agent. Publishers keep durable events for an absent agent only if ``options`` ask for that."""
+    recipients = node.agent_manager.recipients
+    agent.is_lasting = options.durable
+    await agent.join_group(options.topic, queue=options.queue, newest=options.newest, last_values=options.last_values)
+    if options.queue is not None:
+        await recipients.keep_membership(agent, options.topic, options.queue)
+
+
+class MailboxReader:
+    """Takes the events of one subscription from its mailbox, and knows where among them the gaps are."""
+
+    def __init__(self, mailbox: Mailbox) -> None:
+        self._mailbox = mailbox
+        self._taken = 0
+        # For each gap, how many messages the mailbox had received before it, and how many are missing.
+        self._gaps: deque[tuple[int, int]] = deque()
+
+    def record_gap(self, missed: MissedMessages) -> None:
+        if missed.group is not None:
+            self._gaps.append((self._mailbox.delivered, missed.count))
+
+    async def next_message(self) -> ReceivedMessage | None:
+        """Wait for a published message. Every agent also receives broadcasts, which are dropped here."""
+        while True:
+            if not self._mailbox.backlog:
+                self._taken = self._mailbox.delivered
+            message = await self._mailbox.next_message()
+            self._taken += 1
+            if message is None or message.group is not None:
+                return cast("ReceivedMessage | None", message)
+
+    def batch_from(self, first: ReceivedMessage, *, is_alone: bool) -> EventBatch:
+        missed = 0
+        while self._gaps and self._gaps[0][0] < self._taken:
+            missed += self._gaps.popleft()[1]
+        durable_id = first.message_id if first.is_durable else ""
+        events = [(first.group or "", first.payload, int(first.encoding), first.key, first.retained, durable_id)]
+        if not is_alone:
+            self._add_waiting(events, BATCH_BYTES - len(first.payload))
+        return EventBatch(events, missed=missed)
+
+    def _add_waiting(self, events: list[EncodedEvent], room_bytes: int) -> None:
+        """Take whole frames up to the next gap, which is several times faster than reading each message."""
+        backlog = self._mailbox.backlog
+        while backlog and room_bytes > 0 and not (self._gaps and self._gaps[0][0] <= self._taken):
+            batch = backlog.first()
+            if batch.reply_to is not None:
+                return
+            count = batch.left
+            messages = list(batch.messages)
+            backlog.remove(batch)
+            backlog.return_credit(batch, count)
+            backlog.stop_counting(batch, count)
+            self._taken += count
+            room_bytes -= count * batch.credit_bytes
+            topic = messages[0].group if messages else None
+            if topic is not None:
+                is_retained = messages[0].retained
+                events += [(topic, each.payload, each.encoding, each.key, is_retained, "") for each in messages]

@@ -1,0 +1,61 @@
+"""``AsyncBatchStream``: the ``BatchStream`` of an ``AgentNetwork`` or an ``AsyncClient``."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+
+from zmesh.topics.backend import EventBatch
+
+# The generator's next batch, its error, or None at its end.
+_Outcome = EventBatch | Exception | None
+
+
+class AsyncBatchStream:
+    """Advances a generator on demand in a task of its own, so that a reader who gives up does not cancel it."""
+
+    def __init__(self, batches: AsyncGenerator[EventBatch]) -> None:
+        self._demand = asyncio.Event()
+        self._outcomes = asyncio.Queue[_Outcome]()
+        # A subscription may outlive the deadline and the trace of the handler that has opened it.
+        self._task = asyncio.create_task(_advance(batches, self._demand, self._outcomes), context=contextvars.Context())
+
+    def clock(self) -> float:
+        return self._task.get_loop().time()
+
+    async def receive(self, timeout_s: float | None) -> EventBatch | None:
+        if self._outcomes.empty():
+            if self._task.done():
+                return None
+            self._demand.set()
+        async with asyncio.timeout(timeout_s):
+            outcome = await self._outcomes.get()
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+    async def aclose(self) -> None:
+        self._outcomes.put_nowait(None)
+        self._task.cancel()
+        await asyncio.wait([self._task])
+
+    def __del__(self) -> None:
+        with suppress(RuntimeError):  # The event loop is closed.
+            self._task.get_loop().call_soon_threadsafe(self._task.cancel)
+
+
+async def _advance(
+    batches: AsyncGenerator[EventBatch], demand: asyncio.Event, outcomes: asyncio.Queue[_Outcome]
+) -> None:
+    try:
+        async with aclosing(batches):
+            async for batch in batches:
+                demand.clear()
+                outcomes.put_nowait(batch)
+                await demand.wait()
+    except Exception as error:  # noqa: BLE001 - the reader raises it
+        outcomes.put_nowait(error)
+    finally:
+        outcomes.put_nowait(None)

@@ -1,0 +1,137 @@
+"""``SubscriberServer``: the handler of the agent that calls a ``@zmesh.subscriber`` for each event."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import typing
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Any, Final
+
+from zmesh.base.model import MissedMessages
+from zmesh.errors import HandledElsewhere, UsageError
+from zmesh.functions.context import PlainCall
+from zmesh.functions.decorator import FunctionOptions, check_function_options, is_decorated, is_unbound
+from zmesh.functions.encoding import Mismatch, decode_payload, name_of, reader_of
+from zmesh.functions.middleware import CallInfo, Middleware, MiddlewareChain
+from zmesh.functions.node_interface import NodeParts
+from zmesh.functions.server import DEFAULT_THREADS, MakeContext
+from zmesh.functions.signatures import Signature
+from zmesh.functions.thread_pool import ThreadPool, raise_as_failure
+from zmesh.messaging.agent import Agent
+from zmesh.messaging.mailboxes.handlers import Handler, is_coroutine_function
+from zmesh.messaging.outbox import ReceivedMessage
+from zmesh.registry.health import HealthCheck
+from zmesh.topics.decorator import SubscriberOptions
+from zmesh.topics.local import QUEUE_LIMIT, join, queue_member_id
+from zmesh.topics.topic import Event
+
+logger = logging.getLogger("zmesh.topics")
+# How often an event that has arrived early checks whether the startup code of its object has finished.
+STARTUP_POLL_S: Final = 0.05
+
+
+class SubscriberServer:
+    """Decodes each event, and calls the function within its middleware. Raises ``UsageError`` if it cannot be served.
+
+    The agent's mailbox limits the concurrency, logs and counts exceptions, and acknowledges durable events.
+    """
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        name: str | None,
+        middleware: Iterable[Middleware],
+        node: NodeParts,
+        context: MakeContext,
+    ) -> None:
+        signature = Signature(function, name)
+        self.name = signature.name
+        if is_unbound(function):
+            raise UsageError(f"{function.__qualname__} needs an instance: write serve(instance.{function.__name__})")
+        if is_decorated(function):
+            raise UsageError(f"{self.name} has both @zmesh.function and @zmesh.subscriber: define two functions")
+        if len(signature.names) != 1:
+            raise UsageError(f"the subscriber {self.name} must take one value, after an optional zmesh.Context")
+        self._parameter = signature.names[0]
+        kind = signature.hints[self._parameter]
+        self._takes_event = (typing.get_origin(kind) or kind) is Event
+        self._reader = reader_of((*typing.get_args(kind), Any)[0] if self._takes_event else kind)
+        self._function = function
+        self._is_plain = not is_coroutine_function(function)
+        self._context = context if signature.takes_context else None
+        self._middleware = MiddlewareChain.of(middleware)
+        self._node = node
+        self._has_gap = False
+
+    async def start(
+        self, options: SubscriberOptions, agent_id: int | None, health: HealthCheck | None, network: object
+    ) -> Agent:
+        """Register the agent, and subscribe it."""
+        subscription, concurrency = options
+        check_function_options(FunctionOptions(self.name, concurrency))
+        if subscription.newest and concurrency != 1:
+            raise UsageError(f"{self.name}: newest=True delivers one event at a time, so concurrency has no effect")
+        runtime = self._node.plane.runtime
+        self._threads = ThreadPool(runtime.loop, self.name, concurrency + DEFAULT_THREADS, network, runtime.incidents)
+        runtime.on_close.append(self._threads.close)
+        self._agent = self._node.agent_manager.register(
+            queue_member_id(self._node, subscription) if agent_id is None else agent_id,
+            (),
+            typing.cast("Handler", self._handle),
+            {"name": self.name, "topic": subscription.topic},
+            health,
+            1,
+            max(QUEUE_LIMIT, concurrency),
+            concurrency=concurrency,
+        )
+        self._agent.on_missed(self._report_gap)
+        try:
+            await join(self._node, self._agent, subscription)
+        except BaseException:
+            await self._agent.close()
+            raise
+        return self._agent
+
+    def _report_gap(self, missed: MissedMessages) -> None:
+        if missed.group is not None:
+            self._has_gap = True
+            logger.warning("the subscriber %s has missed %d events of %r", self.name, missed.count, missed.group)
+
+    async def _handle(self, message: ReceivedMessage) -> None:
+        if message.group is None:
+            return
+        while self._node.agent_manager.health.is_starting(self._agent.agent_id):  # noqa: ASYNC110 - only at startup
+            await asyncio.sleep(STARTUP_POLL_S)
+        call = partial(self._function, **{self._parameter: self._argument(message, message.group)})
+        invocation = None
+        if self._context is not None:
+            invocation = PlainCall(message, self._threads, self._threads, ())
+            invocation.use_middleware(self._middleware, self.name)
+            call = partial(call, self._context(invocation))
+        try:
+            if self._middleware is not None:
+                info = CallInfo(kind="event", function=self.name, caller=message.sender_node or "")
+                await self._middleware.run(info, call, self._threads.call if self._is_plain else None)
+            else:
+                await (self._threads.call(call) if self._is_plain else call())
+        except BaseException as error:
+            if invocation is not None:
+                invocation.stop()
+            raise_as_failure(error)
+            raise
+
+    def _argument(self, message: ReceivedMessage, topic: str) -> object:
+        try:
+            value = decode_payload(message.payload, message.encoding, self._reader)
+        except Mismatch as error:
+            # The mailbox logs this class without a traceback.
+            kind = name_of(self._reader.type.annotation)
+            raise HandledElsewhere(f"cannot decode an event of {topic!r} as {kind}: {error}") from None
+        if not self._takes_event:
+            return value
+        durable_id = message.message_id if message.is_durable else ""
+        event = Event(topic, value, message.key, message.retained, durable_id, self._has_gap)
+        self._has_gap = False
+        return event

@@ -1,0 +1,335 @@
+"""``Topic``, ``Subscription`` and ``Event``. Blocking clients run the same coroutines, without an event loop."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Generator
+from contextlib import suppress
+from math import inf
+from typing import Any, Final, Generic, Self, TypeVar
+
+from msgspec import Struct
+
+from zmesh.base.model import Encoding
+from zmesh.base.public import exported_from
+from zmesh.base.wildcards import is_pattern
+from zmesh.errors import JournalError, NetworkError, RequestTimeout, UsageError
+from zmesh.functions.encoding import UNREADABLE, UNWRITABLE, Mismatch, Reader, decode_payload, name_of, reader_of
+from zmesh.functions.values import graph
+from zmesh.messaging.validation import check_seconds, checked_group, checked_group_name, checked_key
+from zmesh.topics.backend import (
+    ACKNOWLEDGEMENT_BATCHES,
+    NO_JOURNAL,
+    PLAIN,
+    BatchStream,
+    EncodedEvent,
+    PublishOptions,
+    SubscribeOptions,
+    TopicBackend,
+)
+
+T = TypeVar("T")
+# How long the end of a ``with`` block waits for the node. Without an acknowledgement, the event is delivered again.
+ACKNOWLEDGE_TIMEOUT_S: Final = 5.0
+_PACKED: Final = int(Encoding.PACKED)
+
+
+@exported_from("zmesh")
+class Event(Struct, Generic[T], frozen=True):
+    """A value that was published to a topic, as a subscriber receives it."""
+
+    topic: str
+    """The name that the value was published to. It has no wildcards."""
+    value: T
+    """The value, checked against the subscriber's type."""
+    key: str = ""
+    """The key that the value was published with, or an empty string."""
+    retained: bool = False
+    """Whether the value was published before the subscription began."""
+    durable_id: str = ""
+    """The id of a durable event, which is the same in each redelivery. It is empty for other events."""
+    after_gap: bool = False
+    """Whether events before this one may be missing, because the subscriber was too slow or its node restarted."""
+
+
+@exported_from("zmesh")
+class Topic(Generic[T]):
+    """A named stream of typed events, which ``AgentNetwork.topic`` and ``AsyncClient.topic`` return.
+
+        await mesh.topic("sensors.hall", Reading).publish(Reading(21.5))
+
+        async with mesh.topic("sensors.*", Reading).subscribe() as events:
+            async for event in events:
+                print(event.topic, event.value.celsius)
+
+    Topics need no declaration, and this object holds no resources. In the byte-level API, a topic is called a group.
+    """
+
+    def __init__(self, backend: TopicBackend, name: str, kind: object) -> None:
+        self.name = checked_group(name)
+        """The topic's name, or a pattern with wildcards."""
+        self._backend = backend
+        self._is_pattern = is_pattern(name)
+        try:
+            self._reader = reader_of(kind)
+        except Mismatch as error:
+            raise UsageError(f"topic {name!r}: the type {name_of(kind)} cannot be serialized: {error}") from None
+
+    async def publish(
+        self, value: T, *, key: str = "", retain: bool = False, durable: bool = False, sealed: bool = False
+    ) -> None:
+        """Send a value to every subscriber of the topic, and to one member of each queue group.
+
+        This waits if subscribers fall behind, or while the client's node restarts. The program may exit afterwards.
+
+        Args:
+            value: A value of the topic's type.
+            key: What the value is about. Retained values and ``newest=True`` keep the last value of each key.
+            retain: From now on, the node keeps the topic's last values for subscribers with ``last_values=True``.
+            durable: Store the event on disk before returning, and deliver it until it is handled. The limit is 1 MiB.
+            sealed: Encrypt the event end to end for the nodes that subscribe now.
+
+        Raises:
+            UsageError: The value has the wrong type, or the topic's name has a wildcard.
+            Refused: The mesh's policy does not allow publishing to the topic.
+            UnknownAgent: The event is durable, and the topic has no subscriber.
+            JournalError: The event is durable, and the machine has no ``zmesh-node`` or no disk space.
+            MessageTooLarge: The serialized value exceeds ``max_message_bytes``.
+        """
+        if self._is_pattern:
+            checked_group_name(self.name)
+        if key != "":
+            checked_key(key)
+        options = PLAIN
+        if retain or durable or sealed:
+            if retain and (durable or sealed):
+                raise UsageError("retain=True cannot be combined with durable=True or sealed=True")
+            options = PublishOptions(bool(retain), bool(durable), bool(sealed))
+        await self._backend.publish(self.name, self._pack(value), key, options)
+
+    def _pack(self, value: T) -> bytes:
+        """Serializing checks no types, so the payload is also decoded, as a subscriber would decode it."""
+        reader = self._reader
+        try:
+            payload = reader.writer.quickly(value)
+            if type(reader.quickly(payload)) is type(value):
+                return payload
+        except (*UNWRITABLE, *UNREADABLE):
+            pass
+        try:
+            payload = reader.writer.write(value)
+            _check_class(reader.type, value, reader.read(payload))
+        except Mismatch as error:
+            kind = name_of(reader.type.annotation)
+            raise UsageError(f"cannot publish this value to {self.name!r}, whose type is {kind}: {error}") from None
+        return payload
+
+    async def flush(self) -> None:
+        """Wait until the node has every event that this client has published to the topic.
+
+        A client sends a burst of events in the background. Closing the client and a normal exit both wait for that, so
+        a program needs this only before ``os._exit``, or before an action that must not overtake the events.
+
+        Raises:
+            NetworkError: Events of a burst could not be published, for example because the policy has changed.
+        """
+        await self._backend.flush(self.name)
+
+    def subscribe(
+        self, *, queue: str | None = None, newest: bool = False, last_values: bool = False, durable: bool = False
+    ) -> Subscription[T]:
+        """Receive the topic's events: ``async with topic.subscribe() as events``.
+
+        Args:
+            queue: The name of a queue group. Each event goes to only one of the subscribers with this name.
+            newest: Skip to the newest event of each topic and key. Publishers never wait for this subscriber.
+            last_values: Receive the retained values first.
+            durable: Keep durable events for the ``queue`` while none of its subscribers is running.
+
+        Returns:
+            A subscription, which begins when it is entered, awaited or first read.
+
+        Raises:
+            UsageError: The options cannot be combined, or the name has MQTT's wildcards.
+        """
+        options = SubscribeOptions(self.name, queue, newest, last_values, durable)
+        return Subscription(self._backend, options, self._reader)
+
+    def __repr__(self) -> str:
+        return f"<Topic {self.name!r} of {name_of(self._reader.type.annotation)}>"
+
+
+def _check_class(kind: graph.Type, value: object, decoded: object) -> None:
+    """Refuse an instance of an unrelated class whose fields happen to fit. As in a call, a dict is accepted."""
+    if isinstance(value, (type(decoded), dict, list, tuple)):
+        return
+    members = kind.core.leaves if isinstance(kind.core, graph.Alternatives) else [kind]
+    if any(isinstance(each.core, graph.Record) and each.is_class_of(decoded) for each in members):
+        raise Mismatch("", f"got `{type(value).__name__}`")
+
+
+@exported_from("zmesh")
+class Subscription(Generic[T]):
+    """The events of a topic, which ``Topic.subscribe`` returns. One task at a time can read it.
+
+        async with topic.subscribe() as events:
+            async for event in events:
+                ...
+
+    A durable event is acknowledged when the next event is requested, or when the block ends without an exception.
+    If the node of a client restarts, the subscription resumes, and the next event has ``after_gap`` set.
+    """
+
+    def __init__(self, backend: TopicBackend, options: SubscribeOptions, reader: Reader) -> None:
+        self.missed = 0
+        """How many events were dropped because this subscriber was too slow. Losses in a restart cannot be counted."""
+        self.undecodable = 0
+        """How many events were skipped because they did not have the topic's type."""
+        self._backend = backend
+        self._options = options
+        self._reader = reader
+        self._stream: BatchStream | None = None
+        self._events: deque[EncodedEvent] = deque()
+        self._starts = 0
+        self._has_gap = False
+        self._owes_acknowledgement = False
+        self._is_waiting = False
+        self._is_closed = False
+
+    async def receive(self, timeout_s: float | None = None) -> Event[T]:
+        """Wait for the next event. A timeout or a cancellation loses no event, and leaves the subscription open.
+
+        Args:
+            timeout_s: How long to wait, or None for no limit.
+
+        Raises:
+            RequestTimeout: No event arrived in time.
+            Refused: The mesh's policy does not allow subscribing to the topic.
+            UsageError: The subscription or its client is closed.
+        """
+        check_seconds(timeout_s=timeout_s)
+        try:
+            event = self._take() or await self._wait(timeout_s)
+        except TimeoutError:
+            raise RequestTimeout(f"no event arrived on {self._options.topic!r} within {timeout_s:g} s") from None
+        if event is None:
+            raise UsageError(f"the subscription to {self._options.topic!r} is closed: subscribe again")
+        return event
+
+    async def close(self) -> None:
+        """Unsubscribe, without acknowledging the last durable event. A loop in another task ends."""
+        self._is_closed = True
+        self._events.clear()
+        if self._stream is not None:
+            await self._stream.aclose()
+
+    async def __aenter__(self) -> Self:
+        try:
+            while not (self._starts or self._is_closed):
+                await self._fetch(inf)
+        except BaseException:
+            await self.close()
+            raise
+        return self
+
+    async def __aexit__(self, error_type: object, *_: object) -> None:
+        try:
+            if error_type is None and self._owes_acknowledgement:
+                with suppress(TimeoutError, NetworkError):
+                    for _batch in range(ACKNOWLEDGEMENT_BATCHES - 1):
+                        await self._opened().receive(ACKNOWLEDGE_TIMEOUT_S)
+        finally:
+            await self.close()
+
+    def __await__(self) -> Generator[Any, None, Self]:
+        return self.__aenter__().__await__()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Event[T]:
+        event = self._take() or await self._wait(None)
+        if event is None:
+            raise StopAsyncIteration
+        return event
+
+    def _take(self) -> Event[T] | None:
+        """Return the next event that has arrived and can be decoded."""
+        while self._events:
+            topic, payload, encoding, key, is_retained, durable_id = self._events.popleft()
+            try:
+                value = _decode(payload, encoding, self._reader)
+            except Exception as error:  # noqa: BLE001 - the validators of the user's type may raise anything
+                self.undecodable += 1
+                # Logging at powers of two keeps a wrong publisher from flooding the log.
+                if durable_id or self.undecodable.bit_count() == 1:
+                    kind = name_of(self._reader.type.annotation)
+                    self._warn(f"cannot decode an event of {topic!r} as {kind} ({self.undecodable} skipped): {error}")
+                continue
+            event = Event(topic, value, key, is_retained, durable_id, self._has_gap)
+            self._has_gap = False
+            self._owes_acknowledgement = durable_id != ""
+            return event
+        return None
+
+    async def _wait(self, timeout_s: float | None) -> Event[T] | None:
+        """Return None if the subscription is closed. Raises ``TimeoutError``."""
+        deadline = inf if timeout_s is None or self._is_closed else self._opened().clock() + timeout_s
+        while not self._is_closed:
+            await self._fetch(deadline)
+            event = self._take()
+            if event is not None:
+                return event
+        return None
+
+    def _opened(self) -> BatchStream:
+        if self._stream is None:
+            self._stream = self._backend.subscribe(self._options)
+        return self._stream
+
+    async def _fetch(self, deadline: float) -> None:
+        if self._is_waiting:
+            raise UsageError(
+                f"another task or thread is reading this subscription to {self._options.topic!r}: give each its own "
+                "subscription, with the same queue= if they share the events"
+            )
+        stream = self._opened()
+        self._owes_acknowledgement = False
+        try:
+            self._is_waiting = True
+            batch = await stream.receive(None if deadline == inf else max(0.0, deadline - stream.clock()))
+        except JournalError as error:
+            if not self._starts or str(error) != NO_JOURNAL:
+                raise
+            # The client has fallen back on a node of its own, so the subscription keeps waiting for the zmesh-node.
+            self._stream = None
+            return
+        finally:
+            self._is_waiting = False
+        if batch is None:
+            self._is_closed = True
+            return
+        self._events.extend(batch.events)
+        if batch.is_first:
+            self._starts += 1
+            if self._starts > 1:
+                self._has_gap = True
+                self._warn("has resumed after losing its node: events published meanwhile may be missing")
+        if batch.missed:
+            self.missed += batch.missed
+            self._has_gap = True
+            self._warn(f"has missed {batch.missed:,} events: read it faster, or subscribe with newest=True")
+
+    def _warn(self, text: str) -> None:
+        import logging  # Clients start faster without it.
+
+        logging.getLogger("zmesh.topics").warning("the subscription to %r %s", self._options.topic, text)
+
+
+def _decode(payload: bytes, encoding: int, reader: Reader) -> Any:
+    if encoding == _PACKED:
+        try:
+            return reader.quickly(payload)
+        except UNREADABLE:
+            pass
+    return decode_payload(payload, encoding, reader)
