@@ -40,6 +40,7 @@ else:
         "zmesh.functions.callee": "CallOptions",
         "zmesh.functions.decorator": "function lifespan",
         "zmesh.functions.encoding": "pack unpack",
+        "zmesh.functions.jobs.handle": "Job Jobs",
         "zmesh.functions.jobs.status": "JobAttempt JobCounts JobLogRecord JobSchedule JobState JobStatus JobStep",
         "zmesh.functions.middleware": "CallInfo middleware",
         "zmesh.functions.signatures": "FunctionInfo",

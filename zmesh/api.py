@@ -104,8 +104,7 @@ if TYPE_CHECKING:
     from zmesh.coordinator.keyed.client import KeyedAgents
     from zmesh.coordinator.keyed.runner import KeyedAgent
     from zmesh.coordinator.singletons import Singleton
-    from zmesh.functions.jobs.handle import Job
-    from zmesh.functions.jobs.service import Jobs
+    from zmesh.functions.jobs.handle import Job, Jobs
     from zmesh.functions.jobs.status import (
         JobAttempt,
         JobCounts,
@@ -150,7 +149,6 @@ _LATE_MODULES = (
     "zmesh.coordinator.coordination",
     "zmesh.functions.jobs.status",
     "zmesh.functions.jobs.handle",
-    "zmesh.functions.jobs.service",
 )
 
 __all__ = [

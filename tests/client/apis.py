@@ -11,6 +11,8 @@ import msgspec
 
 from tests.support.real_meshes import PATIENCE_S
 
+EVERY_KIND = ["blocking", "async", "network", "blocking-own-node", "async-own-node"]
+
 
 class Awaiting:
     """A proxy that uses its target on an event loop of another thread, and awaits whatever can be awaited.

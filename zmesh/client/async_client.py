@@ -1,37 +1,34 @@
-"""``AsyncClient``, and its remotes: those of ``AgentNetwork``, with the client's node in place of an agent."""
+"""``AsyncClient``, and the backend of its remotes."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import aclosing
 from math import inf
-from typing import TYPE_CHECKING, Any, ParamSpec, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
 from zmesh.base.config import NetworkConfig
 from zmesh.base.lazy import forward_reference, load
-from zmesh.base.model import Capability
 from zmesh.base.public import exported_from
+from zmesh.client.areas.jobs import AttachedJob, attached_jobs, spawn_job
 from zmesh.client.async_channels import AttachedChannel, Dispatcher
 from zmesh.client.attachment import checked_config
 from zmesh.client.stub import Stub
 from zmesh.errors import HandlerFailed, UsageError
-from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions
-from zmesh.functions.remote import BaseRemote, NamedRemote, Positional, Remote, RemoteStream
+from zmesh.functions.callee import Callee, CallOptions
+from zmesh.functions.exceptions import Classes
+from zmesh.functions.jobs.handle import Jobs
+from zmesh.functions.remote import BaseRemote, PackLater, remote_for
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.node.clients.messages import Op, Request, decode
 from zmesh.node.remote_factory import RemoteFactory
 
-if TYPE_CHECKING:  # they are imported when a program first uses a job
+if TYPE_CHECKING:  # These are imported on first use.
     from zmesh.client.topics.asynchronous import AsyncClientTopics
-    from zmesh.functions.jobs.handle import Job
-    from zmesh.functions.jobs.service import Jobs
     from zmesh.topics.topic import Topic
 else:
     Topic = forward_reference("Topic")
-    Jobs = forward_reference("Jobs")
 
-P = ParamSpec("P")
-R = TypeVar("R")
 T = TypeVar("T")
 
 
@@ -53,13 +50,10 @@ class AsyncClient(RemoteFactory):
         self._topics: AsyncClientTopics | None = None
 
     def _remote_for(self, function: Callable[..., Any] | str, options: CallOptions) -> BaseRemote:
-        stub = Stub(Callee.of(function), options)
-        if stub.callee.signature is None:
-            return ClientNamedRemote(self._dispatcher, stub)
-        return (ClientRemoteStream if stub.callee.is_stream else ClientRemote)(self._dispatcher, stub)
+        return remote_for(AttachedCalls(self._dispatcher, Callee.of(function), options))
 
     async def functions(self, name: str | None = None) -> list[FunctionInfo]:
-        """As ``AgentNetwork.functions``. Raises ``UnknownFunction`` if no node is found."""
+        """List the functions of the mesh, or only the one with ``name``. Raises ``UnknownFunction`` without a node."""
         if name is not None and not isinstance(name, str):
             raise UsageError(f"functions() takes the name of a function, not {name!r:.100}")
         return decode(await self._dispatcher.perform(Request(Op.FUNCTIONS, name or "")), type=list[FunctionInfo])
@@ -86,11 +80,8 @@ class AsyncClient(RemoteFactory):
 
     @property
     def jobs(self) -> Jobs:
-        """As ``AgentNetwork.jobs``."""
-        load("zmesh.client.areas.jobs")
-        from zmesh.client.areas.jobs import AsyncClientJobs
-
-        return AsyncClientJobs(self._dispatcher)
+        """The jobs of all functions, by their names."""
+        return attached_jobs(self._dispatcher)
 
     async def close(self) -> None:
         """Detach, or leave the mesh. Open calls are cancelled and raise ``NotJoined``, as later ones do."""
@@ -117,81 +108,58 @@ class AsyncClient(RemoteFactory):
         return "<AsyncClient, attached>" if isinstance(channel, AttachedChannel) else "<AsyncClient, joined>"
 
 
-class BaseClientRemote(BaseRemote):
-    """Each method of ``BaseRemote`` that needs a node becomes a request, for which the node runs that method."""
+class AttachedCalls:
+    """The ``CallBackend`` of a client. Each method sends a request, for which the node uses ``LocalCalls``."""
 
-    def __init__(self, dispatcher: Dispatcher, stub: Stub) -> None:
-        self.name = stub.name
-        self._callee = stub.callee
-        self._signature = stub.callee.signature
-        self._read = stub.read
-        self._to = stub.options.to or Capability(stub.name)
-        self._ahead = stub.options.ahead or MAP_AHEAD
+    def __init__(self, dispatcher: Dispatcher, callee: Callee, options: CallOptions) -> None:
         self._dispatcher = dispatcher
-        self._stub = stub
+        self._stub = Stub(callee, options)
         self._info: FunctionInfo | None = None
+        self.callee = self._stub.callee
+        self.options = self._stub.given
 
-    async def _ask(self, op: Op, args: Positional, kwargs: dict[str, Any]) -> bytes:
+    async def _ask(self, op: Op, payload: bytes, read: Callable[[bytes], Any]) -> Any:
         stub = self._stub
-        request = stub.request(op, await self._pack(args, kwargs))
         try:
-            return await self._dispatcher.perform(request, stub.on_progress)
+            reply = await self._dispatcher.perform(stub.request(op, payload), stub.on_progress)
         except HandlerFailed as failure:
             raise stub.own_error(failure) from None
+        return read(reply)
 
-    def _outage_limit_s(self, elapsed_s: float) -> float:
+    def outage_limit_s(self, elapsed_s: float) -> float:
         options = self._stub.options
         return min(options.timeout_s or inf, options.idle_timeout_s or inf) - elapsed_s
 
-    async def _names(self) -> list[str]:
+    async def parameters(self) -> list[str]:
         return decode(await self._dispatcher.perform(self._stub.request(Op.PARAMETERS)), type=list[str])
 
-    async def _description(self) -> FunctionInfo | None:
+    async def description(self) -> FunctionInfo | None:
         if self._info is None:
             found = await self._dispatcher.perform(self._stub.request(Op.FUNCTIONS))
             self._info = next(iter(decode(found, type=list[FunctionInfo])), None)
         return self._info
 
-    async def _answer(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
-        return self._read(await self._ask(Op.CALL, args, kwargs))
+    def call(self, payload: bytes) -> Coroutine[Any, Any, Any]:
+        return self._ask(Op.CALL, payload, self._stub.read)
 
-    async def _collect(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> Any:
-        return self._stub.read_mapped(await self._ask(Op.MAP, args, kwargs))
+    def call_in_map(self, payload: bytes) -> Coroutine[Any, Any, Any]:
+        return self._ask(Op.MAP, payload, self._stub.read_mapped)
 
-    async def _all(self, args: Positional, kwargs: dict[str, Any]) -> dict[str, Any]:
-        return self._stub.read_all(await self._ask(Op.ALL, args, kwargs))
+    def call_all(self, payload: bytes) -> Coroutine[Any, Any, Any]:
+        return self._ask(Op.ALL, payload, self._stub.read_all)
 
-    async def _items(self, to: int | Capability, args: Positional, kwargs: dict[str, Any]) -> AsyncGenerator[Any]:
+    async def stream(self, payload: bytes | PackLater) -> AsyncGenerator[Any]:
         stub = self._stub
-        request = stub.request(Op.STREAM, await self._pack(args, kwargs))
+        request = stub.request(Op.STREAM, payload if isinstance(payload, bytes) else await payload())
         try:
             async with aclosing(self._dispatcher.items(request, stub.on_progress)) as items:
                 async for item in items:
-                    yield self._read(item)
+                    yield stub.read(item)
         except HandlerFailed as failure:
             raise stub.own_error(failure) from None
 
-    async def _spawn(self, job_id: str | None, args: Positional, kwargs: dict[str, Any]) -> Job[Any]:
-        load("zmesh.client.areas.jobs")
-        from zmesh.client.areas.jobs import spawn_job
+    async def spawn(self, job_id: str | None, payload: bytes, _as_step: object) -> tuple[str, bool]:
+        return await spawn_job(self._dispatcher, self._stub.spawn_request(job_id, payload))
 
-        request = self._stub.spawn_request(job_id, await self._pack(args, kwargs))
-        return await spawn_job(self._dispatcher, self._stub, request)
-
-    def _job_handle(self, job_id: str, *, is_new: bool = False) -> Job[Any]:
-        load("zmesh.client.areas.jobs")
-        from zmesh.client.areas.jobs import AsyncClientJob
-
-        return AsyncClientJob(self._dispatcher, self._stub, job_id, is_new=is_new)
-
-
-class ClientRemote(BaseClientRemote, Remote[P, R]):
-    """A ``Remote`` of an ``AsyncClient``."""
-
-
-class ClientRemoteStream(BaseClientRemote, RemoteStream[P, R]):
-    """A ``RemoteStream`` of an ``AsyncClient``."""
-
-
-class ClientNamedRemote(BaseClientRemote, NamedRemote):
-    """A ``NamedRemote`` of an ``AsyncClient``."""
+    def job(self, function: str, job_id: str, raises: Classes) -> AttachedJob:
+        return AttachedJob(self._dispatcher, function, job_id, raises)

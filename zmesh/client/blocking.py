@@ -16,13 +16,7 @@ from zmesh.base.config import NetworkConfig
 from zmesh.base.lazy import forward_reference, load, load_small
 from zmesh.base.public import exported_from
 from zmesh.client.attachment import Attachment, checked_config, green_library
-from zmesh.client.blocking_jobs import BlockingJobs
-from zmesh.client.blocking_remotes import (
-    BlockingNamedRemote,
-    BlockingRemote,
-    BlockingRemoteStream,
-    blocking_remote_for,
-)
+from zmesh.client.blocking_remotes import BlockingNamedRemote, BlockingRemote, BlockingRemoteStream, blocking_remote_for
 from zmesh.client.connection import Connection, TimeLimits
 from zmesh.client.pool import CLOSED, AttachedSession, ConnectionPool
 from zmesh.client.request_queue import NodeSession, result_of
@@ -34,6 +28,7 @@ from zmesh.node.clients.messages import Op, Request, decode
 from zmesh.node.context import Context, TakesAnything
 
 if TYPE_CHECKING:  # an attached client imports no node
+    from zmesh.client.blocking_jobs import BlockingJobs
     from zmesh.client.node_thread import NodeHandle
     from zmesh.client.portal import LoopPortal
     from zmesh.client.topics.blocking import BlockingClientTopics, BlockingTopic
@@ -42,6 +37,7 @@ if TYPE_CHECKING:  # an attached client imports no node
 else:
     BlockingTopic = forward_reference("BlockingTopic")
     AgentNetwork = forward_reference("AgentNetwork")
+    BlockingJobs = forward_reference("BlockingJobs")
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -133,7 +129,10 @@ class BlockingClient:
     @overload
     def remote(self, function: Callable[P, R], /, **options: Unpack[CallOptions]) -> BlockingRemote[P, R]: ...
     def remote(self, function: Callable[..., Any] | str, /, **options: Unpack[CallOptions]) -> object:
-        """``AgentNetwork.remote`` without ``await``. It does not join, so it can stand at the top of a module.
+        """A function of the mesh, to call like the function itself: ``mesh.remote(summarize)(text)``.
+
+        With a name in place of ``function``, results are plain values. ``CallOptions`` lists the options. Nothing is
+        sent before the first call, so a remote can be created at the top of a module.
 
         ``on_progress`` is called in the thread that waits for the call. Raises ``UsageError``.
         """
@@ -144,7 +143,7 @@ class BlockingClient:
             raise
 
     def functions(self, name: str | None = None) -> list[FunctionInfo]:
-        """``AgentNetwork.functions``. Raises ``UnknownFunction`` if no node is found."""
+        """List the functions of the mesh, or only the one with ``name``. Raises ``UnknownFunction`` without a node."""
         try:
             if name is not None and not isinstance(name, str):
                 raise UsageError(f"functions() takes the name of a function, not {name!r:.100}")
@@ -172,7 +171,10 @@ class BlockingClient:
 
     @property
     def jobs(self) -> BlockingJobs:
-        """``AgentNetwork.jobs`` without ``await``."""
+        """The jobs of all functions, by their names."""
+        load_small("zmesh.client.blocking_jobs")
+        from zmesh.client.blocking_jobs import BlockingJobs
+
         return BlockingJobs(self)
 
     @overload

@@ -5,35 +5,32 @@ from __future__ import annotations
 import builtins
 from collections.abc import Mapping
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import Any
 
 from zmesh.base.model import MessagePriority
 from zmesh.base.public import exported_from
+from zmesh.client.areas.jobs import attached_jobs
 from zmesh.client.blocking_remotes import BlockingJob, blocking_remote_for
-from zmesh.client.request_queue import SessionSource, result_of
-from zmesh.client.sender import shorten
-from zmesh.client.stub import bulk_count, encoded_spawn_request
-from zmesh.functions.decorator import check_durable_name
-from zmesh.functions.jobs.queries.filters import JobFilter
-from zmesh.functions.jobs.status import JobCounts, JobSchedule, JobState, JobStatus, checked_id
-from zmesh.node.clients.messages import Op, Request, decode
-
-T = TypeVar("T")
+from zmesh.client.request_queue import SessionSource
+from zmesh.client.sender import BlockingSender, run_blocking
+from zmesh.functions.jobs.handle import Job
+from zmesh.functions.jobs.status import JobCounts, JobSchedule, JobState, JobStatus
 
 
 @exported_from("zmesh")
 class BlockingJobs:
-    """``BlockingClient.jobs``: ``Jobs`` without ``await``. Any thread may use it."""
+    """``mesh.jobs``: access to jobs by function name, for programs that do not import the functions.
+
+    Methods raise ``MinorityPartition`` while the Raft store is unavailable. They raise ``Refused`` if the access policy
+    lets this node neither call nor serve the function. Any thread may use this object.
+    """
 
     def __init__(self, client: SessionSource) -> None:
         self._client = client
+        self._jobs = attached_jobs(BlockingSender(client))
 
-    def _ask(self, request: Request, reply_type: type[T]) -> T:
-        try:
-            return decode(result_of(self._client, request), type=reply_type)
-        except BaseException as error:
-            shorten(error)
-            raise
+    def _blocking(self, job: Job[Any]) -> BlockingJob[Any]:
+        return BlockingJob(blocking_remote_for(self._client, job.function, {}), job.id, job.is_new)
 
     def spawn(
         self,
@@ -48,19 +45,45 @@ class BlockingJobs:
         start_at: datetime | None = None,
         time_limit_s: float | None = None,
     ) -> BlockingJob[Any]:
-        """As ``Jobs.spawn``."""
-        options = {"priority": priority, "delay_s": delay_s, "start_at": start_at, "time_limit_s": time_limit_s}
-        request = encoded_spawn_request(function, arguments, job_id, owner, tags, options)
-        job_id, is_new = self._ask(request, tuple[str, bool])
-        return BlockingJob(blocking_remote_for(self._client, function, {}), job_id, is_new)
+        """Start a job with encoded arguments, and return its handle once the job is stored.
+
+        Args:
+            function: The name of a durable function.
+            arguments: A JSON object or a MessagePack map.
+            job_id: An id of your own. If a job with this id exists, that job is returned.
+            owner: Whom the job is for. An owner may fill only as much of the backlog as stays free.
+            tags: Labels that are stored in the job's status.
+            priority: Jobs with a higher priority start first.
+            delay_s: Start the job no earlier than this many seconds from now.
+            start_at: Start the job no earlier than this time, which must have a time zone.
+            time_limit_s: Fail an attempt after this many seconds.
+        """
+        spawning = self._jobs.spawn(
+            function,
+            arguments,
+            job_id=job_id,
+            owner=owner,
+            tags=tags,
+            priority=priority,
+            delay_s=delay_s,
+            start_at=start_at,
+            time_limit_s=time_limit_s,
+        )
+        return self._blocking(run_blocking(spawning))
 
     def get(self, function: str, job_id: str) -> BlockingJob[Any]:
-        """As ``Jobs.get``."""
-        return BlockingJob(blocking_remote_for(self._client, check_durable_name(function), {}), checked_id(job_id))
+        """Return a handle to a job, without checking that the job exists. Its result is decoded as a plain value.
+
+        Raises ``UsageError``.
+        """
+        return self._blocking(self._jobs.get(function, job_id))
 
     def find(self, job_id: str) -> BlockingJob[Any]:
-        """As ``Jobs.find``."""
-        return self.get(self._ask(Request(Op.JOBS_FIND, job_id=checked_id(job_id)), str), job_id)
+        """The job with this id, of any function. Raises ``UnknownJob``, and ``UsageError`` if there are several.
+
+        An id that ``spawn`` has generated stands for that job, and is found with one read.
+        """
+        return self._blocking(run_blocking(self._jobs.find(job_id)))
 
     def list(
         self,
@@ -74,9 +97,25 @@ class BlockingJobs:
         limit: int = 100,
         before: str = "",
     ) -> builtins.list[JobStatus]:
-        """As ``Jobs.list``."""
-        query = JobFilter(function, state, owner, since, until, id_prefix).as_arguments(limit=limit, before=before)
-        return self._ask(Request(Op.JOBS_LIST, arguments=query), list[JobStatus])
+        """List jobs, newest first. For the next page, pass the last job's ``cursor`` as ``before``.
+
+        ``since`` (inclusive) and ``until`` (exclusive) refer to the time when a job was spawned, and need a time zone.
+
+        After this call, the node caches the statuses of these functions' jobs, and keeps the cache up to date until it
+        has been unused for a few minutes.
+        """
+        return run_blocking(
+            self._jobs.list(
+                function,
+                state=state,
+                owner=owner,
+                since=since,
+                until=until,
+                id_prefix=id_prefix,
+                limit=limit,
+                before=before,
+            )
+        )
 
     def retry_all(
         self,
@@ -88,9 +127,15 @@ class BlockingJobs:
         until: datetime | None = None,
         dry_run: bool = False,
     ) -> int:
-        """As ``Jobs.retry_all``."""
-        query = JobFilter(function, state, owner, since, until).as_arguments(dry_run=bool(dry_run), warn=True)
-        return bulk_count(self._ask(Request(Op.JOBS_RETRY_ALL, arguments=query), object))
+        """Retry the failed jobs that match the filters of ``list``, and return their number.
+
+        Pass a ``state`` to retry cancelled or blocked jobs instead. With ``dry_run``, the jobs are only counted. Raises
+        ``UsageError`` without any of ``function``, ``state``, ``since`` and ``until``. After an error such as
+        ``BacklogFull``, the jobs that were already retried stay queued. An unknown function logs a warning.
+        """
+        return run_blocking(
+            self._jobs.retry_all(function, state=state, owner=owner, since=since, until=until, dry_run=dry_run)
+        )
 
     def cancel_all(
         self,
@@ -102,14 +147,18 @@ class BlockingJobs:
         until: datetime | None = None,
         dry_run: bool = False,
     ) -> int:
-        """As ``Jobs.cancel_all``."""
-        query = JobFilter(function, state, owner, since, until).as_arguments(dry_run=bool(dry_run), warn=True)
-        return bulk_count(self._ask(Request(Op.JOBS_CANCEL_ALL, arguments=query), object))
+        """Cancel the unfinished jobs that match the filters of ``list``, and return their number.
+
+        Children must match on their own. ``dry_run`` and the errors are those of ``retry_all``.
+        """
+        return run_blocking(
+            self._jobs.cancel_all(function, state=state, owner=owner, since=since, until=until, dry_run=dry_run)
+        )
 
     def counts(self) -> builtins.list[JobCounts]:
-        """As ``Jobs.counts``."""
-        return self._ask(Request(Op.JOBS_COUNTS), list[JobCounts])
+        """Count the jobs of each function by state. This uses the same cache as ``list``."""
+        return run_blocking(self._jobs.counts())
 
     def schedules(self) -> builtins.list[JobSchedule]:
-        """As ``Jobs.schedules``."""
-        return self._ask(Request(Op.JOBS_SCHEDULES), list[JobSchedule])
+        """The cron schedules of all functions, with their last and next runs."""
+        return run_blocking(self._jobs.schedules())

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
-from typing import Any, Final, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, ParamSpec, TypeVar
 
+from zmesh.base.lazy import load_small
 from zmesh.base.public import exported_from
 from zmesh.client.request_queue import RequestQueue, SessionSource, result_of
-from zmesh.client.sender import shorten
-from zmesh.client.stub import Stub, checked_wait
+from zmesh.client.sender import BlockingSender, iterate_blocking, run_blocking, shorten
+from zmesh.client.stub import Stub
 from zmesh.errors import HandlerFailed, InvalidArguments, UnknownFunction, UsageError
 from zmesh.functions.callee import MAP_AHEAD, Callee, CallOptions
 from zmesh.functions.decorator import check_durable_name
-from zmesh.functions.encoding import Mismatch
 from zmesh.functions.jobs.status import JobAttempt, JobStatus, JobStep, checked_id
 from zmesh.functions.signatures import FunctionInfo
-from zmesh.functions.values.sending import write_with_class_names
 from zmesh.node.clients.messages import MAX_OPEN_REQUESTS, Op, Request, decode
+
+if TYPE_CHECKING:
+    from zmesh.functions.jobs.handle import Job
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -30,7 +32,8 @@ class BaseBlockingRemote:
     def __init__(
         self, client: SessionSource, target: Callable[..., Any] | str, options: CallOptions, stub: Stub
     ) -> None:
-        self.name = stub.name  # the function's name
+        self.name = stub.name
+        """The name of the function."""
         self._client = client
         self._target = target
         self._options = options
@@ -64,14 +67,14 @@ class BaseBlockingRemote:
         return stub.read(self._wait(result_of, self._client, stub.request(Op.CALL, payload), stub.on_progress))
 
     def _items(self, payload: bytes) -> Generator[Any]:
-        return self._read_all(self._stub.request(Op.STREAM, payload), self._stub.read)
+        return self._read_all(self._stub.request(Op.STREAM, payload))
 
-    def _read_all(self, request: Request, read: Callable[[bytes], Any]) -> Generator[Any]:
+    def _read_all(self, request: Request) -> Generator[Any]:
         requests = RequestQueue(self._client, self._stub.on_progress)
         try:
             requests.start(request)
             while (item := self._wait(requests.next_item)) is not None:
-                yield read(item)
+                yield self._stub.read(item)
         except BaseException as error:
             self._failed(error)
             raise
@@ -152,7 +155,8 @@ class BaseBlockingRemote:
 class BlockingRemote(BaseBlockingRemote, Generic[P, R]):
     """A function of the mesh, made by ``BlockingClient.remote``. Call it as the function itself.
 
-    A call raises what that of a ``Remote`` raises. Ctrl-C cancels it, here and at the worker.
+    A call raises ``InvalidArguments``, ``UnknownFunction``, ``RequestTimeout``, ``PeerLost``, an exception in the
+    function's ``raises``, or ``HandlerFailed`` for any other. Ctrl-C cancels the call, here and at the worker.
     """
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
@@ -164,11 +168,19 @@ class BlockingRemote(BaseBlockingRemote, Generic[P, R]):
         return result
 
     def map(self, /, *columns: Iterable[Any], **fixed: Any) -> Generator[R]:
-        """As ``Remote.map``. The iterables are read in the reader's thread, between two results."""
+        """Call the function for each item, as the built-in ``map`` does, and yield the results in that order.
+
+        Calls run concurrently, at most ``ahead`` of them. Keyword arguments go to every call. The first error is raised
+        at its position. After an error, or when the reader stops, the remaining calls are cancelled.
+        The iterables are read in the reader's thread, between two results.
+        """
         return self._map(columns, fixed)
 
     def all(self, /, *args: P.args, **kwargs: P.kwargs) -> dict[str, R | Exception]:
-        """As ``Remote.all``."""
+        """Call every worker of the function. Returns the result or the error of each, by the name of its node.
+
+        Several workers on one node are named ``NODE/AGENT_ID``. Raises ``UnknownFunction`` if there is no worker.
+        """
         try:
             results: dict[str, R | Exception] = self._all(args, kwargs)
         except BaseException as error:
@@ -177,81 +189,138 @@ class BlockingRemote(BaseBlockingRemote, Generic[P, R]):
         return results
 
     def spawn(self, /, *args: P.args, **kwargs: P.kwargs) -> BlockingJob[R]:
-        """As ``Remote.spawn``."""
+        """Start a job of a durable function. Returns once the job is stored, so this process may then exit.
+
+        If a job spawns other jobs, a replay returns the same child jobs. Of the options of ``remote``, ``priority``,
+        ``delay_s``, ``start_at`` and ``time_limit_s`` apply.
+
+        Raises ``InvalidArguments``, ``MessageTooLarge``, ``BacklogFull``, ``UnknownFunction``, ``Refused``, and
+        ``MinorityPartition``, after which the job may exist or not.
+        """
         return self._spawn(None, args, kwargs)
 
     def spawn_as(self, job_id: str, /, *args: P.args, **kwargs: P.kwargs) -> BlockingJob[R]:
-        """As ``Remote.spawn_as``."""
+        """Start a job with an id of your own. If a job with this id exists, return it, whatever its arguments."""
         return self._spawn(self.job(job_id).id, args, kwargs)
 
     def job(self, job_id: str) -> BlockingJob[R]:
-        """As ``Remote.job``."""
-        check_durable_name(self.name)
-        return BlockingJob(self, checked_id(job_id))
+        """Return a handle to the job with this id, without checking that it exists. Raises ``UsageError``."""
+        return BlockingJob(self, job_id)
 
 
 @exported_from("zmesh")
 class BlockingJob(Generic[R]):
-    """A ``Job`` without ``await``. Any thread may use it. Ctrl-C ends the waiting, and not the job."""
+    """A handle to a job, from ``BlockingRemote.spawn`` or ``BlockingRemote.job``. Any thread may use it.
+
+    The job keeps running after Ctrl-C, and after this process exits. All methods can raise ``UnknownJob``, ``Refused``
+    and ``NotJoined``. While the Raft store is unavailable, ``watch`` and ``result`` wait, and the other methods raise
+    ``MinorityPartition``.
+    """
 
     def __init__(self, remote: BaseBlockingRemote, job_id: str, is_new: bool = False) -> None:
-        self.function = remote.name  # the name of its function
-        self.id = job_id  # the id with which any process can look the job up
-        self.is_new = is_new  # true if this call created the job; false if the job already existed
+        self.function = check_durable_name(remote.name)
+        """The name of the job's function."""
+        self.id = checked_id(job_id)
+        """The id with which any process can look the job up."""
+        self.is_new = is_new
+        """True if the spawn that returned this handle has created the job, and False if the job already existed."""
         self._remote = remote
 
-    def _ask(self, op: Op, payload: bytes = b"", **arguments: object) -> bytes:
-        remote = self._remote
-        try:
-            return remote._result_of(remote._stub.request(op, payload, self.id, **arguments))
-        except BaseException as error:
-            remote._failed(error)
-            raise
+    @property
+    def _job(self) -> Job[R]:
+        """The handle is created for each operation, so that this object can be pickled."""
+        load_small("zmesh.client.areas.jobs")
+        from zmesh.client.areas.jobs import attached_job
+
+        return attached_job(BlockingSender(self._remote._client), self._remote._stub.callee, self.id)
 
     def status(self) -> JobStatus:
-        """As ``Job.status``."""
-        return _read_status(self._ask(Op.JOB_STATUS))
+        """Return the job's current status."""
+        return run_blocking(self._job.status())
 
     def watch(self) -> Generator[JobStatus]:
-        """As ``Job.watch``."""
-        return self._remote._read_all(self._remote._stub.request(Op.JOB_WATCH, job_id=self.id), _read_status)
+        """Yield the current status, and then each new one until the job has finished. A slow reader skips some."""
+        return iterate_blocking(self._job.watch())
 
     def result(self, timeout_s: float | None = None) -> R:
-        """As ``Job.result``."""
-        result: R = self._remote._stub.read(self._ask(Op.JOB_RESULT, timeout_s=checked_wait(timeout_s)))
-        return result
+        """Wait until the job has finished, and return its function's result.
+
+        A job that waits here for another job does not use a concurrency slot.
+
+        Args:
+            timeout_s: How long to wait, or None for no limit.
+
+        Raises:
+            HandlerFailed: The job has failed. An exception in the function's ``raises`` is raised as itself. Either
+                has the job's traceback as a note.
+            JobCancelled: The job was cancelled.
+            RequestTimeout: The job has not finished in time, and keeps running.
+        """
+        return run_blocking(self._job.result(timeout_s), *self._remote._stub.callee.marks.raises)
+
+    def result_json(self, timeout_s: float | None = None) -> bytes:
+        """Wait as ``result`` does, and return the result as JSON. This needs neither the function nor a worker."""
+        return run_blocking(self._job.result_json(timeout_s), *self._remote._stub.callee.marks.raises)
 
     def steps(self) -> list[JobStep]:
-        """As ``Job.steps``."""
-        return decode(self._ask(Op.JOB_STEPS), type=list[JobStep])
+        """Return the last 100 recorded steps, in the order in which they began. This also works for a finished job."""
+        return run_blocking(self._job.steps())
 
     def attempts(self) -> list[JobAttempt]:
-        """As ``Job.attempts``."""
-        return decode(self._ask(Op.JOB_ATTEMPTS), type=list[JobAttempt])
+        """The first attempt and the latest nine, the oldest first, with their errors, tracebacks and log records."""
+        return run_blocking(self._job.attempts())
+
+    def arguments_json(self) -> bytes | None:
+        """The arguments as a JSON object; None once the job is done, since they are deleted then.
+
+        Only a worker knows their types. While there is none, models that a Python program has passed show the names of
+        their fields instead of aliases, and their secrets.
+        """
+        return run_blocking(self._job.arguments_json())
 
     def children(self) -> list[JobStatus]:
-        """As ``Job.children``."""
-        return decode(self._ask(Op.JOB_CHILDREN), type=list[JobStatus])
+        """The jobs that this job has spawned, the oldest first. Once this job is done, only the first 1,000."""
+        return run_blocking(self._job.children())
 
     def answer(self, value: object, *, question_id: str | None = None, early: bool = False) -> None:
-        """As ``Job.answer``."""
-        try:
-            data = write_with_class_names(value)
-        except Mismatch as error:
-            raise InvalidArguments(f"cannot serialize the answer to the job's request for input: {error}") from None
-        self._ask(Op.JOB_ANSWER, data, question_id=question_id, early=bool(early))
+        """Provide the input that the job is waiting for. Only the first valid answer is used.
+
+        Args:
+            value: The answer. If no worker can validate it now, it is stored, and the job asks again if it is invalid.
+            question_id: The id from the job's status, so that a late answer cannot be applied to the next question.
+            early: The job need not have asked yet. ``question_id`` is then the ``id`` of its ``Context.input``.
+
+        Raises:
+            InvalidArguments: The answer has the wrong type.
+            WrongJobState: The job is not waiting for input.
+        """
+        run_blocking(self._job.answer(value, question_id=question_id, early=early))
+
+    def answer_json(self, data: bytes, *, question_id: str | None = None, early: bool = False) -> None:
+        """Provide the input that the job is waiting for, as JSON. The options and errors are those of ``answer``."""
+        run_blocking(self._job.answer_json(data, question_id=question_id, early=early))
 
     def cancel(self, *, children: bool = False) -> bool:
-        """As ``Job.cancel``."""
-        return decode(self._ask(Op.JOB_CANCEL, children=bool(children)), type=bool)
+        """Cancel the job, wherever it is running. Returns False if the job had already finished.
+
+        With ``children``, its unfinished children and their descendants are cancelled too, even if the job itself had
+        already failed or been cancelled.
+        """
+        return run_blocking(self._job.cancel(children=children))
 
     def retry(self) -> None:
-        """As ``Job.retry``."""
-        self._ask(Op.JOB_RETRY)
+        """Resume a failed, cancelled or blocked job from its recorded steps. Its failed children are retried too.
+
+        Raises ``WrongJobState`` in any other state, and ``BacklogFull``.
+        """
+        run_blocking(self._job.retry())
 
     def unblock(self) -> None:
-        """As ``Job.unblock``."""
-        self._ask(Op.JOB_UNBLOCK)
+        """Let a blocked job continue with the present code, although that may repeat or skip an effect.
+
+        Steps that are not in the history then run. Raises ``WrongJobState`` if the job is not blocked.
+        """
+        run_blocking(self._job.unblock())
 
     def __repr__(self) -> str:
         return f"BlockingJob({self.function!r}, {self.id!r})"
@@ -272,11 +341,11 @@ class BlockingRemoteStream(BaseBlockingRemote, Generic[P, R]):
             raise
 
     def map(self, /, *columns: Iterable[Any], **fixed: Any) -> Generator[list[R]]:
-        """As ``BlockingRemote.map``. Each result is the list of one stream's items."""
+        """Read one stream for each row of arguments, concurrently, and yield the list of each one's items in order."""
         return self._map(columns, fixed)
 
     def all(self, /, *args: P.args, **kwargs: P.kwargs) -> dict[str, list[R] | Exception]:
-        """As ``Remote.all``. Each result is the list of one stream's items."""
+        """Read the stream of every worker. Returns the list of items or the error of each, by the name of its node."""
         try:
             results: dict[str, list[R] | Exception] = self._all(args, kwargs)
         except BaseException as error:
@@ -309,7 +378,3 @@ def blocking_remote_for(
     if stub.callee.is_stream:
         return BlockingRemoteStream(client, target, options, stub)
     return BlockingRemote(client, target, options, stub)
-
-
-def _read_status(data: bytes) -> JobStatus:
-    return decode(data, type=JobStatus)

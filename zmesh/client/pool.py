@@ -159,8 +159,6 @@ class AttachedSession:
                 continue
             now = time.monotonic()
             connection.expire(now)
-            if call.is_done:
-                return
             if now >= until:
                 raise TimeoutError
             connection.socket.settimeout(min(CHECK_S, until - now))

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
-from zmesh.base.model import Capability, Choice, MessagePriority, check_timeout
+from zmesh.base.model import Capability, Choice, MessagePriority
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.callee import Callee, CallOptions, checked_call_options
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.exceptions import own_error
-from zmesh.functions.jobs.options import call_refusal, checked_job_options, spawn_options
+from zmesh.functions.jobs.options import call_refusal, spawn_options
 from zmesh.functions.jobs.queries.filters import in_utc
-from zmesh.functions.jobs.status import checked_id
 from zmesh.node.clients.messages import CALLS, Failure, Op, Options, Outcomes, Request, decode
 
 _SECONDS = ("timeout_s", "idle_timeout_s", "hedge_after_s", "delay_s", "time_limit_s")
@@ -27,10 +26,10 @@ class Stub:
         self.callee = callee
         self.name = callee.name
         self.read: Callable[[bytes], Any] = callee.read
-        self._given = dict(given)
+        self.given = dict(given)
         self._call_refusal = call_refusal(self.name, given)
         self.on_progress = given.pop("on_progress", None)
-        self.options = _plain_options(given)
+        self.options = plain_options(given)
 
     def request(self, op: Op, payload: bytes = b"", job_id: str | None = None, **arguments: object) -> Request:
         if self._call_refusal and op in CALLS:
@@ -40,7 +39,7 @@ class Stub:
     def spawn_request(self, job_id: str | None, payload: bytes) -> Request:
         """With the durable function at hand, the arguments are checked here, and no worker is needed."""
         check_durable_name(self.name)
-        spawn_options(self.name, self._given)  # here, so that the user gets its warnings
+        spawn_options(self.name, self.given)  # here, so that the user gets its warnings
         signature = self.callee.signature
         if signature is None or not self.callee.marks.durable:
             return self.request(Op.SPAWN, payload, job_id)
@@ -73,35 +72,7 @@ class Stub:
         return own_error(failure, self.callee.marks.raises)
 
 
-def encoded_spawn_request(
-    function: str,
-    arguments: bytes,
-    job_id: str | None,
-    owner: str,
-    tags: Mapping[str, str] | None,
-    options: Mapping[str, object],
-) -> Request:
-    """The request for ``Jobs.spawn``. Raises ``UsageError``."""
-    if not isinstance(arguments, bytes):
-        raise UsageError("a job's arguments must be bytes")
-    checked_job_options(options)
-    return Request(
-        Op.JOBS_SPAWN,
-        check_durable_name(function),
-        arguments,
-        _plain_options({name: value for name, value in options.items() if value is not None}),
-        job_id=None if job_id is None else checked_id(job_id),
-        arguments={"owner": owner, "tags": dict(tags or {})},
-    )
-
-
-def checked_wait(timeout_s: float | None) -> float | None:
-    """The timeout of ``Job.result``. Raises ``UsageError``."""
-    check_timeout(timeout_s)
-    return None if timeout_s is None else float(timeout_s)
-
-
-def _plain_options(given: dict[str, Any]) -> Options:
+def plain_options(given: dict[str, Any]) -> Options:
     """The options in types that the node's decoder takes: it closes a connection for any other."""
     priority = given.get("priority", MessagePriority.NORMAL)
     if type(priority) is not MessagePriority:
@@ -117,13 +88,3 @@ def _plain_options(given: dict[str, Any]) -> Options:
     if to is not None and not isinstance(to, Capability):
         converted["to"] = int(to)
     return Options(**given | converted)
-
-
-def bulk_count(reply: object) -> int:
-    """The number of jobs that a bulk change has changed. The node can reply with a warning in place of 0."""
-    if isinstance(reply, int):
-        return reply
-    import logging  # It is slow to import, and needed only here.
-
-    logging.getLogger("zmesh.jobs").warning("%s", reply)
-    return 0

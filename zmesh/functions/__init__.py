@@ -9,6 +9,7 @@ goes from ``Remote`` through ``Agent.request`` to ``FunctionServer``. A durable 
 - ``service``: ``FunctionService``, through which a network serves and calls functions.
 - ``callee``: what a caller knows of a function, and the options of its calls.
 - ``remote``: the caller's side: ``Remote`` and its variants, with ``map``, ``all`` and ``spawn``.
+- ``backends/``: how a remote and a job handle work on a node.
 - ``server``: the serving side: the handler of a function's agent.
 - ``middleware``: ``@zmesh.middleware``, and how it runs around calls, jobs and steps.
 - ``thread_pool``: the threads in which a plain ``def`` runs.

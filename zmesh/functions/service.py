@@ -22,7 +22,7 @@ from zmesh.messaging.agent import Agent
 from zmesh.registry.health import HealthCheck
 
 if TYPE_CHECKING:  # they need shared state: see ``zmesh/state/lazy_start.py``
-    from zmesh.functions.jobs.service import Jobs
+    from zmesh.functions.jobs.service import JobService
     from zmesh.functions.jobs.store import JobStore
 
 logger = logging.getLogger("zmesh.handlers")
@@ -69,7 +69,7 @@ class FunctionService:
         self.agent: Agent | None = None  # the caller, from the first call on
         self.clock: Callable[[], float] = time.monotonic  # that of the caller's node, from the first call on
         self._catalog: Catalog | None = None
-        self._jobs: Jobs | None = None
+        self._jobs: JobService | None = None
         self._servers: dict[FunctionServer, Agent] = {}
         self._origins: dict[FunctionServer, _Origin] = {}
 
@@ -91,18 +91,18 @@ class FunctionService:
         return self._catalog
 
     @property
-    def jobs(self) -> Jobs:
+    def jobs(self) -> JobService:
         node = self.node()
         if self._jobs is None:
             load("zmesh.functions.jobs.service")  # imports it faster, and safely against a fork
-            from zmesh.functions.jobs.service import Jobs
+            from zmesh.functions.jobs.service import JobService
 
-            self._jobs = Jobs(node, self.catalog, self.job_store)
+            self._jobs = JobService(node, self.catalog, self.job_store)
         return self._jobs
 
     async def job_store(self, function: str) -> JobStore:
         """A function's store on the current node. A ``Job`` calls this each time, so that it survives a rejoin."""
-        return await self.jobs._synced_store(function)
+        return await self.jobs.synced_store(function)
 
     def serve(
         self,
@@ -129,7 +129,7 @@ class FunctionService:
         server = FunctionServer(function, options, node.plane.runtime, self._context, self._network, chain)
         if server.name in ("", "<lambda>", "__call__"):
             raise UsageError(f"{function!r:.100} has no name that callers could use: write serve(function, name=...)")
-        settings = self.jobs._checked_settings(options, server) if server.is_durable else None
+        settings = self.jobs.checked_settings(options, server) if server.is_durable else None
         if options.name is None:
             self._check_namesakes(server, function)
         namesakes = node.registry.agents(capability=server.name)
@@ -157,7 +157,7 @@ class FunctionService:
         self._servers[server] = agent
         self._origins[server] = _origin_of(function)
         if settings is not None:
-            self.jobs._serve(server, settings, agent.agent_id)
+            self.jobs.serve(server, settings, agent.agent_id)
         vars(_in_thread).setdefault("serving", WeakSet()).add(self)
         return agent
 

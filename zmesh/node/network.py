@@ -6,26 +6,11 @@ import asyncio
 import errno
 import logging
 from collections import deque
-from collections.abc import (
-    AsyncIterator,
-    Callable,
-    Iterable,
-    Iterator,
-    Mapping,
-    Sequence,
-)
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from functools import partial
 from types import TracebackType
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    ClassVar,
-    Final,
-    Self,
-    TypeVar,
-    overload,
-)
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, overload
 
 from msgspec.structs import replace
 
@@ -40,7 +25,8 @@ from zmesh.base.public import exported_from
 from zmesh.base.statistics import NodeActivity, Statistics
 from zmesh.coordinator.drain import Unfinished
 from zmesh.errors import ConfigurationError, NotJoined, UsageError
-from zmesh.functions.callee import CallOptions
+from zmesh.functions.backends.calls import LocalCalls
+from zmesh.functions.callee import Callee, CallOptions
 from zmesh.functions.middleware import Middleware
 from zmesh.functions.remote import BaseRemote, remote_for
 from zmesh.functions.service import FunctionService
@@ -81,7 +67,7 @@ from zmesh.topics.topic import Topic
 
 if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
     from zmesh.coordinator.coordination import Coordination
-    from zmesh.functions.jobs.service import Jobs
+    from zmesh.functions.jobs.handle import Jobs
     from zmesh.state.state import State
 
 __all__ = ["AgentNetwork"]
@@ -250,7 +236,7 @@ class AgentNetwork(RemoteFactory):
         return agent
 
     def _remote_for(self, function: Callable[..., Any] | str, options: CallOptions) -> BaseRemote:
-        return remote_for(self._functions, function, options)
+        return remote_for(LocalCalls(self._functions, Callee.of(function), options))
 
     async def functions(self, name: str | None = None) -> list[FunctionInfo]:
         """The functions of the mesh, sorted by name; with ``name``, only that one. Raises ``NotJoined``.
@@ -271,7 +257,7 @@ class AgentNetwork(RemoteFactory):
     @property
     def jobs(self) -> Jobs:
         """The jobs of all functions, by their names. Raises ``NotJoined``."""
-        return self._functions.jobs
+        return self._functions.jobs.api
 
     # -- agents and messages -------------------------------------------------------------------------------------------
 

@@ -8,8 +8,7 @@ import zmesh
 from tests.functions.jobs.test_jobs import KIB, serving, until
 from tests.support.meshes import simulated
 from zmesh import IncidentKind, JobState
-from zmesh.node.clients.functions import for_first_version
-from zmesh.node.clients.messages import Op, decode, encode
+from zmesh.node.clients.messages import Op, decode, encode, for_first_version
 from zmesh.tools.commands import doctor
 
 pytestmark = pytest.mark.computes

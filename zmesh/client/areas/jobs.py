@@ -1,61 +1,61 @@
-"""The jobs of an ``AsyncClient``: ``Job`` and ``Jobs``, with the client's node in place of a store."""
+"""The attached backends of ``Job`` and ``Jobs``. Each operation is one request."""
 
 from __future__ import annotations
 
 import builtins
-from collections.abc import AsyncGenerator, Mapping
+import sys
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from datetime import datetime
+from functools import partial
 from typing import Any, TypeVar
 
-from zmesh.base.model import MessagePriority
-from zmesh.client.async_channels import Dispatcher
-from zmesh.client.stub import Stub, bulk_count, checked_wait, encoded_spawn_request
+from zmesh.base.model import check_timeout
+from zmesh.client.sender import BlockingSender, RequestSender
+from zmesh.client.stub import plain_options
 from zmesh.errors import HandlerFailed
 from zmesh.functions.callee import Callee
-from zmesh.functions.decorator import check_durable_name
-from zmesh.functions.jobs.handle import Job
+from zmesh.functions.exceptions import Classes, own_error
+from zmesh.functions.jobs.handle import Job, Jobs
+from zmesh.functions.jobs.options import JobOptions
 from zmesh.functions.jobs.queries.filters import JobFilter
-from zmesh.functions.jobs.results import untyped_json
-from zmesh.functions.jobs.service import Jobs, choose_job_id
-from zmesh.functions.jobs.status import JobAttempt, JobCounts, JobSchedule, JobState, JobStatus, JobStep, checked_id
+from zmesh.functions.jobs.status import JobAttempt, JobCounts, JobSchedule, JobStatus, JobStep
 from zmesh.node.clients.messages import Op, Request, decode
 
-R = TypeVar("R")
+T = TypeVar("T")
 
 
-class AsyncClientJob(Job[R]):
-    """A ``Job`` of an ``AsyncClient``."""
+class AttachedJob:
+    """The ``JobBackend`` of a client."""
 
-    def __init__(self, dispatcher: Dispatcher, stub: Stub, job_id: str, *, is_new: bool = False) -> None:
-        self.function = check_durable_name(stub.name)
-        self.id = checked_id(job_id)
-        self.is_new = is_new
-        self._read = stub.read
-        self._dispatcher = dispatcher
-        self._stub = stub
+    def __init__(self, sender: RequestSender, function: str, job_id: str, raises: Classes) -> None:
+        self._sender = sender
+        self._function = function
+        self._id = job_id
+        self._raises = raises
 
     async def _ask(self, op: Op, payload: bytes = b"", **arguments: object) -> bytes:
         try:
-            return await self._dispatcher.perform(self._stub.request(op, payload, self.id, **arguments))
+            return await self._sender.perform(
+                Request(op, self._function, payload, job_id=self._id, arguments=arguments)
+            )
         except HandlerFailed as failure:
-            raise self._stub.own_error(failure) from None
+            error = own_error(failure, self._raises)
+        raise error
 
     async def status(self) -> JobStatus:
         return decode(await self._ask(Op.JOB_STATUS), type=JobStatus)
 
     async def watch(self) -> AsyncGenerator[JobStatus]:
-        async with aclosing(self._dispatcher.items(self._stub.request(Op.JOB_WATCH, job_id=self.id))) as statuses:
-            async for status in statuses:
+        async with aclosing(self._sender.open(Request(Op.JOB_WATCH, self._function, job_id=self._id))) as statuses:
+            while status := await statuses.receive():
                 yield decode(status, type=JobStatus)
 
-    async def result_json(self, timeout_s: float | None = None) -> bytes:
-        data = await self._ask(Op.JOB_RESULT, timeout_s=checked_wait(timeout_s), as_json=True)
-        is_json = len(data) > 1 and data.startswith(b"\n")  # a node of an earlier version ignores ``as_json``
-        return data[1:] if is_json else untyped_json(data)
-
-    async def _outcome(self, timeout_s: float | None) -> bytes:
-        return await self._ask(Op.JOB_RESULT, timeout_s=checked_wait(timeout_s))
+    async def result(self, timeout_s: float | None, *, as_json: bool) -> bytes:
+        check_timeout(timeout_s)
+        data = await self._ask(
+            Op.JOB_RESULT, timeout_s=None if timeout_s is None else float(timeout_s), as_json=as_json
+        )
+        return data.removeprefix(b"\n") if as_json else data
 
     async def steps(self) -> list[JobStep]:
         return decode(await self._ask(Op.JOB_STEPS), type=list[JobStep])
@@ -67,13 +67,13 @@ class AsyncClientJob(Job[R]):
         arguments: bytes | None = decode(await self._ask(Op.JOB_ARGUMENTS))
         return arguments
 
-    async def _answer(self, data: bytes, question_id: str | None, *, early: bool) -> None:
+    async def answer(self, data: bytes, question_id: str | None, *, early: bool) -> None:
         await self._ask(Op.JOB_ANSWER, data, question_id=question_id, early=bool(early))
 
     async def children(self) -> list[JobStatus]:
         return decode(await self._ask(Op.JOB_CHILDREN), type=list[JobStatus])
 
-    async def cancel(self, *, children: bool = False) -> bool:
+    async def cancel(self, *, children: bool) -> bool:
         return decode(await self._ask(Op.JOB_CANCEL, children=bool(children)), type=bool)
 
     async def unblock(self) -> None:
@@ -83,90 +83,57 @@ class AsyncClientJob(Job[R]):
         await self._ask(Op.JOB_RETRY)
 
 
-async def spawn_job(dispatcher: Dispatcher, stub: Stub, request: Request) -> Job[Any]:
-    """Send a request that spawns a job. Within another job, the id is derived here, where that job runs."""
-    request.job_id = choose_job_id(request.function, request.payload, request.job_id)
-    job_id, is_new = decode(await dispatcher.perform(request), type=tuple[str, bool])
-    return AsyncClientJob(dispatcher, stub, job_id, is_new=is_new)
+class AttachedJobs:
+    """The backend of a client's ``Jobs``."""
 
+    def __init__(self, sender: RequestSender) -> None:
+        self._sender = sender
 
-class AsyncClientJobs(Jobs):
-    """``AsyncClient.jobs``."""
-
-    def __init__(self, dispatcher: Dispatcher) -> None:
-        self._dispatcher = dispatcher
+    async def _ask(self, op: Op, reply_type: type[T], **arguments: object) -> T:
+        return decode(await self._sender.perform(Request(op, arguments=arguments)), type=reply_type)
 
     async def spawn(
-        self,
-        function: str,
-        arguments: bytes,
-        *,
-        job_id: str | None = None,
-        owner: str = "",
-        tags: Mapping[str, str] | None = None,
-        priority: MessagePriority | None = None,
-        delay_s: float | None = None,
-        start_at: datetime | None = None,
-        time_limit_s: float | None = None,
-    ) -> Job[Any]:
-        options = {"priority": priority, "delay_s": delay_s, "start_at": start_at, "time_limit_s": time_limit_s}
-        request = encoded_spawn_request(function, arguments, job_id, owner, tags, options)
-        return await spawn_job(self._dispatcher, _stub_of(function), request)
+        self, function: str, arguments: bytes, job_id: str | None, owner: str, tags: dict[str, str], options: JobOptions
+    ) -> tuple[str, bool]:
+        given = plain_options({name: value for name, value in options._asdict().items() if value is not None})
+        labels = {"owner": owner, "tags": tags}
+        return await spawn_job(
+            self._sender, Request(Op.JOBS_SPAWN, function, arguments, given, job_id=job_id, arguments=labels)
+        )
 
-    def get(self, function: str, job_id: str) -> Job[Any]:
-        return AsyncClientJob(self._dispatcher, _stub_of(function), job_id)
+    async def find(self, job_id: str) -> str:
+        return decode(await self._sender.perform(Request(Op.JOBS_FIND, job_id=job_id)), type=str)
 
-    async def find(self, job_id: str) -> Job[Any]:
-        function = await self._dispatcher.perform(Request(Op.JOBS_FIND, job_id=checked_id(job_id)))
-        return self.get(decode(function, type=str), job_id)
+    async def list(self, wanted: JobFilter, limit: int, before: str) -> builtins.list[JobStatus]:
+        return await self._ask(Op.JOBS_LIST, list[JobStatus], **wanted._asdict(), limit=limit, before=before)
 
-    async def list(
-        self,
-        function: str | None = None,
-        *,
-        state: JobState | None = None,
-        owner: str | None = None,
-        since: datetime | None = None,
-        until: datetime | None = None,
-        id_prefix: str = "",
-        limit: int = 100,
-        before: str = "",
-    ) -> builtins.list[JobStatus]:
-        query = JobFilter(function, state, owner, since, until, id_prefix).as_arguments(limit=limit, before=before)
-        return decode(await self._dispatcher.perform(Request(Op.JOBS_LIST, arguments=query)), type=list[JobStatus])
+    async def retry_all(self, wanted: JobFilter, *, dry_run: bool) -> Any:
+        return await self._ask(Op.JOBS_RETRY_ALL, object, **wanted._asdict(), dry_run=dry_run, warn=True)
 
-    async def retry_all(
-        self,
-        function: str | None = None,
-        *,
-        state: JobState | None = None,
-        owner: str | None = None,
-        since: datetime | None = None,
-        until: datetime | None = None,
-        dry_run: bool = False,
-    ) -> int:
-        query = JobFilter(function, state, owner, since, until).as_arguments(dry_run=bool(dry_run), warn=True)
-        return bulk_count(decode(await self._dispatcher.perform(Request(Op.JOBS_RETRY_ALL, arguments=query))))
-
-    async def cancel_all(
-        self,
-        function: str | None = None,
-        *,
-        state: JobState | None = None,
-        owner: str | None = None,
-        since: datetime | None = None,
-        until: datetime | None = None,
-        dry_run: bool = False,
-    ) -> int:
-        query = JobFilter(function, state, owner, since, until).as_arguments(dry_run=bool(dry_run), warn=True)
-        return bulk_count(decode(await self._dispatcher.perform(Request(Op.JOBS_CANCEL_ALL, arguments=query))))
+    async def cancel_all(self, wanted: JobFilter, *, dry_run: bool) -> Any:
+        return await self._ask(Op.JOBS_CANCEL_ALL, object, **wanted._asdict(), dry_run=dry_run, warn=True)
 
     async def counts(self) -> builtins.list[JobCounts]:
-        return decode(await self._dispatcher.perform(Request(Op.JOBS_COUNTS)), type=list[JobCounts])
+        return await self._ask(Op.JOBS_COUNTS, list[JobCounts])
 
     async def schedules(self) -> builtins.list[JobSchedule]:
-        return decode(await self._dispatcher.perform(Request(Op.JOBS_SCHEDULES)), type=list[JobSchedule])
+        return await self._ask(Op.JOBS_SCHEDULES, list[JobSchedule])
 
 
-def _stub_of(function: str) -> Stub:
-    return Stub(Callee(check_durable_name(function)), {})
+def attached_job(sender: RequestSender, callee: Callee, job_id: str) -> Job[Any]:
+    return Job(partial(AttachedJob, sender), callee.name, job_id, callee.read, callee.marks.raises)
+
+
+def attached_jobs(sender: RequestSender) -> Jobs:
+    backend = AttachedJobs(sender)
+    return Jobs(backend, backend, partial(AttachedJob, sender))
+
+
+async def spawn_job(sender: RequestSender, request: Request) -> tuple[str, bool]:
+    """Send a request that spawns a job. Within another job, the id is derived here, where that job runs."""
+    # A blocking client within a job uses that job's node, which derives the id.
+    if "zmesh.functions.jobs.service" in sys.modules and not isinstance(sender, BlockingSender):
+        from zmesh.functions.jobs.service import choose_job_id
+
+        request.job_id = choose_job_id(request.function, request.payload, request.job_id)
+    return decode(await sender.perform(request), type=tuple[str, bool])

@@ -6,13 +6,13 @@ a transaction. The revision of that claim fences all later writes, so a worker t
 change nothing. A job records the result of each step. If its node dies, another worker runs the function again from
 the top, and the recorded steps return at once.
 
-The path of a job is ``Remote.spawn``, ``Jobs``, ``JobStore.spawn``; and then, on any node that serves the function,
-``Worker``, ``Execution``. docs/design/19-jobs.md gives the reasons, and docs/spec/15-jobs.md the stored keys.
+The path of a job is ``Remote.spawn``, ``JobService``, ``JobStore.spawn``; and then, on any node that serves the
+function, ``Worker``, ``Execution``. docs/design/19-jobs.md gives the reasons, and docs/spec/15-jobs.md the stored keys.
 
 The caller's side:
 
-- ``service``: ``Jobs``, which is ``network.jobs``: spawn, find, list and count.
-- ``handle``: ``Job``, the handle of one job: status, result, answer, cancel, retry.
+- ``handle``: the public classes ``Job`` and ``Jobs``, which nodes and clients share.
+- ``service``: ``JobService``, with which a node spawns, finds, lists and counts jobs.
 - ``store``: ``JobStore``, the transactions behind both, and the watch that waiting callers share.
 - ``options``: the priority, start time and time limit of one job.
 - ``backlog``: the limit on the total size of a function's unfinished jobs.

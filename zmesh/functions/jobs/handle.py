@@ -1,43 +1,73 @@
-"""``Job``: the handle of one job. It holds only names, so any process can create one."""
+"""``Job`` and ``Jobs``, and the interfaces of their backends.
+
+The blocking client runs these classes too, so this module must stay free of asyncio and of the node's components.
+"""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing, suppress
-from typing import Any, Final, Generic, TypeVar
+import builtins
+import re
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import suppress
+from datetime import datetime
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
-from msgspec.structs import replace
 
-from zmesh.base.model import check_timeout
+from zmesh.base.model import MessagePriority
 from zmesh.base.public import exported_from
-from zmesh.coordinator.retry import retry_until_available
-from zmesh.errors import (
-    HandlerFailed,
-    InvalidArguments,
-    JobCancelled,
-    MinorityPartition,
-    RequestTimeout,
-    UnknownJob,
-    UsageError,
-)
-from zmesh.functions.encoding import Mismatch, is_json, read_untyped, reader_of, write
-from zmesh.functions.exceptions import Classes, own_error
-from zmesh.functions.jobs.children import cancel_descendants, list_children
-from zmesh.functions.jobs.execution import current_scope
-from zmesh.functions.jobs.records import JobRecord, checked_size, item_at, read_record
-from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, json_of, untyped_json
-from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
-from zmesh.functions.jobs.status import MAX_ID_CHARS, JobAttempt, JobState, JobStatus, JobStep, checked_id
-from zmesh.functions.jobs.store import JobSnapshot, JobStore
-from zmesh.functions.values.sending import accepts_class_names, write_with_class_names
-from zmesh.functions.values.wire import CLASS_MARK
-from zmesh.state.protocol.kv_store import Get
-from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
+from zmesh.errors import InvalidArguments, UsageError
+from zmesh.functions.decorator import check_durable_name
+from zmesh.functions.encoding import Mismatch, read_untyped, reader_of, write
+from zmesh.functions.exceptions import Classes
+from zmesh.functions.jobs.options import JobOptions, checked_job_options
+from zmesh.functions.jobs.queries.filters import JobFilter
+from zmesh.functions.jobs.status import JobAttempt, JobCounts, JobSchedule, JobState, JobStatus, JobStep, checked_id
+from zmesh.functions.values.sending import write_with_class_names
 
 R = TypeVar("R")
-MIN_READ_TIMEOUT_S: Final = 1.0  # for the first read of ``result``, however short its timeout
+MAX_LISTED: Final = 10_000
+MAX_OWNER_CHARS: Final = 200
+MAX_TAG_CHARS: Final = 4096  # of all tags of a job together
+
+
+class JobBackend(Protocol):
+    """The operations of ``Job``, with encoded values."""
+
+    async def status(self) -> JobStatus: ...
+    def watch(self) -> AsyncGenerator[JobStatus]: ...
+    async def result(self, timeout_s: float | None, *, as_json: bool) -> bytes: ...
+    async def steps(self) -> list[JobStep]: ...
+    async def attempts(self) -> list[JobAttempt]: ...
+    async def arguments_json(self) -> bytes | None: ...
+    async def children(self) -> list[JobStatus]: ...
+    async def answer(self, data: bytes, question_id: str | None, *, early: bool) -> None: ...
+    async def cancel(self, *, children: bool) -> bool: ...
+    async def retry(self) -> None: ...
+    async def unblock(self) -> None: ...
+
+
+class JobChanges(Protocol):
+    """The operations of ``Jobs`` that write. A bulk change returns the number of jobs, or a warning in place of 0."""
+
+    async def spawn(
+        self, function: str, arguments: bytes, job_id: str | None, owner: str, tags: dict[str, str], options: JobOptions
+    ) -> tuple[str, bool]: ...
+    async def retry_all(self, wanted: JobFilter, *, dry_run: bool) -> int | str: ...
+    async def cancel_all(self, wanted: JobFilter, *, dry_run: bool) -> int | str: ...
+
+
+class JobCatalog(Protocol):
+    """The operations of ``Jobs`` that only read. ``find`` returns the name of the job's function."""
+
+    async def find(self, job_id: str) -> str: ...
+    async def list(self, wanted: JobFilter, limit: int, before: str) -> builtins.list[JobStatus]: ...
+    async def counts(self) -> builtins.list[JobCounts]: ...
+    async def schedules(self) -> builtins.list[JobSchedule]: ...
+
+
+# Creates the backend of a job from its function, its id, and the exceptions that are raised as themselves.
+JobBackendFactory = Callable[[str, str, Classes], JobBackend]
 
 
 @exported_from("zmesh")
@@ -50,7 +80,7 @@ class Job(Generic[R]):
 
     def __init__(
         self,
-        ledger_of: Callable[[str], Awaitable[JobStore]],
+        ledger_of: JobBackendFactory,
         function: str,
         job_id: str,
         read: Callable[[bytes], R],
@@ -58,144 +88,50 @@ class Job(Generic[R]):
         *,
         is_new: bool = False,
     ) -> None:
-        # ``ledger_of`` returns a function's store on the network's current node, so a handle survives a rejoin.
-        self.function = function  # the name of its function
-        self.id = checked_id(job_id)  # the id with which any process can look the job up
-        self.is_new = is_new  # true if this call created the job; false if the job already existed
-        self._store_of = ledger_of
+        self.function = check_durable_name(function)
+        """The name of the job's function."""
+        self.id = checked_id(job_id)
+        """The id with which any process can look the job up."""
+        self.is_new = is_new
+        """True if the spawn that returned this handle has created the job, and False if the job already existed."""
+        self._backend = ledger_of(function, job_id, raises)
         self._read = read
-        self._raises = raises
 
     async def status(self) -> JobStatus:
-        """The job's current status."""
-        store = await self._store_of(self.function)
-        record, entry = await store.read(self.id)
-        return store.status_of(record, entry)
+        """Return the job's current status."""
+        return await self._backend.status()
 
-    async def watch(self) -> AsyncGenerator[JobStatus]:
+    def watch(self) -> AsyncGenerator[JobStatus]:
         """Yield the current status, and then each new one until the job has finished. A slow reader skips some."""
-        store = await self._store_of(self.function)
-        last = None
-        async with aclosing(store.changes(self.id)) as changes:
-            async for record, entry in changes:
-                status = store.status_of(record, entry)
-                if last is None or replace(last, changed_ms=status.changed_ms) != status:
-                    last = status
-                    yield status
-                if status.has_ended:
-                    return
+        return self._backend.watch()
 
     async def result(self, timeout_s: float | None = None) -> R:
         """Wait until the job has finished, and return its function's result.
 
-        Raises ``JobCancelled``, an exception in the function's ``raises``, or ``HandlerFailed`` for any other
-        exception. The job's traceback is a note of the exception. After ``RequestTimeout``, the job keeps running. A
-        job that waits here for another job does not use a concurrency slot.
+        A job that waits here for another job does not use a concurrency slot.
+
+        Args:
+            timeout_s: How long to wait, or None for no limit.
+
+        Raises:
+            HandlerFailed: The job has failed. An exception in the function's ``raises`` is raised as itself. Either
+                has the job's traceback as a note.
+            JobCancelled: The job was cancelled.
+            RequestTimeout: The job has not finished in time, and keeps running.
         """
-        return self._read(await self._outcome(timeout_s))
+        return self._read(await self._backend.result(timeout_s, as_json=False))
 
     async def result_json(self, timeout_s: float | None = None) -> bytes:
-        """``result`` as the JSON that a call of the function gives. This needs neither its code nor a worker."""
-        return await self._wait("json", self._json, timeout_s)
-
-    async def _json(self, timeout_s: float | None) -> bytes:
-        record, packed = await self._finished(timeout_s)
-        store = await self._store_of(self.function)
-        reads = Get(store.keys.status + self.id), Get(store.keys.data(record) + RESULT_JSON)
-        done = await retry_until_available(store.strong.read, reads, STORE_TIMEOUT_S)
-        status = item_at(done, 0)
-        json = item_at(done, 1)
-        current = None if status is None else read_record(status.value)
-        if current is None or current.uid != record.uid:  # then a missing JSON does not mean that there was none
-            raise self._expired()
-        return json_of(StoredResult(packed, None if json is None else json.value))
-
-    async def _outcome(self, timeout_s: float | None) -> bytes:
-        """Wait for the end of the job. Returns its encoded result, or raises its error."""
-        return await self._wait("packed", self._packed, timeout_s)
-
-    def _wait(
-        self, form: str, fetch: Callable[[float | None], Awaitable[bytes]], timeout_s: float | None
-    ) -> Awaitable[bytes]:
-        """Within another job, the wait becomes part of that job's history."""
-        check_timeout(timeout_s)
-        scope = current_scope()
-        if scope is None:
-            return fetch(timeout_s)
-        return scope.execution.wait_for_job(f"{self.function}/{self.id}", form, fetch, timeout_s)
-
-    async def _packed(self, timeout_s: float | None) -> bytes:
-        _, packed = await self._finished(timeout_s)
-        return packed
-
-    async def _finished(self, timeout_s: float | None) -> tuple[JobRecord, bytes]:
-        store = await self._store_of(self.function)
-        began = store.strong.clock()
-        if timeout_s is None or timeout_s >= MIN_READ_TIMEOUT_S:
-            await store.wait_if_just_spawned(self.id)
-        seen = None
-        with suppress(MinorityPartition):  # a job that has ended gives its result at once, however short the timeout
-            longest_s = float(store.timeout_s)  # not a ``DefaultTimeout``, which could outlast ``timeout_s``
-            seen = await store.snapshot(self.id, min(longest_s, max(MIN_READ_TIMEOUT_S, timeout_s or 0.0)))
-        if seen is not None and seen.record.has_ended:
-            record = seen.record
-            result = seen.result
-        else:
-            record = await self._wait_for_end(store, seen, timeout_s, began)
-            result = None
-            if record.state is JobState.DONE:
-                result = (await retry_until_available(store.snapshot, self.id, STORE_TIMEOUT_S)).result
-        if record.state is JobState.CANCELLED:
-            raise JobCancelled(f"job {self.id!r} of {self.function} was cancelled")
-        if record.state is JobState.FAILED:
-            raise self._error_of(record, await store.traceback(record))
-        if result is None:
-            raise self._expired()
-        return record, result.value
-
-    def _expired(self) -> UnknownJob:
-        return UnknownJob(
-            f"job {self.id!r} of {self.function} finished, but its result has just expired and been removed"
-        )
-
-    async def _wait_for_end(
-        self, store: JobStore, seen: JobSnapshot | None, timeout_s: float | None, began: float
-    ) -> JobRecord:
-        left_s = None if timeout_s is None else began + timeout_s - store.strong.clock()
-        record = None if seen is None else seen.record
-        blocked_reason = ""
-        try:
-            async with asyncio.timeout(left_s), aclosing(store.changes(self.id, seen)) as changes:
-                async for record, _ in changes:
-                    if record.has_ended:
-                        return record
-                    blocked_reason = store.obstacle_of(record)
-        except TimeoutError:
-            pass
-        why = store.strong.absence or ("the Raft store did not respond" if record is None else blocked_reason)
-        if not why and record is not None:
-            why = f"it is waiting for input: {record.question!r:.200}" if record.question else f"it is {record.state}"
-        raise RequestTimeout(f"job {self.id!r} of {self.function} did not finish within {timeout_s:g} s: {why}")
-
-    def _error_of(self, record: JobRecord, traceback: str) -> Exception:
-        failure = HandlerFailed(record.error_type, record.error_text, is_expected=record.details is not None)
-        failure.details = record.details or b""
-        text = f"job {self.id!r} of {self.function} failed with {record.error_type}: {record.error_text}"
-        failure.args = (text.removesuffix(": "),)
-        if traceback:
-            where = f"Job {self.id!r} of {self.function} failed on {record.node}, in attempt {record.starts}"
-            failure.add_note(f"\n{where}:\n{traceback}")
-        return own_error(failure, self._raises)
+        """Wait as ``result`` does, and return the result as JSON. This needs neither the function nor a worker."""
+        return await self._backend.result(timeout_s, as_json=True)
 
     async def steps(self) -> list[JobStep]:
         """Return the last 100 recorded steps, in the order in which they began. This also works for a finished job."""
-        store = await self._store_of(self.function)
-        return await store.steps(self.id)
+        return await self._backend.steps()
 
     async def attempts(self) -> list[JobAttempt]:
         """The first attempt and the latest nine, the oldest first, with their errors, tracebacks and log records."""
-        store = await self._store_of(self.function)
-        return await store.attempts(self.id)
+        return await self._backend.attempts()
 
     async def arguments_json(self) -> bytes | None:
         """The arguments as a JSON object; None once the job is done, since they are deleted then.
@@ -203,50 +139,34 @@ class Job(Generic[R]):
         Only a worker knows their types. While there is none, models that a Python program has passed show the names of
         their fields instead of aliases, and their secrets.
         """
-        store = await self._store_of(self.function)
-        record, _ = await store.read(self.id)
-        stored = await store.value(store.keys.data(record) + JOB_ARGUMENTS)
-        if stored is None:
-            return None
-        _, arguments = caller_of(stored)
-        typed = None if is_json(arguments) else await store.catalog.arguments_json(self.function, arguments)
-        return typed or untyped_json(arguments or b"{}", is_json=is_json(arguments))
+        return await self._backend.arguments_json()
 
     async def children(self) -> list[JobStatus]:
         """The jobs that this job has spawned, the oldest first. Once this job is done, only the first 1,000."""
-        return await list_children(self._store_of, self.function, self.id)
+        return await self._backend.children()
 
     async def answer(self, value: object, *, question_id: str | None = None, early: bool = False) -> None:
         """Provide the input that the job is waiting for. Only the first valid answer is used.
 
-        Pass the ``question_id`` from the job's status, so that a late answer cannot be applied to the next question.
-        Raises ``WrongJobState`` if the job is not waiting for input, and ``InvalidArguments`` if the answer has the
-        wrong type. If no worker is available to validate the answer, it is stored, and the job asks again if it is
-        invalid.
+        Args:
+            value: The answer. If no worker can validate it now, it is stored, and the job asks again if it is invalid.
+            question_id: The id from the job's status, so that a late answer cannot be applied to the next question.
+            early: The job need not have asked yet. ``question_id`` is then the ``id`` of its ``Context.input``.
 
-        With ``early``, the job need not have asked yet. ``question_id`` is then the ``id`` that it will pass to
-        ``Context.input``.
+        Raises:
+            InvalidArguments: The answer has the wrong type.
+            WrongJobState: The job is not waiting for input.
         """
         try:
             data = write_with_class_names(value)
         except Mismatch as error:
             raise InvalidArguments(f"cannot serialize the answer to the job's request for input: {error}") from None
-        await self._answer(data, question_id, early=early)
+        await self._backend.answer(data, question_id, early=early)
 
     async def answer_json(self, data: bytes, *, question_id: str | None = None, early: bool = False) -> None:
-        """``answer``, with a value in JSON."""
-        await self._answer(
-            b"\n" + _compact_answer(data), question_id, early=early
-        )  # a digit alone would be MessagePack
-
-    async def _answer(self, data: bytes, question_id: str | None, *, early: bool) -> None:
-        store = await self._store_of(self.function)
-        if early:
-            await store.answer_early(self.id, checked_size(data, "the answer"), _checked_question_id(question_id))
-            return
-        if CLASS_MARK in data and not is_json(data) and not accepts_class_names((await self.status()).schema or {}):
-            data = write(read_untyped(data))  # a worker of an earlier version would take the names for fields
-        await store.answer(self.id, checked_size(data, "the answer"), question_id)
+        """Provide the input that the job is waiting for, as JSON. The options and errors are those of ``answer``."""
+        # Without the newline, a single digit would be valid MessagePack.
+        await self._backend.answer(b"\n" + _compact_answer(data), question_id, early=early)
 
     async def cancel(self, *, children: bool = False) -> bool:
         """Cancel the job, wherever it is running. Returns False if the job had already finished.
@@ -254,46 +174,182 @@ class Job(Generic[R]):
         With ``children``, its unfinished children and their descendants are cancelled too, even if the job itself had
         already failed or been cancelled.
         """
-        store = await self._store_of(self.function)
-        was_open = await store.cancel(self.id)
-        if children:
-            await cancel_descendants(self._store_of, self.function, self.id)
-        return was_open
+        return await self._backend.cancel(children=children)
 
     async def retry(self) -> None:
         """Resume a failed, cancelled or blocked job from its recorded steps. Its failed children are retried too.
 
         Raises ``WrongJobState`` in any other state, and ``BacklogFull``.
         """
-        store = await self._store_of(self.function)
-        await store.retry(self.id)
+        await self._backend.retry()
 
     async def unblock(self) -> None:
         """Let a blocked job continue with the present code, although that may repeat or skip an effect.
 
         Steps that are not in the history then run. Raises ``WrongJobState`` if the job is not blocked.
         """
-        store = await self._store_of(self.function)
-        await store.unblock(self.id)
+        await self._backend.unblock()
 
     def __repr__(self) -> str:
         return f"Job({self.function!r}, {self.id!r})"
+
+
+@exported_from("zmesh")
+class Jobs:
+    """``mesh.jobs``: access to jobs by function name, for programs that do not import the functions.
+
+    Methods raise ``MinorityPartition`` while the Raft store is unavailable. They raise ``Refused`` if the access policy
+    lets this node neither call nor serve the function.
+    """
+
+    def __init__(self, node: JobChanges, catalog: JobCatalog, ledger_of: JobBackendFactory) -> None:
+        self._node = node
+        self._catalog = catalog
+        self._backend_of = ledger_of
+
+    async def spawn(
+        self,
+        function: str,
+        arguments: bytes,
+        *,
+        job_id: str | None = None,
+        owner: str = "",
+        tags: Mapping[str, str] | None = None,
+        priority: MessagePriority | None = None,
+        delay_s: float | None = None,
+        start_at: datetime | None = None,
+        time_limit_s: float | None = None,
+    ) -> Job[Any]:
+        """Start a job with encoded arguments, and return its handle once the job is stored.
+
+        Args:
+            function: The name of a durable function.
+            arguments: A JSON object or a MessagePack map.
+            job_id: An id of your own. If a job with this id exists, that job is returned.
+            owner: Whom the job is for. An owner may fill only as much of the backlog as stays free.
+            tags: Labels that are stored in the job's status.
+            priority: Jobs with a higher priority start first.
+            delay_s: Start the job no earlier than this many seconds from now.
+            start_at: Start the job no earlier than this time, which must have a time zone.
+            time_limit_s: Fail an attempt after this many seconds.
+        """
+        check_durable_name(function)
+        options = checked_job_options(
+            {"priority": priority, "delay_s": delay_s, "start_at": start_at, "time_limit_s": time_limit_s}
+        )
+        tags = dict(tags or {})
+        texts = [owner, *tags, *tags.values()]
+        if not all(isinstance(each, str) for each in texts) or not isinstance(arguments, bytes):
+            raise UsageError("a job's arguments must be bytes, and its owner and tags must be strings")
+        if len(owner) > MAX_OWNER_CHARS or sum(map(len, texts[1:])) > MAX_TAG_CHARS:
+            raise UsageError(
+                f"a job's owner can have at most {MAX_OWNER_CHARS} characters, and its tags {MAX_TAG_CHARS:,}"
+            )
+        job_id = None if job_id is None else checked_id(job_id)
+        job_id, is_new = await self._node.spawn(function, arguments, job_id, owner, tags, options)
+        return Job(self._backend_of, function, job_id, read_untyped, is_new=is_new)
+
+    def get(self, function: str, job_id: str) -> Job[Any]:
+        """Return a handle to a job, without checking that the job exists. Its result is decoded as a plain value.
+
+        Raises ``UsageError``.
+        """
+        return Job(self._backend_of, function, job_id, read_untyped)
+
+    async def find(self, job_id: str) -> Job[Any]:
+        """The job with this id, of any function. Raises ``UnknownJob``, and ``UsageError`` if there are several.
+
+        An id that ``spawn`` has generated stands for that job, and is found with one read.
+        """
+        return self.get(await self._catalog.find(checked_id(job_id)), job_id)
+
+    async def list(
+        self,
+        function: str | None = None,
+        *,
+        state: JobState | None = None,
+        owner: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        id_prefix: str = "",
+        limit: int = 100,
+        before: str = "",
+    ) -> builtins.list[JobStatus]:
+        """List jobs, newest first. For the next page, pass the last job's ``cursor`` as ``before``.
+
+        ``since`` (inclusive) and ``until`` (exclusive) refer to the time when a job was spawned, and need a time zone.
+
+        After this call, the node caches the statuses of these functions' jobs, and keeps the cache up to date until it
+        has been unused for a few minutes.
+        """
+        if type(limit) is not int or not 0 < limit <= MAX_LISTED:
+            raise UsageError(f"limit={limit!r:.60} must be an integer from 1 to {MAX_LISTED:,}")
+        if not re.fullmatch("[0-9]{0,19}", str(before)):
+            raise UsageError(f"before={before!r:.60} must be a pagination cursor: pass the `cursor` of a JobStatus")
+        wanted = JobFilter(function, state, owner, since, until, id_prefix).checked()
+        return await self._catalog.list(wanted, limit, before)
+
+    async def retry_all(
+        self,
+        function: str | None = None,
+        *,
+        state: JobState | None = None,
+        owner: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        dry_run: bool = False,
+    ) -> int:
+        """Retry the failed jobs that match the filters of ``list``, and return their number.
+
+        Pass a ``state`` to retry cancelled or blocked jobs instead. With ``dry_run``, the jobs are only counted. Raises
+        ``UsageError`` without any of ``function``, ``state``, ``since`` and ``until``. After an error such as
+        ``BacklogFull``, the jobs that were already retried stay queued. An unknown function logs a warning.
+        """
+        wanted = JobFilter(function, state, owner, since, until).checked()
+        return _logged(await self._node.retry_all(wanted, dry_run=bool(dry_run)))
+
+    async def cancel_all(
+        self,
+        function: str | None = None,
+        *,
+        state: JobState | None = None,
+        owner: str | None = None,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        dry_run: bool = False,
+    ) -> int:
+        """Cancel the unfinished jobs that match the filters of ``list``, and return their number.
+
+        Children must match on their own. ``dry_run`` and the errors are those of ``retry_all``.
+        """
+        wanted = JobFilter(function, state, owner, since, until).checked()
+        return _logged(await self._node.cancel_all(wanted, dry_run=bool(dry_run)))
+
+    async def counts(self) -> builtins.list[JobCounts]:
+        """Count the jobs of each function by state. This uses the same cache as ``list``."""
+        return await self._catalog.counts()
+
+    async def schedules(self) -> builtins.list[JobSchedule]:
+        """The cron schedules of all functions, with their last and next runs."""
+        return await self._catalog.schedules()
+
+
+def _logged(count_or_warning: int | str) -> int:
+    if isinstance(count_or_warning, int):
+        return count_or_warning
+    import logging  # It is slow to import, and needed only here.
+
+    logging.getLogger("zmesh.jobs").warning("%s", count_or_warning)
+    return 0
 
 
 def _compact_answer(data: bytes) -> bytes:
     """Validate JSON without decoding it, so that a large answer costs no memory, and a number loses no digit."""
     with suppress(msgspec.DecodeError, UnicodeError, RecursionError):
         return msgspec.json.format(str(data, "utf-8"), indent=-1).encode()
+    from zmesh.functions.jobs.records import checked_size  # It imports the Raft store's types.
+
     try:  # it is invalid, or has a byte order mark
         return write(reader_of(Any).read(checked_size(data, "the answer"), as_json=True), as_json=True)
     except Mismatch as error:
         raise InvalidArguments(f"the answer is not valid JSON: {error}") from None
-
-
-def _checked_question_id(question_id: object) -> str:
-    if not (isinstance(question_id, str) and 0 < len(question_id) <= MAX_ID_CHARS and question_id.isprintable()):
-        raise UsageError(
-            f"an early answer needs the id that the job passes to input(), as a question_id of 1 to {MAX_ID_CHARS} "
-            f"characters, not {question_id!r:.100}"
-        )
-    return question_id

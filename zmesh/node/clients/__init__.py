@@ -2,7 +2,7 @@
 
 A client describes each call as a ``Request`` with encoded arguments. An attached client sends it over a Unix socket to
 a node of its machine; a client with a node of its own hands it over directly. Either way ``Operations`` carries it out
-with the node's ordinary remotes and jobs. ``zmesh.client`` has the other side.
+with the node's local backends. ``zmesh.client`` has the other side.
 
 - ``messages``: the messages on the socket, and their framing. Clients import only this module.
 - ``operations``: passes a request to the module for its area.
@@ -12,4 +12,5 @@ The areas:
 
 - ``functions``: calls, streams and descriptions of functions.
 - ``topics``: publishing and subscribing.
+- ``jobs``: spawns, reads and changes jobs.
 """

@@ -61,9 +61,9 @@ class OpRules(NamedTuple):
 
 _CALL: Final = OpRules("functions", Resend.IF_IDEMPOTENT, needs_worker=True, since=1)
 _LOOKUP: Final = OpRules("functions", Resend.ALWAYS, needs_worker=True, since=1)
-_SPAWN: Final = OpRules("functions", Resend.IF_JOB_HAS_ID, needs_worker=True, since=1)
-_JOB_READ: Final = OpRules("functions", Resend.ALWAYS, since=1)
-_JOB_WRITE: Final = OpRules("functions", Resend.NEVER, since=1)
+_SPAWN: Final = OpRules("jobs", Resend.IF_JOB_HAS_ID, needs_worker=True, since=1)
+_JOB_READ: Final = OpRules("jobs", Resend.ALWAYS, since=1)
+_JOB_WRITE: Final = OpRules("jobs", Resend.NEVER, since=1)
 
 
 class Op(enum.StrEnum):
@@ -301,6 +301,17 @@ def window_of(request: Request) -> int:
 def version_of(request: Request) -> int:
     """The first version of the protocol whose nodes understand all of a request."""
     return request.op.rules.since
+
+
+def for_first_version(op: Op, reply: bytes) -> bytes:
+    """A reply or an item for a client of ``FIRST_VERSION``, to which a blocked job is a queued one with an obstacle."""
+    if op not in (Op.JOB_STATUS, Op.JOB_WATCH, Op.JOBS_LIST):
+        return reply
+    value = decode(reply)
+    for status in value if op is Op.JOBS_LIST else [value]:
+        if status["state"] == "blocked":
+            status["state"] = "queued"
+    return encode(value)
 
 
 def nodes_directory(config: NetworkConfig) -> Path:

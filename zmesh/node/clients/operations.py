@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable
-from typing import Final, Protocol
+from functools import cache
+from typing import Any, Final, Protocol
 
 from zmesh.base.lazy import load
 from zmesh.functions.service import FunctionService
@@ -54,6 +55,10 @@ class Operations:
 
     def _area(self, name: str) -> Area:
         if name not in self._areas:
-            area_class = getattr(load(f"{__package__}.{name}"), AREA_CLASSES[name])
-            self._areas[name] = area_class(self._network, self._functions)
+            self._areas[name] = _area_class(name)(self._network, self._functions)
         return self._areas[name]
+
+
+@cache
+def _area_class(name: str) -> Any:
+    return getattr(load(f"{__package__}.{name}"), AREA_CLASSES[name])

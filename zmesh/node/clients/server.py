@@ -22,7 +22,6 @@ from zmesh.functions.catalog import timed_out
 from zmesh.functions.service import FunctionService
 from zmesh.messaging.pending_requests import DEADLINE, OnProgress
 from zmesh.messaging.protocol.progress import Progress
-from zmesh.node.clients.functions import for_first_version
 from zmesh.node.clients.messages import (
     FIRST_VERSION,
     HEARTBEAT_S,
@@ -41,6 +40,7 @@ from zmesh.node.clients.messages import (
     Request,
     Resend,
     encode,
+    for_first_version,
     frame,
     nodes_directory,
     window_of,

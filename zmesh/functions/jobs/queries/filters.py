@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from zmesh.errors import UsageError
 from zmesh.functions.decorator import check_durable_name
@@ -42,10 +42,6 @@ class JobFilter(NamedTuple):
             since=since,
             until=until,
         )
-
-    def as_arguments(self, **others: object) -> dict[str, Any]:
-        """The arguments of a client's request. Raises ``UsageError``."""
-        return self.checked()._asdict() | others
 
     def includes_time(self, time_ms: int) -> bool:
         if self.since is not None and time_ms / 1000 < self.since.timestamp():

@@ -1,0 +1,7 @@
+"""The local backends of remotes and job handles, which use the components of a node in this process.
+
+A node carries out the requests of its clients with the same classes. ``zmesh.client.areas`` has the attached backends.
+
+- ``calls``: ``LocalCalls``, the backend of ``Remote``.
+- ``job``: ``LocalJob``, the backend of ``Job``. That of ``Jobs`` is ``JobService``, in ``jobs/service.py``.
+"""

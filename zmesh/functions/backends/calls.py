@@ -1,0 +1,302 @@
+"""``LocalCalls``: calls one function through an agent of this node, waits for its workers, and explains failures."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable
+from functools import partial
+from math import inf
+from typing import Any, Final
+
+from zmesh.base.config import REQUEST_TIMEOUT_S
+from zmesh.base.lazy import load
+from zmesh.base.model import Capability, Choice, NodeStatus
+from zmesh.errors import (
+    HandlerFailed,
+    InvalidArguments,
+    NetworkError,
+    PeerLost,
+    RequestTimeout,
+    UnknownAgent,
+    UsageError,
+)
+from zmesh.functions.callee import Callee, CallOptions, checked_call_options
+from zmesh.functions.catalog import timed_out
+from zmesh.functions.context import RUNNING_JOB
+from zmesh.functions.exceptions import Classes, own_error
+from zmesh.functions.jobs.handle import JobBackend
+from zmesh.functions.jobs.options import JobOptions, call_refusal, spawn_options
+from zmesh.functions.remote import PackLater, cancel_and_wait, retry_in_job
+from zmesh.functions.server import SERVING
+from zmesh.functions.service import FunctionService
+from zmesh.functions.signatures import FunctionInfo
+from zmesh.functions.steps import Step
+from zmesh.messaging.pending_requests import DEADLINE
+from zmesh.messaging.rpc.requester import MIN_TIMEOUT_S
+from zmesh.messaging.rpc.slot_requests import NO_SLOT, RESTARTS_TIMEOUT
+
+Names = tuple[str, ...]
+MIN_QUEUED_S: Final = 0.1  # a timeout error does not mention a shorter wait for a worker
+REQUEST_OPTIONS: Final[Names] = (
+    "timeout_s",
+    "priority",
+    "idempotent",
+    "hedge_after_s",
+    "idle_timeout_s",
+    "on_progress",
+)
+STREAM_OPTIONS: Final[Names] = (
+    "timeout_s",
+    "priority",
+    "idempotent",
+    "idle_timeout_s",
+    "on_progress",
+    "ahead",
+    "resume",
+)
+
+
+class LocalCalls:
+    """The ``CallBackend`` of a node. A call is a request or a stream to the function's capability."""
+
+    def __init__(self, functions: FunctionService, callee: Callee, options: CallOptions) -> None:
+        given = checked_call_options(options)
+        self.name = callee.name
+        self._functions = functions
+        self.callee = callee
+        self.options = given
+        self._call_refusal = call_refusal(self.name, given)
+        self._raises = callee.marks.raises
+        self._read: Callable[[bytes], Any] = callee.read
+        self._to: int | Capability = given.get("to", Capability(self.name, Choice.LEAST_OUTSTANDING))
+        self._request_options = {option: given[option] for option in REQUEST_OPTIONS if option in given}
+        self._stream_options = {option: given[option] for option in STREAM_OPTIONS if option in given}
+
+    async def description(self) -> FunctionInfo | None:
+        catalog = self._functions.catalog
+        if catalog.recent(self.name) is None:
+            initial_sync = self._functions.node().initial_sync
+            await initial_sync.wait_for_agent(Capability(self.name), self._timeout_s(self._request_options))
+            await catalog.describe(self.name)
+        return catalog.recent(self.name)
+
+    async def parameters(self) -> list[str]:
+        node = self._functions.node()
+        catalog = self._functions.catalog
+        if (names := catalog.parameters(self.name)) is not None:
+            return names
+        timeout_s = self._timeout_s(self._request_options)
+        began = node.plane.runtime.clock()
+        await node.initial_sync.wait_for_agent(Capability(self.name), timeout_s)
+        node.plane.runtime.access.check_ask(self.name, self._functions.caller().agent_id)
+        if not await catalog.discover(self.name, timeout_s, node.plane.runtime.clock() - began):
+            raise catalog.unknown(self.name)
+        await catalog.describe(self.name, timeout_s)
+        if (names := catalog.parameters(self.name)) is not None:
+            return names
+        if not catalog.workers(self.name):
+            raise catalog.unknown(self.name)
+        raise RequestTimeout(
+            f"{self.name}: no worker sent the function's signature in time. Try again, or pass arguments by keyword"
+        )
+
+    def _timeout_s(self, options: dict[str, Any]) -> float:
+        """The timeout that the user has set, or else the default."""
+        timeout_s: float | None = options.get("timeout_s", options.get("idle_timeout_s"))
+        return self._functions.node().config.request_timeout_s if timeout_s is None else timeout_s
+
+    def outage_limit_s(self, elapsed_s: float) -> float:
+        total_s: float = self.options.get("timeout_s", inf)
+        idle_s: float = self.options.get("idle_timeout_s", inf)
+        if "timeout_s" not in self.options and "idle_timeout_s" not in self.options:
+            configured_s = self._functions.node().config.request_timeout_s
+            total_s = inf if configured_s == REQUEST_TIMEOUT_S else configured_s
+        if not RESTARTS_TIMEOUT.get():  # the time that a call of ``map`` has queued does not count
+            total_s -= elapsed_s
+        return min(total_s, idle_s)
+
+    def _shortened(self, options: dict[str, Any], began: float) -> dict[str, Any]:
+        """The options for repeating a call after an outage, which has used a part of its timeout."""
+        if "timeout_s" not in options or RESTARTS_TIMEOUT.get():
+            return options
+        return options | {"timeout_s": max(options["timeout_s"] - (self._functions.clock() - began), MIN_TIMEOUT_S)}
+
+    async def call(self, payload: bytes, agent_id: int | None = None) -> Any:
+        if self._call_refusal:
+            raise UsageError(self._call_refusal)
+        to = self._to if agent_id is None else agent_id
+        agent = self._functions.agent
+        if agent is None or SERVING.get() is not None:
+            agent = self._functions.caller()
+        options = self._request_options
+        began = self._functions.clock()
+        while True:
+            try:
+                answer = await (agent.request(to, payload, **options) if options else agent.request(to, payload))
+            except NetworkError as error:
+                is_first = options is self._request_options
+                retry_options = await self._wait_for_worker(error, to, options, began) if is_first else None
+                failure = self._explained(error, to) if retry_options is None else error
+            else:
+                return self._read(answer.payload)
+            if retry_options is None:
+                repeat = partial(self._repeat, to, payload, began)
+                return await retry_in_job(self, failure, to, self._functions.clock() - began, repeat)
+            options = retry_options
+
+    async def _repeat(self, to: int | Capability, payload: bytes, began: float) -> Any:
+        """Make a call again after an outage."""
+        try:
+            answer = await self._functions.caller().request(
+                to, payload, **self._shortened(self._request_options, began)
+            )
+        except NetworkError as error:
+            raise self._explained(error, to) from None
+        return self._read(answer.payload)
+
+    async def stream(self, payload: bytes | PackLater, agent_id: int | None = None) -> AsyncGenerator[Any]:
+        if self._call_refusal:
+            raise UsageError(self._call_refusal)
+        to = self._to if agent_id is None else agent_id
+        if not isinstance(payload, bytes):
+            payload = await payload()
+        options = self._stream_options
+        agent = self._functions.caller()
+        began = self._functions.clock()
+        has_discovered = False
+        while True:
+            items = agent.stream(to, payload, **options)
+            try:
+                async with items:
+                    async for item in items:
+                        yield self._read(item)
+                return
+            except NetworkError as error:
+                is_new = not (has_discovered or items.count)
+                retry_options = await self._wait_for_worker(error, to, self._stream_options, began) if is_new else None
+                failure = self._explained(error, to) if retry_options is None else error
+            if retry_options is None:
+                if items.count or not isinstance(failure, UnknownAgent):
+                    raise failure from None
+                await retry_in_job(self, failure, to, self._functions.clock() - began, self._check_served)
+            has_discovered = retry_options is not None
+            options = retry_options or self._shortened(self._stream_options, began)
+
+    async def _check_served(self) -> None:
+        agents = self._functions.node().registry.agents(self.name)
+        if all(agent.status is NodeStatus.MAINTENANCE for agent in agents):
+            raise self._functions.catalog.unknown(self.name)
+
+    async def _wait_for_worker(
+        self, error: NetworkError, to: int | Capability, options: dict[str, Any], began: float
+    ) -> dict[str, Any] | None:
+        """If a call has found no worker, wait for discovery and for slow nodes. Raises ``RequestTimeout``.
+
+        Returns the options for another attempt, or None.
+        """
+        if not (isinstance(error, UnknownAgent) and isinstance(to, Capability)) or self._functions.agent is None:
+            return None
+        clock = self._functions.clock
+        timeout_s = self._timeout_s(options)
+        try:
+            if not await self._functions.catalog.discover(to.name, timeout_s, clock() - began):
+                return None
+        except RequestTimeout as timeout:
+            raise timeout from None
+        if "timeout_s" not in options and (options is self._stream_options or "idle_timeout_s" in options):
+            return dict(options)  # it has no limit on its total time
+        return options | {"timeout_s": max(timeout_s - (clock() - began), MIN_TIMEOUT_S)}
+
+    async def call_in_map(self, payload: bytes) -> Any:
+        RESTARTS_TIMEOUT.set(True)
+        return await self._collect(payload, None)
+
+    async def _collect(self, payload: bytes, agent_id: int | None) -> Any:
+        """The result of a call, or the list of a stream's items."""
+        if self.callee.is_stream:
+            return [item async for item in self.stream(payload, agent_id)]
+        return await self.call(payload, agent_id)
+
+    def _explained(self, error: NetworkError, to: int | Capability) -> Exception:
+        """The error as the caller gets it: of its own class, or with the name of the function."""
+        if isinstance(error, HandlerFailed):
+            error.args = (f"{self.name} raised {error.error_type}: {error.error_text}".removesuffix(": "),)
+            return own_error(error, self._raises)
+        if isinstance(error, UnknownAgent) and isinstance(to, Capability) and self._functions.agent is not None:
+            if self._functions.node().registry.is_offered(to.name):
+                return self._functions.catalog.unavailable(to.name, error)
+            return self._functions.catalog.unknown(to.name)
+        if isinstance(error, RequestTimeout) and error.waited_s is not None and self._functions.agent is not None:
+            error.args = (self._describe_timeout(error.agent_id, error.waited_s),)
+            return error
+        return type(error)(f"{self.name}: {error}") if type(error) in (RequestTimeout, PeerLost) else error
+
+    def _describe_timeout(self, agent_id: int | None, waited_s: float) -> str:
+        """Name the function and the timeout that the user has set, not the agent and the time that was left for it."""
+        worker = None if agent_id is None else self._functions.node().registry.home_of(agent_id)
+        what = self.name if worker is None else f"{self.name} on {worker}"
+        inherited = DEADLINE.get()
+        if inherited is not None and self._functions.clock() >= inherited - MIN_QUEUED_S:
+            return f"{what} timed out: the deadline that it inherited from the calling function has passed"
+        timeout_s = self._timeout_s(self._request_options)
+        if agent_id is None:
+            return f"{timed_out(what, timeout_s)}: {NO_SLOT}"
+        queued_s = timeout_s - waited_s
+        if queued_s < MIN_QUEUED_S:
+            return timed_out(what, timeout_s)
+        return f"{timed_out(what, timeout_s)} ({round(queued_s, 1 if queued_s < 10 else None):g} s queued)"
+
+    async def call_all(self, payload: bytes) -> dict[str, Any]:
+        if self._call_refusal:
+            raise UsageError(self._call_refusal)
+        await self._functions.node().initial_sync.wait_until_complete()
+        catalog = self._functions.catalog
+        if not catalog.workers(self.name):
+            await catalog.discover(self.name, self._timeout_s(self._request_options))
+        workers = sorted(catalog.workers(self.name), key=lambda worker: (worker.node_id, worker.agent_id))
+        if not workers:
+            raise catalog.unknown(self.name)
+        outcomes: tuple[type[Exception], ...] = (NetworkError, *self._raises)
+
+        async def outcome(agent_id: int) -> Any:
+            try:
+                return await self._collect(payload, agent_id)
+            except outcomes as error:
+                return error
+
+        calls = [asyncio.create_task(outcome(worker.agent_id)) for worker in workers]
+        try:
+            results = [await call for call in calls]
+        finally:
+            await cancel_and_wait(calls)
+        on_node = Counter(worker.node_id for worker in workers)
+        keys = [one.node_id if on_node[one.node_id] == 1 else f"{one.node_id}/{one.agent_id}" for one in workers]
+        return dict(zip(keys, results, strict=True))
+
+    async def spawn(self, job_id: str | None, payload: bytes, as_step: Callable[[], Step]) -> tuple[str, bool]:
+        store_job = partial(self._store_job, spawn_options(self.name, self.options))
+        job = RUNNING_JOB.get()
+        if job is not None and job.is_running_here:
+            return await job.spawn(self.name, job_id, payload, as_step().identity, store_job, self.outage_limit_s(0.0))
+        return await store_job(job_id, payload)
+
+    async def _store_job(self, options: JobOptions, job_id: str | None, payload: bytes) -> tuple[str, bool]:
+        """Validate the arguments, and store the job. If the caller has the durable function, no worker is needed."""
+        jobs = self._functions.jobs
+        try:
+            if self.callee.signature is not None and self.callee.marks.durable:
+                self.callee.signature.read_arguments(payload)
+            else:
+                await jobs.check_with_worker(self.name, payload)
+        except InvalidArguments as error:
+            error.is_of_call = True
+            raise
+        jobs = self._functions.jobs  # again: the network may have left or rejoined during the check
+        return await jobs.enqueue(self.name, payload, job_id, options)
+
+    def job(self, function: str, job_id: str, raises: Classes) -> JobBackend:
+        load("zmesh.functions.backends.job")  # It needs shared state: see ``zmesh/state/lazy_start.py``.
+        from zmesh.functions.backends.job import LocalJob
+
+        return LocalJob(self._functions.job_store, function, job_id, raises)

@@ -1,0 +1,197 @@
+"""``LocalJob``: reads, changes and waits for one job in the Raft store."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing, suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.base.model import check_timeout
+from zmesh.coordinator.retry import retry_until_available
+from zmesh.errors import HandlerFailed, JobCancelled, MinorityPartition, RequestTimeout, UnknownJob, UsageError
+from zmesh.functions.encoding import is_json, read_untyped, write
+from zmesh.functions.exceptions import Classes, own_error
+from zmesh.functions.jobs.children import cancel_descendants, list_children
+from zmesh.functions.jobs.execution import current_scope
+from zmesh.functions.jobs.records import JobRecord, checked_size, item_at, read_record
+from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, json_of, untyped_json
+from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
+from zmesh.functions.jobs.status import MAX_ID_CHARS, JobAttempt, JobState, JobStatus, JobStep
+from zmesh.functions.jobs.store import JobSnapshot, JobStore
+from zmesh.functions.values.sending import accepts_class_names
+from zmesh.functions.values.wire import CLASS_MARK
+from zmesh.state.protocol.kv_store import Get
+from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of
+
+MIN_READ_TIMEOUT_S: Final = 1.0  # for the first read of ``result``, however short its timeout
+
+
+class LocalJob:
+    """The ``JobBackend`` of a node. It asks for the function's store each time, so that it survives a rejoin."""
+
+    def __init__(
+        self, store_of: Callable[[str], Awaitable[JobStore]], function: str, job_id: str, raises: Classes
+    ) -> None:
+        self.function = function
+        self.id = job_id
+        self._store_of = store_of
+        self._raises = raises
+
+    async def status(self) -> JobStatus:
+        store = await self._store_of(self.function)
+        record, entry = await store.read(self.id)
+        return store.status_of(record, entry)
+
+    async def watch(self) -> AsyncGenerator[JobStatus]:
+        store = await self._store_of(self.function)
+        last = None
+        async with aclosing(store.changes(self.id)) as changes:
+            async for record, entry in changes:
+                status = store.status_of(record, entry)
+                if last is None or replace(last, changed_ms=status.changed_ms) != status:
+                    last = status
+                    yield status
+                if status.has_ended:
+                    return
+
+    async def result(self, timeout_s: float | None, *, as_json: bool) -> bytes:
+        """Within another job, the wait becomes part of that job's history."""
+        check_timeout(timeout_s)
+        fetch = self._json if as_json else self._packed
+        scope = current_scope()
+        if scope is None:
+            return await fetch(timeout_s)
+        form = "json" if as_json else "packed"
+        return await scope.execution.wait_for_job(f"{self.function}/{self.id}", form, fetch, timeout_s)
+
+    async def _json(self, timeout_s: float | None) -> bytes:
+        record, packed = await self._finished(timeout_s)
+        store = await self._store_of(self.function)
+        reads = Get(store.keys.status + self.id), Get(store.keys.data(record) + RESULT_JSON)
+        done = await retry_until_available(store.strong.read, reads, STORE_TIMEOUT_S)
+        status = item_at(done, 0)
+        json = item_at(done, 1)
+        current = None if status is None else read_record(status.value)
+        if current is None or current.uid != record.uid:  # then a missing JSON does not mean that there was none
+            raise self._expired()
+        return json_of(StoredResult(packed, None if json is None else json.value))
+
+    async def _packed(self, timeout_s: float | None) -> bytes:
+        _, packed = await self._finished(timeout_s)
+        return packed
+
+    async def _finished(self, timeout_s: float | None) -> tuple[JobRecord, bytes]:
+        store = await self._store_of(self.function)
+        began = store.strong.clock()
+        if timeout_s is None or timeout_s >= MIN_READ_TIMEOUT_S:
+            await store.wait_if_just_spawned(self.id)
+        seen = None
+        with suppress(MinorityPartition):  # a job that has ended gives its result at once, however short the timeout
+            longest_s = float(store.timeout_s)  # not a ``DefaultTimeout``, which could outlast ``timeout_s``
+            seen = await store.snapshot(self.id, min(longest_s, max(MIN_READ_TIMEOUT_S, timeout_s or 0.0)))
+        if seen is not None and seen.record.has_ended:
+            record = seen.record
+            result = seen.result
+        else:
+            record = await self._wait_for_end(store, seen, timeout_s, began)
+            result = None
+            if record.state is JobState.DONE:
+                result = (await retry_until_available(store.snapshot, self.id, STORE_TIMEOUT_S)).result
+        if record.state is JobState.CANCELLED:
+            raise JobCancelled(f"job {self.id!r} of {self.function} was cancelled")
+        if record.state is JobState.FAILED:
+            raise self._error_of(record, await store.traceback(record))
+        if result is None:
+            raise self._expired()
+        return record, result.value
+
+    def _expired(self) -> UnknownJob:
+        return UnknownJob(
+            f"job {self.id!r} of {self.function} finished, but its result has just expired and been removed"
+        )
+
+    async def _wait_for_end(
+        self, store: JobStore, seen: JobSnapshot | None, timeout_s: float | None, began: float
+    ) -> JobRecord:
+        left_s = None if timeout_s is None else began + timeout_s - store.strong.clock()
+        record = None if seen is None else seen.record
+        blocked_reason = ""
+        try:
+            async with asyncio.timeout(left_s), aclosing(store.changes(self.id, seen)) as changes:
+                async for record, _ in changes:
+                    if record.has_ended:
+                        return record
+                    blocked_reason = store.obstacle_of(record)
+        except TimeoutError:
+            pass
+        why = store.strong.absence or ("the Raft store did not respond" if record is None else blocked_reason)
+        if not why and record is not None:
+            why = f"it is waiting for input: {record.question!r:.200}" if record.question else f"it is {record.state}"
+        raise RequestTimeout(f"job {self.id!r} of {self.function} did not finish within {timeout_s:g} s: {why}")
+
+    def _error_of(self, record: JobRecord, traceback: str) -> Exception:
+        failure = HandlerFailed(record.error_type, record.error_text, is_expected=record.details is not None)
+        failure.details = record.details or b""
+        text = f"job {self.id!r} of {self.function} failed with {record.error_type}: {record.error_text}"
+        failure.args = (text.removesuffix(": "),)
+        if traceback:
+            where = f"Job {self.id!r} of {self.function} failed on {record.node}, in attempt {record.starts}"
+            failure.add_note(f"\n{where}:\n{traceback}")
+        return own_error(failure, self._raises)
+
+    async def steps(self) -> list[JobStep]:
+        store = await self._store_of(self.function)
+        return await store.steps(self.id)
+
+    async def attempts(self) -> list[JobAttempt]:
+        store = await self._store_of(self.function)
+        return await store.attempts(self.id)
+
+    async def arguments_json(self) -> bytes | None:
+        store = await self._store_of(self.function)
+        record, _ = await store.read(self.id)
+        stored = await store.value(store.keys.data(record) + JOB_ARGUMENTS)
+        if stored is None:
+            return None
+        _, arguments = caller_of(stored)
+        typed = None if is_json(arguments) else await store.catalog.arguments_json(self.function, arguments)
+        return typed or untyped_json(arguments or b"{}", is_json=is_json(arguments))
+
+    async def children(self) -> list[JobStatus]:
+        return await list_children(self._store_of, self.function, self.id)
+
+    async def answer(self, data: bytes, question_id: str | None, *, early: bool) -> None:
+        store = await self._store_of(self.function)
+        if early:
+            await store.answer_early(self.id, checked_size(data, "the answer"), _checked_question_id(question_id))
+            return
+        if CLASS_MARK in data and not is_json(data) and not accepts_class_names((await self.status()).schema or {}):
+            data = write(read_untyped(data))  # a worker of an earlier version would take the names for fields
+        await store.answer(self.id, checked_size(data, "the answer"), question_id)
+
+    async def cancel(self, *, children: bool) -> bool:
+        store = await self._store_of(self.function)
+        was_open = await store.cancel(self.id)
+        if children:
+            await cancel_descendants(self._store_of, self.function, self.id)
+        return was_open
+
+    async def retry(self) -> None:
+        store = await self._store_of(self.function)
+        await store.retry(self.id)
+
+    async def unblock(self) -> None:
+        store = await self._store_of(self.function)
+        await store.unblock(self.id)
+
+
+def _checked_question_id(question_id: object) -> str:
+    if not (isinstance(question_id, str) and 0 < len(question_id) <= MAX_ID_CHARS and question_id.isprintable()):
+        raise UsageError(
+            f"an early answer needs the id that the job passes to input(), as a question_id of 1 to {MAX_ID_CHARS} "
+            f"characters, not {question_id!r:.100}"
+        )
+    return question_id

@@ -1,0 +1,115 @@
+"""``JobOperations``: carries out the requests of clients for jobs."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from functools import partial
+from typing import Any, Final, cast
+
+from zmesh.functions.backends.calls import LocalCalls
+from zmesh.functions.backends.job import LocalJob
+from zmesh.functions.callee import Callee, CallOptions
+from zmesh.functions.decorator import check_durable_name
+from zmesh.functions.encoding import is_json, read_untyped
+from zmesh.functions.jobs.options import NO_OPTIONS, JobOptions, checked_job_options
+from zmesh.functions.jobs.queries.filters import JobFilter
+from zmesh.functions.jobs.status import checked_id
+from zmesh.functions.remote import NamedRemote
+from zmesh.functions.service import FunctionService
+from zmesh.functions.steps import Step
+from zmesh.node.clients.messages import Op, Request, encode
+
+_FILTERS: Final = ("function", "state", "owner", "since", "until")
+
+
+class JobOperations:
+    """A job's own exception stays a ``HandlerFailed`` until it reaches the client, which knows its class."""
+
+    def __init__(self, _network: object, functions: FunctionService) -> None:
+        self._functions = functions
+
+    async def perform(self, request: Request, _on_progress: object) -> bytes:
+        if request.op is Op.JOB_RESULT:
+            as_json = bool(request.arguments.get("as_json"))
+            result = await self._job(request).result(request.arguments.get("timeout_s"), as_json=as_json)
+            return b"\n" + result if as_json else result
+        if request.op is Op.SPAWN:
+            return encode(await self._spawn(request))
+        return encode(await (self._of_jobs(request) if request.op.startswith("jobs.") else self._of_job(request)))
+
+    async def items(self, request: Request, _on_progress: object) -> AsyncGenerator[bytes]:
+        async with aclosing(self._job(request).watch()) as statuses:
+            async for status in statuses:
+                yield encode(status)
+
+    def _job(self, request: Request) -> LocalJob:
+        function = check_durable_name(request.function)
+        return LocalJob(self._functions.job_store, function, checked_id(request.job_id or ""), ())
+
+    async def _spawn(self, request: Request) -> tuple[str, bool]:
+        function = check_durable_name(request.function)
+        options = _job_options(request)
+        if request.arguments.get("is_checked"):
+            checked = checked_job_options(options) if options else NO_OPTIONS
+            return await self._functions.jobs.enqueue(function, request.payload, request.job_id, checked)
+        calls = LocalCalls(self._functions, Callee(function), cast("CallOptions", options))
+        return await calls.spawn(request.job_id, request.payload, partial(_spawn_as_step, calls, request.payload))
+
+    async def _of_job(self, request: Request) -> object:
+        job = self._job(request)
+        match request.op:
+            case Op.JOB_STATUS:
+                return await job.status()
+            case Op.JOB_STEPS:
+                return await job.steps()
+            case Op.JOB_ATTEMPTS:
+                return await job.attempts()
+            case Op.JOB_ARGUMENTS:
+                return await job.arguments_json()
+            case Op.JOB_ANSWER:
+                is_early = bool(request.arguments.get("early"))
+                await job.answer(request.payload, request.arguments.get("question_id"), early=is_early)
+            case Op.JOB_CHILDREN:
+                return await job.children()
+            case Op.JOB_UNBLOCK:
+                await job.unblock()
+            case Op.JOB_CANCEL:
+                return await job.cancel(children=bool(request.arguments.get("children")))
+            case Op.JOB_RETRY:
+                await job.retry()
+        return None
+
+    async def _of_jobs(self, request: Request) -> object:
+        jobs = self._functions.jobs
+        arguments = request.arguments
+        match request.op:
+            case Op.JOBS_SPAWN:
+                options = _only(arguments, "owner", "tags") | _job_options(request)
+                job = await jobs.api.spawn(request.function, request.payload, job_id=request.job_id, **options)
+                return job.id, job.is_new
+            case Op.JOBS_FIND:
+                return (await jobs.api.find(request.job_id or "")).function
+            case Op.JOBS_LIST:
+                return await jobs.api.list(**_only(arguments, *_FILTERS, "id_prefix", "limit", "before"))
+            case Op.JOBS_RETRY_ALL | Op.JOBS_CANCEL_ALL:
+                change = jobs.retry_all if request.op is Op.JOBS_RETRY_ALL else jobs.cancel_all
+                wanted = JobFilter(**_only(arguments, *_FILTERS)).checked()
+                outcome = await change(wanted, dry_run=bool(arguments.get("dry_run")))
+                return outcome if isinstance(outcome, int) or arguments.get("warn") else 0
+            case Op.JOBS_SCHEDULES:
+                return await jobs.schedules()
+        return await jobs.counts()
+
+
+def _spawn_as_step(calls: LocalCalls, payload: bytes) -> Step:
+    return Step(NamedRemote(calls), (payload if is_json(payload) else read_untyped(payload),), {})
+
+
+def _job_options(request: Request) -> dict[str, Any]:
+    """Without the options of calls, about which the client warns in its own process."""
+    return {name: value for name in JobOptions._fields if (value := getattr(request.options, name)) is not None}
+
+
+def _only(arguments: dict[str, Any], *names: str) -> dict[str, Any]:
+    return {name: arguments[name] for name in names if name in arguments}
