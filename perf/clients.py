@@ -114,14 +114,14 @@ class System(NamedTuple):
         )
 
 
-def _first_line(process: subprocess.Popen[str]) -> str:
+def first_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline()
 
 
 @contextlib.contextmanager
-def _serving(system: System, ready: str, *arguments: str) -> Iterator[None]:
-    """Run a server, from the line of its output that has the word ``ready``."""
+def serving(system: System, ready: str, *arguments: str) -> Iterator[int]:
+    """Run a server, from the line of its output that has the word ``ready``. Yields its process id."""
     with system.start(*arguments) as server:
         assert server.stdout is not None
         reader = threading.Thread(target=server.stdout.read)  # a node would block once the pipe is full
@@ -129,7 +129,7 @@ def _serving(system: System, ready: str, *arguments: str) -> Iterator[None]:
             if not any(ready in line for line in server.stdout):
                 raise SideFailed(f"the server of {system.name} did not start")
             reader.start()
-            yield
+            yield server.pid
         finally:
             server.terminate()
             if reader.is_alive():
@@ -145,16 +145,16 @@ def _scripts(system: System, count: int) -> Iterator[tuple[list[subprocess.Popen
         for script in scripts:
             assert script.stdin is not None
             stack.callback(script.stdin.close)
-        answered = [script for script in scripts if _first_line(script).startswith("Hello")]
+        answered = [script for script in scripts if first_line(script).startswith("Hello")]
         yield answered, time.perf_counter() - began
 
 
-def _cpu_s(pid: int) -> float:
+def cpu_s(pid: int) -> float:
     threads = Path(f"/proc/{pid}/task").iterdir()
     return sum(int((thread / "schedstat").read_text().split()[0]) for thread in threads) / 1e9
 
 
-def _private_mb(pid: int) -> float:
+def private_mb(pid: int) -> float:
     rows = dict(line.split(":") for line in Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()[1:])
     return int(rows["Private_Dirty"].split()[0]) / 1024
 
@@ -170,11 +170,11 @@ def _measure_scripts(systems: list[System], options: argparse.Namespace, values:
     for system in systems:
         with _scripts(system, min(IDLE_CLIENTS, options.scripts)) as (answered, _):
             time.sleep(min(1.0, options.idle_s))
-            before_s = {script.pid: _cpu_s(script.pid) for script in answered}
+            before_s = {script.pid: cpu_s(script.pid) for script in answered}
             time.sleep(options.idle_s)
             for pid, used_s in before_s.items():
-                values["idle CPU, ms/s"][system.name].append((_cpu_s(pid) - used_s) / options.idle_s * 1000)
-                values["private memory, MB"][system.name].append(_private_mb(pid))
+                values["idle CPU, ms/s"][system.name].append((cpu_s(pid) - used_s) / options.idle_s * 1000)
+                values["private memory, MB"][system.name].append(private_mb(pid))
     for system in systems:
         with _scripts(system, options.scripts) as (answered, seconds):
             values[f"{options.scripts} scripts at once, succeeded"][system.name].append(len(answered))
@@ -183,11 +183,11 @@ def _measure_scripts(systems: list[System], options: argparse.Namespace, values:
 
 def _measure_calls(zmesh: System, options: argparse.Namespace, values: Values) -> None:
     """Clients ask the nodes in the order of their names, so they attach to this one, which serves nothing."""
-    with _serving(zmesh, '"banner"', "-m", "zmesh.tools.node", "--json", "--name", "entry"):
+    with serving(zmesh, '"banner"', "-m", "zmesh.tools.node", "--json", "--name", "entry"):
         for _ in range(options.runs):
             for variant, name in (("attached", ""), ("own node", "own")):
                 with zmesh.start("-c", CALLS_SCRIPT, name, str(options.calls)) as script:
-                    line = _first_line(script)
+                    line = first_line(script)
                 if not line:
                     raise SideFailed(f"the calls of the client ({variant}) have failed")
                 values["call to another node, us"][variant].append(float(line))
@@ -197,13 +197,13 @@ def _spread(values: list[float]) -> str:
     return f"{statistics.median(values):.4g} [{min(values):.4g} - {max(values):.4g}]"
 
 
-def _print(values: Values) -> None:
+def print_values(values: Values) -> None:
     print("median [minimum - maximum]")
     for metric, by_system in values.items():
         print(metric)
         for name, runs in by_system.items():
             print(f"  {name:20} {_spread(runs)}")
-        if len(by_system) == 2 and metric.endswith((", s", ", us")):
+        if len(by_system) == 2 and metric.endswith((", s", ", us", "per second")):
             ratios = [ours / theirs for ours, theirs in zip(*by_system.values(), strict=True)]
             print(f"  {' / '.join(by_system):20} {_spread(ratios)}")
 
@@ -224,7 +224,7 @@ def main(argv: list[str]) -> int:
         (directory / "greeter.py").write_text(GREET, encoding="utf-8")
         zmesh = System("zmesh", directory, (HERE, Path(msgspec.__file__).parents[1]), (ZMESH_SCRIPT,))
         worker = ("-m", "zmesh.tools.node", "--json", "--name", "worker", "--agent", "greeter")
-        stack.enter_context(_serving(zmesh, '"banner"', *worker))
+        stack.enter_context(serving(zmesh, '"banner"', *worker))
         systems = [zmesh]
         if options.rival == "nats":
             try:
@@ -234,10 +234,10 @@ def main(argv: list[str]) -> int:
                 raise SideFailed(f"{error}; or use --rival none") from None
             print(versions("nats-py"))
             systems.append(System("nats-py", directory, (SERVERS / "nats-py",), (NATS_SCRIPT, address)))
-            stack.enter_context(_serving(systems[-1], "ready", "-c", NATS_WORKER, address))
+            stack.enter_context(serving(systems[-1], "ready", "-c", NATS_WORKER, address))
         _measure_scripts(systems, options, values)
         _measure_calls(zmesh, options, values)
-    _print(values)
+    print_values(values)
     if options.json is not None:
         options.json.write_text(json.dumps(values, indent=1), encoding="utf-8")
     return 0

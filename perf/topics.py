@@ -1,0 +1,198 @@
+"""Typed topics between attached clients, compared with nats-py in one run.
+
+It measures scripts that publish one event and exit, the rate of 64-byte events, and the rate of 720p arrays with the
+memory that they need. Scripts start as in ``clients.py``. Linux only, because it reads /proc.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import subprocess
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+from clients import HERE, System, Values, first_line, print_values, private_mb, serving
+from harness.compare_run import install, versions
+from harness.rivals import RIVALS, RivalMissing, running
+from harness.runner import SideFailed, at_least, file_to_write, run_script
+from harness.servers import SERVERS
+
+# A subscriber that has not received everything after so long has lost events.
+PATIENCE_S = 120
+READING = """
+import msgspec
+
+class Reading(msgspec.Struct):
+    sensor: str
+    celsius: float
+
+KIND = Reading
+VALUE = Reading("s" * 37, 21.5)
+assert len(msgspec.msgpack.encode(VALUE)) == 64
+"""
+FRAME = """
+import numpy
+
+KIND = numpy.ndarray
+VALUE = numpy.ones((720, 1280, 3), numpy.uint8)
+"""
+NUMBER = """
+KIND = float
+VALUE = 21.5
+"""
+ZMESH_PUBLISHER = """
+import sys, zmesh
+
+topic = zmesh.connect().topic("sensors.hall", KIND)
+for _ in range(int(sys.argv[1])):
+    topic.publish(VALUE)
+"""
+ZMESH_SUBSCRIBER = """
+import itertools, sys, time, zmesh
+
+with zmesh.connect().topic("sensors.*", KIND).subscribe() as events:
+    print("ready")
+    next(events)
+    began = time.perf_counter()
+    for event in itertools.islice(events, int(sys.argv[1]) - 1):
+        pass
+    print(time.perf_counter() - began)
+"""
+NATS_PUBLISHER = """
+import asyncio, sys, nats
+
+encode = (lambda value: str(value).encode()) if KIND is float else msgspec.msgpack.Encoder().encode
+
+async def main():
+    client = await nats.connect(sys.argv[2], connect_timeout=600)
+    for _ in range(int(sys.argv[1])):
+        await client.publish("sensors.hall", encode(VALUE))
+    await client.drain()
+
+asyncio.run(main())
+"""
+NATS_SUBSCRIBER = """
+import asyncio, sys, time, nats
+
+decode = float if KIND is float else msgspec.msgpack.Decoder(KIND).decode
+
+async def main():
+    left, began, done = int(sys.argv[1]), None, asyncio.Event()
+
+    async def receive(message):
+        nonlocal left, began
+        decode(message.data)
+        began = began or time.perf_counter()
+        left -= 1
+        if not left:
+            print(time.perf_counter() - began)
+            done.set()
+
+    client = await nats.connect(sys.argv[2])
+    await client.subscribe("sensors.*", cb=receive, pending_msgs_limit=left + 1)
+    await client.flush()
+    print("ready")
+    await done.wait()
+    await client.close()
+
+asyncio.run(main())
+"""
+
+
+@contextlib.contextmanager
+def _started(system: System, program: str, count: int) -> Iterator[subprocess.Popen[str]]:
+    """``system.script`` has the publisher, the subscriber, and their further arguments."""
+    with system.start("-c", program, str(count), *system.script[2:]) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def _exchange(system: System, value: str, publishers: int, each: int) -> tuple[float, float]:
+    """Return the seconds until all publishers have exited, and the events per second at the subscriber."""
+    total = publishers * each
+    with contextlib.ExitStack() as stack:
+        subscriber = stack.enter_context(_started(system, value + system.script[1], total))
+        first_line(subscriber)
+        began = time.perf_counter()
+        scripts = [stack.enter_context(_started(system, value + system.script[0], each)) for _ in range(publishers)]
+        if any(script.wait() for script in scripts):
+            raise SideFailed(f"a publisher of {system.name} has failed")
+        seconds = time.perf_counter() - began
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            subscriber.wait(PATIENCE_S)
+        if subscriber.returncode != 0:
+            raise SideFailed(f"the subscriber of {system.name} has not received all {total} events")
+        return seconds, (total - 1) / float(first_line(subscriber))
+
+
+def _measure_frames(zmesh: System, node_pid: int, count: int, values: Values) -> None:
+    """Memory is level if its peak in the second half of the run is close to that in the first half."""
+    samples = []
+    with _started(zmesh, FRAME + ZMESH_SUBSCRIBER, count) as subscriber:
+        first_line(subscriber)
+        with _started(zmesh, FRAME + ZMESH_PUBLISHER, count) as publisher:
+            while publisher.poll() is None:
+                with contextlib.suppress(OSError, KeyError):  # A process has just exited.
+                    samples.append(sum(map(private_mb, (node_pid, publisher.pid, subscriber.pid))))
+                time.sleep(0.05)
+        if publisher.returncode or subscriber.wait(PATIENCE_S):
+            raise SideFailed("the arrays have not arrived")
+        values["720p arrays per second"]["zmesh"].append((count - 1) / float(first_line(subscriber)))
+    memory = values["720p arrays, peak private memory of all three processes, MB"]
+    memory["first half"].append(max(samples[: len(samples) // 2 + 1]))
+    memory["second half"].append(max(samples[len(samples) // 2 :]))
+
+
+def main(argv: list[str]) -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--runs", type=at_least(1), default=3, help="default: 3")
+    parser.add_argument("--scripts", type=at_least(1), default=50, help="how many start at once; default: 50")
+    parser.add_argument("--events", type=at_least(2), default=300_000, help="in each run; default: 300000")
+    parser.add_argument("--frames", type=at_least(2), default=600, help="720p arrays; default: 600")
+    parser.add_argument("--rival", choices=("nats", "none"), default="nats", help="default: nats, which is fetched")
+    parser.add_argument("--json", type=file_to_write, metavar="FILE", help="write the results of all runs to FILE")
+    options = parser.parse_args(argv)
+    values: Values = defaultdict(lambda: defaultdict(list))
+    with contextlib.ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zmesh-perf-")))
+        msgspec_package = Path(msgspec.__file__).parent
+        zmesh = System("zmesh", directory, (HERE, msgspec_package.parent), (ZMESH_PUBLISHER, ZMESH_SUBSCRIBER))
+        node_pid = stack.enter_context(serving(zmesh, '"banner"', "-m", "zmesh.tools.node", "--json"))
+        systems = [zmesh]
+        if options.rival == "nats":
+            try:
+                install("nats-py")
+                address = f"nats://127.0.0.1:{stack.enter_context(running(RIVALS['nats'], directory))}"
+            except RivalMissing as error:
+                raise SideFailed(f"{error}; or use --rival none") from None
+            print(versions("nats-py"))
+            (directory / "packages").mkdir()
+            (directory / "packages/msgspec").symlink_to(msgspec_package)
+            packages = (SERVERS / "nats-py", directory / "packages")
+            systems.append(System("nats-py", directory, packages, (NATS_PUBLISHER, NATS_SUBSCRIBER, address)))
+        for system in systems:
+            _exchange(system, READING, 1, 100)  # This compiles the modules.
+        for system in systems * options.runs * 3:
+            values["one script publishes and exits, s"][system.name].append(_exchange(system, NUMBER, 1, 1)[0])
+        for system in systems * options.runs:
+            seconds, _ = _exchange(system, NUMBER, options.scripts, 1)
+            values[f"{options.scripts} scripts at once, s"][system.name].append(seconds)
+            values["64-byte events per second"][system.name].append(_exchange(system, READING, 1, options.events)[1])
+        _exchange(zmesh, FRAME, 1, 2)
+        _measure_frames(zmesh, node_pid, options.frames, values)
+    print_values(values)
+    if options.json is not None:
+        options.json.write_text(json.dumps(values, indent=1), encoding="utf-8")
+    return 0
+
+
+if __name__ == "__main__":
+    run_script(main)
