@@ -1,65 +1,70 @@
-"""Sensors publish readings. A watcher that joins late gets the last reading of each at once, and then new ones.
+"""Sensors publish readings. A watcher that starts late gets the last reading of each at once, and then new ones.
 
 python examples/sensors.py measure                      # in one terminal
 python examples/sensors.py watch 'sensors.*.temp'       # in another, or on another machine of the mesh, whenever
+zmesh-node --agent examples/sensors.py                  # runs the subscriber warn_of_frost
 """
 
 from __future__ import annotations
 
-import asyncio
-import itertools
-import os
 import sys
+import time
+from dataclasses import dataclass
 
 import zmesh
 
-SENSORS = {"sensors.hall.temp": 20.0, "sensors.roof.temp": 4.0, "sensors.hall.humidity": 55.0}
+SENSORS = {"sensors.hall.temp": (20.0, "°C"), "sensors.roof.temp": (-0.2, "°C"), "sensors.hall.humidity": (55.0, "%")}
+mesh = zmesh.connect()
 
 
-async def measure() -> None:
-    """Publish a reading of each sensor twice a second, and retain the last of each."""
-    async with zmesh.AgentNetwork() as network:
-        network.retain("sensors.>", zmesh.Retention(last=1))
-        agent = await network.register_agent(os.getpid())
-        for number in itertools.count():
-            for name, value in SENSORS.items():
-                await agent.publish(name, f"{value + number % 10 / 10:.1f}".encode())
-            if number == 0:
-                print(f"measuring: {', '.join(SENSORS)}")
-            await asyncio.sleep(0.5)
+@dataclass
+class Reading:
+    value: float
+    unit: str
 
 
-def show(message: zmesh.AgentMessage) -> None:
-    """The handler. ``retained`` marks readings from before this agent joined."""
-    print(f"{message.group} {message.payload.decode()}{' (retained)' if message.retained else ''}")
+def read_sensor(name: str) -> Reading:
+    """Stands in for a driver, which blocks until the hardware has measured."""
+    time.sleep(0.15)
+    lowest, unit = SENSORS[name]
+    return Reading(round(lowest + time.time() % 10 / 10, 1), unit)
 
 
-def warn(missed: zmesh.MissedMessages) -> None:
-    """Called when this watcher was too slow, and has missed readings."""
-    print(f"missed {missed.count} readings of {missed.group}")
+def publish_readings() -> None:
+    for name in SENSORS:
+        mesh.topic(name, Reading).publish(read_sensor(name), retain=True)
 
 
-async def watch(pattern: str) -> None:
-    """Print the last reading of each sensor that matches the pattern, then new ones."""
-    async with zmesh.AgentNetwork() as network:
-        agent = await network.register_agent(os.getpid(), handler=show)
-        agent.on_missed(warn)
-        await network.registry.wait_for_nodes(2)
-        await agent.join_group(pattern, last_values=True)
+def measure() -> None:
+    publish_readings()
+    print(f"measuring: {', '.join(SENSORS)}")
+    while True:
+        publish_readings()
+
+
+def watch(pattern: str) -> None:
+    with mesh.topic(pattern, Reading).subscribe(last_values=True) as events:
         print(f"watching {pattern}: Ctrl-C ends it")
-        await asyncio.Event().wait()
+        for event in events:
+            print(f"{event.topic} {event.value.value} {event.value.unit}{' (retained)' if event.retained else ''}")
+
+
+@zmesh.subscriber("sensors.*.temp", queue="alarms")
+def warn_of_frost(event: zmesh.Event[Reading]) -> None:
+    """However many workers run, only one member of the queue group gets each reading."""
+    if event.value.value < 0:
+        print(f"frost at {event.topic}")
 
 
 if __name__ == "__main__":
-    match sys.argv[1:]:
-        case ["measure"]:
-            work = measure()
-        case ["watch", wanted]:
-            work = watch(wanted)
-        case _:
-            sys.exit(__doc__)
     try:
-        zmesh.run(work)
+        match sys.argv[1:]:
+            case ["measure"]:
+                measure()
+            case ["watch", wanted]:
+                watch(wanted)
+            case _:
+                sys.exit(__doc__)
     except KeyboardInterrupt:
         pass
     except zmesh.NetworkError as error:

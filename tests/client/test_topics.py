@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import threading
 import time
@@ -11,8 +12,10 @@ import numpy as np
 import pytest
 
 import zmesh
+from tests.client.test_programs import output_of
 from tests.support.real_meshes import PATIENCE_S, config
 
+POLICY = b'[everyone]\nmay.publish = ["open"]\nmay.administer = true\n'
 with_own_nodes = pytest.mark.parametrize(
     "api_kind", ["blocking", "async", "network", "blocking-own-node", "async-own-node"]
 )
@@ -77,7 +80,7 @@ def test_timeouts_and_undecodable_events_do_not_end_a_subscription(api, caplog):
             events.receive(0.01)
         for _ in range(3):
             api.topic("level", str).publish("high")
-        api.topic("level", float).publish(2)
+        api.topic("level", float).publish(2, sealed=True)
         assert values(events, 1) == [2.0]
         assert events.undecodable == 3
     assert caplog.text.count("cannot decode an event of 'level'") == 2
@@ -165,3 +168,124 @@ def test_ctrl_c_interrupts_receiving(api):
         signal.signal(signal.SIGUSR1, previous)
         topic.publish(1, retain=True)
         assert values(events, 1) == [1]
+
+
+def publish_until_batched(topic):
+    """Publish 0, 1, 2 and so on until a thread sends the events, and return their number."""
+    for count in range(100_000):
+        if any(thread.name == "zmesh-publish" for thread in threading.enumerate()):
+            return count
+        topic.publish(count)
+    raise AssertionError("no burst has begun")
+
+
+@pytest.mark.parametrize("api_kind", ["blocking"])
+def test_burst_keeps_its_order_with_large_and_durable_events(api):
+    topic = api.topic("data", int | bytes)
+    with topic.subscribe() as events:
+        for _ in range(2):
+            count = publish_until_batched(topic)
+            rest = [1, bytes(1_100_000), 2, 3]
+            for value in rest:
+                topic.publish(value)
+            assert values(events, count + 4) == [*range(count), *rest]
+        count = publish_until_batched(topic)
+        topic.publish(-1, durable=True)
+        assert values(events, count) == list(range(count))
+        assert events.receive(PATIENCE_S).durable_id
+
+
+def test_policy_refuses_publishing_and_subscribing(api, node):
+    node.do(node.network.apply_policy(POLICY))
+    api.topic("open").publish(1)
+    with pytest.raises(zmesh.Refused, match="publish"):
+        api.topic("secret").publish(1)
+    with pytest.raises(zmesh.Refused, match="subscribe"), api.topic("secret").subscribe():
+        pass
+
+
+@pytest.mark.parametrize("api_kind", ["blocking"])
+def test_refusal_during_a_burst_is_raised(api, node):
+    topic = api.topic("secret", int)
+    publish_until_batched(topic)
+    applied = asyncio.run_coroutine_threadsafe(node.network.apply_policy(POLICY), node.loop)
+    with pytest.raises(zmesh.Refused):  # noqa: PT012 - any of these calls may be the first to know
+        while not applied.done():
+            topic.publish(1)
+        topic.publish(1)
+        api.close()
+    applied.result()
+
+
+@pytest.mark.parametrize("api_kind", ["blocking"])
+def test_stalled_queue_member_blocks_only_its_own_topic(api):
+    orders = api.topic("orders", int)
+    with orders.subscribe(queue="q") as stalled, api.topic("other").subscribe(queue="q") as other:
+        publisher = threading.Thread(target=lambda: [*map(orders.publish, range(1500)), orders.flush()])
+        publisher.start()
+        for number in range(50):
+            api.topic("other").publish(number)
+            assert values(other, 1) == [number]
+        assert values(stalled, 1500) == list(range(1500))
+        publisher.join()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "program",
+    [
+        "for n in range(5000): mesh.topic('numbers', int).publish(n)",
+        """
+        import asyncio
+
+        async def main():
+            topic = zmesh.AsyncClient().topic("numbers", int)
+            for n in range(5000):
+                await topic.publish(n)
+
+        asyncio.run(main())
+        """,
+    ],
+    ids=["blocking", "async"],
+)
+def test_script_that_exits_without_closing_loses_nothing(worker, program):
+    received = []
+
+    @zmesh.subscriber("numbers")
+    async def collect(number: int) -> None:
+        received.append(number)
+
+    worker.serve(collect)
+    output_of(worker, program)
+    worker.until(lambda: len(received) >= 5000, "all events have arrived")
+    assert received == list(range(5000))
+
+
+def test_publishing_script_imports_neither_asyncio_nor_logging(make_worker):
+    program = "import sys; mesh.topic('a', int).publish(1); print(*{'asyncio', 'logging', 'zmq'} & set(sys.modules))"
+    assert output_of(make_worker(), program) == []
+
+
+@pytest.mark.parametrize("api_kind", ["blocking"])
+def test_burst_is_sent_while_the_publishers_event_loop_is_blocked(api, node):
+    async def main():
+        async with zmesh.AsyncClient(config(node.home, None)) as mesh:
+            for number in range(500):
+                await mesh.topic("numbers", int).publish(number)
+            assert values(events, 500) == list(range(500))
+
+    with api.topic("numbers", int).subscribe() as events:
+        asyncio.run(main())
+
+
+@pytest.mark.parametrize("api_kind", ["blocking"])
+def test_starting_node_holds_events_for_its_subscribers(api, node):
+    node.stop_accepting()
+    node.accept(is_ready=False)
+    publisher = threading.Thread(target=api.topic("level").publish, args=(1,))
+    publisher.start()
+    node.until(lambda: "attached" in repr(api), "the publisher has attached")
+    with api.topic("level").subscribe() as events:
+        node.clients.mark_ready()
+        assert values(events, 1) == [1]
+    publisher.join()

@@ -1,0 +1,182 @@
+"""Typed topics and decorated subscribers between simulated nodes."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import zmesh
+from tests.support.meshes import simulated
+from tests.support.real_meshes import until
+
+
+@simulated
+async def test_typed_and_byte_level_programs_share_a_topic(mesh):
+    a, b = await mesh.pair()
+    agent = await a.register_agent()
+    await agent.join_group("level")
+    async with b.topic("level", int).subscribe() as events:
+        await agent.broadcast(b"no event")
+        await agent.publish("level", zmesh.pack(1))
+        await agent.broadcast(b"no event")
+        await agent.publish("level", b"2", encoding=zmesh.Encoding.JSON)
+        assert [(await events.receive()).value for _ in range(2)] == [1, 2]
+        assert events.undecodable == 0
+    await b.topic("level", int).publish(3)
+    assert zmesh.unpack((await anext(agent)).payload, int) == 3
+
+
+@simulated
+async def test_mqtt_filter_stays_an_ordinary_group_name_with_a_warning(mesh, caplog):
+    a = await mesh.node("a")
+    agent = await a.register_agent()
+    await agent.join_group("c++.#1")
+    assert "MQTT" not in caplog.text
+    await agent.join_group("sensors/#")
+    await a.topic("sensors/#").publish(1)
+    assert (await anext(agent)).group == "sensors/#"
+    assert "subscribe to 'sensors.>'" in caplog.text
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+@simulated
+async def test_stalled_subscriber_is_dropped_and_told_where(mesh, is_local):
+    a, b = await mesh.pair(window_bytes=64 * 1024)
+    topic = a.topic("data", tuple[int, bytes])
+    async with (a if is_local else b).topic("data", tuple[int, bytes]).subscribe() as events:
+        for number in range(200):
+            await topic.publish((number, bytes(10_000)))
+
+        async def keep_publishing():
+            for number in range(200, 220):
+                await asyncio.sleep(0.2)
+                await topic.publish((number, b""))
+
+        publishing = asyncio.create_task(keep_publishing())
+        numbers = [-1]
+        while numbers[-1] < 219:
+            event = await events.receive(60)
+            assert event.after_gap == (event.value[0] != numbers[-1] + 1)
+            numbers.append(event.value[0])
+        await publishing
+        assert events.missed == 221 - len(numbers) > 100
+
+
+@simulated
+async def test_waiting_reader_ends_with_its_subscription_or_its_node(mesh):
+    a = await mesh.node("a")
+    closed = await a.topic("level").subscribe()
+    orphaned = await a.topic("level").subscribe()
+    reading = asyncio.ensure_future(anext(closed, "ended"))
+    began = mesh.now
+    with pytest.raises(zmesh.RequestTimeout):
+        await orphaned.receive(3)
+    assert mesh.now - began == pytest.approx(3, abs=0.1)
+    with pytest.raises(zmesh.UsageError, match="another task"):
+        await closed.receive()
+    await closed.close()
+    assert await reading == "ended"
+    await a.leave_network()
+    with pytest.raises(zmesh.NotJoined):
+        await orphaned.receive()
+
+
+@simulated
+async def test_durable_events_wait_for_a_queue_group_that_returns_on_another_node(mesh):
+    a, b = await mesh.pair()
+    c = await mesh.node("c")
+    async with b.topic("orders").subscribe(queue="billing", durable=True), b.topic("news").subscribe(queue="q"):
+        pass
+    await asyncio.sleep(5)
+    await a.topic("orders").publish("tea", durable=True)
+    with pytest.raises(zmesh.UnknownAgent):
+        await a.topic("news").publish("tea", durable=True)
+    async with c.topic("orders").subscribe(queue="billing", durable=True) as events:
+        assert (await events.receive(30)).value == "tea"
+
+
+@simulated
+async def test_every_worker_gets_an_event_unless_they_share_a_queue(mesh):
+    everywhere = []
+    once = []
+
+    @zmesh.subscriber("levels.*")
+    def cache(event: zmesh.Event[int]) -> None:
+        everywhere.append(event)
+
+    @zmesh.subscriber("levels.*", queue="alarms")
+    async def alert(context: zmesh.Context, level: int) -> None:
+        once.append((context.caller, level))
+
+    a, b = await mesh.pair()
+    for worker in (a, b):
+        await worker.serve(cache)
+        await worker.serve(alert)
+    await asyncio.sleep(2)
+    await a.topic("levels.tank", int).publish(7)
+    await (await a.register_agent()).broadcast(zmesh.pack(8))
+    await asyncio.sleep(2)
+    assert everywhere == [zmesh.Event("levels.tank", 7)] * 2
+    assert once == [("a", 7)]
+
+
+@simulated
+async def test_subscriber_survives_errors_and_retries_durable_events(mesh, caplog):
+    calls = []
+
+    def record(call):
+        calls.append((call.kind, call.function))
+        yield
+
+    @zmesh.subscriber("orders", queue="billing", durable=True)
+    def bill(amount: int) -> None:
+        if len(calls) == 1:
+            raise SystemExit
+
+    a = await mesh.node("a")
+    await a.serve(bill, middleware=[record])
+    await a.topic("orders").publish("no number")
+    await a.topic("orders").publish(5, durable=True)
+    await asyncio.sleep(10)
+    assert calls == [("event", "bill")] * 2
+    assert a.statistics().handlers_failed == 2
+    assert "cannot decode an event of 'orders'" in caplog.text
+
+
+@pytest.mark.parametrize(("concurrency", "order"), [(None, [3, 2, 1]), (3, [1, 2, 3])])
+@simulated
+async def test_subscriber_handles_events_in_order_by_default(mesh, concurrency, order):
+    done = []
+
+    @zmesh.subscriber("delays")
+    async def wait(seconds: int) -> None:
+        await asyncio.sleep(seconds)
+        done.append(seconds)
+
+    a = await mesh.node("a")
+    await a.serve(wait, concurrency=concurrency)
+    for seconds in (3, 2, 1):
+        await a.topic("delays").publish(seconds)
+    await until(lambda: len(done) == 3, "all events are handled")
+    assert done == order
+
+
+@simulated
+async def test_invalid_subscribers_are_refused(mesh):
+    a = await mesh.node("a")
+    on_a = zmesh.subscriber("a")
+    for function, problem in (
+        (on_a(lambda: None), "must take one value"),
+        (on_a(lambda one, two: None), "must take one value"),
+        (on_a(zmesh.function(lambda value: None)), "has both"),
+        (zmesh.subscriber("a", newest=True, concurrency=2)(lambda value: None), "no effect"),
+    ):
+        with pytest.raises(zmesh.UsageError, match=problem):
+            await a.serve(function)
+    with pytest.raises(zmesh.UsageError, match="needs the name of a topic"):
+        zmesh.subscriber(print)
+    with pytest.raises(zmesh.UsageError, match="already subscribes"):
+        on_a(on_a(lambda value: None))
+    with pytest.raises(zmesh.UsageError, match="without yield"):
+        on_a(lambda value: (yield))
