@@ -16,7 +16,6 @@ import socket
 import stat
 import sys
 from collections.abc import Coroutine, Iterable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -26,7 +25,7 @@ import zmesh
 import zmesh.gateway
 import zmesh.security
 import zmesh.tools.admin.policy  # imported for its commands
-from zmesh.base.config import NODE_SETTINGS, NetworkConfig, nearest, parse_http_address, user_path
+from zmesh.base.config import NODE_SETTINGS, NetworkConfig, nearest, parse_http_address, parse_zmq_address, user_path
 from zmesh.base.model import AgentMessage, MeshStatus, is_store_node, now_ms
 from zmesh.base.process.portability import abstract_address, is_output_of_container
 from zmesh.base.process.startup_watchdog import starting
@@ -275,7 +274,7 @@ async def _serve(network: AgentNetwork, program: _Program, store: StoreProcess) 
         supervisor = _supervisor(network, program)
         why_not_ready = supervisor.why_not_ready if supervisor is not None else str
         await stack.enter_async_context(serving_commands(network, echo, why_not_ready=why_not_ready))
-        url = await stack.enter_async_context(_gateway(network, program.http)) if program.http is not None else None
+        gateways = await _open_gateways(network, program, stack)
         # Running work finishes first, while its answers can still pass the gateway and the command socket.
         if supervisor is not None:
             stack.push_async_callback(supervisor.close)
@@ -286,7 +285,7 @@ async def _serve(network: AgentNetwork, program: _Program, store: StoreProcess) 
         takes_codes = network.info().has_authority and _accepts_input(program.console)
         if supervisor is None:
             clients.mark_ready()
-            _report_ready(network, program, agents, url, served_names(agents[1:]))
+            _report_ready(network, program, agents, gateways, served_names(agents[1:]))
             notify_systemd("READY=1")
         lines = stack.enter_context(_input(program.console))
         context = CommandContext(network, PROMPT_TIMEOUT_S, program.console.report, agent=echo, stop=stop.set)
@@ -297,7 +296,10 @@ async def _serve(network: AgentNetwork, program: _Program, store: StoreProcess) 
             _execute_lines(lines, context),
         ]
         if supervisor is not None:
-            coroutines += [supervisor.run(), _report_workers_ready(network, program, echo, url, supervisor, clients)]
+            coroutines += [
+                supervisor.run(),
+                _report_workers_ready(network, program, echo, gateways, supervisor, clients),
+            ]
         elif program.settings.agent:
             coroutines.append(store.run(has_jobs=program.application.has_jobs))
         if takes_codes:
@@ -338,7 +340,7 @@ async def _report_workers_ready(
     network: AgentNetwork,
     program: _Program,
     echo: Agent,
-    url: str | None,
+    gateways: Sequence[Report],
     supervisor: Supervisor,
     clients: ClientServer,
 ) -> None:
@@ -346,7 +348,7 @@ async def _report_workers_ready(
     clients.mark_ready()
     workers = supervisor.serving
     served = dict.fromkeys(name for worker in workers if worker.ready for name in worker.ready.served)
-    _report_ready(network, program, [echo], url, list(served), sorted(worker.name for worker in workers))
+    _report_ready(network, program, [echo], gateways, list(served), sorted(worker.name for worker in workers))
     await supervisor.wait_until_ready()
     notify_systemd("READY=1")
 
@@ -355,7 +357,7 @@ def _report_ready(
     network: AgentNetwork,
     program: _Program,
     agents: Sequence[Agent],
-    url: str | None,
+    gateways: Sequence[Report],
     served: Sequence[str],
     workers: Sequence[str] | None = None,
 ) -> None:
@@ -375,8 +377,8 @@ def _report_ready(
         program.log.event(replace(report, lines=[_ready_line(network, program.settings, served, workers)]))
     else:
         console.report(report)
-    if program.http is not None and url is not None:
-        program.log.event(_http_report(program.http, url), always=True)
+    for gateway in gateways:
+        program.log.event(gateway, always=True)
 
 
 def _ready_line(
@@ -465,10 +467,20 @@ def _http_report(http: ServerSettings, url: str) -> Report:
     return Report("http", lines, {"url": url})
 
 
-def _gateway(network: AgentNetwork, http: ServerSettings) -> AbstractAsyncContextManager[str]:
-    from zmesh.gateway.server import serving
+async def _open_gateways(network: AgentNetwork, program: _Program, stack: contextlib.AsyncExitStack) -> list[Report]:
+    """Serve the frontends that are enabled. Returns the reports that announce their addresses."""
+    reports = []
+    if program.http is not None:
+        from zmesh.gateway.server import serving
 
-    return serving(network, http)
+        reports.append(_http_report(program.http, await stack.enter_async_context(serving(network, program.http))))
+    if program.settings.zmq is not None:
+        from zmesh.gateway.zeromq.server import serving_zeromq
+
+        endpoint = await stack.enter_async_context(serving_zeromq(network, *parse_zmq_address(program.settings.zmq)))
+        line = f"ZeroMQ frontend at {endpoint} (run 'zmesh token NAME --curve' for a client's keys)"
+        reports.append(Report("zmq", [line], {"endpoint": endpoint}))
+    return reports
 
 
 def _invitation(network: AgentNetwork, log: NodeLog) -> str | None:

@@ -1,4 +1,4 @@
-"""``zmesh token`` and related commands, which manage access to this machine's HTTP gateways."""
+"""``zmesh token`` and related commands, which manage access to this machine's gateways."""
 
 from __future__ import annotations
 
@@ -31,10 +31,15 @@ REPEATED: Final = {"action": "append", "default": []}
 
 
 def make_on_disk(
-    settings: ClientSettings, name: str | None, valid: float, role: Sequence[str], may: Sequence[str]
+    settings: ClientSettings,
+    name: str | None,
+    valid: float,
+    role: Sequence[str],
+    may: Sequence[str],
+    curve: bool = False,
 ) -> list[Report]:
     """Create a token. Only the token goes to standard output, for scripts; its usage goes to standard error."""
-    return _make(settings.network_config(), name, valid, role, may)
+    return _make(settings.network_config(), name, valid, role, may, curve=curve)
 
 
 def _make(
@@ -43,14 +48,21 @@ def _make(
     valid: float = VALID_S,
     role: Sequence[str] = (),
     may: Sequence[str] = (),
+    *,
+    curve: bool = False,
 ) -> list[Report]:
     tokens = _tokens(config)
     keystore = keystore_of(config)
     warnings = warning_reports(keystore.inventory().warnings_of(list(dict.fromkeys(role))) if keystore.policy() else ())
-    text, token = tokens.make(name, now_ms(), valid, role, may)
+    server_key = tokens.server_keys()[0].decode() if curve else ""
+    text, token = (tokens.make_key if curve else tokens.make)(name, now_ms(), valid, role, may)
     lines = [f"the token {token.name!r} is valid until {clock_time(token.expires_ms)}, and will not be shown again"]
     if role and not keystore_of(config).policy():
         lines.append("the mesh has no access policy, so this token is allowed to do everything: restrict it with --may")
+    if curve:
+        keys = {"server_key": server_key, "public_key": token.digest.decode(), "secret_key": text}
+        exports = [f"export CURVE_{field.replace('_', '').upper()}='{key}'" for field, key in keys.items()]
+        return [Report("token", exports, keys | _fields(token)), Report("", lines, beside_output=True), *warnings]
     url = next(iter(keystore_of(config).gateways()), None)
     if url is not None:
         lines += [
@@ -66,7 +78,7 @@ def _make(
 
 @network_command(
     "token",
-    "create an API token for this machine's HTTP gateways",
+    "create an API token for this machine's gateways",
     Argument("name", "a name that identifies the token, such as that of its user", "NAME", str, {"nargs": "?"}),
     Argument(
         "--valid", "how long the token is valid: 600, 2h, 7d (default: 30d)", "SECONDS", seconds, {"default": VALID_S}
@@ -85,6 +97,11 @@ def _make(
         "'ACT WHAT'",
         str,
         REPEATED,
+    ),
+    Argument(
+        "--curve",
+        "create CURVE keys for a client of 'zmesh-node --zmq', and print them as shell variables",
+        options={"action": "store_true"},
     ),
     on_disk=make_on_disk,
 )
@@ -105,9 +122,7 @@ def _list(config: NetworkConfig) -> list[Report]:
     return [Report("token", [row], _fields(token)) for row, token in zip(rows, found, strict=True)] or none
 
 
-@network_command(
-    "tokens", "list the API tokens for this machine's HTTP gateways", on_disk=list_on_disk, listed_as="tokens"
-)
+@network_command("tokens", "list the API tokens for this machine's gateways", on_disk=list_on_disk, listed_as="tokens")
 async def list_tokens(context: CommandContext) -> Reports:
     for report in await asyncio.to_thread(_list, context.config):
         yield report

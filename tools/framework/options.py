@@ -89,6 +89,7 @@ class NodeSettings(CommonSettings):
     http_certificate: str | None = None
     http_key: str | None = None
     http_origin: tuple[str, ...] = ()
+    zmq: str | None = None
     durable_limit_bytes: int | None = None
     durable_inbox_limit_bytes: int | None = None
     durable_attempts: int | None = None

@@ -174,6 +174,7 @@ class Supervisor:
             voter=False,
             relay=False,
             http=None,
+            zmq=None,
         )
 
     async def _start(self, worker: WorkerProcess, *, is_replacement: bool = False) -> None:

@@ -517,6 +517,14 @@ def parse_http_address(address: str) -> tuple[str, int, bool]:
     return "0.0.0.0" if host == "*" else host, int(match[2]), scheme.lower() == "https"
 
 
+def parse_zmq_address(address: str) -> tuple[str, int]:
+    """Parse the address of the ZeroMQ frontend. A port alone means 127.0.0.1. Raises ``ConfigurationError``."""
+    try:
+        return parse_http_address(f"http://{address.removeprefix('tcp://')}")[:2]
+    except ConfigurationError:
+        raise ConfigurationError(f"address {address!r} must be PORT or HOST:PORT, as in 0.0.0.0:5555") from None
+
+
 def parse_etcd_address(address: str) -> EtcdAddress:
     """Parse ``etcd://HOST:PORT,HOST:PORT``.
 
@@ -1020,6 +1028,13 @@ _NODE_ONLY = (
         ValueKind.LIST,
         metavar="https://HOST",
         parse=_origin,
+    ),
+    Setting(
+        "zmq",
+        "accept ZeroMQ programs in any language on this address (default host: 127.0.0.1). They need keys from 'zmesh "
+        "token --curve'",
+        metavar="[HOST:]PORT",
+        parse=_validated_by(parse_zmq_address),
     ),
     Setting("join", "join a mesh with this join string from 'zmesh invite'", metavar="STRING"),
     Setting(

@@ -1,4 +1,4 @@
-"""The gateway: HTTP, WebSocket, MCP and A2A for programs, browsers and AI assistants that are not nodes.
+"""The gateway: HTTP, WebSocket, ZeroMQ, MCP and A2A for programs, browsers and AI assistants that are not nodes.
 
 A client of the gateway needs no zmesh and no certificate, only a bearer token from ``zmesh token``. The gateway runs
 inside a node, checks each request against the token's rights, and then performs it with the node's public API. Each
@@ -17,7 +17,7 @@ so it is the same on all of them. ``app(network)`` returns an ASGI application, 
 - ``coercion.py``: typed values from the free text that language models write.
 - ``metrics.py``: the node's Prometheus metrics.
 - ``services/``: authorization, and the operations that all frontends share.
-- ``http/``, ``websocket/``, ``mcp/``, ``a2a/``: the frontends.
+- ``http/``, ``websocket/``, ``zeromq/``, ``mcp/``, ``a2a/``: the frontends.
 - ``static/``: the live page, the JavaScript client ``zmesh.js``, a Grafana dashboard and Prometheus alerts.
 
 To extend the HTTP API, write an ``operation`` (``http/operations.py``). For other routes, write a module with a list

@@ -50,7 +50,7 @@ class LoadLimiter:
             yield body
         finally:
             self._open -= 1
-            self.body_bytes -= body.size
+            self.release(body.size)
 
     def count(self, name: str) -> None:
         """Count a request with this token. Raises ``Overloaded``."""
@@ -74,6 +74,14 @@ class LoadLimiter:
         if self.body_bytes + size > self._limits.body_bytes:
             raise Overloaded("too many large payloads are in progress: try again later", 503)
 
+    def reserve(self, size: int) -> None:
+        """Count a payload until ``release``. Raises ``Overloaded``."""
+        self.check_body(size)
+        self.body_bytes += size
+
+    def release(self, size: int) -> None:
+        self.body_bytes -= size
+
 
 class PayloadReservation:
     """The memory reserved for one request: its body, and its response until that is sent."""
@@ -84,6 +92,5 @@ class PayloadReservation:
 
     def grow(self, size: int) -> None:
         """Add to the payloads. Raises ``Overloaded``."""
-        self._load.check_body(size)
-        self._load.body_bytes += size
+        self._load.reserve(size)
         self.size += size

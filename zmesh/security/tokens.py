@@ -21,7 +21,16 @@ import msgspec
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.security.ca.authority import check_roles
-from zmesh.security.crypto.keys import FileLock, HoldsSecrets, StoredRecord, explained, load, save
+from zmesh.security.crypto.keys import (
+    FileLock,
+    HoldsSecrets,
+    StoredRecord,
+    curve_public_of,
+    explained,
+    load,
+    new_curve_secret,
+    save,
+)
 from zmesh.security.policy.rules import EVERYONE, Grant, Policy
 from zmesh.security.policy.sentences import SENTENCE_FORM, parse_sentence
 
@@ -39,7 +48,7 @@ class Token(HoldsSecrets, msgspec.Struct, frozen=True, array_like=True):
     """A token as it is stored, without its text."""
 
     name: str  # describes the owner: shown in logs, and used to revoke the token
-    digest: bytes  # SHA-256 of its text
+    digest: bytes  # SHA-256 of its text, or the 40 characters of its public CURVE key
     made_ms: int  # ms since the epoch
     expires_ms: int  # when it expires
     # decide by the mesh's policy what it may do; without roles, it has the rights of the gateway's machine
@@ -57,6 +66,14 @@ class TokenFile(StoredRecord):
     file_kind = "tokens"
 
     tokens: tuple[Token, ...]
+
+
+class GatewayKeyFile(StoredRecord):
+    """``HOME/MESH/gateway-key.msgpack``: the secret CURVE key of this machine's ZeroMQ frontends, in Z85."""
+
+    file_kind = "gateway-key"
+
+    curve_secret: bytes
 
 
 def limits_of(may: Sequence[str]) -> Policy:
@@ -129,11 +146,53 @@ class Tokens:
         self, name: str | None, now_ms: int, valid_s: float, roles: Sequence[str] = (), may: Sequence[str] = ()
     ) -> tuple[str, Token]:
         """Create a token. Returns its text, which is not stored, and its record. Raises ``UsageError``."""
+        text = PREFIX + secrets.token_urlsafe(SECRET_BYTES)
+        return text, self._add(hashlib.sha256(text.encode()).digest(), name, now_ms, valid_s, roles, may)
+
+    def make_key(
+        self, name: str | None, now_ms: int, valid_s: float, roles: Sequence[str] = (), may: Sequence[str] = ()
+    ) -> tuple[str, Token]:
+        """Create a token that is a CURVE key pair, for ``zmesh-node --zmq``. It cannot be used as a bearer token.
+
+        Args:
+            name: The token's name, or None to generate one.
+            now_ms: The current time, in milliseconds since the epoch.
+            valid_s: How long the key is valid.
+            roles: The policy roles whose permissions the key has.
+            may: Further restrictions, such as ``ask summarize``.
+
+        Returns:
+            The secret key in Z85, which is not stored, and the record, whose ``digest`` is the public key.
+
+        Raises:
+            UsageError: The name is taken, or an argument is invalid.
+        """
+        secret = new_curve_secret()
+        return secret.decode(), self._add(curve_public_of(secret), name, now_ms, valid_s, roles, may)
+
+    def server_keys(self) -> tuple[bytes, bytes]:
+        """Return the public and the secret CURVE key of this machine's ZeroMQ frontends, in Z85.
+
+        The first call creates them.
+        """
+        path = self._path.with_name("gateway-key.msgpack")
+        self._lock.acquire(LOCK_TIMEOUT_S)
+        try:
+            file = load(path, GatewayKeyFile)
+            if file is None:
+                file = GatewayKeyFile(new_curve_secret())
+                save(path, file)
+        finally:
+            self._lock.release()
+        return curve_public_of(file.curve_secret), file.curve_secret
+
+    def _add(
+        self, digest: bytes, name: str | None, now_ms: int, valid_s: float, roles: Sequence[str], may: Sequence[str]
+    ) -> Token:
         limits_of(may)
         check_roles(roles)
         if not 0 <= valid_s <= MAX_VALID_S:
             raise UsageError(f"a token can be valid for at most 10 years ({MAX_VALID_S:.0f} s), not {valid_s:g} s")
-        text = PREFIX + secrets.token_urlsafe(SECRET_BYTES)
         with self._changing(now_ms) as tokens:
             names = {token.name for token in tokens}
             if name is None:
@@ -145,16 +204,9 @@ class Tokens:
                 raise UsageError(f"the token {name!r} already exists: revoke it first, or choose another name")
             if len(tokens) >= MAX_TOKENS:
                 raise UsageError(f"there are already {MAX_TOKENS} tokens, which is the limit: revoke some first")
-            token = Token(
-                name,
-                hashlib.sha256(text.encode()).digest(),
-                now_ms,
-                now_ms + int(valid_s * 1000),
-                tuple(roles),
-                tuple(may),
-            )
+            token = Token(name, digest, now_ms, now_ms + int(valid_s * 1000), tuple(roles), tuple(may))
             tokens.append(token)
-        return text, token
+        return token
 
     def revoke(self, name: str, now_ms: int) -> None:
         """Revoke a token. Raises ``UsageError`` if there is none with this name."""

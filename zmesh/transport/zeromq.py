@@ -862,7 +862,7 @@ def _create(
     ]
     made = []
     for (kind, secret, options), domain in zip(settings, ZAP_DOMAINS, strict=True):
-        bound = _server_socket(context, kind, secret, domain)
+        bound = server_socket(context, kind, secret, domain)
         bound.setsockopt(zmq.IPV6, int(host == "*" or ":" in host))
         for option, value in options.items():
             bound.setsockopt(option, value)
@@ -874,7 +874,7 @@ def _create(
     return BoundSockets(introduction, control, data, publish, monitors, base)
 
 
-def _server_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int, secret: bytes, domain: str) -> zmq.Socket[bytes]:
+def server_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int, secret: bytes, domain: str) -> zmq.Socket[bytes]:
     bound = context.socket(kind)
     bound.setsockopt(zmq.CURVE_SERVER, 1)
     bound.setsockopt(zmq.CURVE_SECRETKEY, secret)
@@ -906,11 +906,11 @@ def _try_bind(sockets: BoundSockets, host: str) -> int | None:
             if error.errno == errno.EADDRINUSE:
                 return port
             sockets.close()
-            raise _explained(error, host, port) from None
+            raise explain_bind_error(error, host, port) from None
     return None
 
 
-def _explained(error: zmq.ZMQError, host: str, port: int) -> ConfigurationError:
+def explain_bind_error(error: zmq.ZMQError, host: str, port: int) -> ConfigurationError:
     if error.errno in (errno.EADDRNOTAVAIL, errno.ENODEV):
         return ConfigurationError(
             f"cannot listen on {host}: this machine has no such address (see `ip address`, or `ifconfig` on a Mac)"

@@ -1,4 +1,4 @@
-"""Authorization for all frontends: HTTP, WebSocket, MCP, A2A and the commands of ``zmesh``.
+"""Authorization for all frontends: HTTP, WebSocket, ZeroMQ, MCP, A2A and the commands of ``zmesh``.
 
 A frontend executes each request inside ``with AuthorizedRequest(rights)``, and the code of the request calls
 ``rights.check`` before it acts. The ``AuthorizedRequest`` remembers these checks, repeats them when the policy or the
@@ -39,6 +39,7 @@ SUBSCRIBE: Final = "subscribe to"
 GENERATED_NAME: Final = re.compile(r"token-\d+")  # as ``zmesh token`` calls those that were given no name
 NODE_RULE: Final = "the rights of the gateway's machine"
 TOKEN_ADVICE: Final = "run 'zmesh token' on the gateway's machine, and send 'Authorization: Bearer TOKEN'"
+KEY_ADVICE: Final = "run 'zmesh token NAME --curve' on the gateway's machine, and use the keys that it prints"
 
 T = TypeVar("T")
 Listener = Callable[[], None]
@@ -54,6 +55,7 @@ class Frontend(enum.StrEnum):
     WEBSOCKET = "websocket"
     MCP = "mcp"
     A2A = "a2a"
+    ZEROMQ = "zeromq"
     COMMAND = "command"
 
 
@@ -269,7 +271,7 @@ class Caller(ClientRights):
 
     def check_valid(self) -> None:
         if not self.is_valid():
-            error = Unauthenticated(f"the token {self.name!r} is not valid any more: {TOKEN_ADVICE}")
+            error = Unauthenticated(f"the token {self.name!r} is not valid any more: {_advice(self.frontend)}")
             raise self._record(error, "token", "go on", _why_invalid(self._token))
 
     def _subscribe(self) -> Listener:
@@ -288,6 +290,10 @@ def _missing_right(act: str, target: str | int) -> str:
     if isinstance(target, int):
         return "--may 'ask CAPABILITY', for a capability of this agent"
     return f"--may {shlex.quote(act if act == 'administer' else f'{act} {target}')}"
+
+
+def _advice(frontend: Frontend) -> str:
+    return KEY_ADVICE if frontend is Frontend.ZEROMQ else TOKEN_ADVICE
 
 
 def _why_invalid(token: Token) -> str:
@@ -420,6 +426,13 @@ class TokenValidator:
         """The owner of a token, which may end with a newline. Raises ``Unauthenticated``, ``KeystoreError``."""
         text = text.strip()
         digest = hashlib.sha256(text.encode(errors="surrogateescape")).digest()
+        return self._owner(digest if text else b"", frontend, address)
+
+    def key_owner(self, public_key: bytes, address: str) -> Caller:
+        """The owner of a CURVE key in Z85. Raises ``Unauthenticated``, ``KeystoreError``."""
+        return self._owner(public_key, Frontend.ZEROMQ, address)
+
+    def _owner(self, digest: bytes, frontend: Frontend, address: str) -> Caller:
         token = self.known().get(digest)
         if token is not None and now_ms() < token.expires_ms:
             return Caller(self._network, frontend, self, token)
@@ -432,11 +445,11 @@ class TokenValidator:
         else:
             who = address
             what = "enter"
-            rule = "the token is wrong" if text else "there is no token"
+            rule = "the token is wrong" if digest else "there is no token"
         with suppress(NetworkError):  # the network was left
             self._network.note_refusal(frontend, "token", who, what, rule)
-        problem = "this token is not valid: it is unknown, expired or revoked" if text else "a token is required"
-        error = Unauthenticated(f"{problem}: {TOKEN_ADVICE}")
+        problem = "this token is not valid: it is unknown, expired or revoked" if digest else "a token is required"
+        error = Unauthenticated(f"{problem}: {_advice(frontend)}")
         _recorded.add(error)
         raise error
 

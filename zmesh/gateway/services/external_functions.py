@@ -67,6 +67,7 @@ class ExternalFunction:
         self.name = name
         self._declared = declared
         self._invoke = invoke
+        self._tasks = tasks
         self._uses_json = declared.encoding == "json"
         self._arguments = SchemaValidator({"type": "object"} | declared.arguments, f"'arguments' of {name}")
         self._result = SchemaValidator(declared.result, f"'result' of {name}")
@@ -89,11 +90,11 @@ class ExternalFunction:
         """While its client is away, the function is not listed and gets no calls."""
         self._offer.set_away(is_away=is_away)
 
-    async def close(self) -> None:
-        """Stop serving. The frontend must first fail the running calls."""
+    def close(self) -> None:
+        """Stop serving. The frontend must fail the running calls."""
         self.set_away(is_away=True)
         self._offer.close()
-        await self._agent.close()
+        self._tasks.spawn(self._agent.close())
 
     async def _handle(self, message: ReceivedMessage) -> bytes | AsyncGenerator[bytes] | None:
         if message.to_agent is None:  # A broadcast is not a call.

@@ -137,3 +137,7 @@ class Gateway:
     def caller(self, token: str, frontend: Frontend = Frontend.WEBSOCKET, address: str = "") -> Caller:
         """The owner of a token. ``address`` is where it came from, for the audit log. Raises ``Unauthenticated``."""
         return self._tokens.caller(token, frontend, address)
+
+    def key_owner(self, public_key: bytes, address: str) -> Caller:
+        """The owner of a CURVE key that a ZeroMQ handshake has authenticated. Raises ``Unauthenticated``."""
+        return self._tokens.key_owner(public_key, address)

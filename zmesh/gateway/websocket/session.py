@@ -604,7 +604,7 @@ class ClientSession:
             return await asyncio.Future[None]()  # Only cancellation ends this op.
         finally:
             self._abort_calls(self._functions.pop(function))
-            await function.close()
+            function.close()
 
     async def _invoke(
         self, served: op.ServeOp, calls: set[int], message: AgentMessage, arguments: bytes, on_end: Callable[[], None]

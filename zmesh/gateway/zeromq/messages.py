@@ -1,0 +1,91 @@
+"""The frames of Majordomo in version 1 (rfc.zeromq.org/spec/7) and version 2 (/spec/18), and their bodies."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final, TypeVar
+
+import msgspec
+
+from zmesh.errors import InvalidArguments, NetworkError, UsageError
+from zmesh.functions.encoding import UNREADABLE, is_json
+from zmesh.gateway.json_input import decode_json
+from zmesh.gateway.services.functions import problem_of
+
+CLIENT_1: Final = b"MDPC01"
+CLIENT_2: Final = b"MDPC02"
+WORKER_1: Final = b"MDPW01"
+WORKER_2: Final = b"MDPW02"
+# These commands follow ``CLIENT_2``.
+REQUEST: Final = b"\x01"
+PARTIAL: Final = b"\x02"
+FINAL: Final = b"\x03"
+ERROR: Final = b"\xffzmesh-error\xff"  # The socket patterns mark errors in the same way.
+MAX_ENVELOPE_FRAMES: Final = 8
+MAX_NAME_BYTES: Final = 255  # This limits a service name, and each frame of an envelope.
+USAGE: Final = "send the frames 'MDPC01', the service name, the arguments, and optionally the options"
+
+T = TypeVar("T")
+
+
+class MajordomoRequest(msgspec.Struct, frozen=True, gc=False):
+    """A client's request. ``head`` has its envelope and the protocol header, with which every reply begins."""
+
+    head: tuple[bytes, ...]
+    service: bytes = b""
+    arguments: bytes = b""
+    options: bytes = b""
+
+    @property
+    def has_parts(self) -> bool:
+        """Whether the client accepts a reply in several parts."""
+        return self.head[-1] == CLIENT_2
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.arguments) + len(self.options)
+
+    def reply(self, *body: bytes, command: bytes = FINAL) -> list[bytes]:
+        """The frames of a reply with this body."""
+        return [*self.head, command, self.service, *body] if self.has_parts else [*self.head, self.service, *body]
+
+
+def split_head(frames: list[bytes]) -> tuple[tuple[bytes, ...], list[bytes]]:
+    """Split a message after its protocol header. Without one, it counts as an empty request of version 1."""
+    envelope = 0
+    for count, frame in enumerate(frames[: MAX_ENVELOPE_FRAMES + 1], 1):
+        if frame in (CLIENT_1, CLIENT_2, WORKER_1, WORKER_2):
+            return tuple(frames[:count]), frames[count:]
+        if len(frame) > MAX_NAME_BYTES:
+            break
+        if not (frame or envelope):  # A REQ socket accepts only replies that have this delimiter.
+            envelope = count
+    return (*frames[:envelope], CLIENT_1), []
+
+
+def parse_request(head: tuple[bytes, ...], frames: list[bytes]) -> MajordomoRequest:
+    """Parse the frames after a client's header. Raises ``UsageError``."""
+    if head[-1] == CLIENT_2:
+        if frames[:1] != [REQUEST]:
+            raise UsageError("this is not a Majordomo request: the frame after 'MDPC02' must be the byte 0x01")
+        frames = frames[1:]
+    if not (1 <= len(frames) <= 3 and 1 <= len(frames[0]) <= MAX_NAME_BYTES):
+        raise UsageError(f"this is not a Majordomo request: {USAGE}")
+    return MajordomoRequest(head, *frames)
+
+
+def error_body(error: NetworkError) -> tuple[bytes, bytes, bytes]:
+    """The frames that report an error."""
+    problem = problem_of(error)
+    return ERROR, problem.error.encode(), problem.text.encode(errors="replace")
+
+
+def decode_map(frame: bytes, kind: type[T], what: str) -> T:
+    """Decode a JSON object or a MessagePack map, which differ in their first byte. Raises ``InvalidArguments``."""
+    try:
+        if is_json(frame):
+            return decode_json(partial(msgspec.json.decode, type=kind), frame or b"{}")
+        return msgspec.msgpack.decode(frame, type=kind)
+    except UNREADABLE as error:
+        fields = ", ".join(getattr(kind, "__struct_fields__", ())) or "none"
+        raise InvalidArguments(f"{what}: {error!s:.300}; the fields are: {fields}") from None

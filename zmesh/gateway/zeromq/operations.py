@@ -1,0 +1,331 @@
+"""What a ZeroMQ client can request: a call of any function, or a built-in service such as ``zmesh.publish``.
+
+A built-in service looks like a function. Its arguments are one JSON object or MessagePack map, and it replies in the
+same encoding. ``_SERVICES`` has the services, each with the class of its arguments.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
+
+import msgspec
+from msgspec import Raw, Struct
+
+from zmesh import Agent, AgentMessage, ConsistencyLevel, Encoding, InvalidArguments, UnknownFunction, UsageError
+from zmesh.functions.encoding import UNREADABLE, as_json, is_json, write
+from zmesh.gateway.errors import GONE, ClientGone, KeyNotFound
+from zmesh.gateway.limits import MIB
+from zmesh.gateway.services import functions
+from zmesh.gateway.services.jobs import ClientJobs
+from zmesh.gateway.services.payloads import for_message, for_request
+from zmesh.gateway.services.state import ClientState
+from zmesh.gateway.websocket.messages import agent_row
+from zmesh.gateway.zeromq.messages import MajordomoRequest, decode_map
+from zmesh.security import Act
+
+if TYPE_CHECKING:
+    from zmesh.gateway.services.authorization import Caller
+    from zmesh.gateway.services.gateway import Gateway
+
+SUBSCRIBE: Final = b"zmesh.subscribe"
+# These requests of a connection run in order, and still run after it has closed.
+WRITES: Final = frozenset({b"zmesh.publish", b"zmesh.put", b"zmesh.add", b"zmesh.delete", b"zmesh.spawn"})
+MAX_UNSENT_BYTES: Final = 8 * MIB  # Beyond this, a subscription drops events and counts them.
+EVENT_OVERHEAD_BYTES: Final = 256
+
+SendPart = Callable[[bytes], Awaitable[None]]
+
+
+class _Arguments(Struct, forbid_unknown_fields=True):
+    """Rejects unknown fields, so that a misspelled one is not ignored."""
+
+
+class _CallOptions(_Arguments):
+    timeout_s: float | None = None
+    idempotent: bool = False
+
+
+class _WithValue(_Arguments, kw_only=True):
+    """A ``value`` in the encoding of the request, or opaque ``data``."""
+
+    value: Raw = Raw()
+    data: bytes | None = None
+
+    def payload(self, encoding: Encoding) -> tuple[bytes, Encoding]:
+        if bool(self.value) == (self.data is not None):
+            raise InvalidArguments("give either 'value', or 'data' for opaque bytes (base64 in JSON)")
+        return (bytes(self.value), encoding) if self.data is None else (self.data, Encoding.BYTES)
+
+
+class _Publish(_WithValue):
+    topic: str
+    key: str = ""
+    durable: bool = False
+
+
+class _Subscribe(_Arguments):
+    topic: str
+    queue: str | None = None
+    last_values: bool = False
+
+
+class _Key(_Arguments):
+    key: str
+    consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
+
+
+class _Get(_Key):
+    raw: bool = False
+
+
+class _Put(_WithValue):
+    key: str
+    consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
+    ttl_s: float | None = None
+    seen: dict[str, Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]] | None = None
+
+
+class _Add(_Arguments):
+    key: str
+    amount: int = 1
+
+
+class _Prefix(_Arguments):
+    prefix: str = ""
+
+
+class _Spawn(_Arguments):
+    function: str
+    arguments: Raw = Raw()
+    id: str | None = None
+    delay_s: float | None = None
+
+
+class _JobId(_Arguments):
+    id: str
+    function: str | None = None
+
+
+class _JobResult(_JobId):
+    timeout_s: float | None = None
+
+
+class MajordomoOperations:
+    """Performs the requests of one client, with its rights."""
+
+    def __init__(self, gateway: Gateway, caller: Caller) -> None:
+        self._gateway = gateway
+        self._network = gateway.network
+        self._caller = caller
+        self._jobs = ClientJobs(caller)
+        self._state = ClientState(caller)
+        self._agent: Agent | None = None
+
+    async def perform(self, request: MajordomoRequest, send_part: SendPart) -> bytes:
+        """Return the body of the final reply. Raises ``NetworkError``."""
+        name = request.service.decode(errors="replace")
+        if name.startswith("mmi."):
+            return self._manage(name, request.arguments.decode(errors="replace"))
+        if not name.startswith("zmesh."):
+            return await self._call(name, request, send_part)
+        if request.options:
+            raise UsageError(f"{name} takes all its arguments in one frame, as a JSON object or a MessagePack map")
+        encoding = Encoding.JSON if is_json(request.arguments) else Encoding.PACKED
+        if request.service == SUBSCRIBE:
+            if not request.has_parts:
+                raise UsageError(f"{name} replies in parts: use a DEALER socket, and the header 'MDPC02'")
+            await self._subscribe(decode_map(request.arguments, _Subscribe, name), encoding, send_part)
+        if name not in _SERVICES:
+            raise UnknownFunction(f"there is no service {name!r}: use zmesh.subscribe, {', '.join(_SERVICES)}")
+        kind, perform = _SERVICES[name]
+        result = await perform(self, decode_map(request.arguments, kind, name), encoding)
+        return write(result, encoding is Encoding.JSON)
+
+    async def _sender(self) -> Agent:
+        if self._agent is None:
+            self._agent = await self._gateway.agent_of(self._caller)
+        return self._agent
+
+    def _manage(self, service: str, function: str) -> bytes:
+        """Answer with the status codes of rfc.zeromq.org/spec/8."""
+        if service != "mmi.service":
+            return b"501"
+        return b"200" if self._network.registry.is_offered(function) and self._caller.may(Act.ASK, function) else b"404"
+
+    async def _call(self, name: str, request: MajordomoRequest, send_part: SendPart) -> bytes:
+        self._caller.check(Act.ASK, name)
+        options = decode_map(request.options, _CallOptions, "the options") if request.options else _CallOptions()
+        timeout_s = options.timeout_s
+        sender = await self._sender()
+        to = functions.capability_destination(self._network, name)
+        payload = for_request(self._network, to, request.arguments)
+        with functions.suggesting_names(self._caller, to, timeout_s):
+            if request.has_parts and (await functions.function_named(self._caller, name)).stream:
+                async with sender.stream(to, payload, timeout_s=timeout_s, idempotent=options.idempotent) as items:
+                    async for item in items:
+                        await send_part(item.rstrip() if is_json(payload) else item)
+                return b""
+            if not request.options:  # This takes the fast path of requests.
+                return (await sender.request(to, payload)).payload
+            return (await sender.request(to, payload, timeout_s=timeout_s, idempotent=options.idempotent)).payload
+
+    async def _functions(self, _: _Arguments, __: Encoding) -> object:
+        return await functions.functions_for(self._caller)
+
+    async def _agents(self, _: _Arguments, __: Encoding) -> object:
+        agents = self._network.registry.agents()
+        return [agent_row(agent) for agent in agents if not functions.is_hidden(self._caller, agent)]
+
+    # -- topics --------------------------------------------------------------------------------------------------------
+
+    async def _publish(self, given: _Publish, encoding: Encoding) -> object:
+        self._caller.check(Act.PUBLISH, given.topic)
+        payload, encoding = given.payload(encoding)
+        sender = await self._sender()
+        receipt = await sender.publish(
+            given.topic, for_message(payload), key=given.key, durable=given.durable, encoding=encoding
+        )
+        return {"message_id": receipt.message_id}
+
+    async def _subscribe(self, given: _Subscribe, encoding: Encoding, send_part: SendPart) -> NoReturn:
+        self._caller.check(Act.SUBSCRIBE, given.topic)
+        events = _EventBuffer()
+        agent = await self._network.register_agent(handler=events.add, metadata={"token": self._caller.name})
+        try:
+            agent.on_missed(lambda missed: events.miss(missed.count))
+            await agent.join_group(given.topic, queue=given.queue, last_values=given.last_values)
+            await send_part(write({"subscribed": given.topic}, encoding is Encoding.JSON))
+            await events.send_all(send_part, encoding)
+        finally:
+            events.close()
+            await agent.close()
+
+    # -- jobs ----------------------------------------------------------------------------------------------------------
+
+    async def _spawn(self, given: _Spawn, _: Encoding) -> object:
+        arguments = for_message(bytes(given.arguments))
+        job = await self._jobs.spawn(given.function, arguments, job_id=given.id, delay_s=given.delay_s)
+        return {"id": job.id, "is_new": job.is_new}
+
+    async def _status(self, given: _JobId, _: Encoding) -> object:
+        return (await self._jobs.job(given.id, given.function)).found
+
+    async def _result(self, given: _JobResult, encoding: Encoding) -> object:
+        job = await self._jobs.job(given.id, given.function)
+        return _content(await job.result_json(given.timeout_s), Encoding.JSON, encoding)
+
+    async def _cancel(self, given: _JobId, _: Encoding) -> object:
+        return await (await self._jobs.job(given.id, given.function)).cancel()
+
+    # -- shared state --------------------------------------------------------------------------------------------------
+
+    async def _get(self, given: _Get, encoding: Encoding) -> object:
+        found = await self._state.get(given.key, given.consistency)
+        if found is None:
+            raise KeyNotFound(f"the key {given.key!r} has no value with {given.consistency.value} consistency")
+        # A stored value has no label, so this follows the rule of ``zmesh.unpack``.
+        stored = Encoding.JSON if len(found.data) > 1 and is_json(found.data) else Encoding.PACKED
+        return _content(found.data, Encoding.BYTES if given.raw else stored, encoding) | {"seen": found.vector_clock}
+
+    async def _put(self, given: _Put, encoding: Encoding) -> object:
+        data, encoding = given.payload(encoding)
+        if encoding is Encoding.JSON and len(data) == 1:  # A single digit would be read as MessagePack.
+            data += b"\n"
+        if given.seen is None and given.consistency is ConsistencyLevel.EVENTUAL:
+            written = await self._state.replace(given.key, data, ttl_s=given.ttl_s)
+        else:
+            written = await self._state.put(given.key, data, given.consistency, ttl_s=given.ttl_s, seen=given.seen)
+        return {"seen": written.seen}
+
+    async def _add(self, given: _Add, _: Encoding) -> object:
+        return await (self._state.add(given.key, given.amount) if given.amount else self._state.count(given.key))
+
+    async def _delete(self, given: _Key, _: Encoding) -> None:
+        await self._state.delete(given.key, given.consistency)
+
+    async def _keys(self, given: _Prefix, _: Encoding) -> object:
+        return await self._state.keys(given.prefix)
+
+
+_SERVICES: Final[dict[str, tuple[type, Callable[[MajordomoOperations, Any, Encoding], Awaitable[object]]]]] = {
+    "zmesh.functions": (_Arguments, MajordomoOperations._functions),
+    "zmesh.agents": (_Arguments, MajordomoOperations._agents),
+    "zmesh.publish": (_Publish, MajordomoOperations._publish),
+    "zmesh.spawn": (_Spawn, MajordomoOperations._spawn),
+    "zmesh.status": (_JobId, MajordomoOperations._status),
+    "zmesh.result": (_JobResult, MajordomoOperations._result),
+    "zmesh.cancel": (_JobId, MajordomoOperations._cancel),
+    "zmesh.get": (_Get, MajordomoOperations._get),
+    "zmesh.put": (_Put, MajordomoOperations._put),
+    "zmesh.add": (_Add, MajordomoOperations._add),
+    "zmesh.delete": (_Key, MajordomoOperations._delete),
+    "zmesh.keys": (_Prefix, MajordomoOperations._keys),
+}
+
+
+class _EventBuffer:
+    """The events of one subscription that wait for a slow client, so that it delays no publisher."""
+
+    def __init__(self) -> None:
+        # A number stands for that many missed events. A future is set when its event has been sent.
+        self._events: deque[tuple[AgentMessage, asyncio.Future[None] | None] | int] = deque()
+        self._size_bytes = 0
+        self._wakeup = asyncio.Event()
+
+    def add(self, message: AgentMessage) -> Awaitable[None] | None:
+        """Handle a message. That of a queue group, or a durable one, is never dropped: its sender waits."""
+        if message.group is None:
+            return None
+        sent = None if message.to_agent is None else asyncio.get_running_loop().create_future()
+        if sent is None and self._size_bytes >= MAX_UNSENT_BYTES:
+            self.miss(1)
+        else:
+            self._size_bytes += len(message.payload) + EVENT_OVERHEAD_BYTES
+            self._events.append((message, sent))
+            self._wakeup.set()
+        return sent
+
+    def miss(self, count: int) -> None:
+        if self._events and isinstance(self._events[-1], int):
+            self._events[-1] += count
+        else:
+            self._events.append(count)
+        self._wakeup.set()
+
+    async def send_all(self, send_part: SendPart, encoding: Encoding) -> NoReturn:
+        while True:
+            while not self._events:
+                self._wakeup.clear()
+                await self._wakeup.wait()
+            if isinstance(self._events[0], int):
+                await send_part(write({"missed": self._events.popleft()}, encoding is Encoding.JSON))
+                continue
+            message, sent = self._events[0]
+            event = {"topic": message.group, **_content(message.payload, message.encoding, encoding)}
+            await send_part(write(event | {"key": message.key} if message.key else event, encoding is Encoding.JSON))
+            self._events.popleft()
+            self._size_bytes -= len(message.payload) + EVENT_OVERHEAD_BYTES
+            if sent is not None and not sent.done():
+                sent.set_result(None)
+
+    def close(self) -> None:
+        """Fail the messages whose senders wait, so that a durable one is delivered again."""
+        for event in self._events:
+            if isinstance(event, tuple) and event[1] is not None and not event[1].done():
+                event[1].set_exception(ClientGone(GONE))
+
+
+def _content(payload: bytes, source: Encoding, target: Encoding) -> dict[str, object]:
+    """A payload as a ``value`` for a reply in the target encoding, or as ``data`` if it is opaque or invalid."""
+    with suppress(*UNREADABLE):
+        if source is not Encoding.BYTES and target is Encoding.JSON:
+            return {"value": Raw(as_json(payload, is_json=source is Encoding.JSON))}
+        if source is Encoding.JSON:
+            return {"value": Raw(write(msgspec.json.decode(payload)))}
+        if source is Encoding.PACKED:
+            return {"value": msgspec.msgpack.decode(payload, type=Raw)}
+    return {"data": payload}

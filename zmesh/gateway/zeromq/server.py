@@ -1,0 +1,87 @@
+"""Serves the ZeroMQ frontend of a running node. ``serving_zeromq`` is the entry point."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import socket
+from collections.abc import AsyncIterator
+from typing import Final
+
+from zmesh import AgentNetwork, ConfigurationError, NetworkError
+from zmesh.gateway.errors import Overloaded
+from zmesh.gateway.limits import Limits
+from zmesh.gateway.services.gateway import Gateway
+from zmesh.gateway.zeromq.session import MajordomoSession
+from zmesh.security import Tokens
+from zmesh.transport.curve_router import CurveConnection, CurveRouter
+
+logger = logging.getLogger("zmesh.gateway")
+
+WARNING_INTERVAL_S: Final = 10.0  # Anybody can try a key, so rejections must not flood the log.
+
+
+@contextlib.asynccontextmanager
+async def serving_zeromq(
+    network: AgentNetwork, host: str, port: int, limits: Limits | None = None
+) -> AsyncIterator[str]:
+    """Serve the frontend, and yield its endpoint. Raises ``ConfigurationError`` or ``KeystoreError``."""
+    try:
+        address = host if ":" in host else socket.gethostbyname(host)  # ZeroMQ binds to no host name.
+    except (OSError, UnicodeError) as error:
+        raise ConfigurationError(f"zmq: cannot resolve {host!r}: {error}") from None
+    tokens = Tokens(network.config.home / network.info().mesh)
+    _, secret_key = await asyncio.to_thread(tokens.server_keys)
+    frontend = ZeromqFrontend(network, limits or Limits())
+    router = CurveRouter(address, port, secret_key, frontend)
+    try:
+        yield router.endpoint
+    finally:
+        frontend.fail_requests()
+        router.close()
+        await frontend.gateway.leave()
+
+
+class ZeromqFrontend:
+    """The sessions of all connections. As with WebSockets, the ``Limits`` count each connection as one request."""
+
+    def __init__(self, network: AgentNetwork, limits: Limits) -> None:
+        self.gateway = Gateway(network, limits)
+        self._max_sessions = limits.open
+        self._sessions: dict[CurveConnection, MajordomoSession] = {}
+        self._next_warning = 0.0
+
+    def admit(self, key: bytes, address: str) -> None:
+        try:
+            self.gateway.load.count(self.gateway.key_owner(key, address).name)
+            if len(self._sessions) >= self._max_sessions:
+                raise Overloaded(f"the gateway is at its limit of {self._max_sessions} connections", 503)
+        except NetworkError as error:
+            # ZeroMQ does not tell the client's program, which only sees a timeout.
+            now = asyncio.get_running_loop().time()
+            if now >= self._next_warning:
+                self._next_warning = now + WARNING_INTERVAL_S
+                logger.warning("rejected a ZeroMQ client at %s: %s", address, error)
+            raise
+
+    def receive(self, connection: CurveConnection, frames: list[bytes]) -> None:
+        session = self._sessions.get(connection)
+        if session is None:
+            try:
+                caller = self.gateway.key_owner(connection.key, connection.address)
+            except NetworkError:  # The key was revoked after the handshake.
+                connection.cut()
+                return
+            session = self._sessions[connection] = MajordomoSession(self.gateway, caller, connection)
+        session.receive(frames)
+
+    def disconnected(self, connection: CurveConnection) -> None:
+        session = self._sessions.pop(connection, None)
+        if session is not None:
+            session.close()
+
+    def fail_requests(self) -> None:
+        """Answer all open requests with an error, because the node shuts down."""
+        for session in self._sessions.values():
+            session.fail_requests()

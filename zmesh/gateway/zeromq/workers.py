@@ -1,0 +1,193 @@
+"""``WorkerEndpoint``: serves a Majordomo worker as a function of the mesh."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections.abc import AsyncGenerator, Callable
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from zmesh.errors import NetworkError, UsageError
+from zmesh.gateway.errors import ClientError, ExternalWorkerLost
+from zmesh.gateway.limits import MIB
+from zmesh.gateway.services.external_functions import ExternalFunction, FunctionDeclaration
+from zmesh.gateway.zeromq.messages import ERROR, WORKER_1, WORKER_2, decode_map, error_body
+
+if TYPE_CHECKING:
+    from zmesh import AgentMessage
+    from zmesh.base.process.tasks import Tasks
+    from zmesh.gateway.services.authorization import Caller
+    from zmesh.transport.curve_router import CurveConnection
+
+logger = logging.getLogger("zmesh.gateway")
+
+HEARTBEAT_S: Final = 1.0
+MAX_MISSED_HEARTBEATS: Final = 10  # The ZeroMQ Guide's workers send one only every 2.5 to 5 s.
+MAX_UNREAD_BYTES: Final = 16 * MIB  # Majordomo has no flow control, so a call fails if its caller is this far behind.
+ITEM_OVERHEAD_BYTES: Final = 64
+MAX_ERROR_CHARS: Final = 4096
+
+# The code of a command is its position, counted from 1.
+_COMMANDS: Final = {
+    WORKER_1: ("READY", "REQUEST", "FINAL", "HEARTBEAT", "DISCONNECT"),
+    WORKER_2: ("READY", "REQUEST", "PARTIAL", "FINAL", "HEARTBEAT", "DISCONNECT"),
+}
+
+
+class _WorkerCall:
+    """A call that a worker has not finished. Majordomo cannot cancel it, so it may outlast its caller."""
+
+    def __init__(self, on_end: Callable[[], None]) -> None:
+        self.is_awaited = True
+        self._on_end = on_end
+        self._unread: asyncio.Queue[bytes | Exception | None] = asyncio.Queue()
+        self._unread_bytes = 0
+
+    def add(self, result: bytes) -> None:
+        if not self.is_awaited:
+            return
+        self._unread_bytes += len(result) + ITEM_OVERHEAD_BYTES
+        self.is_awaited = self._unread_bytes <= MAX_UNREAD_BYTES
+        text = f"the worker is more than {MAX_UNREAD_BYTES} bytes ahead of its caller: send less, or more slowly"
+        self._unread.put_nowait(result if self.is_awaited else ClientError(text))
+
+    def end(self, error: Exception | None = None) -> None:
+        self._unread.put_nowait(error)
+        self._on_end()
+
+    async def next_result(self) -> bytes | None:
+        """The next result, or None after the last. Raises the call's error."""
+        result = await self._unread.get()
+        if isinstance(result, Exception):
+            raise result
+        self._unread_bytes -= len(result or b"") + ITEM_OVERHEAD_BYTES
+        return result
+
+
+class WorkerEndpoint:
+    """The broker's side of the worker protocol, for one connection. It serves a function after the worker's READY."""
+
+    def __init__(self, caller: Caller, connection: CurveConnection, tasks: Tasks) -> None:
+        self._caller = caller
+        self._connection = connection
+        self._tasks = tasks
+        self._head: tuple[bytes, ...] = ()
+        self._ready: list[bytes] = []
+        self._is_stream = False
+        self._function: ExternalFunction | None = None
+        self._heartbeats: asyncio.TimerHandle | None = None
+        self._missed_heartbeats = 0
+        self._calls: dict[bytes, _WorkerCall] = {}
+        self._has_warned = False
+
+    def receive(self, head: tuple[bytes, ...], frames: list[bytes]) -> None:
+        """Handle the frames after a worker's protocol header."""
+        self._head = head
+        self._missed_heartbeats = 0
+        commands = _COMMANDS[head[-1]]
+        code = frames[0][0] if frames and len(frames[0]) == 1 else 0
+        command = commands[code - 1] if 1 <= code <= len(commands) else None
+        try:
+            self._caller.check_valid()
+            if command == "READY":
+                self._register(frames[1:])
+            elif command == "DISCONNECT":
+                self.close()
+            elif command in (None, "REQUEST"):
+                raise UsageError("this is not a command of a Majordomo worker: begin with READY, the byte 0x01")
+            elif self._function is None:  # The node may have restarted. The worker responds with READY.
+                self._connection.try_send(self._message("DISCONNECT"))
+            elif command != "HEARTBEAT":
+                self._receive_reply(frames[1:], is_final=command == "FINAL")
+        except NetworkError as error:
+            self._warn(str(error))
+            self.close()
+            self._connection.try_send(self._message("DISCONNECT", *error_body(error)))
+
+    def close(self) -> None:
+        """Stop serving the function, and fail its running calls."""
+        if self._function is None:
+            return
+        self._function.close()
+        self._function = None
+        if self._heartbeats is not None:
+            self._heartbeats.cancel()
+        while self._calls:
+            self._calls.popitem()[1].end(ExternalWorkerLost())
+
+    def _message(self, command: str, *frames: bytes) -> list[bytes]:
+        return [*self._head, bytes([_COMMANDS[self._head[-1]].index(command) + 1]), *frames]
+
+    def _warn(self, reason: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            logger.warning("the ZeroMQ worker %r gets no calls: %s", self._caller.name, reason)
+
+    def _register(self, frames: list[bytes]) -> None:
+        if self._function is not None:
+            if frames != self._ready:
+                raise UsageError(f"this socket already serves {self._function.name!r}: use one for each function")
+            return
+        if not 1 <= len(frames) <= 2:
+            raise UsageError("READY must be followed by the function's name, and optionally by its declaration")
+        name = frames[0].decode(errors="replace")
+        if name.startswith(("zmesh.", "mmi.")):
+            raise UsageError("names that begin with 'zmesh.' or 'mmi.' are reserved: choose another name")
+        declared = decode_map(b"".join(frames[1:]), FunctionDeclaration, f"the declaration of {name:.200}")
+        if declared.stream and self._head[-1] == WORKER_1:
+            raise UsageError("a stream needs version 2 of Majordomo: use the header 'MDPW02'")
+        declared = replace(declared, concurrency=declared.concurrency or 1)
+        self._function = ExternalFunction(self._caller, name, declared, self._invoke, self._tasks, self._warn)
+        self._ready = frames
+        self._is_stream = declared.stream
+        self._send_heartbeat()
+
+    def _send_heartbeat(self) -> None:
+        """Also detect a frozen or unreachable worker. One that is busy for a waiting caller may be silent."""
+        if not any(call.is_awaited for call in self._calls.values()):
+            self._missed_heartbeats += 1
+        if not self._connection.is_open:  # A busy socket reports this late.
+            self.close()
+        elif self._missed_heartbeats > MAX_MISSED_HEARTBEATS:
+            self._warn("it has stopped sending heartbeats")
+            self.close()
+            self._connection.try_send(self._message("DISCONNECT"))
+        else:
+            self._connection.try_send(self._message("HEARTBEAT"))
+            self._heartbeats = asyncio.get_running_loop().call_later(HEARTBEAT_S, self._send_heartbeat)
+
+    def _receive_reply(self, frames: list[bytes], *, is_final: bool) -> None:
+        is_error = is_final and len(frames) == 5 and frames[2] == ERROR
+        if not (is_error or len(frames) in (2, 3)) or frames[1]:
+            raise UsageError("a reply must have the request's address, an empty frame, and the result in one frame")
+        if not (is_final or self._is_stream):
+            raise UsageError('PARTIAL is only for streams: declare the function with {"stream": true}')
+        address, _, *body = frames
+        if address not in self._calls:  # The call is from before a restart or a DISCONNECT.
+            return
+        if is_error:
+            self._calls.pop(address).end(ClientError(b": ".join(body[1:]).decode(errors="replace")[:MAX_ERROR_CHARS]))
+            return
+        if any(body) or not (is_final and self._is_stream):
+            self._calls[address].add(b"".join(body))
+        if is_final:
+            self._calls.pop(address).end()
+
+    async def _invoke(self, _: AgentMessage, arguments: bytes, on_end: Callable[[], None]) -> AsyncGenerator[bytes]:
+        # The prefix asks the workers of ``zmesh.patterns`` to report their errors. The rest is random, so that a reply
+        # from before a restart matches no new call.
+        address = f"zmesh1:{secrets.token_hex(8)}".encode()
+        call = self._calls[address] = _WorkerCall(on_end)
+        is_sent = False
+        try:
+            await self._connection.send(self._message("REQUEST", address, b"", arguments))
+            is_sent = True
+            while (result := await call.next_result()) is not None:
+                yield result
+        finally:
+            call.is_awaited = False
+            if not is_sent and address in self._calls:
+                self._calls.pop(address).end()

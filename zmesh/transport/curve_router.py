@@ -1,0 +1,246 @@
+"""``CurveRouter``: a ROUTER socket for programs outside the mesh, presented as a set of authenticated connections.
+
+A ROUTER hides its connections, and a client can choose its routing id. So the ZAP handler gives each connection a
+unique ``User-Id``, which arrives with every frame, and the socket's monitor reports when the connection ends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Protocol
+
+import zmq
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.process.forks import listening_ports
+from zmesh.base.process.port_conflicts import has_hidden_conflict
+from zmesh.errors import AddressInUse, NetworkError, Refused
+from zmesh.security.crypto.keys import z85_encode
+from zmesh.transport import zeromq
+from zmesh.transport.zeromq import NOBLOCK, SNDMORE_NOBLOCK, AcceptedConnection, SocketMonitor, has_input
+
+MAX_FRAME_BYTES: Final = 128 * 1024 * 1024  # ZeroMQ closes the connection of a larger frame, without an error message.
+MAX_UNSENT_MESSAGES: Final = 256  # ZeroMQ queues this many for one connection, of which at most one is large.
+MESSAGES_PER_TICK: Final = 512  # After these, the event loop runs its other callbacks.
+STALL_TIMEOUT_MS: Final = 120_000  # A connection is closed if its client accepts no data for this long.
+LINGER_MS: Final = 200  # The last replies have this long to leave when the socket closes.
+SEND_RETRIES: Final = Backoff(0.001, 0.1)  # A ROUTER cannot report which of its connections has room again.
+
+
+class ConnectionListener(Protocol):
+    """The owner of a ``CurveRouter``."""
+
+    def admit(self, key: bytes, address: str) -> None:
+        """Raise ``Refused`` to reject a public key, or another ``NetworkError`` to make its client retry."""
+
+    def receive(self, connection: CurveConnection, frames: list[bytes]) -> None:
+        """Handle a message. Its connection may have ended since it was sent."""
+
+    def disconnected(self, connection: CurveConnection) -> None:
+        """Release everything that belongs to a connection from which a message was received."""
+
+
+class CurveConnection:
+    """The connection of one client. Messages that are sent after it has ended are dropped."""
+
+    def __init__(self, router: CurveRouter, routing_id: bytes, first: zmq.Frame) -> None:
+        self.user_id = str(first.get("User-Id"))
+        key, number = self.user_id.split()
+        self.key = key.encode()
+        self.number = int(number)
+        self.address = str(first.get("Peer-Address"))
+        self.is_open = True
+        self.was_cut = False
+        self._router = router
+        self._routing_id = routing_id
+        self._accepted = AcceptedConnection.of(first, router.port)
+        self._large_message: zmq.MessageTracker | None = None
+        self._waiting = asyncio.Lock()
+
+    def try_send(self, frames: Sequence[bytes]) -> bool:
+        """Send a message without waiting. Returns False if the client must first read earlier messages."""
+        if not self.is_open:
+            return True
+        if self._large_message is not None and not self._large_message.done:
+            return False
+        try:
+            self._large_message = self._router.send(self._routing_id, frames)
+        except zmq.Again:
+            return False
+        except zmq.ZMQError:  # The client has disconnected.
+            self.end()
+        return True
+
+    async def send(self, frames: Sequence[bytes]) -> None:
+        """Send a message, waiting while the client does not read."""
+        async with self._waiting:
+            pause_s = 0.0
+            while not self.try_send(frames):
+                pause_s = SEND_RETRIES.longer(pause_s)
+                await asyncio.sleep(pause_s)
+
+    def cut(self) -> None:
+        """Close the connection, and drop the messages that have not been read from it."""
+        self.was_cut = True
+        if self.is_open and self._accepted is not None:
+            self._accepted.shut_down()
+        self.end()
+
+    def end(self) -> None:
+        """Record that the TCP connection has ended."""
+        if self.is_open:
+            self.is_open = False
+            self._router.report_end(self)
+
+
+class CurveRouter:
+    """A listening ROUTER with CURVE, on the running event loop.
+
+    It has its own context, so its clients share neither the ZAP handler nor the I/O thread with the node's peers. The
+    handler runs on the event loop: while that is blocked, a new client could not be served anyway.
+    """
+
+    def __init__(self, host: str, port: int, secret_key: bytes, listener: ConnectionListener) -> None:
+        """Listen on a port, or on any free one for 0. Raises ``AddressInUse`` or ``ConfigurationError``."""
+        self._listener = listener
+        self._loop = asyncio.get_running_loop()
+        self._numbers = itertools.count()
+        self._connections: dict[str, CurveConnection] = {}
+        # The descriptors of open TCP connections, with None until their first message.
+        self._descriptors: dict[int, CurveConnection | None] = {}
+        self._ended: list[CurveConnection] = []
+        self._next_read: asyncio.Handle | None = None
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._zap = self._context.socket(zmq.ROUTER)
+        self._zap.bind(zeromq.ZAP_ENDPOINT)
+        self._socket = zeromq.server_socket(self._context, zmq.ROUTER, secret_key, "zmesh.gateway")
+        zeromq.limit_handshake(self._socket, is_control=True)
+        self._socket.setsockopt(zmq.IPV6, int(":" in host))
+        self._socket.setsockopt(zmq.MAXMSGSIZE, MAX_FRAME_BYTES)
+        self._socket.setsockopt(zmq.SNDHWM, MAX_UNSENT_MESSAGES)
+        self._socket.setsockopt(zmq.TCP_MAXRT, STALL_TIMEOUT_MS)
+        # The methods of a socket are slow to look up, and the wrapper of ``send`` doubles its time.
+        self._recv: Callable[..., Any] = self._socket.recv
+        self._send: Callable[..., Any] = super(zmq.Socket, self._socket).send
+        self._monitor = SocketMonitor(self._context, self._socket, zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
+        self.endpoint = self._bind(host, port)
+        self.port = int(self.endpoint.rpartition(":")[2])
+        listening_ports[self._context] = {self.port}
+        self._readers = {
+            self._zap: self._authenticate,
+            self._monitor.reader: self._track,
+            self._socket: self._read_soon,
+        }
+        for socket, read in self._readers.items():
+            self._loop.add_reader(socket.fileno(), read)
+            read()  # The descriptors are edge-triggered.
+
+    def _bind(self, host: str, port: int) -> str:
+        try:
+            if port and has_hidden_conflict(host, port):
+                raise zmq.ZMQError(errno.EADDRINUSE)
+            self._socket.bind(zeromq.endpoint(host, port))
+        except zmq.ZMQError as error:
+            self._monitor.close()
+            self._context.destroy(0)
+            if error.errno == errno.EADDRINUSE:
+                raise AddressInUse(f"zmq: port {port} of {host} is already in use: choose another one") from None
+            raise zeromq.explain_bind_error(error, host, port) from None
+        return self._socket.getsockopt_string(zmq.LAST_ENDPOINT)
+
+    def close(self) -> None:
+        """Close the socket and all connections."""
+        for connection in self._connections.values():
+            connection.end()
+        self._release_ended()
+        for socket in self._readers:
+            self._loop.remove_reader(socket.fileno())
+        if self._next_read is not None:
+            self._next_read.cancel()
+        self._monitor.close()
+        self._context.destroy(LINGER_MS)
+
+    def send(self, routing_id: bytes, frames: Sequence[bytes]) -> zmq.MessageTracker | None:
+        """Send for a connection. Returns a tracker if the last frame is large. Raises ``zmq.ZMQError``."""
+        self._read_soon()  # Sending may consume the descriptor's edge.
+        for frame in (routing_id, *frames[:-1]):
+            self._send(frame, SNDMORE_NOBLOCK)
+        is_large = len(frames[-1]) > zeromq.COPIED_BYTES
+        tracker: zmq.MessageTracker | None = self._send(frames[-1], NOBLOCK, not is_large, is_large)
+        return tracker
+
+    def report_end(self, connection: CurveConnection) -> None:
+        """Notify the listener of a connection's end, after the messages that have already arrived."""
+        self._ended.append(connection)
+        self._read_soon()
+
+    def _authenticate(self) -> None:
+        while has_input(self._zap):
+            *envelope, _domain, address, _identity, _mechanism, raw_key = self._zap.recv_multipart()
+            key = z85_encode(raw_key)
+            try:
+                self._listener.admit(key, address.decode())
+                status = zeromq.OK
+            except NetworkError as error:
+                status = zeromq.REFUSED if isinstance(error, Refused) else zeromq.RETRY
+            self._track()  # The client may reuse the routing id of a connection that has just ended.
+            self._zap.send_multipart([*envelope, status, b"", b"%s %d" % (key, next(self._numbers)), b""])
+
+    def _track(self) -> None:
+        for event in self._monitor.events():
+            connection = self._descriptors.pop(event.value, None)
+            if connection is not None:
+                connection.end()
+            if event.event == zmq.EVENT_ACCEPTED:
+                self._descriptors[event.value] = None
+
+    def _read_soon(self) -> None:
+        if self._next_read is None:
+            self._next_read = self._loop.call_soon(self._read)
+
+    def _read(self) -> None:
+        self._next_read = None
+        is_drained = False
+        try:
+            for _ in range(MESSAGES_PER_TICK):
+                is_drained = not has_input(self._socket)
+                if is_drained:
+                    self._release_ended()
+                    return
+                self._read_message()
+        finally:
+            if not is_drained:
+                self._read_soon()
+
+    def _read_message(self) -> None:
+        routing_id = self._recv(NOBLOCK)
+        frame = self._recv(NOBLOCK, False)
+        frames = [frame.bytes]
+        while frame.more:
+            frame = self._recv(NOBLOCK, False)
+            frames.append(frame.bytes)
+        connection = self._connections.get(frame.get(zeromq.USER_ID)) or self._add_connection(routing_id, frame)
+        if not connection.was_cut:
+            self._listener.receive(connection, frames)
+
+    def _add_connection(self, routing_id: bytes, frame: zmq.Frame) -> CurveConnection:
+        """The frame may be read so late that its descriptor is closed, or belongs to a newer connection."""
+        self._track()
+        connection = CurveConnection(self, routing_id, frame)
+        self._connections[connection.user_id] = connection
+        descriptor = int(frame.get(zmq.SRCFD))
+        owner = self._descriptors.get(descriptor)
+        if descriptor not in self._descriptors or (owner is not None and owner.number >= connection.number):
+            connection.end()
+        else:
+            self._descriptors[descriptor] = connection
+            if owner is not None:
+                owner.end()
+        return connection
+
+    def _release_ended(self) -> None:
+        while self._ended:
+            self._listener.disconnected(self._connections.pop(self._ended.pop().user_id))
