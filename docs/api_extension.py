@@ -19,6 +19,7 @@ import griffe
 
 # Classes that users do not instantiate: their constructors are not part of the API.
 NO_CONSTRUCTOR: Final = (
+    "AsyncRegistry BlockingJobs BlockingRegistry NamedRemote Remote RemoteStream "
     "BlockingClient BlockingJob BlockingNamedRemote BlockingRemote BlockingRemoteStream Job Jobs "
     "Agent Authority BlockingHandle BlockingService BroadcastSigner Clock Coordination CoroutineProcess Disk DiskFile "
     "Document Election Host Identity IdentityLock JoinRequest KeyedAgents LineBox Listener Lock NamedListener Place "

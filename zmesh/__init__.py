@@ -31,7 +31,8 @@ else:
     # The names that a client needs, which must not import a node. ``zmesh.errors`` has further ones.
     _SMALL_MODULES = {
         "zmesh.base.config": "NetworkConfig Timings",
-        "zmesh.base.model": "Capability Choice Encoding MessagePriority",
+        "zmesh.base.model": "AgentMessage AgentNode Capability Choice Encoding MessagePriority NodeInfo NodeStatus",
+        "zmesh.client.areas.agents": "AsyncRegistry BlockingRegistry",
         "zmesh.client.async_client": "AsyncClient",
         "zmesh.client.blocking": "BlockingClient connect",
         "zmesh.client.blocking_jobs": "BlockingJobs",

@@ -28,6 +28,7 @@ from zmesh.base.process.loop import event_loop_name, run
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.base.statistics import Durations, NodeActivity, Statistics
 from zmesh.base.version import __version__
+from zmesh.client.areas.agents import AsyncRegistry, BlockingRegistry
 from zmesh.client.async_client import AsyncClient
 from zmesh.client.blocking import BlockingClient, connect
 from zmesh.client.blocking_jobs import BlockingJobs
@@ -159,12 +160,14 @@ __all__ = [
     "AgentNetwork",
     "AgentNode",
     "AsyncClient",
+    "AsyncRegistry",
     "AuthorityMember",
     "BacklogFull",
     "BlockingClient",
     "BlockingJob",
     "BlockingJobs",
     "BlockingNamedRemote",
+    "BlockingRegistry",
     "BlockingRemote",
     "BlockingRemoteStream",
     "BlockingSubscription",

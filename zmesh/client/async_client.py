@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 from zmesh.base.config import NetworkConfig
 from zmesh.base.lazy import forward_reference, load
 from zmesh.base.public import exported_from
+from zmesh.client.areas.agents import AsyncRegistry, AttachedMessages
 from zmesh.client.areas.jobs import AttachedJob, attached_jobs, spawn_job
 from zmesh.client.async_channels import AttachedChannel, Dispatcher
 from zmesh.client.attachment import checked_config
@@ -21,6 +22,7 @@ from zmesh.functions.jobs.handle import Jobs
 from zmesh.functions.remote import BaseRemote, PackLater, remote_for
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.node.clients.messages import Op, Request, decode
+from zmesh.node.messenger import Messenger
 from zmesh.node.remote_factory import RemoteFactory
 
 if TYPE_CHECKING:  # These are imported on first use.
@@ -33,8 +35,8 @@ T = TypeVar("T")
 
 
 @exported_from("zmesh")
-class AsyncClient(RemoteFactory):
-    """``zmesh.connect()`` for asyncio: calls functions and jobs, and serves none. It suits the workers of web servers.
+class AsyncClient(RemoteFactory, Messenger):
+    """``zmesh.connect()`` for asyncio: uses the mesh, and serves nothing. It suits the workers of web servers.
 
         async with zmesh.AsyncClient() as mesh:
             print(await mesh.remote(greet)("Ada"))
@@ -77,6 +79,15 @@ class AsyncClient(RemoteFactory):
         from zmesh.topics.topic import Topic
 
         return Topic(self._topics, name, kind)
+
+    @property
+    def registry(self) -> AsyncRegistry:
+        """The nodes and agents of the mesh."""
+        return AsyncRegistry(self._dispatcher)
+
+    @property
+    def _messages(self) -> AttachedMessages:
+        return AttachedMessages(self._dispatcher)
 
     @property
     def jobs(self) -> Jobs:

@@ -14,6 +14,7 @@ from weakref import WeakSet
 
 from zmesh.base.config import NetworkConfig
 from zmesh.base.lazy import forward_reference, load, load_small
+from zmesh.base.model import AgentMessage, Capability, Encoding, MessagePriority
 from zmesh.base.public import exported_from
 from zmesh.client.attachment import Attachment, checked_config, green_library
 from zmesh.client.blocking_remotes import BlockingNamedRemote, BlockingRemote, BlockingRemoteStream, blocking_remote_for
@@ -28,6 +29,7 @@ from zmesh.node.clients.messages import Op, Request, decode
 from zmesh.node.context import Context, TakesAnything
 
 if TYPE_CHECKING:  # an attached client imports no node
+    from zmesh.client.areas.agents import AttachedMessages, BlockingRegistry
     from zmesh.client.blocking_jobs import BlockingJobs
     from zmesh.client.node_thread import NodeHandle
     from zmesh.client.portal import LoopPortal
@@ -37,6 +39,7 @@ if TYPE_CHECKING:  # an attached client imports no node
 else:
     BlockingTopic = forward_reference("BlockingTopic")
     AgentNetwork = forward_reference("AgentNetwork")
+    BlockingRegistry = forward_reference("BlockingRegistry")
     BlockingJobs = forward_reference("BlockingJobs")
 
 P = ParamSpec("P")
@@ -52,7 +55,7 @@ T = TypeVar("T")
 
 @exported_from("zmesh")
 def connect(config: NetworkConfig | None = None) -> BlockingClient:
-    """Return a blocking client for the functions of the mesh: ``zmesh.connect().remote(summarize)(text)``.
+    """Return a blocking client of the mesh: ``zmesh.connect().remote(summarize)(text)``.
 
     This function returns immediately. At its first call, the client attaches to a node on its machine, or starts its
     own. Without ``config``, the client reads its settings from the ``ZMESH_*`` variables. Inside a sync function that a
@@ -168,6 +171,90 @@ class BlockingClient:
             UsageError: The name is invalid, or the type cannot be serialized.
         """
         return self._topics().topic(name, kind)
+
+    def send(
+        self,
+        to: int | Capability,
+        payload: bytes = b"",
+        *,
+        timeout_s: float | None = None,
+        priority: MessagePriority = MessagePriority.NORMAL,
+        ttl_ms: int = 0,
+        durable: bool = False,
+        encoding: Encoding = Encoding.BYTES,
+    ) -> str:
+        """Send a message to an agent, wait until that agent's node has it, and return the message's id.
+
+        Args:
+            to: The id of an agent, or a ``Capability`` that chooses one.
+            payload: The bytes to send.
+            timeout_s: How long to wait. The default is ``NetworkConfig.request_timeout_s``.
+            priority: Which message goes first when several are waiting.
+            ttl_ms: Drop the message after it has been queued for this long. 0 means no limit.
+            durable: Return once the message is on this machine's disk, and deliver it even if nodes restart.
+                A client needs a ``zmesh-node`` for this, and otherwise gets ``JournalError``.
+            encoding: How the payload is encoded.
+
+        Raises:
+            UnknownAgent: There is no such agent.
+            RequestTimeout: There was no acknowledgement in time. As after ``PeerLost``, the message may still arrive.
+        """
+        sending = self._messages.send(
+            to, payload, timeout_s, priority=priority, ttl_ms=ttl_ms, durable=bool(durable), encoding=encoding
+        )
+        return run_blocking(sending)
+
+    def request(
+        self,
+        to: int | Capability,
+        payload: bytes = b"",
+        *,
+        timeout_s: float | None = None,
+        priority: MessagePriority = MessagePriority.NORMAL,
+        idempotent: bool = False,
+        encoding: Encoding = Encoding.BYTES,
+    ) -> AgentMessage:
+        """Send a request to an agent, and return its reply: ``mesh.request(7, b"ping")``.
+
+        Args:
+            to: The id of an agent, or a ``Capability`` that chooses one.
+            payload: The bytes to send.
+            timeout_s: How long to wait. The default is ``NetworkConfig.request_timeout_s``.
+            priority: Which message goes first when several are waiting.
+            idempotent: The handler may run twice, so a lost request can be sent again.
+            encoding: How the payload is encoded.
+
+        Raises:
+            UnknownAgent: There is no such agent.
+            HandlerFailed: The agent's handler has raised an exception.
+            RequestTimeout: There was no reply in time. The handler is cancelled.
+        """
+        asking = self._messages.request(
+            to, payload, timeout_s, priority=priority, idempotent=idempotent, encoding=encoding
+        )
+        return run_blocking(asking)
+
+    def broadcast(self, payload: bytes, *, timeout_s: float | None = None, encoding: Encoding = Encoding.BYTES) -> str:
+        """Send up to 1 MiB to every agent, wait until their nodes have it, and return the message's id.
+
+        ``timeout_s`` and ``encoding`` are those of ``send``. Raises ``RequestTimeout`` if a node does not respond.
+        """
+        return run_blocking(self._messages.broadcast(payload, timeout_s, encoding=encoding))
+
+    @property
+    def _messages(self) -> AttachedMessages:
+        load_small("zmesh.client.areas.agents")
+        from zmesh.client.areas.agents import AttachedMessages
+
+        return AttachedMessages(self._sender)
+
+    @property
+    def registry(self) -> BlockingRegistry:
+        """The nodes and agents of the mesh."""
+        load_small("zmesh.client.areas.agents")
+        from zmesh.client.areas.agents import BlockingRegistry
+
+        return BlockingRegistry(self._sender)
 
     @property
     def jobs(self) -> BlockingJobs:

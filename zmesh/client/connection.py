@@ -74,12 +74,12 @@ class TimeLimits(NamedTuple):
         options = request.options
         total_s = inf
         silence_s = options.idle_timeout_s or options.timeout_s or default_s
-        if op is Op.CALL:
+        if op is Op.CALL or op is Op.REQUEST:
             total_s = options.timeout_s or (inf if options.idle_timeout_s else default_s)
         elif op is Op.STREAM or (request.is_stream and op in CALLS):
             total_s = (op is Op.STREAM and options.timeout_s) or inf
             silence_s = options.idle_timeout_s or options.timeout_s or inf
-        elif op is Op.JOB_RESULT:
+        elif op is Op.JOB_RESULT or op is Op.REGISTRY_WAIT:
             timeout_s = request.arguments["timeout_s"]
             total_s = inf if timeout_s is None else max(timeout_s, MIN_RESULT_WAIT_S)
             silence_s = inf

@@ -7,6 +7,7 @@ method, and with ``assembly`` to see what depends on what.
 
 - ``network``: ``AgentNetwork``, which forwards each public method to a component.
 - ``remote_factory``: the typed method ``remote``, which ``AgentNetwork`` shares with ``AsyncClient``.
+- ``messenger``: ``send``, ``request`` and ``broadcast``, which those two classes share as well.
 - ``context``: ``Context``, the first parameter of a served function.
 - ``assembly``: ``Node``, which creates, starts and closes the components.
 - ``environment``: the interfaces to everything outside the node.

@@ -49,6 +49,7 @@ from zmesh.node.administrator import AuthorityMember
 from zmesh.node.assembly import NetworkInfo, Node
 from zmesh.node.context import Context
 from zmesh.node.environment import Environment
+from zmesh.node.messenger import LocalMessages, Messenger
 from zmesh.node.remote_factory import RemoteFactory
 from zmesh.registry.event_stream import EventStream
 from zmesh.registry.health import HealthCheck
@@ -93,7 +94,7 @@ def _explain_fd_limit() -> Iterator[None]:
 
 
 @exported_from("zmesh")
-class AgentNetwork(RemoteFactory):
+class AgentNetwork(RemoteFactory, Messenger):
     """One node of a mesh.
 
     ``join_network`` starts the node and ``leave_network`` stops it; ``async with`` does both.
@@ -316,6 +317,10 @@ class AgentNetwork(RemoteFactory):
     async def unregister_agent(self, agent_id: int) -> None:
         """Remove an agent of this node from the mesh. Raises ``UnknownAgent``, ``NotJoined``."""
         await self._node_on_loop.agent_manager.unregister(agent_id)
+
+    @property
+    def _messages(self) -> LocalMessages:
+        return LocalMessages(self._functions)
 
     async def send_message(self, message: AgentMessage) -> Receipt:
         """Send a message with its own id, timestamp, type, priority and ttl. Raises as ``Agent.send`` does."""

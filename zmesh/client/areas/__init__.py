@@ -3,5 +3,6 @@
 Each module is loaded on first use, and imports neither asyncio nor a node. The module of the same name in
 ``zmesh.node.clients`` carries out its requests.
 
+- ``agents``: the registry, and messages to agents.
 - ``jobs``: the backends of ``Job`` and ``Jobs``.
 """

@@ -10,6 +10,7 @@ with the node's local backends. ``zmesh.client`` has the other side.
 
 The areas:
 
+- ``agents``: the registry, and messages to agents.
 - ``functions``: calls, streams and descriptions of functions.
 - ``topics``: publishing and subscribing.
 - ``jobs``: spawns, reads and changes jobs.

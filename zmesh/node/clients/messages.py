@@ -108,6 +108,13 @@ class Op(enum.StrEnum):
     JOBS_CANCEL_ALL = "jobs.cancel_all", _JOB_WRITE
 
     # The registry, and messages to agents.
+    REGISTRY_NODES = "registry.nodes", OpRules("agents", Resend.ALWAYS)
+    REGISTRY_AGENTS = "registry.agents", OpRules("agents", Resend.ALWAYS)
+    REGISTRY_AGENT = "registry.agent", OpRules("agents", Resend.ALWAYS)
+    REGISTRY_WAIT = "registry.wait", OpRules("agents", Resend.ALWAYS)
+    SEND = "send", OpRules("agents", Resend.NEVER, needs_worker=True)
+    REQUEST = "request", OpRules("agents", Resend.IF_IDEMPOTENT, needs_worker=True)
+    BROADCAST = "broadcast", OpRules("agents", Resend.NEVER)
 
     # Topics.
     TOPIC_PUBLISH = "topic.publish", OpRules("topics", Resend.IF_IDEMPOTENT)

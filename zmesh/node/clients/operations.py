@@ -32,7 +32,10 @@ class Area(Protocol):
         """Return the encoded result of a request that is not answered with items."""
 
     def items(self, request: Request, on_progress: OnProgress | None, /) -> AsyncGenerator[bytes]:
-        """Yield the encoded items of a stream. The generator is closed when the client cancels or disconnects."""
+        """Yield the encoded items of a stream. The generator is closed when the client cancels or disconnects.
+
+        An area without streams need not have this method.
+        """
 
 
 class Operations:

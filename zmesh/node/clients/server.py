@@ -148,6 +148,8 @@ class ClientServer:
         until = self.runtime.clock() + timeout_s
 
         def may_start() -> bool:
+            if isinstance(options.to, int) and registry.home_of(options.to) is not None:
+                return True
             return self.is_ready or self.is_closing or registry.is_offered(request.function)
 
         while not may_start():

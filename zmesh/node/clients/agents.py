@@ -1,0 +1,78 @@
+"""``AgentOperations``: answers the registry queries of clients, and sends their messages."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from zmesh.base.model import AgentMessage, AgentNode, Encoding, MessagePriority, NodeStatus
+from zmesh.errors import UsageError
+from zmesh.functions.service import FunctionService
+from zmesh.node.clients.messages import Op, Request, encode
+from zmesh.node.messenger import LocalMessages
+
+
+class _Arguments(msgspec.Struct):
+    encoding: Encoding = Encoding.BYTES
+    ttl_ms: int = 0
+    durable: bool = False
+    status: NodeStatus | None = None
+    capability: str | None = None
+    node_id: str | None = None
+    agent_id: int | None = None
+    number: int | None = None
+    timeout_s: Any = None
+
+
+class AgentOperations:
+    """Messages come from the agent that makes the clients' calls, so the policy treats both alike."""
+
+    def __init__(self, _network: object, functions: FunctionService) -> None:
+        self._functions = functions
+        self._messages = LocalMessages(functions)
+
+    async def perform(self, request: Request, _on_progress: object) -> bytes:
+        try:
+            arguments = msgspec.convert(request.arguments, _Arguments)
+        except msgspec.ValidationError as error:
+            raise UsageError(f"{request.op} got an invalid argument: {error}") from None
+        if request.op is Op.REGISTRY_WAIT:
+            return encode(await self._wait(arguments))
+        if request.op.startswith("registry."):
+            return encode(await self._query(request.op, arguments))
+        return encode(await self._send(request, arguments))
+
+    async def _send(self, request: Request, arguments: _Arguments) -> object:
+        options = request.options
+        if request.op is Op.BROADCAST:
+            return await self._messages.broadcast(request.payload, options.timeout_s, encoding=arguments.encoding)
+        if options.to is None:
+            raise UsageError(f"{request.op} needs an agent id or a capability")
+        message = options.to, request.payload, options.timeout_s
+        priority = MessagePriority.NORMAL if options.priority is None else options.priority
+        common: dict[str, Any] = {"priority": priority, "encoding": arguments.encoding}
+        if request.op is Op.SEND:
+            return await self._messages.send(*message, **common, ttl_ms=arguments.ttl_ms, durable=arguments.durable)
+        reply = await self._messages.request(*message, **common, idempotent=bool(options.idempotent))
+        return {name: getattr(reply, name) for name in AgentMessage.__struct_fields__} | {"node_id": reply.sender_node}
+
+    async def _query(self, op: Op, arguments: _Arguments) -> object:
+        node = self._functions.node()
+        await node.initial_sync.wait_until_complete()
+        if op is Op.REGISTRY_NODES:
+            return node.registry.nodes(arguments.status)
+        if op is Op.REGISTRY_AGENTS:
+            return node.registry.agents(arguments.capability, arguments.status, arguments.node_id)
+        return None if arguments.agent_id is None else node.registry.agent(arguments.agent_id)
+
+    async def _wait(self, arguments: _Arguments) -> AgentNode | None:
+        registry = self._functions.node().registry
+        if arguments.agent_id is not None:
+            return await registry.wait_for_agent(arguments.agent_id, arguments.timeout_s)
+        if arguments.capability is not None:
+            return await registry.wait_for_capability(arguments.capability, arguments.timeout_s)
+        if arguments.number is None:
+            raise UsageError("the registry can wait for an agent id, a capability or a number of nodes, not for None")
+        await registry.wait_for_nodes(arguments.number, arguments.timeout_s)
+        return None

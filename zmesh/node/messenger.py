@@ -1,0 +1,143 @@
+"""``Messenger``: the methods with which ``AgentNetwork`` and ``AsyncClient`` send messages without an own agent."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol
+
+from zmesh.base.model import AgentMessage, Capability, Encoding, MessagePriority
+from zmesh.errors import RequestTimeout
+from zmesh.messaging.validation import check_seconds
+
+if TYPE_CHECKING:  # An attached client imports no node.
+    from zmesh.functions.service import FunctionService
+    from zmesh.messaging.links.receipts import Receipt
+
+
+class MessageBackend(Protocol):
+    """The operations of ``Messenger``. The options are those of the same method of ``Agent``."""
+
+    async def send(self, to: int | Capability, payload: bytes, timeout_s: float | None, **options: Any) -> str: ...
+    async def request(
+        self, to: int | Capability, payload: bytes, timeout_s: float | None, **options: Any
+    ) -> AgentMessage: ...
+    async def broadcast(self, payload: bytes, timeout_s: float | None, **options: Any) -> str: ...
+
+
+class Messenger(ABC):
+    """Sends messages from the agent that also makes the program's function calls. A subclass provides the backend."""
+
+    @property
+    @abstractmethod
+    def _messages(self) -> MessageBackend: ...
+
+    async def send(
+        self,
+        to: int | Capability,
+        payload: bytes = b"",
+        *,
+        timeout_s: float | None = None,
+        priority: MessagePriority = MessagePriority.NORMAL,
+        ttl_ms: int = 0,
+        durable: bool = False,
+        encoding: Encoding = Encoding.BYTES,
+    ) -> str:
+        """Send a message to an agent, wait until that agent's node has it, and return the message's id.
+
+        Args:
+            to: The id of an agent, or a ``Capability`` that chooses one.
+            payload: The bytes to send.
+            timeout_s: How long to wait. The default is ``NetworkConfig.request_timeout_s``.
+            priority: Which message goes first when several are waiting.
+            ttl_ms: Drop the message after it has been queued for this long. 0 means no limit.
+            durable: Return once the message is on this machine's disk, and deliver it even if nodes restart.
+                A client needs a ``zmesh-node`` for this, and otherwise gets ``JournalError``.
+            encoding: How the payload is encoded.
+
+        Raises:
+            UnknownAgent: There is no such agent.
+            RequestTimeout: There was no acknowledgement in time. As after ``PeerLost``, the message may still arrive.
+        """
+        sending = self._messages.send(
+            to, payload, timeout_s, priority=priority, ttl_ms=ttl_ms, durable=bool(durable), encoding=encoding
+        )
+        return await sending
+
+    async def request(
+        self,
+        to: int | Capability,
+        payload: bytes = b"",
+        *,
+        timeout_s: float | None = None,
+        priority: MessagePriority = MessagePriority.NORMAL,
+        idempotent: bool = False,
+        encoding: Encoding = Encoding.BYTES,
+    ) -> AgentMessage:
+        """Send a request to an agent, and return its reply: ``await mesh.request(7, b"ping")``.
+
+        Args:
+            to: The id of an agent, or a ``Capability`` that chooses one.
+            payload: The bytes to send.
+            timeout_s: How long to wait. The default is ``NetworkConfig.request_timeout_s``.
+            priority: Which message goes first when several are waiting.
+            idempotent: The handler may run twice, so a lost request can be sent again.
+            encoding: How the payload is encoded.
+
+        Raises:
+            UnknownAgent: There is no such agent.
+            HandlerFailed: The agent's handler has raised an exception.
+            RequestTimeout: There was no reply in time. The handler is cancelled.
+        """
+        asking = self._messages.request(
+            to, payload, timeout_s, priority=priority, idempotent=idempotent, encoding=encoding
+        )
+        return await asking
+
+    async def broadcast(
+        self, payload: bytes, *, timeout_s: float | None = None, encoding: Encoding = Encoding.BYTES
+    ) -> str:
+        """Send up to 1 MiB to every agent, wait until their nodes have it, and return the message's id.
+
+        ``timeout_s`` and ``encoding`` are those of ``send``. Raises ``RequestTimeout`` if a node does not respond.
+        """
+        return await self._messages.broadcast(payload, timeout_s, encoding=encoding)
+
+
+class LocalMessages:
+    """The ``MessageBackend`` of a node."""
+
+    def __init__(self, functions: FunctionService) -> None:
+        self._functions = functions
+
+    async def send(self, to: int | Capability, payload: bytes, timeout_s: float | None, **options: Any) -> str:
+        send = partial(self._functions.caller().send, to, payload, **options)
+        return await self._deliver(send, timeout_s, needs_acknowledgement=not options["durable"])
+
+    async def request(
+        self, to: int | Capability, payload: bytes, timeout_s: float | None, **options: Any
+    ) -> AgentMessage:
+        return await self._functions.caller().request(to, payload, timeout_s=timeout_s, **options)
+
+    async def broadcast(self, payload: bytes, timeout_s: float | None, **options: Any) -> str:
+        send = partial(self._functions.caller().broadcast, payload, **options)
+        return await self._deliver(send, timeout_s, needs_acknowledgement=True)
+
+    async def _deliver(
+        self, send: Callable[[], Awaitable[Receipt]], timeout_s: float | None, *, needs_acknowledgement: bool
+    ) -> str:
+        check_seconds(timeout_s=timeout_s)
+        limit_s = timeout_s or self._functions.node().config.request_timeout_s
+        try:
+            async with asyncio.timeout(limit_s):
+                receipt = await send()
+                if needs_acknowledgement:
+                    await receipt.delivered()
+        except TimeoutError:
+            raise RequestTimeout(
+                f"the message was not acknowledged within {limit_s:g} s, but it may still arrive: a receiver is not "
+                "reading its messages, or its node is not responding"
+            ) from None
+        return receipt.message_id
