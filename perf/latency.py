@@ -1,12 +1,11 @@
-"""How long a request takes, and how many go through with 1,000 open, zmesh beside raw pyzmq.
+"""Request latency and request rate of zmesh and of bare pyzmq. Run: ``python perf/latency.py``.
 
-Run: ``python perf/latency.py``. Two processes on one machine, 64-byte payloads. The variant ``unix`` of zmesh is what
-it does there by itself, and is held against pyzmq over ``ipc://``; ``tls`` and ``curve`` are held against pyzmq with
-CURVE. ``request-reply/1`` has one request open at a time and is held against blocking DEALER/ROUTER calls.
-``request-reply/1000`` has 1,000 tasks, each awaiting its own request with its own deadline. It is held against raw
-DEALER/ROUTER on ``add_reader``, one frame a message and 1,000 open, in two shapes: ``futures`` serves 1,000 tasks
-likewise, each request with a future and a deadline, and the goal is set against it; ``window`` only counts answers,
-which is the most the sockets can do.
+Two processes on one machine exchange 64-byte payloads. zmesh over a Unix socket is compared with DEALER/ROUTER over
+``ipc://``, and its encrypted transports with DEALER/ROUTER with CURVE. pyzmq runs with blocking calls, and on the same
+event loop as zmesh, through ``add_reader``.
+
+``request-reply/1`` sends one request at a time. ``request-reply/1000`` has 1,000 tasks that each await their own
+request. The pyzmq variant ``futures`` does the same work. The variants ``window`` and ``blocking`` only count replies.
 
 ``docs/guides/performance.md`` explains the output, and how to measure between two machines.
 """
@@ -32,6 +31,7 @@ from harness.runner import (
     Process,
     Values,
     benchmark_parser,
+    forking,
     loop_names,
     play_role,
     run_script,
@@ -41,6 +41,7 @@ from harness.two_machines import RemoteCase
 
 PAYLOAD_BYTES = 64
 IN_FLIGHT = 1000
+DURATION_S = 0.7  # of a run with --scale 1, so that all runs and their processes take less than 30 s
 ONE_AT_A_TIME = "request-reply/1"
 MANY_IN_FLIGHT = f"request-reply/{IN_FLIGHT}"
 RAW_WAYS = (UNIX, CURVE)
@@ -54,6 +55,7 @@ GOALS = (
     Goal(ONE_AT_A_TIME, "p50_us", "dealer-router,unix", at_most=0.6),
     Goal(ONE_AT_A_TIME, "p50_us", "dealer-router,curve", at_most=1.6),
     Goal(ONE_AT_A_TIME, "p99_us", "dealer-router,curve", at_most=1.7),
+    Goal(ONE_AT_A_TIME, "p50_us", "add-reader,dealer-router,curve", at_most=1.25),
     Goal(MANY_IN_FLIGHT, "requests_per_second", "dealer-router,curve,futures", at_least=2.5),
 )
 
@@ -85,9 +87,9 @@ def rate_of(said: Values) -> Measured:
 
 
 def one_at_a_time(scale: float, loops: list[str]) -> Iterator[Contender]:
-    """zmesh on each loop, then blocking DEALER/ROUTER."""
+    """zmesh on each loop, then bare DEALER/ROUTER: blocking, and on each loop."""
     count = max(100, int(20_000 * scale))
-    job = partial(Job, count=count, size=PAYLOAD_BYTES, warmup=min(count, 1_000))
+    job = partial(Job, count=count, size=PAYLOAD_BYTES, warmup=min(count, 1_000), duration_s=DURATION_S * scale)
     for loop, way in product(loops, WAYS):
         ours = partial(job, loop=loop, way=way)
         sides = (ours("zmesh.echo"), ours("zmesh.request_one"))
@@ -95,29 +97,40 @@ def one_at_a_time(scale: float, loops: list[str]) -> Iterator[Contender]:
     for way in RAW_WAYS:
         sides = (job("pyzmq.echo_blocking", way=way), job("pyzmq.request_blocking", way=way))
         yield Contender("pyzmq", f"dealer-router,{way},blocking", partial(measure, *sides), way=way)
+        for loop in loops:
+            raw = partial(job, loop=loop, way=way)
+            sides = (raw("pyzmq.echo_add_reader"), raw("pyzmq.request_on_loop"))
+            yield Contender("pyzmq", f"add-reader,dealer-router,{way},{loop}", partial(measure, *sides), loop, way)
 
 
 def many_in_flight(scale: float, loops: list[str]) -> Iterator[Contender]:
-    """On each loop: zmesh, then both raw echoes. The raw ones make fewer requests, to take about as long."""
-    job = partial(Job, size=PAYLOAD_BYTES, warmup=5_000, in_flight=IN_FLIGHT)
-    mesh_count, raw_count = (max(IN_FLIGHT, int(count * scale)) for count in (600_000, 100_000))
+    """zmesh and bare DEALER/ROUTER on each loop, then blocking DEALER/ROUTER."""
+    count = max(IN_FLIGHT, int(600_000 * scale))
+    job = partial(
+        Job, count=count, size=PAYLOAD_BYTES, warmup=5_000, in_flight=IN_FLIGHT, duration_s=DURATION_S * scale
+    )
     for loop in loops:
         for way in WAYS:
-            ours = partial(job, count=mesh_count, loop=loop, way=way)
+            ours = partial(job, loop=loop, way=way)
             sides = (ours("zmesh.echo"), ours("zmesh.request_many"))
             yield Contender("zmesh", f"{way},acked,{loop}", partial(measure, *sides), loop, way)
         for way, kind in product(RAW_WAYS, ("futures", "window")):
-            raw = partial(job, count=raw_count, loop=loop, way=way)
+            raw = partial(job, loop=loop, way=way)
             sides = (raw("pyzmq.echo_add_reader"), raw(f"pyzmq.request_{kind}"))
             variant = f"dealer-router,{way},{kind},{loop}"
             yield Contender("pyzmq", variant, partial(measure, *sides), loop, way, is_detail=kind == "window")
+    for way in RAW_WAYS:
+        sides = (job("pyzmq.echo_blocking", way=way), job("pyzmq.request_pipelined", way=way))
+        yield Contender("pyzmq", f"dealer-router,{way},blocking", partial(measure, *sides), way=way)
 
 
 def main(argv: list[str]) -> int:
     """Run the cases asked for and show them."""
-    if play_role(argv, baselines.ROLES | mesh.ROLES):
+    if play_role(argv, baselines.ROLES | mesh.ROLES | two_machines.ROLES):
         return 0
-    parser = benchmark_parser("Request latency of zmesh: beside bare pyzmq on this machine, or between two machines.")
+    parser = benchmark_parser(
+        "Request latency of zmesh: beside bare pyzmq on this machine, or between two machines.", runs=1
+    )
     summary.add_options(parser)
     two_machines.add_options(parser)
     options = parser.parse_args(argv)
@@ -129,7 +142,8 @@ def main(argv: list[str]) -> int:
         Workload(ONE_AT_A_TIME, label, ROUND_TRIP_TABLE, list(one_at_a_time(options.scale, loops))),
         Workload(MANY_IN_FLIGHT, label, RATE_TABLE, list(many_in_flight(options.scale, loops))),
     ]
-    return Summary(GOALS, options).run(workloads)
+    with forking(baselines.ROLES | mesh.ROLES, mesh.NODE_MODULES):
+        return Summary(GOALS, options).run(workloads)
 
 
 if __name__ == "__main__":

@@ -4,8 +4,8 @@
 
 Two processes on one machine (nine with ``--fan-out 8``). zmesh is used as its users do: one ``await agent.send`` (or
 ``agent.broadcast``) for each message, a handler that receives each, and acknowledgements. The variant ``unix`` is what
-it does on one machine by itself, and is held against pyzmq without encryption; ``tls`` and ``curve`` are what it does
-between machines, and are held against pyzmq with CURVE. Broadcasts never go over TLS. The clock runs from the first
+it does on one machine by itself, and is compared with pyzmq without encryption; ``tls`` and ``curve`` are what it does
+between machines, and are compared with pyzmq with CURVE. Broadcasts never go over TLS. The clock runs from the first
 send to the last message handled; ``messages_per_second_receiver`` counts from the first message received.
 """
 
@@ -33,6 +33,7 @@ from harness.runner import (
     Values,
     at_least,
     benchmark_parser,
+    forking,
     loop_names,
     play_role,
     run_script,
@@ -43,7 +44,7 @@ from harness.two_machines import RemoteCase
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """What one case sends. Counts make a run of one to three seconds with raw pyzmq on two cores at 2.5 GHz."""
+    """What one case sends. A run ends after ``DURATION_S``, or earlier if it has sent ``count`` messages."""
 
     case: str
     size: int
@@ -51,6 +52,7 @@ class Load:
     warmup: int
 
 
+DURATION_S = 0.3  # of a run with --scale 1, so that all runs and their processes take less than 30 s
 ONE_WAY = (
     Load("one-way/64", 64, 1_000_000, 2_000),
     Load("one-way/1024", 1024, 300_000, 1_000),
@@ -128,33 +130,40 @@ def throughput_of(job: Job, sent: Values, received: Sequence[Values]) -> Measure
     }
 
 
-def one_way_contenders(load: Load, scale: float, loops: list[str]) -> Iterator[Contender]:
-    """zmesh on each loop, then the raw patterns."""
+def _jobs(load: Load, scale: float) -> partial[Job]:
     count = max(2, int(load.count * scale))
+    return partial(Job, count=count, size=load.size, warmup=load.warmup, duration_s=DURATION_S * scale)
+
+
+def one_way_contenders(load: Load, scale: float, loops: list[str]) -> Iterator[Contender]:
+    """zmesh on each loop, then bare pyzmq: blocking, and on each loop."""
     for loop, way in product(loops, WAYS):
-        job = partial(Job, count=count, size=load.size, warmup=load.warmup, loop=loop, way=way)
+        job = partial(_jobs(load, scale), loop=loop, way=way)
         measure = partial(measure_one_way, job("zmesh.receive"), job("zmesh.send"))
         yield Contender("zmesh", f"{way},acked,{loop}", measure, loop, way)
     for pattern, way in BASELINES:
-        roles = ("pyzmq.receive_one_way", "pyzmq.send_one_way")
-        sides = (Job(role, count, load.size, load.warmup, pattern=pattern, way=way) for role in roles)
-        yield Contender("pyzmq", f"{pattern},{way}", partial(measure_one_way, *sides), way=way, is_detail=way == TCP)
+        job = partial(_jobs(load, scale), pattern=pattern, way=way)
+        sender = job("pyzmq.send_one_way")
+        is_detail = way == TCP
+        measure = partial(measure_one_way, job("pyzmq.receive_one_way"), sender)
+        yield Contender("pyzmq", f"{pattern},{way}", measure, way=way, is_detail=is_detail)
+        for loop in [] if is_detail else loops:
+            measure = partial(measure_one_way, job("pyzmq.receive_on_loop", loop=loop), sender)
+            yield Contender("pyzmq", f"add-reader,{pattern},{way},{loop}", measure, loop, way)
 
 
 def policy_contenders(load: Load, scale: float, loops: list[str]) -> Iterator[Contender]:
     """zmesh on each loop in a mesh whose policy has many rules, then without a policy."""
-    count = max(2, int(load.count * scale))
+    job = _jobs(load, scale)
     for system, variant, rules in (("zmesh", f"{RULES} rules", RULES), ("unrestricted", "no policy", 0)):
         for loop in loops:
-            roles = ("zmesh.receive", "zmesh.send")
-            sides = (Job(role, count, load.size, load.warmup, rules=rules, loop=loop) for role in roles)
+            sides = (job(role, rules=rules, loop=loop) for role in ("zmesh.receive", "zmesh.send"))
             yield Contender(system, f"{variant},{loop}", partial(measure_one_way, *sides), loop)
 
 
 def fan_out_contenders(load: Load, subscribers: int, scale: float, loops: list[str]) -> Iterator[Contender]:
-    """zmesh on each loop, then PUB/SUB."""
-    count = max(2, int(load.count * scale))
-    job = partial(Job, count=count, size=load.size, warmup=load.warmup, subscribers=subscribers)
+    """zmesh on each loop, then bare PUB/SUB: blocking, and on each loop."""
+    job = partial(_jobs(load, scale), subscribers=subscribers)
     for loop, way in product(loops, FAN_OUT_WAYS):
         ours = partial(job, loop=loop, way=way)
         measure = partial(measure_fan_out, ours("zmesh.publish"), ours("zmesh.subscribe"))
@@ -163,14 +172,22 @@ def fan_out_contenders(load: Load, subscribers: int, scale: float, loops: list[s
         raw = partial(job, way=way)
         measure = partial(measure_fan_out, raw("pyzmq.publish"), raw("pyzmq.subscribe"))
         yield Contender("pyzmq", f"pub-sub,{way}", measure, way=way, is_detail=way == TCP)
+        for loop in [] if way == TCP else loops:
+            measure = partial(measure_fan_out, raw("pyzmq.publish"), raw("pyzmq.subscribe_on_loop", loop=loop))
+            yield Contender("pyzmq", f"add-reader,pub-sub,{way},{loop}", measure, loop, way)
+
+
+def fan_out_case(subscribers: int) -> RemoteCase:
+    table = Table(f"Broadcast to {subscribers} subscribers, counting every delivery", METRICS)
+    return RemoteCase(f"fan-out-{subscribers}/{FAN_OUT.size}", FAN_OUT.size, table, two_machines.fan_out)
 
 
 def workloads(fan_out: int | None, scale: float, loops: list[str]) -> Iterator[Workload]:
     """The cases on one machine."""
     if fan_out:
-        table = Table(f"Broadcast to {fan_out} subscribers, counting every delivery", METRICS)
+        case = fan_out_case(fan_out)
         contenders = list(fan_out_contenders(FAN_OUT, fan_out, scale, loops))
-        yield Workload(f"fan-out-{fan_out}/{FAN_OUT.size}", size_label(FAN_OUT.size), table, contenders)
+        yield Workload(case.case, size_label(case.size), case.table, contenders)
         return
     for load in ONE_WAY:
         yield Workload(load.case, size_label(load.size), ONE_WAY_TABLE, list(one_way_contenders(load, scale, loops)))
@@ -179,17 +196,22 @@ def workloads(fan_out: int | None, scale: float, loops: list[str]) -> Iterator[W
 
 def main(argv: list[str]) -> int:
     """Run the cases asked for and show them."""
-    if play_role(argv, baselines.ROLES | mesh.ROLES):
+    if play_role(argv, baselines.ROLES | mesh.ROLES | two_machines.ROLES):
         return 0
-    parser = benchmark_parser("Throughput of zmesh: beside bare pyzmq on this machine, or between two machines.")
+    parser = benchmark_parser(
+        "Throughput of zmesh: beside bare pyzmq on this machine, or between two machines.", runs=1
+    )
     parser.add_argument("--fan-out", type=at_least(1), metavar="N", help="broadcast to N subscriber processes instead")
     summary.add_options(parser)
     two_machines.add_options(parser)
     options = parser.parse_args(argv)
     if two_machines.is_requested(parser, options):
+        if options.fan_out:
+            return two_machines.run(options, [fan_out_case(options.fan_out)], options.fan_out)
         cases = [RemoteCase(load.case, load.size, ONE_WAY_TABLE, two_machines.one_way) for load in ONE_WAY]
         return two_machines.run(options, cases)
-    return Summary(GOALS, options).run(list(workloads(options.fan_out, options.scale, loop_names(options.loop))))
+    with forking(baselines.ROLES | mesh.ROLES, mesh.NODE_MODULES):
+        return Summary(GOALS, options).run(list(workloads(options.fan_out, options.scale, loop_names(options.loop))))
 
 
 if __name__ == "__main__":

@@ -7,14 +7,17 @@ measured fastest (docs/reference/benchmarks.md). The ways are ``ipc://``, and ``
 from __future__ import annotations
 
 import asyncio
+import math
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import NamedTuple
 
 import zmq
 
 from harness.runner import (
+    BATCH_REQUESTS,
     CURVE,
     STALL_S,
     UNIX,
@@ -25,12 +28,17 @@ from harness.runner import (
     done_or_stalled,
     latency_values,
     run_on_loop,
+    runner_for,
 )
 
 RawSocket = zmq.Socket[bytes]
 
 LARGE_BYTES = 64 * 1024  # from here on send and receive without a copy are the faster ones
 UNBOUNDED = 0
+# The send queue of a run with a time limit. Without a bound, the sender would queue minutes of work in that time.
+QUEUED_MESSAGES = 20_000
+QUEUED_BYTES = 32 * 1024 * 1024
+END = b""  # follows the last message of a run
 
 
 class Pattern(NamedTuple):
@@ -85,24 +93,35 @@ def connect(socket: RawSocket, job: Job) -> None:
 def send_one_way(channel: Channel, job: Job) -> None:
     """The sending side: ``count`` messages as fast as they go, one ``send`` each."""
     with opened(PATTERNS[job.pattern].sending) as socket:
+        _limit_queue(socket, job)
         connect(socket, job)
+        if job.size >= LARGE_BYTES:
+            zmq.Frame(bytes(job.size), copy=False)  # The first such frame starts a thread, which must not be timed.
         for _ in range(job.warmup):
             socket.send(bytes(job.size - 1))
         channel.wait()
         watch = Stopwatch()
-        _send_all(socket, bytes(job.size), job.count)
+        sent = _send_all(socket, job)
         channel.wait()
-        channel.tell(sent=job.count, first_ns=watch.started_ns, **watch.values())
+        channel.tell(sent=sent, first_ns=watch.started_ns, **watch.values())
 
 
-def _send_all(socket: RawSocket, payload: bytes, count: int) -> None:
+def _limit_queue(socket: RawSocket, job: Job) -> None:
+    if job.duration_s:
+        socket.sndhwm = min(QUEUED_MESSAGES, QUEUED_BYTES // job.size)
+
+
+def _send_all(socket: RawSocket, job: Job) -> int:
     send = socket.send
-    if len(payload) >= LARGE_BYTES:
-        for _ in range(count):
-            send(payload, 0, False)
-    else:
-        for _ in range(count):
-            send(payload)
+    payload = bytes(job.size)
+    copy = job.size < LARGE_BYTES
+    sent = 0
+    for batch in job.batches(job.count):
+        for _ in range(batch):
+            send(payload, 0, copy)
+        sent += batch
+    send(END)
+    return sent
 
 
 def receive_one_way(channel: Channel, job: Job) -> None:
@@ -113,15 +132,26 @@ def receive_one_way(channel: Channel, job: Job) -> None:
         _receive_counted(socket, job, channel, routed=pattern.routed)
 
 
-def _receive_counted(socket: RawSocket, job: Job, channel: Channel, *, routed: bool) -> None:
+def receive_on_loop(channel: Channel, job: Job) -> None:
+    """Receive one-way messages in an ``add_reader`` callback. The sender is the same as for blocking calls."""
+    pattern = PATTERNS[job.pattern]
+    with runner_for(job.loop) as runner, opened(pattern.receiving) as socket:
+        bind(socket, job, channel)
+        _receive_counted(socket, job, channel, routed=pattern.routed, runner=runner)
+
+
+def _receive_counted(
+    socket: RawSocket, job: Job, channel: Channel, *, routed: bool, runner: asyncio.Runner | None = None
+) -> None:
+    """Count the messages of a run: with blocking calls, or on the event loop of ``runner``."""
     warmed = 0
     while len(_receive_one(socket, routed)) != job.size:  # the first message of full size starts the clock
         warmed += 1
         if warmed == job.warmup:
             channel.tell(warm=1)
     watch = Stopwatch()
-    drain = _drain_routed if routed else _drain
-    received = 1 + drain(socket, job.count - 1, job.size < LARGE_BYTES)
+    drain = partial(_drain_routed if routed else _drain, socket, job.size < LARGE_BYTES)
+    received = 1 + (runner.run(_drain_on_loop(socket, drain)) if runner else drain(0)[0])
     channel.tell(
         received=received,
         first_ns=watch.started_ns,
@@ -136,25 +166,45 @@ def _receive_one(socket: RawSocket, routed: bool) -> bytes:
     return socket.recv()
 
 
-def _drain(socket: RawSocket, count: int, copy: bool) -> int:
+def _drain(socket: RawSocket, copy: bool, flags: int) -> tuple[int, bool]:
+    """Receive until no message is left. Returns their number, and whether the run has ended."""
     recv = socket.recv
-    for received in range(count):
-        try:
-            recv(0, copy)
-        except zmq.Again:
-            return received
-    return count
+    received = 0
+    try:
+        while recv(flags, copy):
+            received += 1
+    except zmq.Again:
+        return received, False
+    return received, True
 
 
-def _drain_routed(socket: RawSocket, count: int, copy: bool) -> int:
+def _drain_routed(socket: RawSocket, copy: bool, flags: int) -> tuple[int, bool]:
     recv = socket.recv
-    for received in range(count):
-        try:
-            recv()
-            recv(0, copy)
-        except zmq.Again:
-            return received
-    return count
+    received = 0
+    try:
+        while recv(flags) and recv(flags, copy):
+            received += 1
+    except zmq.Again:
+        return received, False
+    return received, True
+
+
+async def _drain_on_loop(socket: RawSocket, drain: Callable[[int], tuple[int, bool]]) -> int:
+    received = 0
+    done = asyncio.Event()
+
+    def on_readable() -> None:
+        nonlocal received
+        count, has_ended = drain(NOBLOCK)
+        received += count
+        if has_ended:
+            done.set()
+
+    asyncio.get_running_loop().add_reader(socket.fileno(), on_readable)
+    on_readable()
+    await done_or_stalled(done, lambda: received)
+    asyncio.get_running_loop().remove_reader(socket.fileno())
+    return received
 
 
 # --- fan-out -----------------------------------------------------------------------------------------------------
@@ -163,22 +213,29 @@ def _drain_routed(socket: RawSocket, count: int, copy: bool) -> int:
 def publish(channel: Channel, job: Job) -> None:
     """PUB, one message a call; before the clock starts, small messages show every subscriber that it is connected."""
     with opened(zmq.PUB) as socket:
+        _limit_queue(socket, job)
+        socket.set(zmq.XPUB_NODROP, 1)
         bind(socket, job, channel)
         while not channel.told_within(0.01):
             socket.send(bytes(job.size - 1))
         watch = Stopwatch()
-        _send_all(socket, bytes(job.size), job.count)
+        sent = _send_all(socket, job)
         channel.wait()
-        channel.tell(sent=job.count, first_ns=watch.started_ns, **watch.values())
+        channel.tell(sent=sent, first_ns=watch.started_ns, **watch.values())
 
 
-def subscribe(channel: Channel, job: Job) -> None:
+def subscribe(channel: Channel, job: Job, runner: asyncio.Runner | None = None) -> None:
     """SUB to everything."""
     with opened(zmq.SUB) as socket:
         connect(socket, job)
         socket.subscribe(b"")
-        _receive_counted(socket, job, channel, routed=False)
+        _receive_counted(socket, job, channel, routed=False, runner=runner)
         channel.wait()
+
+
+def subscribe_on_loop(channel: Channel, job: Job) -> None:
+    with runner_for(job.loop) as runner:
+        subscribe(channel, job, runner)
 
 
 # -- request and reply -------------------------------------------------------------------------------------------------
@@ -201,11 +258,13 @@ def echo_blocking(channel: Channel, job: Job) -> None:
     with opened(zmq.ROUTER) as socket:
         bind(socket, job, channel)
         recv, send = socket.recv, socket.send
-        for _ in range(job.warmup + job.count):
+        while True:
             peer = recv()
             body = recv()
             send(peer, SNDMORE)
             send(body)
+            if not body:
+                break
         channel.wait()
 
 
@@ -213,21 +272,58 @@ def request_blocking(channel: Channel, job: Job) -> None:
     """DEALER that sends the next request when it has the reply to the last."""
     with opened(zmq.DEALER) as socket:
         connect(socket, job)
-        _round_trips(socket, job.size, job.warmup)
+        _round_trips(socket, job, job.warmup)
         watch = Stopwatch()
-        samples_ns = _round_trips(socket, job.size, job.count)
+        samples_ns = _round_trips(socket, job, job.count)
         channel.tell(**latency_values(samples_ns), **watch.values())
+        _end_echo(socket)
 
 
-def _round_trips(socket: RawSocket, size: int, count: int) -> list[int]:
-    send, recv, now, payload = socket.send, socket.recv, time.monotonic_ns, bytes(size)
+def _end_echo(socket: RawSocket) -> None:
+    """Stop a blocking server. Its reply shows that the message has left this socket."""
+    socket.send(END)
+    socket.recv()
+
+
+def _round_trips(socket: RawSocket, job: Job, count: int) -> list[int]:
+    send, recv, now, payload = socket.send, socket.recv, time.monotonic_ns, bytes(job.size)
     samples_ns = []
-    for _ in range(count):
-        started = now()
-        send(payload)
-        recv()
-        samples_ns.append(now() - started)
+    for batch in job.batches(count, BATCH_REQUESTS):
+        for _ in range(batch):
+            started = now()
+            send(payload)
+            recv()
+            samples_ns.append(now() - started)
     return samples_ns
+
+
+def request_pipelined(channel: Channel, job: Job) -> None:
+    """Blocking DEALER that keeps ``in_flight`` requests open, and only counts the replies."""
+    with opened(zmq.DEALER) as socket:
+        connect(socket, job)
+        _pipeline(socket, job, job.warmup)
+        watch = Stopwatch()
+        answered = _pipeline(socket, job, job.count)
+        elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
+        channel.tell(sent=answered, received=answered, elapsed_s=elapsed_s, **watch.values())
+        _end_echo(socket)
+
+
+def _pipeline(socket: RawSocket, job: Job, count: int) -> int:
+    payload = bytes(job.size)
+    send = socket.send
+    recv = socket.recv
+    for _ in range(job.in_flight):
+        send(payload)
+    sent = job.in_flight
+    for batch in job.batches(count - sent):
+        for _ in range(batch):
+            recv()
+            send(payload)
+        sent += batch
+    for _ in range(job.in_flight):
+        recv()
+    return sent
 
 
 # --- request and reply, many in flight, on an event loop ---------------------------------------------------------
@@ -272,13 +368,34 @@ def request_futures(channel: Channel, job: Job) -> None:
         run_on_loop(job.loop, _measure_requests(_FutureClient(socket, job), channel, job))
 
 
+def request_on_loop(channel: Channel, job: Job) -> None:
+    """DEALER on ``loop.add_reader``, with one task that awaits each reply before it sends the next request."""
+
+    async def round_trips(client: _FutureClient) -> None:
+        client.listen()
+        await client.run(job.warmup)
+        now = time.monotonic_ns
+        samples_ns = []
+        watch = Stopwatch()
+        for batch in job.batches(job.count, BATCH_REQUESTS):
+            for _ in range(batch):
+                started = now()
+                await client.request()
+                samples_ns.append(now() - started)
+        channel.tell(**latency_values(samples_ns), **watch.values())
+
+    with opened(zmq.DEALER) as socket:
+        connect(socket, job)
+        run_on_loop(job.loop, round_trips(_FutureClient(socket, job)))
+
+
 async def _measure_requests(client: _WindowClient | _FutureClient, channel: Channel, job: Job) -> None:
     client.listen()
     await client.run(job.warmup)
     watch = Stopwatch()
-    answered = await client.run(job.count)
+    sent, answered = await client.run(job.count)
     elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
-    channel.tell(sent=job.count, received=answered, elapsed_s=elapsed_s, **watch.values())
+    channel.tell(sent=sent, received=answered, elapsed_s=elapsed_s, **watch.values())
 
 
 class _WindowClient:
@@ -288,6 +405,8 @@ class _WindowClient:
         self._socket = socket
         self._payload = bytes(job.size)
         self._in_flight = job.in_flight
+        self._duration_s = job.duration_s or math.inf
+        self._deadline = math.inf
         self._unsent = 0
         self._answered = 0
         self._wanted = 0
@@ -297,8 +416,9 @@ class _WindowClient:
         """Read the socket from the running loop."""
         asyncio.get_running_loop().add_reader(self._socket.fileno(), self._on_readable)
 
-    async def run(self, count: int) -> int:
-        """Make ``count`` requests; return how many were answered."""
+    async def run(self, count: int) -> tuple[int, int]:
+        """Make up to ``count`` requests. Returns how many were sent, and how many were answered."""
+        self._deadline = time.monotonic() + self._duration_s
         self._done.clear()
         self._answered, self._wanted = 0, count
         first = min(count, self._in_flight)
@@ -307,7 +427,7 @@ class _WindowClient:
             self._socket.send(self._payload)
         self._on_readable()
         await done_or_stalled(self._done, lambda: self._answered)
-        return self._answered
+        return self._wanted, self._answered
 
     def _on_readable(self) -> None:
         recv, send, payload = self._socket.recv, self._socket.send, self._payload
@@ -318,6 +438,9 @@ class _WindowClient:
                 if self._unsent:
                     self._unsent -= 1
                     send(payload)
+                    if not self._unsent % self._in_flight and time.monotonic() >= self._deadline:
+                        self._wanted -= self._unsent
+                        self._unsent = 0
         except zmq.Again:
             if self._answered == self._wanted:
                 self._done.set()
@@ -343,11 +466,13 @@ class _FutureClient:
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._socket.fileno(), self._on_readable)
 
-    async def run(self, count: int) -> int:
-        """Make ``count`` requests from ``in_flight`` tasks; return how many were answered."""
+    async def run(self, count: int) -> tuple[int, int]:
+        """Make up to ``count`` requests from ``in_flight`` tasks. Returns how many were sent and answered."""
+        first_id = self._last_id
         sweeper = asyncio.ensure_future(self._sweep())
         try:
-            return sum(await asyncio.gather(*(self._request_some(share) for share in self._job.shares(count))))
+            answered = await asyncio.gather(*(self._request_some(share) for share in self._job.shares(count)))
+            return self._last_id - first_id, sum(answered)
         finally:
             sweeper.cancel()
 
@@ -362,15 +487,16 @@ class _FutureClient:
 
     async def _request_some(self, count: int) -> int:
         answered = 0
-        for _ in range(count):
-            try:
-                await self._request()
-            except TimeoutError:
-                continue
-            answered += 1
+        for batch in self._job.batches(count, BATCH_REQUESTS):
+            for _ in range(batch):
+                try:
+                    await self.request()
+                except TimeoutError:
+                    continue
+                answered += 1
         return answered
 
-    async def _request(self) -> bytes:
+    async def request(self) -> bytes:
         self._last_id += 1
         key = self._last_id.to_bytes(ID_BYTES, "little")
         future: asyncio.Future[bytes] = self._loop.create_future()
@@ -397,6 +523,10 @@ class _FutureClient:
 ROLES: dict[str, Role] = {
     "pyzmq.send_one_way": send_one_way,
     "pyzmq.receive_one_way": receive_one_way,
+    "pyzmq.receive_on_loop": receive_on_loop,
+    "pyzmq.subscribe_on_loop": subscribe_on_loop,
+    "pyzmq.request_on_loop": request_on_loop,
+    "pyzmq.request_pipelined": request_pipelined,
     "pyzmq.publish": publish,
     "pyzmq.subscribe": subscribe,
     "pyzmq.echo_blocking": echo_blocking,

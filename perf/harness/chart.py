@@ -9,8 +9,8 @@ from typing import NamedTuple
 from harness.runner import format_number
 
 BAR_COLUMNS = 50
-WIDTH_PX = 760
-LABEL_PX = 220
+WIDTH_PX = 840
+LABEL_PX = 300
 BAR_PX = 440
 ROW_PX = 22
 

@@ -14,13 +14,14 @@ import socket
 import struct
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import zmesh
 from harness.runner import (
+    BATCH_REQUESTS,
     CURVE,
     STALL_S,
     START_S,
@@ -38,6 +39,16 @@ from harness.runner import (
 LISTENING = 1  # the agent id of the side that listens for the other's connection
 CONNECTING = 2  # and of the one that connects; subscribers count on from here
 DEADLINE_S = 10.0
+# A node imports these modules when it starts.
+NODE_MODULES = (
+    "uvloop",
+    "cryptography.x509",
+    "cryptography.hazmat.primitives.serialization",
+    "zmesh.node.real_environment",
+    "zmesh.state.state",
+    "zmesh.state.strong.service",
+    "zmesh.coordinator.coordination",
+)
 
 Side = Callable[[zmesh.AgentNetwork, Channel, Job], Coroutine[Any, Any, None]]
 
@@ -159,7 +170,10 @@ def _tcp_sockets() -> Iterator[tuple[int, tuple[int, int], int]]:
 
 
 class Tally:
-    """A handler that counts messages of full size, and takes the time of the first and the last of them."""
+    """A handler that counts messages of full size, and takes the time of the first and the last of them.
+
+    An empty message ends a run that has reached its time limit.
+    """
 
     def __init__(self, channel: Channel, job: Job) -> None:
         self._channel = channel
@@ -178,6 +192,8 @@ class Tally:
             self._received += 1
             if self._received == self._mark:
                 self._take_time()
+        elif self._received and not message.payload:
+            self._take_time()
         else:
             self._count_warmup()
 
@@ -243,9 +259,17 @@ async def send_all(
     await _send_until_delivered(agent, to, bytes(job.size - 1), job.warmup)
     await channel.wait_async()
     async with timed(network, job.way) as watch:
-        await _send_until_delivered(agent, to, bytes(job.size), job.count)
+        payload = bytes(job.size)
+        sent = 0
+        for batch in job.batches(job.count):
+            for _ in range(batch):
+                last = await agent.send(to, payload)
+            sent += batch
+        if sent < job.count:
+            last = await agent.send(to, b"")
+        await last.delivered(timeout_s=STALL_S)
         await channel.wait_async()
-    channel.tell(sent=job.count, first_ns=watch.started_ns, **watch.values())
+    channel.tell(sent=sent, first_ns=watch.started_ns, **watch.values())
 
 
 async def _send_until_delivered(agent: zmesh.Agent, to: int | zmesh.Capability, payload: bytes, count: int) -> None:
@@ -266,10 +290,15 @@ async def publish(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
         await asyncio.wait([go], timeout=0.01)
     payload = bytes(job.size)
     async with timed(network, job.way) as watch:
-        for _ in range(job.count):
-            await agent.broadcast(payload)
+        sent = 0
+        for batch in job.batches(job.count):
+            for _ in range(batch):
+                await agent.broadcast(payload)
+            sent += batch
+        if sent < job.count:
+            await agent.broadcast(b"")
         await channel.wait_async()
-    channel.tell(sent=job.count, first_ns=watch.started_ns, **watch.values())
+    channel.tell(sent=sent, first_ns=watch.started_ns, **watch.values())
 
 
 @side
@@ -298,19 +327,20 @@ async def request_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -
     """One request at a time."""
     agent = await network.register_agent(CONNECTING)
     await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
-    await _round_trips(agent, job.size, job.warmup)
+    await _round_trips(agent, job, job.warmup)
     async with timed(network, job.way) as watch:
-        samples_ns = await _round_trips(agent, job.size, job.count)
+        samples_ns = await _round_trips(agent, job, job.count)
     channel.tell(**latency_values(samples_ns), **watch.values())
 
 
-async def _round_trips(agent: zmesh.Agent, size: int, count: int) -> list[int]:
-    now, payload = time.monotonic_ns, bytes(size)
+async def _round_trips(agent: zmesh.Agent, job: Job, count: int) -> list[int]:
+    now, payload = time.monotonic_ns, bytes(job.size)
     samples_ns = []
-    for _ in range(count):
-        started = now()
-        await agent.request(LISTENING, payload, timeout_s=DEADLINE_S)
-        samples_ns.append(now() - started)
+    for batch in job.batches(count, BATCH_REQUESTS):
+        for _ in range(batch):
+            started = now()
+            await agent.request(LISTENING, payload, timeout_s=DEADLINE_S)
+            samples_ns.append(now() - started)
     return samples_ns
 
 
@@ -321,26 +351,29 @@ async def request_many(network: zmesh.AgentNetwork, channel: Channel, job: Job) 
     await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
     await _request_all(agent, job, job.warmup)
     async with timed(network, job.way) as watch:
-        answered = await _request_all(agent, job, job.count)
+        sent, answered = await _request_all(agent, job, job.count)
         elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
-    channel.tell(sent=job.count, received=answered, elapsed_s=elapsed_s, **watch.values())
+    channel.tell(sent=sent, received=answered, elapsed_s=elapsed_s, **watch.values())
 
 
-async def _request_all(agent: zmesh.Agent, job: Job, count: int) -> int:
+async def _request_all(agent: zmesh.Agent, job: Job, count: int) -> tuple[int, int]:
+    """Returns how many requests were sent, and how many were answered."""
     payload = bytes(job.size)
-    tasks: list[Awaitable[int]] = [_request_some(agent, payload, share) for share in job.shares(count)]
-    return sum(await asyncio.gather(*tasks))
+    sent = 0
+    lost = 0
 
+    async def request_some(share: int) -> None:
+        nonlocal sent, lost
+        for batch in job.batches(share, BATCH_REQUESTS):
+            sent += batch
+            for _ in range(batch):
+                try:
+                    await agent.request(LISTENING, payload, timeout_s=DEADLINE_S)
+                except zmesh.RequestTimeout:
+                    lost += 1
 
-async def _request_some(agent: zmesh.Agent, payload: bytes, count: int) -> int:
-    answered = 0
-    for _ in range(count):
-        try:
-            await agent.request(LISTENING, payload, timeout_s=DEADLINE_S)
-        except zmesh.RequestTimeout:
-            continue  # counted: it is missing from the answered
-        answered += 1
-    return answered
+    await asyncio.gather(*map(request_some, job.shares(count)))
+    return sent, sent - lost
 
 
 ROLES: dict[str, Role] = {

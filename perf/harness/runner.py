@@ -1,7 +1,7 @@
 """Runs the two sides of a benchmark as two processes, and reports what they measured.
 
-A script starts itself again for each side, with the hidden arguments ``--role JOB``. A side and the script talk in
-lines of JSON over the side's standard input and output, so the network carries nothing but the messages measured.
+A script starts itself again for each side, with the hidden arguments ``--role JOB``, or forks (see ``forking``). A side
+and the script exchange lines of JSON over pipes, so the network carries nothing but the messages measured.
 Clocks: ``time.monotonic_ns`` is one clock for all processes of a machine, so a time taken at the sender can be
 subtracted from one taken at the receiver.
 """
@@ -11,9 +11,12 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import gc
 import importlib.util
+import io
 import json
 import math
+import multiprocessing
 import os
 import select
 import signal
@@ -21,15 +24,18 @@ import statistics
 import subprocess
 import sys
 import time
+import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, NoReturn, Self, TypeVar
+from typing import Any, Final, NoReturn, Self, TypeVar, cast
 
 STALL_S = 15.0  # no message for this long: the rest is counted as lost and the run ends
 RUN_S = 120.0  # a side has this long for what is measured
 START_S = 60.0  # a side has this long to start, connect and warm up; machines under test are often busy
+BATCH_BYTES = 64 * 1024
+BATCH_REQUESTS = 5  # per task
 ROLE_FLAG = "--role"
 
 Values = Mapping[str, float | str]
@@ -64,6 +70,20 @@ class Job:
     listen: str = "tcp://127.0.0.1:0"
     address: str = ""  # where the other side listens
     server_key: str = ""
+    duration_s: float = 0.0  # the sender stops after this long, even before ``count``; 0 for no limit
+
+    def batches(self, count: int, batch: int = 0) -> Iterator[int]:
+        """Split ``count`` operations into batches, and stop early after ``duration_s``.
+
+        The clock is read only between batches. By default, a batch has ``BATCH_BYTES`` of payload.
+        """
+        batch = (batch or max(2, BATCH_BYTES // max(self.size, 1))) if self.duration_s else count
+        deadline = time.monotonic() + self.duration_s
+        while count > 0:
+            yield min(batch, count)
+            count -= batch
+            if time.monotonic() >= deadline:
+                return
 
     def at_home(self, home: str) -> Job:
         """The same job with the directory of keys that both sides share."""
@@ -122,6 +142,68 @@ class Channel:
 Role = Callable[[Channel, Job], None]
 
 
+class _ForkedSide:
+    """A side in a forked copy of the script, with the part of ``subprocess.Popen`` that ``Process`` uses."""
+
+    def __init__(self, role: Role, job: Job) -> None:
+        child_input, stdin = os.pipe()
+        stdout, child_output = os.pipe()
+        self.stdin = os.fdopen(stdin, "wb", 0)
+        self.stdout = os.fdopen(stdout, "rb", 0)
+        _script_ends.update((self.stdin, self.stdout))
+
+        def play() -> None:
+            # A side sees the end of its input only if the script has the last copy of the pipe.
+            for pipe in _script_ends:
+                pipe.close()
+            signal.signal(signal.SIGINT, signal.SIG_DFL)
+            sys.stdin = os.fdopen(child_input)
+            os.dup2(child_output, 1)
+            role(Channel(), job)
+
+        self._process = multiprocessing.get_context("fork").Process(target=play, name=job.role)
+        self._process.start()
+        self.pid = cast("int", self._process.pid)
+        os.close(child_input)
+        os.close(child_output)
+
+    def poll(self) -> int | None:
+        return self._process.exitcode
+
+    def wait(self, timeout: float | None = None) -> int:
+        self._process.join(timeout)
+        if self._process.exitcode is None:
+            raise subprocess.TimeoutExpired(self._process.name, timeout or 0)
+        return self._process.exitcode
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, number)
+
+    def kill(self) -> None:
+        self._process.kill()
+
+
+_forked_roles: dict[str, Role] = {}
+_script_ends: weakref.WeakSet[io.FileIO] = weakref.WeakSet()
+
+
+@contextlib.contextmanager
+def forking(roles: Mapping[str, Role], modules: Iterable[str]) -> Iterator[None]:
+    """Import ``modules`` once, and fork the sides with these roles. Starting Python takes longer than a short run."""
+    for module in modules:
+        with contextlib.suppress(ImportError):
+            importlib.import_module(module)
+    _forked_roles.update(roles)
+    # Otherwise, the first garbage collection of each side would copy the script's whole heap.
+    gc.freeze()
+    try:
+        yield
+    finally:
+        gc.unfreeze()
+        _forked_roles.clear()
+
+
 class Process:
     """The script's end of one side. A context manager: on leaving, the side is told to end, then made to."""
 
@@ -129,6 +211,10 @@ class Process:
         """``inside`` is what the command line begins with, where the side is to run elsewhere."""
         self._role = job.role
         self._buffer = b""
+        self._child: subprocess.Popen[bytes] | _ForkedSide
+        if job.role in _forked_roles:
+            self._child = _ForkedSide(_forked_roles[job.role], job)
+            return
         self._child = subprocess.Popen(
             [*inside, sys.executable, sys.argv[0], ROLE_FLAG, json.dumps(asdict(job))],
             stdin=subprocess.PIPE,
@@ -532,12 +618,12 @@ def file_to_write(text: str) -> Path:
     return path
 
 
-def benchmark_parser(description: str, least_runs: int = 1) -> argparse.ArgumentParser:
+def benchmark_parser(description: str, least_runs: int = 1, runs: int = 3) -> argparse.ArgumentParser:
     """The options that all benchmarks have."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--case", default="", help="run only the cases whose name ends in this")
     parser.add_argument(
-        "--runs", "--rounds", type=at_least(least_runs), default=3, help="how often to measure each case (default: 3)"
+        "--runs", "--rounds", type=at_least(least_runs), default=runs, help=f"runs per result (default: {runs})"
     )
     parser.add_argument(
         "--scale", type=above_zero, default=1.0, help="length of a run: 0.1 is ten times shorter (default: 1)"

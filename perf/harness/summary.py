@@ -111,7 +111,7 @@ class ProgressLine:
 
 
 class Summary(Results):
-    """Runs workloads, and prints one row for each transport of zmesh, beside the fastest comparable baseline."""
+    """Runs workloads, and prints one row for each transport of zmesh, beside the fastest comparable baselines."""
 
     def __init__(self, goals: Sequence[Goal], options: argparse.Namespace) -> None:
         super().__init__(goals, options)
@@ -162,22 +162,24 @@ class Summary(Results):
     def _print_heading(self, workload: Workload) -> None:
         table = workload.table
         headings = [f"{HEADINGS[metric]} " for metric in table.metrics]
-        verdict = ""
-        if any(each.system != OURS for each in workload.contenders):
-            headings.append(f"{table.baseline} {headings[0]}")
-            verdict = "zmesh is"
+        baselines = self._baselines(workload, _ours(workload)[0])
         print(f"\n{_title(table)}")
-        _print_line(table, "payload", "transport", headings, verdict)
+        if baselines:
+            self._print_line("", "", ["zmesh "], [f"  {_baseline_name(table, each)}" for each in baselines])
+        self._print_line("payload", "transport", headings, [f"{headings[0]:>13} zmesh is"] * len(baselines))
 
     def _print_row(self, label: str, workload: Workload, ours: Contender) -> None:
         table = workload.table
         rows = [self._figure(workload, ours, metric) for metric in table.metrics]
-        verdict = ""
-        baseline = self._baseline(workload, ours)
-        if baseline is not None:
-            rows.append(self._figure(workload, baseline))
-            verdict = _verdict(rows[0].value, rows[-1].value, table)
-        _print_line(table, label, self._transport(ours), [self._cell(row) for row in rows], verdict)
+        baselines = [self._figure(workload, each) for each in self._baselines(workload, ours)]
+        comparisons = [f"{self._cell(each):>13} {_verdict(rows[0].value, each.value, table)}" for each in baselines]
+        self._print_line(label, self._transport(ours), [self._cell(row) for row in rows], comparisons)
+
+    def _print_line(self, label: str, transport: str, cells: list[str], comparisons: list[str]) -> None:
+        transport = transport.ljust(20 if self._options.loop == "both" else 12)
+        ours = "".join(cell.rjust(12) for cell in cells)
+        baselines = "".join(each.ljust(26) for each in comparisons)
+        print(f"  {label:9}{transport}{ours:24}{baselines}".rstrip(), flush=True)
 
     def _cell(self, row: Row) -> str:
         is_noisy = row.maximum - row.minimum > NOISY_SPREAD * row.value
@@ -192,16 +194,19 @@ class Summary(Results):
         key = (contender.system, contender.variant, metric or workload.table.metrics[0])
         return next(row for row in self.figure_rows(workload.case) if (row.system, row.variant, row.metric) == key)
 
-    def _baseline(self, workload: Workload, ours: Contender) -> Contender | None:
+    def _baselines(self, workload: Workload, ours: Contender) -> list[Contender]:
+        """The fastest comparable baseline that blocks, and the fastest on the same event loop."""
         rivals = [each for each in workload.contenders if each.is_rival_of(ours) and not each.is_detail]
         fastest = min if workload.table.lower_is_better else max
-        return fastest(rivals, key=lambda each: self._figure(workload, each).value, default=None)
+        groups = ([each for each in rivals if not each.loop], [each for each in rivals if each.loop])
+        return [fastest(group, key=lambda each: self._figure(workload, each).value) for group in groups if group]
 
     def _explain(self, explanation: str) -> None:
         if self._options.details:
             return
         runs = self._options.runs
-        notes = [f"Each result is the median of {runs} runs." if runs > 1 else "Each result is from a single run."]
+        single_run = "Each result is from a single run; for steadier results, use --runs 3 --scale 5."
+        notes = [f"Each result is the median of {runs} runs." if runs > 1 else single_run]
         if any("p99_us" in each.table.metrics for each in self._workloads.values()):
             notes.append("Times are in microseconds; 99% of the requests took at most the p99 time.")
         print("\n" + textwrap.fill(" ".join([*notes, explanation]), WIDTH))
@@ -244,11 +249,11 @@ class Summary(Results):
             yield chart.Panel(f"{title}, {HEADINGS[metric]}", bars)
 
     def _bars(self, workload: Workload) -> Iterator[chart.Bar]:
-        for baseline, group in groupby(_ours(workload), lambda ours: self._baseline(workload, ours)):
+        for baselines, group in groupby(_ours(workload), lambda ours: self._baselines(workload, ours)):
             for ours in group:
                 yield chart.Bar(f"zmesh, {self._transport(ours)}", self._figure(workload, ours).value)
-            if baseline is not None:
-                label = f"{workload.table.baseline}, {self._transport(baseline)}"
+            for baseline in baselines:
+                label = f"{_baseline_name(workload.table, baseline)}, {self._transport(baseline)}"
                 yield chart.Bar(label, self._figure(workload, baseline).value, is_baseline=True)
 
 
@@ -269,8 +274,7 @@ def _verdict(ours: float, baseline: float, table: Table) -> str:
     return f"{factor}x {'faster' if (ours < baseline) == table.lower_is_better else 'slower'}"
 
 
-def _print_line(table: Table, label: str, transport: str, cells: list[str], verdict: str) -> None:
-    count = len(table.metrics)
-    ours = "".join(cell.rjust(13) for cell in cells[:count])
-    baseline = "".join(cells[count:])
-    print(f"  {label:9}{transport:20}{ours:26}{baseline:>23}  {verdict}".rstrip(), flush=True)
+def _baseline_name(table: Table, baseline: Contender) -> str:
+    if baseline.system != "pyzmq":
+        return table.baseline
+    return "pyzmq, event loop" if baseline.loop else "pyzmq, blocking"

@@ -9,10 +9,12 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
+import signal
 import sys
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 from typing import NamedTuple
 
@@ -21,10 +23,15 @@ from harness.runner import (
     CURVE,
     OURS,
     RUN_S,
+    START_S,
     TLS,
     UNIX,
+    Channel,
     Contender,
+    Job,
     Measured,
+    Process,
+    Role,
     SideFailed,
     latency_values,
     loop_names,
@@ -35,11 +42,15 @@ from harness.summary import Summary, Table, Workload, size_label
 
 SINK = "perf.sink"
 ECHO = "perf.echo"
+FAN_OUT = "perf.fan-out"  # the topic, and the capability of the agent that starts subscribers
 DURATION_S = 2.0  # of a run with --scale 1
 DISCOVERY_S = 15.0
 UPGRADE_S = 5.0  # a link may start on ZeroMQ, and move to TLS when both nodes have made their certificates
 BURST_BYTES = 16_384  # sent between two readings of the clock
 POLL_S = 0.05
+MAX_SUBSCRIBERS = 32  # each is a process on the server's machine
+MAX_FAN_OUT_S = 86_400.0  # the stream that keeps them running is idle during all runs
+MARKER_BYTES = 8  # of the message that ends a fan-out run
 CONNECTIONS = {"unix": UNIX, "tls": TLS}
 
 
@@ -50,6 +61,7 @@ class Target(NamedTuple):
     node_id: str
     sink: int
     echo: int
+    subscribers: Sequence[int] = ()
 
 
 class RemoteCase(NamedTuple):
@@ -71,28 +83,30 @@ def is_requested(parser: argparse.ArgumentParser, options: argparse.Namespace) -
     if not options.serve and options.peer is None:
         return False
     side = "--serve" if options.serve else "--peer"
-    unused = ["fan_out", "case", "runs", "scale", "json", "details", "chart"] if options.serve else ["fan_out"]
+    unused = ["fan_out", "case", "runs", "scale", "json", "details", "chart"] if options.serve else []
     for name in unused:
         if getattr(options, name, None) != parser.get_default(name):
             parser.error(f"--{name.replace('_', '-')} cannot be combined with {side}")
+    if (getattr(options, "fan_out", None) or 0) > MAX_SUBSCRIBERS:
+        parser.error(f"with --peer, --fan-out can be at most {MAX_SUBSCRIBERS}")
     if options.loop == "both":
         parser.error(f"--loop both cannot be combined with {side}: choose uvloop or asyncio")
     return True
 
 
-def run(options: argparse.Namespace, cases: Sequence[RemoteCase]) -> int:
+def run(options: argparse.Namespace, cases: Sequence[RemoteCase], subscribers: int = 0) -> int:
     """Serve or measure. Returns the exit code. Raises ``SideFailed``."""
     (loop,) = loop_names(options.loop)
     try:
         if options.serve:
-            run_on_loop(loop, _serve())
+            run_on_loop(loop, _serve(loop))
             return 0
-        return _measure(options, cases, loop)
+        return _measure(options, cases, loop, subscribers)
     except zmesh.NetworkError as error:
         raise SideFailed(str(error)) from None
 
 
-async def _serve() -> None:
+async def _serve(loop: str) -> None:
     received = Counter[int]()
     query = zmesh.MessageType.QUERY
 
@@ -105,7 +119,19 @@ async def _serve() -> None:
     async def echo(message: zmesh.AgentMessage) -> bytes:
         return message.payload
 
+    async def run_subscribers(message: zmesh.AgentMessage) -> AsyncIterator[bytes]:
+        """Start subscriber processes, yield their agent ids, and stop them when the requester leaves."""
+        job = Job("peer.subscribe", 0, 0, 0, loop=loop, address=network.info().addresses[0])
+        stack = ExitStack()
+        try:
+            processes = [stack.enter_context(Process(job)) for _ in range(min(int(message.payload), MAX_SUBSCRIBERS))]
+            yield zmesh.pack([(await asyncio.to_thread(process.ask))["agent_id"] for process in processes])
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.to_thread(stack.close)
+
     async with zmesh.AgentNetwork() as network:
+        await network.register_agent(capabilities=[FAN_OUT], handler=run_subscribers, concurrency=1)
         await network.register_agent(capabilities=[SINK], handler=count)
         await network.register_agent(capabilities=[ECHO], handler=echo)
         info = network.info()
@@ -115,7 +141,41 @@ async def _serve() -> None:
         await asyncio.Event().wait()
 
 
-def _measure(options: argparse.Namespace, cases: Sequence[RemoteCase], loop: str) -> int:
+def subscribe(channel: Channel, job: Job) -> None:
+    """Count published messages. A request with a marker gets the count up to that marker, once it has arrived."""
+    received = 0
+    counts: dict[bytes, bytes] = {}
+
+    def count(message: zmesh.AgentMessage) -> bytes | None:
+        nonlocal received
+        if len(message.payload) != MARKER_BYTES:
+            received += 1
+        elif message.group is None:
+            return counts.get(message.payload, b"")
+        else:
+            counts[message.payload] = b"%d" % received
+        return None
+
+    async def serve() -> None:
+        # The server's settings apply, except for its name and its ports.
+        listen = zmesh.NetworkConfig().listen
+        any_port = listen and f"{listen.rpartition(':')[0]}:0"
+        config = zmesh.NetworkConfig(node_id=None, listen=any_port, bootstrap=(job.address,))
+        async with zmesh.AgentNetwork(config) as network:
+            agent = await network.register_agent(handler=count)
+            await agent.join_group(FAN_OUT)
+            channel.tell(agent_id=agent.agent_id)
+            await channel.until_ended()
+
+    # On Ctrl-C, the server stops its subscribers.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    run_on_loop(job.loop, serve())
+
+
+ROLES: dict[str, Role] = {"peer.subscribe": subscribe}
+
+
+def _measure(options: argparse.Namespace, cases: Sequence[RemoteCase], loop: str, subscribers: int) -> int:
     summary = Summary((), options)
     cases = [each for each in cases if summary.wants(each.case)]
     if not cases:
@@ -127,6 +187,10 @@ def _measure(options: argparse.Namespace, cases: Sequence[RemoteCase], loop: str
             target = runner.run(_connect(network, options.peer))
             peer = runner.run(_node_info(network, target))
             way = CONNECTIONS.get(peer.connection, CURVE)
+            if subscribers:
+                # The subscribers run for as long as the stream is open.
+                target, _stream = runner.run(_start_subscribers(network, target, subscribers))
+                way = UNIX if way == UNIX else CURVE
 
             def measure(case: RemoteCase) -> Measured:
                 measured = runner.run(_run_once(case, target, DURATION_S * options.scale))
@@ -179,6 +243,17 @@ async def _find(network: zmesh.AgentNetwork, name: str) -> Target:
     raise SideFailed(f"found no benchmark server on {name!r} within {DISCOVERY_S:g} s; {remedy}")
 
 
+async def _start_subscribers(network: zmesh.AgentNetwork, target: Target, count: int) -> tuple[Target, zmesh.Stream]:
+    starters = network.registry.agents(FAN_OUT, node_id=target.node_id)
+    if not starters:
+        raise SideFailed(f"{target.node_id} does not offer {FAN_OUT}: upgrade its zmesh, or allow that in the policy")
+    stream = target.agent.stream(starters[0].agent_id, b"%d" % count, idle_timeout_s=MAX_FAN_OUT_S)
+    agent_ids = zmesh.unpack(await anext(stream), list[int])
+    for agent_id in agent_ids:
+        await network.registry.wait_for_agent(agent_id, timeout_s=START_S)
+    return target._replace(subscribers=agent_ids), stream
+
+
 async def _node_info(network: zmesh.AgentNetwork, target: Target) -> zmesh.NodeInfo:
     return next(node for node in network.registry.nodes() if node.node_id == target.node_id)
 
@@ -209,8 +284,39 @@ async def one_way(target: Target, payload: bytes, duration_s: float) -> Measured
             await agent.send(sink, payload)
         sent += burst
     answer = await agent.request(sink, timeout_s=RUN_S)
-    received = int(answer.payload)
-    per_second = received / (time.monotonic() - started)
+    return _throughput(sent, int(answer.payload), payload, time.monotonic() - started)
+
+
+async def fan_out(target: Target, payload: bytes, duration_s: float) -> Measured:
+    """Publish without waiting. The clock stops when every subscriber has reported how many messages it has handled."""
+    agent = target.agent
+    burst = max(1, BURST_BYTES // len(payload))
+    before = await _deliveries(target)
+    sent = 0
+    started = time.monotonic()
+    while not sent or time.monotonic() < started + duration_s:
+        for _ in range(burst):
+            await agent.publish(FAN_OUT, payload)
+        sent += burst
+    received = await _deliveries(target) - before
+    return _throughput(sent * len(target.subscribers), received, payload, time.monotonic() - started)
+
+
+async def _deliveries(target: Target) -> int:
+    """Wait until all subscribers have caught up, and return how many messages they have handled in total."""
+    marker = os.urandom(MARKER_BYTES)
+    deadline = time.monotonic() + RUN_S
+    while time.monotonic() < deadline:
+        await target.agent.publish(FAN_OUT, marker)
+        replies = await asyncio.gather(*(target.agent.request(each, marker) for each in target.subscribers))
+        if all(reply.payload for reply in replies):
+            return sum(int(reply.payload) for reply in replies)
+        await asyncio.sleep(POLL_S / 10)
+    raise SideFailed(f"the subscribers on {target.node_id} did not catch up within {RUN_S:g} s: run `zmesh doctor`")
+
+
+def _throughput(sent: int, received: int, payload: bytes, elapsed_s: float) -> Measured:
+    per_second = received / elapsed_s
     return {
         "messages_per_second": per_second,
         "megabytes_per_second": per_second * len(payload) / 1e6,

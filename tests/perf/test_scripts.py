@@ -142,7 +142,7 @@ def test_camera(rows_of: Any) -> None:
 
 @pytest.mark.slow
 def test_latency(rows_of: Any) -> None:
-    assert len(ratios_in(rows_of("latency.py", "--case", "request-reply/1", "--scale", 0.001), "p50_us")) == 3
+    assert len(ratios_in(rows_of("latency.py", "--case", "request-reply/1", "--scale", 0.001), "p50_us")) == 6
 
 
 @pytest.mark.slow

@@ -21,10 +21,12 @@ from throughput import ONE_WAY_TABLE
 Report = Callable[..., tuple[list[str], str]]
 
 
-def contender(system: str, way: str, *values: float, lost: int = 0) -> Contender:
+def contender(system: str, way: str, *values: float, lost: int = 0, loop: str = "asyncio") -> Contender:
     metrics = (*ONE_WAY_TABLE.metrics, *ROUND_TRIP_TABLE.metrics)
     runs = cycle([dict.fromkeys(metrics, value) | {"lost": lost} for value in values])
-    return Contender(system, f"{way},{values[0]}", lambda: next(runs), "asyncio", way, is_detail=way == TCP)
+    return Contender(
+        system, f"{way},{values[0]}{'' if loop else ',blocking'}", lambda: next(runs), loop, way, is_detail=way == TCP
+    )
 
 
 @pytest.fixture
@@ -39,6 +41,8 @@ def report(capsys: pytest.CaptureFixture[str]) -> Report:
             contender("pyzmq", TCP, 40_000_000),
             contender("pyzmq", CURVE, 4000, lost=7),
             contender("pyzmq", CURVE, 6000),
+            contender("pyzmq", UNIX, 20_000_000, loop=""),
+            contender("pyzmq", CURVE, 8000, loop=""),
         ]
         parser = benchmark_parser("")
         summary.add_options(parser)
@@ -46,7 +50,7 @@ def report(capsys: pytest.CaptureFixture[str]) -> Report:
         workload = summary.Workload("case/64", "64 B", table, contenders)
         assert summary.Summary((), parser.parse_args(arguments)).run([workload]) == 0
         out, err = capsys.readouterr()
-        assert "--details" in arguments or max(map(len, out.splitlines())) <= 100
+        assert {"--details", "both"} & set(arguments) or max(map(len, out.splitlines())) <= 100
         return [" ".join(line.split()) for line in out.splitlines()], err
 
     return run
@@ -54,18 +58,20 @@ def report(capsys: pytest.CaptureFixture[str]) -> Report:
 
 def test_each_transport_is_compared_with_the_fastest_comparable_baseline(report: Report) -> None:
     lines, progress = report(ONE_WAY_TABLE)
-    assert lines[3:6] == [
-        "64 B Unix socket 20,000,000 20,000,000 10,000,000 2.0x faster",
-        "TLS 2,000* 2,000* 6,000 3.0x slower",
+    assert lines[2:7] == [
+        "zmesh pyzmq, blocking pyzmq, event loop",
+        "payload transport messages/s MB/s messages/s zmesh is messages/s zmesh is",
+        "64 B Unix socket 20,000,000 20,000,000 20,000,000 as fast 10,000,000 2.0x faster",
+        "TLS 2,000* 2,000* 8,000 4.0x slower 6,000 3.0x slower",
         "pyzmq (curve,4000) lost up to 7 messages per run",
     ]
     assert lines[-2].startswith("* The runs differed by more than 30%")
-    assert [line.partition(",")[0] for line in progress.splitlines()] == [f"[{n}/15] case/64" for n in range(1, 16)]
+    assert [line.partition(",")[0] for line in progress.splitlines()] == [f"[{n}/21] case/64" for n in range(1, 22)]
 
 
 def test_a_lower_latency_is_faster(report: Report) -> None:
     lines, _ = report(ROUND_TRIP_TABLE, "--loop", "both", "--chart")
-    assert "TLS, asyncio 2,000* 2,000* 4,000 2.0x faster" in lines
+    assert "TLS, asyncio 2,000* 2,000* 8,000 4.0x faster 4,000 2.0x faster" in lines
 
 
 def test_details_and_json_have_every_baseline(report: Report, tmp_path: Path) -> None:
@@ -76,9 +82,13 @@ def test_details_and_json_have_every_baseline(report: Report, tmp_path: Path) ->
 
 def test_bars_are_proportional_to_the_results(report: Report, tmp_path: Path) -> None:
     lines, _ = report(ONE_WAY_TABLE, "--chart")
-    assert lines[-4:-2] == [f"zmesh, Unix socket {'█' * 50} 20,000,000", f"pyzmq, Unix socket {'░' * 25} 10,000,000"]
+    assert lines[-6:-3] == [
+        f"zmesh, Unix socket {'█' * 50} 20,000,000",
+        f"pyzmq, blocking, Unix socket {'░' * 50} 20,000,000",
+        f"pyzmq, event loop, Unix socket {'░' * 25} 10,000,000",
+    ]
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(tmp_path)
         report(ONE_WAY_TABLE, "--chart", "chart.svg")
     image = ElementTree.parse(tmp_path / "chart.svg")
-    assert [bar.get("width") for bar in image.findall("{*}rect[@x]")] == ["440", "220", "0", "0"]
+    assert [bar.get("width") for bar in image.findall("{*}rect[@x]")] == ["440", "440", "220", "0", "0", "0"]

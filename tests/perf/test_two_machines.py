@@ -37,6 +37,7 @@ def environment(home: Path, **settings: str) -> dict[str, str]:
 def test_one_server_answers_both_scripts(tmp_path: Path) -> None:
     asyncio.run(create_mesh(tmp_path))
     serve = [sys.executable, str(PERF / "throughput.py"), "--serve"]
+    fan_out = ["throughput.py", "--fan-out", "2"]
     rows = []
     with subprocess.Popen(serve, stdout=subprocess.PIPE, text=True, env=environment(tmp_path / "beta")) as server:
         try:
@@ -45,8 +46,8 @@ def test_one_server_answers_both_scripts(tmp_path: Path) -> None:
             name = server.stdout.readline().split()[-1]
             alpha = environment(tmp_path / "alpha", bootstrap=address)
             options = ["--peer", name, "--runs", "1", "--scale", "0.01", "--chart", "--json", str(tmp_path / "rows")]
-            for script in ("throughput.py", "latency.py"):
-                command = [sys.executable, str(PERF / script), *options]
+            for script, *more in (["throughput.py"], ["latency.py"], fan_out, fan_out):
+                command = [sys.executable, str(PERF / script), *options, *more]
                 output = subprocess.check_output(command, text=True, env=alpha, timeout=TIMEOUT_S)
                 assert f"to {name} at 127.0.0.1" in " ".join(output.split())
                 assert f"is better): {name}, " in output  # the title of a chart
@@ -56,5 +57,5 @@ def test_one_server_answers_both_scripts(tmp_path: Path) -> None:
             assert server.wait(TIMEOUT_S) == 128 + signal.SIGINT
         finally:
             server.kill()
-    assert len({row["case"] for row in rows}) == 6
+    assert len({row["case"] for row in rows}) == 7
     assert all(row["value"] == 0 if row["metric"] == "lost" else row["value"] > 0 for row in rows)
