@@ -14,6 +14,7 @@ whose name begins with ``Async``. Read ``machine`` first, and then ``lazy_pirate
 - ``shared_client``: one client for many threads, with many requests in flight.
 - ``pipeline``: tasks fanned out to workers, and their results as they come.
 - ``transfer``: large data in chunks, with credit-based flow control.
+- ``plain_subscriber``: a subscriber for any PUB socket, with a bounded buffer.
 - ``gap_detection``: numbered messages, so that subscribers notice what they miss.
 - ``last_value``: a cache that gives late subscribers the last message of each topic.
 - ``clone``: a key-value map that is replicated to every client.
@@ -68,6 +69,7 @@ from zmesh.patterns.paranoid_pirate import (
 )
 from zmesh.patterns.peers import AsyncConnectedPeers, AsyncSubscriptions, ConnectedPeers, Subscriptions
 from zmesh.patterns.pipeline import AsyncPipeline, Pipeline
+from zmesh.patterns.plain_subscriber import AsyncPlainSubscriber, PlainSubscriber
 from zmesh.patterns.proxy import (
     AsyncPublicationProxy,
     AsyncRequestProxy,
@@ -114,6 +116,7 @@ __all__ = [
     "AsyncParanoidPirateQueue",
     "AsyncParanoidPirateWorker",
     "AsyncPipeline",
+    "AsyncPlainSubscriber",
     "AsyncPublicationProxy",
     "AsyncRequestProxy",
     "AsyncSharedClient",
@@ -150,6 +153,7 @@ __all__ = [
     "ParanoidPirateQueue",
     "ParanoidPirateWorker",
     "Pipeline",
+    "PlainSubscriber",
     "PublicationCounters",
     "PublicationProxy",
     "Published",

@@ -34,6 +34,7 @@ from zmesh.patterns.machine import (
     Handle,
     Options,
     PatternMachine,
+    PollableHandle,
     Pulse,
     ReopenSocket,
     ReportError,
@@ -41,7 +42,6 @@ from zmesh.patterns.machine import (
     SendMessage,
     SocketConfig,
     StateTable,
-    StoppableHandle,
     accepts_errors,
     check_counts,
     codec_of,
@@ -103,7 +103,7 @@ class _BinaryStarServer(Handle[BinaryStarRequest]):
 
 
 @exported_from("zmesh.patterns")
-class BinaryStarServer(_BinaryStarServer, StoppableHandle[BinaryStarRequest]):
+class BinaryStarServer(_BinaryStarServer, PollableHandle[BinaryStarRequest]):
     """One of the two servers. It listens for clients at ``clients``, and for the other server at ``own``.
 
     ``peer`` is where the other server's ``own`` can be reached. Exactly one of the two has ``is_primary=True``: it
@@ -113,16 +113,20 @@ class BinaryStarServer(_BinaryStarServer, StoppableHandle[BinaryStarRequest]):
     It sends no heartbeats while it handles a request, so a handler must be quicker than ``silence_s``.
     """
 
-    def serve(self, handle: Callable[[Body, int], Body], *, raise_errors: bool = False) -> None:
+    def serve(
+        self, handle: Callable[[Body, int], Body], *, raise_errors: bool = False, for_s: float | None = None
+    ) -> None:
         """Call ``handle(frames, token)`` for each request while this server is active, until ``stop`` is called.
 
         Pass the token on to what you write to, and let that refuse a token lower than one that it has seen.
 
         An exception in ``handle`` is logged, and the client gets ``HandlerFailed``. With ``raise_errors`` it ends this
         method instead.
+
+        With ``for_s``, return after so many seconds. With 0, handle at most one request, and do not wait for it.
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
-        while (request := self._driver.next()) is not None:
+        for request in self._driver.items(for_s):
             if self._machine.is_valid(request):
                 with self._driver.handling(request):
                     frames = handler.call(list(request.body), request.token)

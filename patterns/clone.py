@@ -44,6 +44,7 @@ from zmesh.patterns.machine import (
     Handle,
     Options,
     PatternMachine,
+    PollableHandle,
     Progress,
     Pulse,
     ReopenSocket,
@@ -51,7 +52,6 @@ from zmesh.patterns.machine import (
     SendMessage,
     SocketConfig,
     StateTable,
-    StoppableHandle,
     check_counts,
     check_frames,
     check_times,
@@ -121,7 +121,7 @@ class _CloneClient(Handle[bool]):
 
 
 @exported_from("zmesh.patterns")
-class CloneClient(_CloneClient, StoppableHandle[bool]):
+class CloneClient(_CloneClient, PollableHandle[bool]):
     """A copy of the map, or of the keys that begin with ``subtree``, from the first of ``servers`` that answers.
 
     A call waits for a server for ``timeout_s`` at most, and then raises ``RequestTimeout``.
@@ -475,6 +475,9 @@ class CloneClientMachine(PatternMachine[bool]):
         self._waiting.pop(ticket, None)
         self._changes = {uuid: change for uuid, change in self._changes.items() if change.ticket != ticket}
         return []
+
+    def has_unread(self) -> bool:
+        return bool(self.changed)
 
     def take_changed(self) -> Changed:
         key = next(iter(self.changed))

@@ -33,6 +33,7 @@ from zmesh.patterns.machine import (
     Listener,
     Options,
     PatternMachine,
+    PollableHandle,
     Progress,
     Pulse,
     ReopenSocket,
@@ -41,7 +42,6 @@ from zmesh.patterns.machine import (
     SendMessage,
     SocketConfig,
     StateTable,
-    StoppableHandle,
     accepts_errors,
     check_counts,
     check_times,
@@ -151,21 +151,23 @@ class _FreelanceServer(Listener[FreelanceRequest]):
 
 
 @exported_from("zmesh.patterns")
-class FreelanceServer(_FreelanceServer, StoppableHandle[FreelanceRequest]):
+class FreelanceServer(_FreelanceServer, PollableHandle[FreelanceRequest]):
     """One of several servers that do the same. While ``handle`` runs it answers no pings: see ``silence_s``.
 
     ``public_endpoint`` is the address by which clients know the server, if that is not ``endpoint``. Only clients that
     use routing ids, as the specification's do, need it.
     """
 
-    def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False) -> None:
+    def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False, for_s: float | None = None) -> None:
         """Handle one request after the other, until ``stop`` is called.
 
         An exception in ``handle`` is logged, and the client gets ``HandlerFailed``. With ``raise_errors`` it ends this
         method instead, and the client asks another server.
+
+        With ``for_s``, return after so many seconds. With 0, handle at most one request, and do not wait for it.
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
-        while (request := self._driver.next()) is not None:
+        for request in self._driver.items(for_s):
             with self._driver.handling(request):
                 frames = handler.call(list(request.body))
             self._driver.act(self._machine.reply, request, frames)

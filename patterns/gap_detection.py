@@ -35,13 +35,13 @@ from zmesh.patterns.machine import (
     Listener,
     Options,
     PatternMachine,
+    PollableHandle,
     Progress,
     Pulse,
     ReopenSocket,
     SendMessage,
     SocketConfig,
     StateTable,
-    StoppableHandle,
     check_counts,
     check_times,
     codec_of,
@@ -122,8 +122,8 @@ class NumberedPublisher(_NumberedPublisher, BlockingService[None]):
 
         With ``copy=False``, a large array or memoryview is not copied, and you must not change it afterwards.
         """
-        self._driver.act(self._machine.publish, topic, self._codec.encode(frames, copy))
         self._driver.catch_up()
+        self._driver.act(self._machine.publish, topic, self._codec.encode(frames, copy))
 
 
 @exported_from("zmesh.patterns")
@@ -186,7 +186,7 @@ class _NumberedSubscriber(Handle[Published | Missed]):
 
 
 @exported_from("zmesh.patterns")
-class NumberedSubscriber(_NumberedSubscriber, StoppableHandle[Published | Missed]):
+class NumberedSubscriber(_NumberedSubscriber, PollableHandle[Published | Missed]):
     """Receives the topics that begin with one of ``prefixes``: each message once and in order, or how many are lost.
 
     With ``from_first`` it also gets what was published before it subscribed, if the publisher still has it.
@@ -377,7 +377,7 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
     """Subscribes to ``prefixes``, and has a ``TopicSubscriber`` for each topic, which judges the numbers.
 
     It is entitled to everything that is published after it has joined, and with ``from_first`` to what came before.
-    ``identity`` is 16 random bytes.
+    Until then, a topic begins with the first message that arrives. ``identity`` is 16 random bytes.
     """
 
     read_ahead = READ_AHEAD
@@ -448,9 +448,14 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         topic = frames[0]
         if topic[:1] == PRIVATE:
             return self._receive_answer(now, header, frames[2:]) if topic == self._private else []
-        if header.run != self._run or topic == HEARTBEAT:
-            return []
-        return self._receive_topic(now, topic, header, frames[2:])
+        effects: SubscriberEffects = []
+        # A busy publisher may send messages before it answers the subscription.
+        is_early = self.state is NumberedSubscriberState.ABSENT and header.kind is HeaderKind.MESSAGE
+        if is_early and header.run != self._run:
+            effects = self._begin_run(header.run)
+        if header.run == self._run and topic != HEARTBEAT:
+            effects += self._receive_topic(now, topic, header, frames[2:])
+        return effects
 
     def progress(self, now: float, progress: Progress) -> None:
         """Heartbeats wait behind the message. Repeating a query would put another copy of its answer on the link."""
@@ -476,7 +481,8 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
         if now >= self._silent_at:
             self._change_state(NumberedSubscriberEvent.SILENT)
             self._ask_at = math.inf
-            return [ReopenSocket(PUBLISHER), *self.start(now)]
+            # Until the subscriber has joined, it could not detect a message that is lost between two connections.
+            return [ReopenSocket(PUBLISHER, unless_connected=not self._is_from_first), *self.start(now)]
         effects = self._ask_for_topics(now) if now >= self._ask_at else []
         if now >= max(self._topic_deadline, self._no_repair_before):
             topics = self._with_deadline
@@ -526,15 +532,18 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
             self._page_topics += 1
         return self._receive_topic(now, frames[0], header, frames[1:])
 
+    def _begin_run(self, run: int) -> SubscriberEffects:
+        """Forget the topics of the publisher's previous run, and report that their last messages may be lost."""
+        lost: SubscriberEffects = [DeliverItem(Missed(topic, None)) for topic in self._topics]
+        self._is_from_first = self._wants_first or self._run is not None
+        self._run = run
+        self._topics = {}
+        self._with_deadline = {}
+        self._full = {}
+        return lost
+
     def _join(self, now: float, run: int) -> SubscriberEffects:
-        lost: SubscriberEffects = []
-        if run != self._run:
-            lost = [DeliverItem(Missed(topic, None)) for topic in self._topics]
-            self._is_from_first = self._wants_first or self._run is not None
-            self._run = run
-            self._topics = {}
-            self._with_deadline = {}
-            self._full = {}
+        lost = self._begin_run(run) if run != self._run else []
         self._change_state(NumberedSubscriberEvent.HELLO)
         self._unknown = dict.fromkeys(self._prefixes, 0)
         return [*lost, *self._ask_for_topics(now)]
@@ -574,6 +583,9 @@ class NumberedSubscriberMachine(PatternMachine[Published | Missed]):
             if self.state is NumberedSubscriberState.LISTENING:
                 subscriber.receive_subscribed(now, 1)
         if header.kind is HeaderKind.MESSAGE:
+            if subscriber.expected is None:
+                # Do not wait for the list of topics: the publisher may be idle for a long time, or exit.
+                subscriber.receive_subscribed(now, 1 if self._is_from_first else header.number)
             message = Published(topic, frames)
             size = message.size_bytes + MESSAGE_BYTES
             return self._carry_out(topic, subscriber.receive(now, header.number, 1, size, message))
@@ -635,10 +647,9 @@ class NewestSubscriberMachine(NumberedSubscriberMachine):
         self._numbers[item.topic] = 0
         return []
 
-    def _join(self, now: float, run: int) -> SubscriberEffects:
-        if run != self._run:
-            self._numbers.clear()
-        return super()._join(now, run)
+    def _begin_run(self, run: int) -> SubscriberEffects:
+        self._numbers.clear()
+        return super()._begin_run(run)
 
     def _receive_topic(self, now: float, topic: bytes, header: PublisherHeader, frames: Frames) -> SubscriberEffects:
         if header.kind is HeaderKind.BEGIN and not self._is_from_first:

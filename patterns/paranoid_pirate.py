@@ -36,6 +36,7 @@ from zmesh.patterns.machine import (
     NamedListener,
     Options,
     PatternMachine,
+    PollableHandle,
     Progress,
     Pulse,
     ReopenSocket,
@@ -43,7 +44,6 @@ from zmesh.patterns.machine import (
     SendMessage,
     SocketConfig,
     StateTable,
-    StoppableHandle,
     accepts_errors,
     check_counts,
     check_times,
@@ -169,18 +169,20 @@ class WorkerHandle(Handle[list[bytes]]):
         self._driver.act(self._machine.send_part, self._codec.encode(frames, copy=True))
 
 
-class BlockingWorkerHandle(WorkerHandle, StoppableHandle[list[bytes]]):
+class BlockingWorkerHandle(WorkerHandle, PollableHandle[list[bytes]]):
     """Sends no heartbeats while it handles a request. The queue waits for the reply for ``Limits.work_s``."""
 
-    def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False) -> None:
+    def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False, for_s: float | None = None) -> None:
         """Handle one request after the other, until ``stop`` is called.
 
         An exception in ``handle`` is logged, and the client gets ``HandlerFailed``. With ``raise_errors`` it ends this
         method instead. Another worker then gets the request, or this one, if you call ``serve`` again.
+
+        With ``for_s``, return after so many seconds. With 0, handle at most one request, and do not wait for it.
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
         self._driver.act(self._machine.resume)
-        while (request := self._driver.next()) is not None:
+        for request in self._driver.items(for_s):
             with self._driver.handling(request):
                 frames = handler.call(request)
             self._driver.act(self._machine.reply, frames)

@@ -111,17 +111,32 @@ class SharedClient:
         The request must be idempotent, because the server may execute it several times. Raises ``RequestTimeout`` if no
         attempt is answered, and ``HandlerFailed`` if the server's handler has failed.
         """
-        with self._lock():
-            if not self._is_closed and self._process_id != os.getpid():
-                self._start()
-            if self._is_closed or not self._thread.is_alive():
-                raise UsageError("this client is closed: create a new one")
-            answer = asyncio.run_coroutine_threadsafe(self._client.request(*frames), self._loop)
+        answer = self.submit(*frames)
         try:
             return answer.result()
         except BaseException:  # Ctrl-C too
             answer.cancel()
             raise
+
+    def submit(self, *frames: Any) -> Future[Body]:
+        """Send an idempotent request without waiting for the reply, for example from a GUI.
+
+        Args:
+            frames: The frames of the request, or its value. Do not change them until the future is done.
+
+        Returns:
+            A future for the reply, or for the error that ``request`` would raise. Its callbacks run on the client's
+            thread, so they must not block.
+
+        Raises:
+            UsageError: The client is closed.
+        """
+        with self._lock():
+            if not self._is_closed and self._process_id != os.getpid():
+                self._start()
+            if self._is_closed or not self._thread.is_alive():
+                raise UsageError("this client is closed: create a new one")
+            return asyncio.run_coroutine_threadsafe(self._client.request(*frames), self._loop)
 
     def close(self) -> None:
         """Close the connection. Calls that wait for an answer raise ``UsageError``."""

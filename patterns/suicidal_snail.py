@@ -32,11 +32,11 @@ from zmesh.patterns.machine import (
     Listener,
     Options,
     PatternMachine,
+    PollableHandle,
     ReportError,
     SendMessage,
     SocketConfig,
     StateTable,
-    StoppableHandle,
     check_counts,
     check_frames,
     check_times,
@@ -138,7 +138,7 @@ class _SnailSubscriber(Handle[TimedMessage]):
 
 
 @exported_from("zmesh.patterns")
-class SnailSubscriber(_SnailSubscriber, StoppableHandle[TimedMessage]):
+class SnailSubscriber(_SnailSubscriber, PollableHandle[TimedMessage]):
     """Subscribes to the publishers at ``endpoint``, one or several. ``topics`` are prefixes; ``b""`` is all topics.
 
     With ``newest`` it skips every message that a later one of the same topic and publisher has replaced.

@@ -43,6 +43,7 @@ from zmesh.patterns.machine import (
     Handle,
     Options,
     PatternMachine,
+    PollableHandle,
     Progress,
     Pulse,
     ReopenSocket,
@@ -51,7 +52,6 @@ from zmesh.patterns.machine import (
     SocketConfig,
     SocketConfigs,
     StateTable,
-    StoppableHandle,
     check_counts,
     check_times,
     error_in,
@@ -216,7 +216,7 @@ class _TitanicServer(Handle[DiskJob]):
 
 
 @exported_from("zmesh.patterns")
-class TitanicServer(_TitanicServer, StoppableHandle[DiskJob]):
+class TitanicServer(_TitanicServer, PollableHandle[DiskJob]):
     """Keeps requests in the file ``path``, and sends them to the services of the Majordomo broker at ``endpoint``.
 
     It asks up to ``callers`` services at a time, for ``work_s`` each, and asks one that did not answer again after

@@ -32,13 +32,13 @@ from zmesh.patterns.machine import (
     Listener,
     Options,
     PatternMachine,
+    PollableHandle,
     Progress,
     ReopenSocket,
     ReportError,
     SendMessage,
     SocketConfig,
     StateTable,
-    StoppableHandle,
     awaited,
     check_counts,
     check_frames,
@@ -193,17 +193,21 @@ class _TransferServer(Listener[ChunkRequest]):
 
 
 @exported_from("zmesh.patterns")
-class TransferServer(_TransferServer, StoppableHandle[ChunkRequest]):
+class TransferServer(_TransferServer, PollableHandle[ChunkRequest]):
     """Listens at ``endpoint``. For each client it holds no more in memory than the client has room for."""
 
-    def serve(self, read: Callable[[bytes, int], Any], *, raise_errors: bool = False) -> None:
+    def serve(
+        self, read: Callable[[bytes, int], Any], *, raise_errors: bool = False, for_s: float | None = None
+    ) -> None:
         """Call ``read(name, number)`` for each chunk, until ``stop`` is called. Numbers begin at 0; None is the end.
 
         If ``read`` raises ``Refused``, the client gets it too, with its text. Any other exception is logged, and the
         client gets ``Refused`` with the exception's name. With ``raise_errors``, it also ends this method.
+
+        With ``for_s``, return after so many seconds. With 0, handle at most one request, and do not wait for it.
         """
         check_handler(read)
-        while (request := self._driver.next()) is not None:
+        for request in self._driver.items(for_s):
             if self._machine.is_wanted(request):
                 chunk = None
                 try:

@@ -16,6 +16,7 @@ The classes that users hold are ``Handle``s: one on each driver, with a common b
     connections/     messages in transit, faults of connections, and bounded backlogs
     driver.py        what both drivers share
     blocking.py      ``BlockingDriver``
+    wakeup.py        the descriptor by which other event loops wait for a ``BlockingDriver``
     asynchronous.py  ``AsyncDriver``
     handles.py       the base classes of the objects that users hold
 """
@@ -40,6 +41,7 @@ from zmesh.patterns.machine.handles import (
     Handle,
     Listener,
     NamedListener,
+    PollableHandle,
     StoppableHandle,
 )
 from zmesh.patterns.machine.protocol import (
@@ -117,6 +119,7 @@ __all__ = [
     "Options",
     "P",
     "PatternMachine",
+    "PollableHandle",
     "Progress",
     "Pulse",
     "ReopenSocket",

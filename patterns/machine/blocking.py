@@ -5,8 +5,9 @@ from __future__ import annotations
 import math
 import threading
 import time
+import weakref
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Concatenate, Final, Generic
 
@@ -19,6 +20,7 @@ from zmesh.patterns.machine.driver import CLOSED, SAMPLE_INTERVAL_S, Driver, P, 
 from zmesh.patterns.machine.frames import NOBLOCK, POLLIN
 from zmesh.patterns.machine.protocol import DeliverItem, Effect, Item, PatternMachine, ReportError
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs
+from zmesh.patterns.machine.wakeup import WakeupDescriptor
 
 MAX_WAIT_S: Final = 0.1  # how long one wait lasts before it checks whether another thread wants something
 SHARED_WAIT_S: Final = 0.001  # the same, if one has wanted something in the last ``SHARED_S``
@@ -38,7 +40,7 @@ class _SocketLock:
         self._shared_until = 0.0
         # For short sections that never give way. These take a sixth of the time of a ``with`` block.
         self.try_acquire = partial(self._lock.acquire, False)
-        self.release = self._lock.release
+        self.release: Callable[[], None] = self._lock.release
 
     def __enter__(self) -> None:
         if not self.try_acquire():
@@ -52,7 +54,21 @@ class _SocketLock:
         self._depth -= 1
         if not self._depth:
             self._owner = 0
-        self._lock.release()
+        self.release()
+
+    def call_before_release(self, method: Callable[[], None]) -> None:
+        """Call a bound method after each use of the sockets, without keeping its object alive."""
+        reference = weakref.WeakMethod(method)
+
+        def release() -> None:
+            try:
+                callback = reference()
+                if callback is not None:
+                    callback()
+            finally:
+                self._lock.release()
+
+        self.release = release
 
     def acquire(self) -> None:
         """Ask the thread that holds the lock to give way, and wait for that."""
@@ -130,6 +146,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def _reset(self) -> None:
         """Create the state that belongs to the sockets and threads of one process."""
         self._poller = zmq.Poller()
+        self._wakeup: WakeupDescriptor | None = None
         self._names: dict[Socket, str] = {}
         self._socket_lock = _SocketLock()
         self.lock = threading.Lock()  # for threads that wait for the same item
@@ -144,6 +161,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._abandoned_tickets += self._asking
         if self._socket_lock.is_held_by_another_thread:
             self._abandoned_tickets.append(0)
+        if self._wakeup is not None:
+            self._wakeup.close()
         self._reset()
 
     def _open(self) -> None:
@@ -157,6 +176,32 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """For a ``with`` block, during which no other thread uses this."""
         self._check_open()
         return self._socket_lock
+
+    def fileno(self) -> int:
+        """A descriptor that is readable while ``next`` or ``run`` has work to do."""
+        with self.turn():
+            if self._wakeup is None:
+                self._wakeup = WakeupDescriptor()
+                weakref.finalize(self, self._wakeup.close)
+                self._socket_lock.call_before_release(self._update_wakeup)
+            return self._wakeup.fileno()
+
+    def _update_wakeup(self) -> None:
+        if self._wakeup is None:
+            return
+        if self._is_stopped:
+            self._wakeup.clear_until((), math.inf)
+            return
+        deadline = self._machine.next_deadline()
+        if deadline is None:
+            deadline = math.inf
+        elif self._is_sampled:
+            deadline = min(deadline, self._sampled_at + SAMPLE_INTERVAL_S)
+        has_work = self._arrived or self._machine.has_unread() or self._now() >= deadline
+        if has_work or any(self._sockets[name].is_readable() for name in self._names.values()):
+            self._wakeup.set()
+        else:
+            self._wakeup.clear_until(tuple(socket.fileno() for socket in self._names), deadline)
 
     def act(
         self, step: Callable[Concatenate[float, P], Iterable[Effect[Item]]], *arguments: P.args, **keywords: P.kwargs
@@ -229,6 +274,16 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                 lock.give_way()
             return None
 
+    def items(self, for_s: float | None) -> Iterator[Item]:
+        """Yield the items that arrive within ``for_s``, or until ``stop``. With 0, yield one item if it is waiting."""
+        until = self.end_of(for_s)
+        while (item := self.next(for_s)) is not None:
+            yield item
+            if for_s is not None:
+                for_s = until - self._now()
+                if for_s <= 0:
+                    return
+
     def _take_next(self, take: Callable[[Item], object] | None) -> Item:
         outcome = self._arrived.popleft()
         if isinstance(outcome, ReportError):
@@ -253,10 +308,15 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._check_open()
         until = self.end_of(for_s)
         with self._socket_lock:
-            while not self._is_stopped and self._now() < until:
-                self._wait(until)
+            while not self._is_stopped:
+                if self._now() < until:
+                    self._wait(until)
+                else:
+                    self._process_all()
                 if self._arrived and isinstance(self._arrived[0], ReportError):
                     _item_of(self._arrived.popleft())
+                if self._now() >= until:
+                    return
                 self._socket_lock.give_way()
 
     def catch_up(self) -> None:
@@ -290,6 +350,8 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                     self.act(farewell)
                 self._close_sockets()
                 self._end_context()
+            if self._wakeup is not None:
+                self._wakeup.close()
         drain_thread.remove(self._idle_sockets.drain)
 
     def end_of(self, wait_s: object) -> float:

@@ -138,6 +138,8 @@ class Driver(ABC, Generic[Item]):
                 elif type(effect) is DeliverItem:
                     self._hand_over(effect)
                 elif isinstance(effect, ReopenSocket):
+                    if effect.unless_connected and self._sockets[effect.socket].is_connected():
+                        continue
                     self._close_socket(effect.socket, None if effect.lingers else 0)
                     self._open_socket(effect.socket)
                 elif isinstance(effect, ReportError):

@@ -49,11 +49,27 @@ class StoppableHandle(BlockingHandle[Item]):
         self._driver.stop()
 
 
-class BlockingService(StoppableHandle[Item]):
+class PollableHandle(StoppableHandle[Item]):
+    """A blocking pattern object that another event loop can drive."""
+
+    def fileno(self) -> int:
+        """Return a file descriptor for a ``zmq.Poller``, a selector or a GUI's event loop.
+
+        The descriptor is readable while a message is waiting or a timer is due. Then call this object without waiting:
+        ``receive(0)``, ``next(0)``, ``run(0)`` or ``serve(handle, for_s=0)``. Not every such call finds a message.
+        The descriptor stays valid until ``close``. Do not read from it.
+
+        Raises:
+            UsageError: The object is closed.
+        """
+        return self._driver.fileno()
+
+
+class BlockingService(PollableHandle[Item]):
     """A service that runs while its ``run`` method does. The asyncio version runs during its ``async with`` block."""
 
     def run(self, for_s: float | None = None) -> None:
-        """Serve for so many seconds, or until ``stop`` is called or Ctrl-C is pressed."""
+        """Serve for so many seconds, or until ``stop`` is called or Ctrl-C is pressed. With 0, do not wait."""
         self._driver.run(for_s)
 
 

@@ -26,11 +26,13 @@ class SendMessage(Struct, frozen=True):
 class ReopenSocket(NamedTuple):
     """Close the socket and open it again. This drops what is on its way to it, and what is queued in it.
 
-    With ``lingers``, what is queued still has ``SocketConfig.linger_ms`` to leave.
+    With ``lingers``, what is queued still has ``SocketConfig.linger_ms`` to leave. With ``unless_connected``, a socket
+    whose connection is established stays open.
     """
 
     socket: str
     lingers: bool = False
+    unless_connected: bool = False
 
 
 class DeliverItem(Struct, Generic[Item], frozen=True):
@@ -86,6 +88,10 @@ class PatternMachine(Generic[Item]):
     def metered_peers(self, socket: str) -> Mapping[bytes, bool] | None:
         """For a ROUTER that needs ``progress``: its peers by routing id, and whether it needs that for them now."""
         return None
+
+    def has_unread(self) -> bool:
+        """Whether the machine holds more for the user than the items that it has delivered."""
+        return False
 
     def backlog_bytes(self, socket: str) -> float:
         """How much may wait for ``receive`` while the user of a blocking driver is busy elsewhere."""

@@ -92,6 +92,8 @@ class SocketConfig:
             options[zmq.ROUTER_MANDATORY] = 1  # report messages to peers that have gone, instead of dropping them
         if self.kind in (zmq.SUB, zmq.XSUB):
             options[zmq.SNDHWM] = 0  # of subscriptions: on a new connection libzmq drops those beyond it
+            # With backoff, a waiting subscriber would miss the first seconds of a publisher that starts later.
+            options[zmq.RECONNECT_IVL_MAX] = 0
         if self.accepts_errors:  # new each time: a ROUTER ignores a connection whose id it still knows
             options[zmq.ROUTING_ID] = ACCEPTS_ERRORS + secrets.token_hex(10).encode()
         socket = _new_socket(context, self.kind)

@@ -47,6 +47,7 @@ class Stage:
     threads: ThreadPoolExecutor
     handle: Callable[[Any], Any] = echo  # what the pattern's server does with a request
     raise_errors: bool = False
+    is_polled: bool = False  # whether the event loop drives blocking servers through ``fileno``, without threads
     codec: object = None  # for the two ends
     endpoint: str = ANYWHERE  # where the pattern's main listener binds
     client_settings: Mapping[str, Any] = field(default_factory=dict)  # override those of clients and subscribers
@@ -104,8 +105,19 @@ class Stage:
         self.stack.push_async_callback(end)
         return running
 
-    def _start(self, owner: Any, method: Callable[[], Any]) -> asyncio.Future[Any]:
+    def _start(self, owner: Any, method: Callable[..., Any]) -> asyncio.Future[Any]:
+        if self.is_polled:
+            return self.background(_call_when_readable(owner, partial(method, for_s=0)))
         return self.background(self.call(method), None if self.is_async else owner.stop)
+
+
+async def _call_when_readable(owner: Any, callback: Callable[[], Any]) -> None:
+    loop = asyncio.get_running_loop()
+    loop.add_reader(owner, callback)
+    try:
+        await loop.create_future()
+    finally:
+        loop.remove_reader(owner)
 
 
 @asynccontextmanager
@@ -289,6 +301,18 @@ async def suicidal_snail(stage: Stage) -> Exchange:
     return await _snail_feed(stage, publisher, publisher.endpoint())
 
 
+async def plain_subscriber(stage: Stage) -> Exchange:
+    publisher = await stage.open("SnailPublisher", stage.endpoint, codec=stage.codec)
+    subscriber = await stage.open("PlainSubscriber", publisher.endpoint(), codec=stage.codec)
+    publish = _repeating(partial(stage.call, publisher.publish), partial(stage.call, subscriber.receive))
+
+    async def exchange(sent: Any) -> Any:
+        _timestamp, *frames = await publish(sent)
+        return frames if stage.codec is None else frames[-1]
+
+    return exchange
+
+
 async def espresso(stage: Stage) -> Exchange:
     publisher = await stage.open("SnailPublisher", ANYWHERE, codec=stage.codec)
     tapped = await stage.open("EspressoProxy", publisher.endpoint(), stage.endpoint, ANYWHERE)
@@ -413,6 +437,7 @@ PATTERNS = [
         ),
     ),
     Pattern(pipeline, NO_CLIENT),
+    Pattern(plain_subscriber, NO_HANDLER | ONE_WAY | NO_DEADLINES),
     Pattern(proxy, FORWARDS | NO_CLIENT | NO_DEADLINES),
     Pattern(shared_client),
     Pattern(suicidal_snail, NO_HANDLER | ONE_WAY | NO_DEADLINES),

@@ -52,10 +52,12 @@ class Line:
         self.now = 0.0
         self.got: list[Item] = []
         self.is_cut = False
+        self.is_subscribed = False
         self.takes = True
         self.publisher.start(0.0)
 
     def join(self) -> None:
+        self.is_subscribed = True
         self.down(self.subscriber.start(self.now))
 
     def down(self, effects: list[Effect[Item]]) -> None:
@@ -70,7 +72,7 @@ class Line:
 
     def up(self, effects: list[Effect[None]]) -> None:
         for effect in effects:
-            if isinstance(effect, SendMessage) and not self.is_cut:
+            if isinstance(effect, SendMessage) and self.is_subscribed and not self.is_cut:
                 self.down(self.subscriber.receive(self.now, PUBLISHER, effect.frames))
 
     def publish(self, topic: bytes, *bodies: bytes) -> None:

@@ -117,7 +117,7 @@ def test_only_the_silent_one_of_several_publishers_is_reconnected() -> None:
     assert [type(effect) for effect in machine.receive(2.9, "live", hello.frames)] == [SendMessage]
     assert machine.next_deadline() == 3.0
     effects = machine.handle_timeout(3.0)
-    assert effects[0] == ReopenSocket("silent")
+    assert effects[0] == ReopenSocket("silent", unless_connected=True)
     assert {effect.socket for effect in effects} == {"silent"}
 
 

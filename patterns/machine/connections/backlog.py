@@ -12,7 +12,7 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -24,6 +24,11 @@ from zmesh.patterns.machine.frames import NOBLOCK
 DRAIN_INTERVAL_S: Final = 0.1
 MAX_DRAIN_S: Final = 0.5  # for one socket: a flood must not keep the user's next call, or other sockets, waiting
 FRAME_OVERHEAD_BYTES: Final = 64  # what Python needs to hold a frame, beside its content
+
+
+def held_bytes(message: Sequence[bytes]) -> int:
+    """The memory that a waiting message takes."""
+    return sum(map(len, message)) + FRAME_OVERHEAD_BYTES * len(message)
 
 
 class BacklogOverflow(Exception):  # an event for the driver, which users never see
@@ -58,7 +63,7 @@ class Backlog:
             except MessageTooLarge as error:
                 self._append(MessageTooLarge(*error.args), FRAME_OVERHEAD_BYTES)  # its traceback holds the frames
             else:
-                self._append(message, sum(map(len, message)) + FRAME_OVERHEAD_BYTES * len(message))
+                self._append(message, held_bytes(message))
         return bool(self._entries)
 
     def pop(self) -> list[bytes]:

@@ -36,7 +36,10 @@ class ConnectionFault(enum.Enum):
     MECHANISM = "the handshake failed: the security mechanisms differ (use CURVE keys on both sides, or on neither)"
     REJECTED = "the handshake failed: the server rejected the client's key or credentials (authorize them there)"
     PROTOCOL = "the handshake failed: wrong protocol (the peer's socket type does not match this pattern)"
-    MESSAGES = "wrong protocol: the peer's messages are not valid in this pattern (use the same pattern on both sides)"
+    MESSAGES = (
+        "wrong protocol: the peer's messages are not valid in this pattern (use the same pattern on both sides, or "
+        "PlainSubscriber for a plain PUB socket)"
+    )
 
 
 # A fault is logged when it has occurred so often without a valid message in between. The others are not logged: it is

@@ -11,7 +11,7 @@ import zmq
 from zmesh.patterns.machine.connections.backlog import Backlog
 from zmesh.patterns.machine.connections.monitor import EndpointStatus, SocketMonitor, status_of
 from zmesh.patterns.machine.connections.traffic import PeerMeters
-from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, receiver_of, sender_of
+from zmesh.patterns.machine.frames import EVENTS, MAX_FRAME_BYTES, POLLIN, receiver_of, sender_of
 from zmesh.patterns.machine.protocol import Frames, PatternMachine, Progress
 from zmesh.patterns.machine.settings import endpoints_of
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfig
@@ -88,6 +88,11 @@ class PatternSocket:
                 status.receive_event(event, value)
             self.wants_next_message = True
 
+    def is_connected(self) -> bool:
+        """Whether a connection that this socket has made is established."""
+        self.read_events()
+        return any(status.meter is not None for status in self._statuses)
+
     def note_message(self, *, is_valid: bool) -> None:
         """A whole message has arrived: the first since the last sample, or one from a peer that is not verified."""
         self._has_message = True
@@ -130,6 +135,10 @@ class PatternSocket:
         return [Progress(self.name, received_bytes, sent_bytes)] if received_bytes or sent_bytes else []
 
     # -- between the calls of a blocking driver ------------------------------------------------------------------------
+
+    def is_readable(self) -> bool:
+        """Whether a message is waiting. If not, ZeroMQ's descriptor signals the next one."""
+        return bool(self._backlog or int(self.socket.get(EVENTS)) & POLLIN)
 
     def drain(self) -> bool:
         """Move what has arrived to the backlog, from which ``receive`` then reads first. Returns whether it has any."""

@@ -1,0 +1,80 @@
+"""The file descriptor that tells a user's event loop when to call a blocking pattern."""
+
+from __future__ import annotations
+
+import math
+import socket
+import threading
+import time
+from contextlib import suppress
+from typing import Final
+
+import zmq
+
+from zmesh.patterns.machine.frames import POLLIN
+
+MAX_POLL_S: Final = 3600.0  # ZeroMQ's timeout must fit into a C integer
+_NOTHING: Final = ((), math.inf)
+
+
+class WakeupDescriptor:
+    """One level-triggered descriptor for several ZeroMQ sockets and a deadline.
+
+    ZeroMQ's own descriptors are edge-triggered, and change when a pattern reconnects. A thread therefore waits for
+    them, without using the sockets, and writes a byte to a socket pair. Bytes in the other direction tell the thread
+    that it must wait for something else.
+    """
+
+    def __init__(self) -> None:
+        self._user_end, self._thread_end = socket.socketpair()
+        self._user_end.setblocking(False)
+        self._lock = threading.Lock()
+        self._watched: tuple[tuple[int, ...], float] = _NOTHING
+        self._is_set = False
+        self._is_closed = False
+        self._thread = threading.Thread(target=self._run, name="zmesh-patterns-wakeup", daemon=True)
+        self._thread.start()
+
+    def fileno(self) -> int:
+        return self._user_end.fileno()
+
+    def set(self) -> None:
+        """Make the descriptor readable."""
+        with self._lock, suppress(OSError):
+            self._watched = _NOTHING
+            if not self._is_set:
+                self._thread_end.send(b"\0")
+                self._is_set = True
+
+    def clear_until(self, descriptors: tuple[int, ...], deadline: float) -> None:
+        """Make the descriptor unreadable until one of ``descriptors`` is readable, or the deadline has passed."""
+        with self._lock, suppress(OSError):
+            if self._watched != (descriptors, deadline):
+                self._watched = (descriptors, deadline)
+                self._user_end.send(b"\0")
+            if self._is_set:
+                self._is_set = False
+                self._user_end.recv(4096)
+
+    def close(self) -> None:
+        self._is_closed = True
+        with suppress(OSError):
+            self._user_end.send(b"\0")
+        # The garbage collector may call this method on any thread.
+        if self._thread is not threading.current_thread():
+            self._thread.join()
+        self._user_end.close()
+        self._thread_end.close()
+
+    def _run(self) -> None:
+        own = self._thread_end.fileno()
+        while not self._is_closed:
+            descriptors, deadline = self._watched
+            wait_s = min(max(deadline - time.monotonic(), 0.0), MAX_POLL_S)
+            # Polling may fail if the driver has closed a socket meanwhile. An unnecessary wakeup is harmless.
+            with suppress(OSError, zmq.ZMQError):
+                ready = zmq.zmq_poll([(each, POLLIN) for each in (own, *descriptors)], math.ceil(wait_s * 1000))
+                if own in dict(ready):
+                    self._thread_end.recv(4096)
+                    continue
+            self.set()

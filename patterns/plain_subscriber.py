@@ -1,0 +1,199 @@
+"""A subscriber for any PUB socket, whatever its messages look like (docs/patterns/plain-subscriber.md)."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import time
+from collections import OrderedDict
+from collections.abc import Hashable, Iterator, Sequence
+from typing import Any
+
+import zmq
+
+from zmesh.base.public import exported_from
+from zmesh.errors import ConfigurationError
+from zmesh.patterns.machine import (
+    BACKLOG_BYTES,
+    LOG_AGAIN_S,
+    MAX_FRAME_BYTES,
+    AsyncHandle,
+    Context,
+    DeliverItem,
+    Effect,
+    Frames,
+    Handle,
+    Options,
+    PatternMachine,
+    PollableHandle,
+    SocketConfig,
+    codec_of,
+    endpoints_of,
+    logger,
+    topics_of,
+)
+from zmesh.patterns.machine.connections.backlog import held_bytes
+
+
+class _PlainSubscriber(Handle[bool]):
+    def __init__(
+        self,
+        endpoint: str | Sequence[str],
+        topics: bytes | Sequence[bytes] = (b"",),
+        *,
+        newest: bool = False,
+        bind: bool = False,
+        codec: object = None,
+        max_frame_bytes: int = MAX_FRAME_BYTES,
+        options: Options | None = None,
+        context: Context | None = None,
+    ) -> None:
+        """Subscribe to one or several publishers.
+
+        Args:
+            endpoint: The address of a PUB or XPUB socket, or a list of addresses.
+            topics: The prefixes of the first frame to subscribe to. The default matches every message.
+            newest: Whether to keep only the newest message for each endpoint and each of ``topics``.
+            bind: Whether to listen at ``endpoint``, for publishers that connect.
+            codec: How to decode the last frame: ``"json"``, ``"msgpack"``, a type, or ``Json(type)``.
+            max_frame_bytes: A message with a longer frame is logged and dropped.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, the subscriber creates one.
+
+        Raises:
+            UsageError: An argument is invalid.
+        """
+        topics = topics_of(topics)
+        self._codec = codec_of(codec, max_frame_bytes)
+        self._machine = PlainSubscriberMachine(topics, newest, max(BACKLOG_BYTES, 2 * max_frame_bytes))
+        self._logged_drops = 0
+        self._log_at = -math.inf
+        configs = {
+            each: SocketConfig(
+                zmq.SUB,
+                connect=() if bind else each,
+                bind=each if bind else (),
+                options=options,
+                subscriptions=topics,
+                linger_ms=0,
+                max_frame_bytes=max_frame_bytes,
+                gives_views=self._codec.has_values,
+            )
+            for each in endpoints_of(endpoint)
+        }
+        if not configs:
+            raise ConfigurationError("a subscriber needs the endpoint of at least one publisher")
+        self._drive(self._machine, configs, context)
+
+    def _take(self) -> list[Any]:
+        """The next message. The list is empty if the message was dropped, or if the codec rejects it."""
+        if self._machine.skips_messages:
+            self._driver.receive_all()
+        if self._machine.dropped > self._logged_drops and time.monotonic() >= self._log_at:
+            logger.warning(
+                "%s dropped the oldest %d message(s), because its buffer was full: read faster, or pass newest=True",
+                type(self).__name__,
+                self._machine.dropped - self._logged_drops,
+            )
+            self._logged_drops = self._machine.dropped
+            self._log_at = time.monotonic() + LOG_AGAIN_S
+        frames = list(self._machine.take())
+        if not frames or not self._codec.has_values:
+            return frames
+        is_array = len(frames) > 1 and b'"dtype"' in frames[-2] and b'"shape"' in frames[-2]
+        values = self._codec.decode_published(frames[0], frames[-2:] if is_array else frames[-1:])
+        return [*frames[:-1], *values] if values else []
+
+
+@exported_from("zmesh.patterns")
+class PlainSubscriber(_PlainSubscriber, PollableHandle[bool]):
+    """Reads any PUB socket, with a bounded buffer and optionally only the newest message.
+
+    Example::
+
+        with PlainSubscriber("tcp://camera:5555", newest=True) as subscriber:
+            for header, jpeg in subscriber:
+                show(jpeg)
+    """
+
+    def receive(self, timeout_s: float | None = None) -> list[Any] | None:
+        """Wait for the next message.
+
+        Args:
+            timeout_s: How long to wait, or None for no limit. With 0, the call does not wait.
+
+        Returns:
+            The frames, of which a codec decodes the last one. None after the timeout, or once ``stop`` was called.
+        """
+        until = self._driver.end_of(timeout_s)
+        message: list[Any] = []
+        while self._driver.next(until - time.monotonic(), lambda _: message.extend(self._take())):
+            if message or time.monotonic() >= until:
+                break
+        return message or None
+
+    def __iter__(self) -> Iterator[list[Any]]:
+        """Yield every message, until ``stop`` is called."""
+        return iter(self.receive, None)
+
+
+@exported_from("zmesh.patterns")
+class AsyncPlainSubscriber(_PlainSubscriber, AsyncHandle[bool]):
+    """Reads any PUB socket in an asyncio program: ``async for frames in subscriber``."""
+
+    async def receive(self) -> list[Any]:
+        """Wait for the next message, and return its frames. A codec decodes the last frame."""
+        while True:
+            await self._driver.next()
+            if message := self._take():
+                return message
+
+    def __aiter__(self) -> AsyncPlainSubscriber:
+        return self
+
+    async def __anext__(self) -> list[Any]:
+        return await self.receive()
+
+
+class PlainSubscriberMachine(PatternMachine[bool]):
+    """Holds the unread messages, so that it can drop or replace them. For each item, the user calls ``take`` once."""
+
+    def __init__(self, topics: Sequence[bytes], newest: bool, limit_bytes: int) -> None:
+        self.skips_messages = newest
+        self.dropped = 0
+        self._topics = sorted(topics, key=len, reverse=True)
+        self._limit_bytes = limit_bytes
+        self._unread: OrderedDict[Hashable, Frames] = OrderedDict()
+        self._unread_bytes = 0
+        self._numbers = itertools.count()
+        self._pending_takes = 0
+
+    def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[bool]]:
+        if self.skips_messages:
+            # The first frame is no key, because many publishers put data or a counter into it.
+            self._unread[socket, next(filter(frames[0].startswith, self._topics), b"")] = frames
+        else:
+            self._unread[next(self._numbers)] = frames
+            self._unread_bytes += held_bytes(frames)
+            while self._unread_bytes > self._limit_bytes and len(self._unread) > 1:
+                self._pop_oldest()
+                self.dropped += 1
+        if self._pending_takes >= len(self._unread):
+            return []
+        self._pending_takes += 1
+        return [DeliverItem(True)]
+
+    def take(self) -> Frames:
+        """Remove and return the oldest message. It is empty if one large message has displaced several others."""
+        self._pending_takes -= 1
+        return self._pop_oldest() if self._unread else ()
+
+    def abandon(self, now: float, item: bool) -> list[Effect[bool]]:
+        self.take()
+        return []
+
+    def _pop_oldest(self) -> Frames:
+        _, frames = self._unread.popitem(last=False)
+        if not self.skips_messages:
+            self._unread_bytes -= held_bytes(frames)
+        return frames
