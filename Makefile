@@ -146,9 +146,9 @@ mutants: $(VENV)/.installed-mutants
 .PHONY: bench
 bench: $(VENV)/.installed-dev
 	mkdir -p perf/results
-	$(BIN)/python perf/throughput.py --json perf/results/throughput.json
-	$(BIN)/python perf/throughput.py --fan-out 8 --json perf/results/fan-out-8.json
-	$(BIN)/python perf/latency.py --json perf/results/latency.json
+	$(BIN)/python perf/throughput.py --runs 3 --scale 5 --json perf/results/throughput.json
+	$(BIN)/python perf/throughput.py --fan-out 8 --runs 3 --scale 5 --json perf/results/fan-out-8.json
+	$(BIN)/python perf/latency.py --runs 3 --scale 5 --json perf/results/latency.json
 	$(BIN)/python perf/streams.py --json perf/results/streams.json
 	$(BIN)/python perf/gateway.py --json perf/results/gateway.json
 	$(BIN)/python perf/many_functions.py

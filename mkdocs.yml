@@ -91,6 +91,7 @@ nav:
           - Test your application: guides/testing.md
           - Build a retrieval service: guides/retrieval-service.md
       - Messages and state:
+          - Build a network of agents: guides/agent-api.md
           - Send messages between agents: guides/agents.md
           - Use topics and queue groups: guides/publish-subscribe.md
           - Send messages that survive a crash: guides/durable-messages.md
@@ -193,6 +194,7 @@ nav:
       - patterns/messages.md
       - patterns/errors.md
       - patterns/connections.md
+      - patterns/event-loops.md
       - patterns/lazy-pirate.md
       - patterns/shared-client.md
       - patterns/freelance.md
@@ -201,6 +203,7 @@ nav:
       - patterns/titanic.md
       - patterns/binary-star.md
       - patterns/pipeline.md
+      - patterns/plain-subscriber.md
       - patterns/gap-detection.md
       - patterns/last-value.md
       - patterns/clone.md

@@ -152,12 +152,16 @@ _LATE_MODULES = (
     "zmesh.functions.jobs.handle",
 )
 
+AgentNetworkManager = AgentNetwork
+"""Another name for ``AgentNetwork``."""
+
 __all__ = [
     "AddressInUse",
     "Agent",
     "AgentExists",
     "AgentMessage",
     "AgentNetwork",
+    "AgentNetworkManager",
     "AgentNode",
     "AsyncClient",
     "AsyncRegistry",

@@ -274,7 +274,8 @@ class AgentMessage(msgspec.Struct, gc=False):
     payload: bytes = b""  # up to ``NetworkConfig.max_message_bytes``
     message_type: MessageType = MessageType.COMMAND  # for your own use; zmesh treats all types alike
     timestamp: int = msgspec.field(default_factory=_timestamp)  # by its sender's clock, in ms since the epoch
-    ttl: int = 0  # the message is dropped after so many ms in queues; 0: never
+    ttl: int = 0
+    """The time to live in milliseconds: the message is dropped after so long in queues. 0 means no limit."""
     priority: MessagePriority = MessagePriority.NORMAL  # which message goes first when several wait
     message_id: str = msgspec.field(default_factory=_new_message_id)  # for ``AgentNetwork.why``
     encoding: Encoding = Encoding.BYTES

@@ -117,7 +117,9 @@ class AgentNetwork(RemoteFactory, Messenger):
         self._past_incidents: deque[Incident] = deque(maxlen=MAX_INCIDENTS)
         self._policy_listeners: dict[object, Callable[[], None]] = {}
 
-    async def join_network(self, addresses: Sequence[str] = (), *, allow_other_mesh: bool = False) -> None:
+    async def join_network(
+        self, addresses: Sequence[str] = (), *, bootstrap_nodes: Sequence[str] = (), allow_other_mesh: bool = False
+    ) -> None:
         """Join the mesh, and look for other nodes at ``addresses`` and by every configured discovery method.
 
         If the home directory has no mesh yet, this creates one. Returns once other nodes can find this node. If
@@ -127,10 +129,21 @@ class AgentNetwork(RemoteFactory, Messenger):
         If a node of another mesh answers, this raises ``InvitationError``, which says how to join that mesh. With
         ``allow_other_mesh`` the node runs alone instead, and can ask that mesh to admit it: see ``nearby_meshes``.
 
-        If joining fails or is cancelled, the node is closed completely. Raises ``ConfigurationError``
-        (``AddressInUse``, ``KeystoreError``), ``InvitationError``, ``UsageError``.
+        If joining fails or is cancelled, the node is closed completely.
+
+        Args:
+            addresses: The addresses of running nodes, such as ``["tcp://10.0.0.5:7650"]``.
+            bootstrap_nodes: Another name for ``addresses``. If both are given, all addresses are used.
+            allow_other_mesh: Whether to keep running if a node of another mesh answers.
+
+        Raises:
+            ConfigurationError: A setting or an address is invalid, a port is in use (``AddressInUse``), or the keys
+                cannot be used (``KeystoreError``).
+            InvitationError: This machine is not admitted to the mesh.
+            UsageError: The network has already joined.
         """
         addresses = parse_peer_addresses(addresses, "addresses")
+        addresses += parse_peer_addresses(bootstrap_nodes, "bootstrap_nodes")
         with starting():
             async with self._joining:
                 if self._node is not None:
@@ -323,7 +336,10 @@ class AgentNetwork(RemoteFactory, Messenger):
         return LocalMessages(self._functions)
 
     async def send_message(self, message: AgentMessage) -> Receipt:
-        """Send a message with its own id, timestamp, type, priority and ttl. Raises as ``Agent.send`` does."""
+        """Send a message with its own id, timestamp, type, priority and ``ttl``, which is in milliseconds.
+
+        Raises as ``Agent.send`` does.
+        """
         if not isinstance(message, AgentMessage):
             raise UsageError(f"send_message takes a zmesh.AgentMessage, not {message!r:.100}")
         return await self._node_on_loop.agent_manager.send_message(message)

@@ -138,7 +138,7 @@ class ListedNode:
             node_id=self.record.node_id,
             agent_id=record.agent_id,
             address=self.host,
-            port=self.record.data_port + self.shift,
+            port=self.record.introduction_port + self.shift,
             capabilities=list(record.capabilities),
             status=agent_status(self.status, record.healthy),
             last_heartbeat=heard_ms,
