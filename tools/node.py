@@ -301,7 +301,7 @@ async def _serve(network: AgentNetwork, program: _Program, store: StoreProcess) 
                 _report_workers_ready(network, program, echo, gateways, supervisor, clients),
             ]
         elif program.settings.agent:
-            coroutines.append(store.run(has_jobs=program.application.has_jobs))
+            coroutines.append(store.run(is_used=program.application.needs_store))
         if takes_codes:
             coroutines.append(_announce_join_requests(context, log))
         join = await _run_until_stopped(coroutines, network, program)

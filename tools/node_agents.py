@@ -51,6 +51,7 @@ class AgentDefinition(msgspec.Struct, frozen=True):
     start: Callable[..., Awaitable[None] | None] | None = None  # takes the agent, or nothing
     stop: Callable[[], Awaitable[None] | None] | None = None
     is_function: bool = False  # then ``handler`` is a typed function
+    is_actor: bool = False  # then ``handler`` is a class with ``@zmesh.actor``
     middleware: tuple[Middleware, ...] = ()  # around a typed function
 
 
@@ -67,6 +68,11 @@ class Application(msgspec.Struct, frozen=True):
 
         options = (function_options_of(each.handler) for each in self.definitions if each.is_function)
         return any(each is not None and each.durable for each in options)
+
+    @property
+    def needs_store(self) -> bool:
+        """Whether it has a durable function or an actor."""
+        return self.has_jobs or any(each.is_actor for each in self.definitions)
 
 
 class UserCodeFailed(ConfigurationError):
@@ -92,12 +98,14 @@ def load_application(specs: Sequence[str]) -> Application:
     from zmesh.functions.decorator import declared_schedules
 
     declared_schedules.clear()
-    definitions = []
+    definitions: list[AgentDefinition] = []
     lifespans: dict[Lifespan, None] = {}
     middleware: dict[Middleware, None] = {}
     hooks: list[object] = []
     for spec in specs:
         for definition in load_definitions(spec):
+            if definition.is_actor and any(each.handler is definition.handler for each in definitions):
+                continue
             is_repeated = (definition.start, definition.stop) in hooks
             hooks.append((definition.start, definition.stop))
             definitions.append(replace(definition, start=None, stop=None) if is_repeated else definition)
@@ -128,6 +136,8 @@ def load_definitions(spec: str) -> list[AgentDefinition]:
         advice = nearest(object_name, own) if own else ""
         raise ConfigurationError(f"--agent {spec}: the module has no {object_name!r}{advice}")
     target = getattr(module, object_name)
+    if _is_actor(target):
+        return [AgentDefinition(spec, target, is_actor=True)]
     if inspect.isclass(target):
         try:
             target = target()
@@ -179,9 +189,10 @@ def _functions_of_module(module: ModuleType, spec: str) -> list[AgentDefinition]
     """The decorated functions that a module defines or lists in ``__all__``. It imports others only to call them."""
     found: dict[Any, str] = {}
     for name, value in list(vars(module).items()):
-        if _is_marked(value) and (_is_own(value, module) or name in getattr(module, "__all__", ())):
+        is_served = _is_marked(value) or _is_actor(value)
+        if is_served and (_is_own(value, module) or name in getattr(module, "__all__", ())):
             found.setdefault(value, name)
-        elif not inspect.isclass(value) and _is_own(type(value), module):
+        elif not inspect.isclass(value) and _is_own(type(value), module) and not _is_actor(type(value)):
             for method_name, method in _marked_methods(value):
                 found.setdefault(method, f"{name}.{method_name}")
     if not (found or _lifespans(module) or _middleware(module)):
@@ -189,6 +200,9 @@ def _functions_of_module(module: ModuleType, spec: str) -> list[AgentDefinition]
     definitions = []
     owners = set()
     for function, name in found.items():
+        if _is_actor(function):
+            definitions.append(AgentDefinition(f"{spec}:{name}", function, is_actor=True))
+            continue
         owner = _owner(function)
         health = inspect.getattr_static(owner, "health", None)
         health = health if isinstance(health, zmesh.HealthCheck) else None
@@ -258,6 +272,12 @@ def _is_marked(value: object) -> bool:
     from zmesh.topics.decorator import subscriber_options_of
 
     return is_decorated(value) or subscriber_options_of(value) is not None
+
+
+def _is_actor(value: object) -> bool:
+    from zmesh.functions.decorator import actor_options_of
+
+    return actor_options_of(value) is not None
 
 
 def _marked_methods(target: object) -> list[tuple[str, Any]]:

@@ -100,6 +100,8 @@ async def register(
     if before is not None:
         before(agent_id)
     try:
+        if definition.is_actor:
+            return await network.serve(definition.handler, middleware=definition.middleware)
         if not definition.is_function:
             return await network.register_agent(
                 agent_id, definition.capabilities, definition.handler, definition.metadata, health=definition.health

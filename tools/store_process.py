@@ -58,11 +58,11 @@ class StoreProcess:
         self._report = report
         self._process: subprocess.Popen[bytes] | None = None
 
-    async def run(self, *, has_jobs: bool) -> None:
-        """Run until cancelled. On the founder, ``has_jobs`` starts the store node before a job can block this one."""
+    async def run(self, *, is_used: bool) -> None:
+        """Run until cancelled. On the founder, ``is_used`` starts the store node before work can block this one."""
         if not await asyncio.to_thread(self._is_reachable):
             return
-        is_expected = has_jobs and self._network.info().has_authority
+        is_expected = is_used and self._network.info().has_authority
         backoff_s = CHECK_S
         loop = asyncio.get_running_loop()
         while True:

@@ -39,7 +39,7 @@ else:
         "zmesh.client.blocking_remotes": "BlockingJob BlockingNamedRemote BlockingRemote BlockingRemoteStream",
         "zmesh.client.topics.blocking": "BlockingSubscription BlockingTopic",
         "zmesh.functions.callee": "CallOptions",
-        "zmesh.functions.decorator": "function lifespan",
+        "zmesh.functions.decorator": "actor function lifespan",
         "zmesh.functions.encoding": "pack unpack",
         "zmesh.functions.jobs.handle": "Job Jobs",
         "zmesh.functions.jobs.status": "JobAttempt JobCounts JobLogRecord JobSchedule JobState JobStatus JobStep",

@@ -69,7 +69,7 @@ from zmesh.errors import (
     http_status,
 )
 from zmesh.functions.callee import CallOptions
-from zmesh.functions.decorator import function, lifespan
+from zmesh.functions.decorator import actor, function, lifespan
 from zmesh.functions.encoding import pack, unpack
 from zmesh.functions.middleware import CallInfo, middleware
 from zmesh.functions.remote import NamedCall, NamedRemote, Remote, RemoteStream
@@ -294,6 +294,7 @@ __all__ = [
     "UsageError",
     "WrongJobState",
     "__version__",
+    "actor",
     "back_up_state",
     "back_up_strong_state",
     "connect",

@@ -279,7 +279,7 @@ class InternalError(NetworkError):
 class HandledElsewhere(Exception):
     """A handler outside this process failed, for example in a browser. Its traceback is not available here.
 
-    Only the gateway's handlers raise it, so it is no part of the tree.
+    Only zmesh's own handlers raise it, so it is no part of the tree.
     """
 
 

@@ -128,6 +128,7 @@ class IncidentKind(enum.StrEnum):
     KEYED_HUNG = "keyed_hung"  # the handler or the ``stop()`` of a keyed agent did not end in time
     KEYED_HELD_UP = "keyed_held_up"  # a busy keyed agent keeps its node from handing it over
     KEYED_CIRCLE = "keyed_circle"  # keyed agents wait for each other
+    ACTOR_STATE_LARGE = "actor_state_large"  # the state of an actor is close to its size limit
     WORKER_CRASH_LOOP = "worker_crash_loop"  # a worker process of ``zmesh-node --workers`` keeps exiting
     WORKER_RESTART_FAILED = "worker_restart_failed"  # new code failed to start, so the old workers keep serving
 

@@ -8,7 +8,7 @@ import logging
 from collections.abc import AsyncIterator
 from itertools import groupby
 from pathlib import PurePath
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeVar
 
 from msgspec import Struct
 
@@ -18,6 +18,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.public import exported_from
 from zmesh.coordinator.crash_backoff import CrashBackoff, Work
 from zmesh.coordinator.keyed.client import IDLE_S, Factory, KeyedAgents
+from zmesh.coordinator.keyed.router import KeyRouter
 from zmesh.coordinator.partitions import Partitions
 from zmesh.coordinator.periodic import Periodic, parse_interval
 from zmesh.coordinator.processes import ProcessDirectory
@@ -31,8 +32,9 @@ from zmesh.coordinator.singletons import (
     with_term,
 )
 from zmesh.errors import NotJoined, UsageError
-from zmesh.messaging.agent import AgentManager
+from zmesh.messaging.agent import Agent, AgentManager
 from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.mailboxes.handlers import Handler
 from zmesh.messaging.validation import check_seconds
 from zmesh.registry.member_table import RegistryEventKind
 from zmesh.registry.registry import Registry
@@ -51,6 +53,7 @@ from zmesh.state.strong.store import (
 
 logger = logging.getLogger("zmesh.work")
 HOLDERS_S: Final = 5.0
+Keyed = TypeVar("Keyed", bound=KeyedAgents)
 
 
 @exported_from("zmesh")
@@ -288,6 +291,12 @@ class Coordination:
 
         A node whose event loop is blocked keeps its agents for ``ttl_s``. Raises ``UsageError``, ``Refused``.
         """
+        keyed, _ = await self._start_keyed(KeyedAgents, name, factory, ttl_s, idle_s, None)
+        return keyed
+
+    async def _start_keyed(
+        self, cls: type[Keyed], name: str, factory: Factory | None, ttl_s: float, idle_s: float, handler: Handler | None
+    ) -> tuple[Keyed, Agent]:
         self._check_joined()
         if checked_lock_name(name) in self._keyed:
             raise UsageError(
@@ -301,7 +310,7 @@ class Coordination:
                 f"its state, not {factory!r:.80}"
             )
         check_seconds(idle_s=idle_s)
-        keyed = KeyedAgents(
+        keyed = cls(
             name,
             factory,
             self._store,
@@ -318,7 +327,7 @@ class Coordination:
             self._runtime.access.check(Act.OFFER, name)
         self._keyed[name] = keyed
         self._watch_nodes_once()
-        agent = self._agent_manager.register(None, (), keyed.answer, {KEYED: name}, None, 1)
+        agent = self._agent_manager.register(None, (), handler or keyed.answer, {KEYED: name}, None, 1)
         self._mailboxes[agent.agent_id].make_multiplexed()
         try:
             await keyed.begin(agent, is_resting=self._is_draining)
@@ -327,7 +336,7 @@ class Coordination:
             await keyed.close()
             await agent.close()
             raise
-        return keyed
+        return keyed, agent
 
     def _check_joined(self) -> None:
         self._thread.check()
@@ -408,7 +417,26 @@ class Coordination:
             self._runtime.tasks.spawn(keyed.rest(is_on=False))
 
 
-# For jobs. These are functions, so that they are no part of the public class.
+# For jobs and actors. These are functions, so that they are no part of the public class.
+
+
+async def start_router(
+    coordination: Coordination, name: str, factory: Factory, idle_s: float, handler: Handler
+) -> tuple[KeyRouter, Agent]:
+    """Host keyed agents whose requests go to ``handler``, on the returned agent. Raises as ``keyed`` does."""
+    if name in coordination._keyed:
+        raise UsageError(
+            f"this node already serves an actor named {name!r}, or is still handing it over: give another class "
+            "another name, with @zmesh.actor(name=...)"
+        )
+    return await coordination._start_keyed(KeyRouter, name, factory, TTL_S, idle_s, handler)
+
+
+async def stop_router(coordination: Coordination, router: KeyRouter) -> None:
+    """Hand the keys over to other nodes, and free the name."""
+    await router.rest()
+    await router.close()
+    del coordination._keyed[router.name]
 
 
 def processes_of(coordination: Coordination) -> ProcessDirectory:

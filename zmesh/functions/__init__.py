@@ -5,7 +5,7 @@ a request to that capability, so routing, deadlines, cancellation and the policy
 package adds the types: the function's annotations decide how arguments and results are encoded and validated. A call
 goes from ``Remote`` through ``Agent.request`` to ``FunctionServer``. A durable function can also be spawned as a job.
 
-- ``decorator``: ``@zmesh.function`` and its options.
+- ``decorator``: ``@zmesh.function``, ``@zmesh.actor`` and their options.
 - ``service``: ``FunctionService``, through which a network serves and calls functions.
 - ``callee``: what a caller knows of a function, and the options of its calls.
 - ``remote``: the caller's side: ``Remote`` and its variants, with ``map``, ``all`` and ``spawn``.
@@ -22,5 +22,6 @@ goes from ``Remote`` through ``Agent.request`` to ``FunctionServer``. A durable 
 - ``values/``: resolved types, and how values are validated and encoded along them.
 - ``exceptions``: how an exception in ``raises`` is serialized and rebuilt.
 - ``node_interface``: the parts of a node that this package uses.
+- ``actors/``: serves the classes with ``@zmesh.actor``.
 - ``jobs/``: durable jobs. It is imported only when a program first uses one.
 """

@@ -25,6 +25,8 @@ from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 
 logger = logging.getLogger("zmesh.functions")
+# In the metadata of an actor's method. The value is "read" if the method is read-only, and "write" otherwise.
+ACTOR_KEY: Final = "actor"
 DESCRIBE: Final = b"?"
 AS_JSON: Final = b"??"  # before the arguments of a job in MessagePack
 DESCRIPTION_HASH_KEY: Final = "function"  # in an agent's metadata: the hash of its description

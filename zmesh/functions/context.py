@@ -10,6 +10,8 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
+import msgspec
+
 from zmesh.errors import NetworkError, UsageError
 from zmesh.functions.encoding import Reader
 from zmesh.functions.exceptions import Classes
@@ -34,6 +36,16 @@ class Question(NamedTuple):
     timeout_s: float | None = None
 
 
+class ActorCall(msgspec.Struct):
+    """One call of an actor's method."""
+
+    key: str
+    caller: str
+    is_read_only: bool
+    instance: Any = None
+    deletes_state: bool = False
+
+
 class Invocation:
     """One invocation of a function, behind its ``Context``: a ``PlainCall``, or a job's ``Execution``.
 
@@ -42,6 +54,7 @@ class Invocation:
     """
 
     job_id: str | None = None
+    actor: ActorCall | None = None
     attempt_number = 1
     _middleware: MiddlewareChain | None = None
     _function_name = ""
@@ -151,9 +164,15 @@ class PlainCall(Invocation):
     """A call whose caller waits for it. Nothing is recorded."""
 
     def __init__(
-        self, message: ReceivedMessage, threads: ThreadPool, step_threads: ThreadPool, raises: Classes
+        self,
+        message: ReceivedMessage,
+        threads: ThreadPool,
+        step_threads: ThreadPool,
+        raises: Classes,
+        actor: ActorCall | None = None,
     ) -> None:
         super().__init__(threads, step_threads)
+        self.actor = actor
         self._message = message
         self._raises = raises  # a step is not retried for these
         self._keys: Counter[str] | None = None
@@ -161,7 +180,7 @@ class PlainCall(Invocation):
 
     @property
     def caller(self) -> str:
-        return self._message.sender_node or ""
+        return (self._message.sender_node or "") if self.actor is None else self.actor.caller
 
     @property
     def remaining_s(self) -> float | None:

@@ -1,7 +1,7 @@
 """The decorators by which a module declares what a worker serves.
 
 ``@zmesh.function`` attaches the options for serving to a function, and changes nothing else about it.
-``@zmesh.lifespan`` declares startup and shutdown code.
+``@zmesh.actor`` does the same for a class. ``@zmesh.lifespan`` declares startup and shutdown code.
 """
 
 from __future__ import annotations
@@ -9,18 +9,22 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from functools import partial
+from functools import partial, update_wrapper
+from math import inf
 from types import FunctionType, MethodType
 from typing import Any, Final, NamedTuple, TypeVar, overload
 
+from zmesh.base.model import is_number
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.functions.jobs.diagnostics.visibility import register_source
 
 Marked = TypeVar("Marked", bound=Callable[..., object])
+Class = TypeVar("Class", bound=type)
 Raises = type[Exception] | Iterable[type[Exception]]
 Network = TypeVar("Network")
 OPTIONS_ATTRIBUTE: Final = "_zmesh_function"
+ACTOR_ATTRIBUTE: Final = "__zmesh_actor__"
 LIFESPAN_ATTRIBUTE: Final = "_zmesh_lifespan"
 MAX_CONCURRENCY: Final = 10_000  # a plain function needs a thread for each call
 MAX_DURABLE_NAME_CHARS: Final = 200  # it is a part of keys in the strong store
@@ -32,6 +36,8 @@ class FunctionOptions(NamedTuple):
     name: str | None = None
     concurrency: int | None = None
     raises: tuple[type[Exception], ...] = ()
+    read_only: bool = False
+    actor: str | None = None  # ``@zmesh.actor`` sets this to its name.
     durable: bool = False
     retries: int = 0
     time_limit_s: float | None = None
@@ -40,6 +46,14 @@ class FunctionOptions(NamedTuple):
     rate_limit: str | None = None
     concurrency_key: str | tuple[str, ...] | None = None
     concurrency_per_key: int | None = None
+
+
+class ActorOptions(NamedTuple):
+    """The arguments of ``@zmesh.actor``, and the methods of its class."""
+
+    name: str
+    idle_s: float
+    methods: list[tuple[FunctionType, FunctionOptions]]
 
 
 JOB_OPTIONS: Final = FunctionOptions._fields[FunctionOptions._fields.index("retries") :]  # they need ``durable``
@@ -56,6 +70,7 @@ def function(
     name: str | None = None,
     concurrency: int | None = None,
     raises: Raises = (),
+    read_only: bool = False,
     durable: bool = False,
     retries: int = 0,
     time_limit_s: float | None = None,
@@ -73,6 +88,7 @@ def function(
     name: str | None = None,
     concurrency: int | None = None,
     raises: Raises = (),
+    read_only: bool = False,
     durable: bool = False,
     retries: int = 0,
     time_limit_s: float | None = None,
@@ -94,6 +110,7 @@ def function(
     and go to the first worker with a free slot.
     - ``raises``: exception classes that callers can catch by their original class. These exceptions do not count as
     failures of the worker.
+    - ``read_only``: declares that a method of an actor changes nothing, so its calls do not wait for other calls.
     - ``durable``: allows the function to be spawned as a job.
     - ``retries``: how often a job is retried after an exception that is not in ``raises``. Retries use exponential
     backoff from 1 s to 5 minutes.
@@ -112,6 +129,7 @@ def function(
         name=name,
         concurrency=concurrency,
         raises=_checked_raises(raises),
+        read_only=read_only,
         durable=durable,
         retries=retries,
         time_limit_s=time_limit_s,
@@ -143,6 +161,87 @@ def function(
         return target
 
     return mark if marked is None else mark(marked)
+
+
+@overload
+def actor(cls: Class, /) -> Class: ...
+@overload
+def actor(*, name: str | None = None, idle_s: float = 300.0) -> Callable[[Class], Class]: ...
+@exported_from("zmesh")
+def actor(cls: Any = None, /, *, name: str | None = None, idle_s: float = 300.0) -> Any:
+    """Declare a class that has one instance per key in the whole mesh. Its fields are its stored state.
+
+        @zmesh.actor
+        @dataclass
+        class Account:
+            balance: int = 0
+
+            @zmesh.function
+            def deposit(self, amount: int) -> int:
+                self.balance += amount
+                return self.balance
+
+        mesh.remote(Account.deposit, key="alice")(5)
+
+    Serve the class with ``zmesh-node --agent MODULE`` or ``AgentNetwork.serve``. The calls for one key run one at a
+    time. Their changes are stored before the reply is sent, and a call that raises an exception changes nothing.
+
+    Args:
+        cls: A dataclass, ``msgspec.Struct`` or pydantic model whose fields all have defaults.
+        name: The name under which the state is stored and the methods are called. The default is that of the class.
+        idle_s: How long a node keeps the state of an unused key in memory.
+
+    Returns:
+        The same class, which local code can still use directly.
+
+    Raises:
+        UsageError: An option is invalid, or the class has no method with ``@zmesh.function``.
+    """
+    if name is not None and not (isinstance(name, str) and all(part.isidentifier() for part in name.split("."))):
+        raise UsageError(f"name={name!r:.100} must be an identifier, or several with dots, such as 'shop.Cart'")
+    if not (is_number(idle_s) and 0 < idle_s < inf):
+        raise UsageError(f"idle_s={idle_s!r:.100} must be a positive number of seconds")
+
+    def mark(target: Any) -> Any:
+        if not isinstance(target, type):
+            raise UsageError(f"@zmesh.actor decorates a class, not {target!r:.100}")
+        own_name = name or target.__name__
+        names = [each for each in dir(target) if is_decorated(inspect.getattr_static(target, each, None))]
+        if not names:
+            raise UsageError(f"the actor {target.__name__} has no method with @zmesh.function, so nobody could call it")
+        methods = [_mark_method(target, each, own_name) for each in names]
+        if len({options.name for _, options in methods}) < len(methods):
+            raise UsageError(f"two methods of the actor {target.__name__} have the same name=: rename one of them")
+        setattr(target, ACTOR_ATTRIBUTE, ActorOptions(own_name, idle_s, methods))
+        return target
+
+    return mark if cls is None else mark(cls)
+
+
+def _mark_method(cls: type, attribute: str, actor_name: str) -> tuple[FunctionType, FunctionOptions]:
+    """Name a method after its actor. The class gets a copy, because other classes may inherit the same function."""
+    method = inspect.getattr_static(cls, attribute)
+    if not is_unbound(method):
+        raise UsageError(f"{cls.__name__}.{attribute} belongs to an actor, so its first parameter must be self")
+    options: FunctionOptions = getattr(method, OPTIONS_ATTRIBUTE)
+    if options.durable or options.concurrency:
+        raise UsageError(
+            f"{cls.__name__}.{attribute} belongs to an actor, so it takes neither durable= nor concurrency=: move that "
+            "work into a function"
+        )
+    short_name = (options.name or attribute).removeprefix(f"{options.actor}.")
+    options = options._replace(name=f"{actor_name}.{short_name}", actor=actor_name)
+    copy = FunctionType(method.__code__, method.__globals__, None, method.__defaults__, method.__closure__)
+    copy.__kwdefaults__ = method.__kwdefaults__
+    update_wrapper(copy, method)
+    setattr(copy, OPTIONS_ATTRIBUTE, options)
+    setattr(cls, attribute, copy)
+    return copy, options
+
+
+def actor_options_of(value: object) -> ActorOptions | None:
+    """The options of a class that has ``@zmesh.actor`` itself, or None. This triggers no proxy."""
+    return vars(value).get(ACTOR_ATTRIBUTE) if issubclass(type(value), type) else None
 
 
 @exported_from("zmesh")
@@ -189,6 +288,8 @@ def check_function_options(options: FunctionOptions) -> None:
         raise UsageError(f"name={name!r:.100} must be a non-empty string")
     if concurrency is not None and (type(concurrency) is not int or not 1 <= concurrency <= MAX_CONCURRENCY):
         raise UsageError(f"concurrency={concurrency!r:.100} must be an integer from 1 to {MAX_CONCURRENCY:,}")
+    if options.read_only not in (True, False):
+        raise UsageError(f"read_only={options.read_only!r:.60} must be True or False")
     if durable not in (True, False) or type(retries) is not int or retries < 0:
         raise UsageError(
             f"durable={durable!r:.60} must be True or False, and retries={retries!r:.60} must be a non-negative integer"

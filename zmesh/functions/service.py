@@ -14,7 +14,13 @@ from weakref import WeakSet
 from zmesh.base.lazy import load
 from zmesh.errors import UsageError
 from zmesh.functions.catalog import DESCRIPTION_HASH_KEY, Catalog
-from zmesh.functions.decorator import FunctionOptions, check_function_options, function_options_of, is_unbound
+from zmesh.functions.decorator import (
+    ActorOptions,
+    FunctionOptions,
+    check_function_options,
+    function_options_of,
+    is_unbound,
+)
 from zmesh.functions.middleware import Middleware, MiddlewareChain
 from zmesh.functions.node_interface import NodeParts
 from zmesh.functions.server import SERVING, FunctionServer, MakeContext
@@ -117,9 +123,13 @@ class FunctionService:
         node = self.node()
         if not callable(function) or isinstance(function, type):
             raise UsageError(f"serve() takes a function or a bound method, not {function!r:.100}")
+        options = function_options_of(function) or FunctionOptions()
+        if options.actor:
+            raise UsageError(f"{options.name} is a method of an actor: serve its class, which must have @zmesh.actor")
+        if options.read_only:
+            raise UsageError(f"{_origin_of(function)} has read_only=True, which needs a class with @zmesh.actor")
         if is_unbound(function):
             raise UsageError(f"{function.__qualname__} needs an instance: write serve(instance.{function.__name__})")
-        options = function_options_of(function) or FunctionOptions()
         options = options._replace(
             name=options.name if name is None else name,
             concurrency=options.concurrency if concurrency is None else concurrency,
@@ -158,6 +168,18 @@ class FunctionService:
         self._origins[server] = _origin_of(function)
         if settings is not None:
             self.jobs.serve(server, settings, agent.agent_id)
+        vars(_in_thread).setdefault("serving", WeakSet()).add(self)
+        return agent
+
+    async def serve_actor(self, cls: Any, options: ActorOptions, middleware: Iterable[Middleware]) -> Agent:
+        """See ``AgentNetwork.serve``."""
+        load("zmesh.functions.actors.host")  # imports it faster, and safely against a fork
+        from zmesh.functions.actors.host import ActorHost
+
+        host = ActorHost(cls, options, self.node(), self._context, self._network, MiddlewareChain.of(middleware))
+        agent = await host.start()
+        self._servers.update(host.agents)
+        self._origins.update(dict.fromkeys(host.agents, _origin_of(cls)))
         vars(_in_thread).setdefault("serving", WeakSet()).add(self)
         return agent
 

@@ -17,6 +17,7 @@ from msgspec.structs import asdict
 
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
+from zmesh.functions.decorator import FunctionOptions, function_options_of
 from zmesh.functions.encoding import (
     ARGUMENTS_MODULE,
     MISSING,
@@ -91,6 +92,11 @@ class Signature:
         self.takes_context = bool(parameters) and _is_context(hints[parameters[0].name])
         if self.takes_context:
             parameters = parameters[1:]
+        if (function_options_of(function) or FunctionOptions()).actor:
+            if "key" in hints:
+                raise UsageError(f"{self.name}: the argument `key` selects the actor, so rename the parameter `key`")
+            parameters.append(inspect.Parameter("key", inspect.Parameter.KEYWORD_ONLY))
+            hints["key"] = Annotated[str, "The key that selects the actor. Each key has its own state."]
         for at, each in enumerate(parameters):
             parameters[at], hints[each.name] = _without_field(each, hints[each.name])
         self.parameters = tuple(parameters)  # without the context

@@ -32,6 +32,7 @@ from zmesh.errors import (
     HandlerFailed,
     InvalidArguments,
     MailboxFull,
+    MinorityPartition,
     NetworkError,
     PeerLost,
     ProtocolViolation,
@@ -62,6 +63,10 @@ UNKNOWN_AGENT: Final = "UnknownAgent"  # and where the node does not have the ag
 REFUSED: Final = "Refused"  # and where the policy of the mesh does not allow the request
 EXPECTED: Final = "expected:"  # begins the error type where the request is at fault, and not the agent
 INVALID_ARGUMENTS: Final = f"{EXPECTED}zmesh.InvalidArguments"
+# The errors that a handler can make its requester raise, if it passes requests on, as the host of an actor does.
+RELAYED_ERRORS: Final = {
+    f"{EXPECTED}zmesh.{kind.__name__}": kind for kind in (MinorityPartition, PeerLost, RequestTimeout, UnknownAgent)
+}
 LONGEST_S: Final = (MAX_TTL_MS - (MAX_TTL_MS >> 5)) / 1000  # above this, a ttl is too long for the wire
 FAILURE: Final = Kind.FAILURE  # looked up once: it is on the hot path
 CANCEL: Final = Kind.CANCEL
@@ -406,6 +411,8 @@ def _failure(reply: ReceivedMessage) -> NetworkError:
         return Refused(error_text)
     if error_type == INVALID_ARGUMENTS:
         return InvalidArguments(error_text, is_of_call=True)
+    if error_type in RELAYED_ERRORS:
+        return RELAYED_ERRORS[error_type](error_text)
     is_expected = error_type.startswith(EXPECTED)
     failure = HandlerFailed(error_type.removeprefix(EXPECTED), error_text, reply.from_agent, is_expected)
     if is_expected:

@@ -89,6 +89,27 @@ class Context(ContextParameter):
         return self._call.job_id
 
     @property
+    def actor_key(self) -> str:
+        """The key of the actor whose method is running.
+
+        Raises:
+            UsageError: The function is not a method of a class with ``@zmesh.actor``.
+        """
+        if self._call.actor is None:
+            raise UsageError("context.actor_key is only available in the methods of a class with @zmesh.actor")
+        return self._call.actor.key
+
+    def delete_state(self) -> None:
+        """Delete the actor's stored state if this call succeeds. The next call starts with the default values.
+
+        Raises:
+            UsageError: The function is not a method of an actor, or the method is read-only.
+        """
+        if self._call.actor is None or self._call.actor.is_read_only:
+            raise UsageError("context.delete_state() is only available in an actor's methods that are not read-only")
+        self._call.actor.deletes_state = True
+
+    @property
     def remaining_s(self) -> float | None:
         """The number of seconds until the caller's deadline, or None if there is none, as in a job."""
         return self._call.remaining_s

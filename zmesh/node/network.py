@@ -27,6 +27,7 @@ from zmesh.coordinator.drain import Unfinished
 from zmesh.errors import ConfigurationError, NotJoined, UsageError
 from zmesh.functions.backends.calls import LocalCalls
 from zmesh.functions.callee import Callee, CallOptions
+from zmesh.functions.decorator import actor_options_of
 from zmesh.functions.middleware import Middleware
 from zmesh.functions.remote import BaseRemote, remote_for
 from zmesh.functions.service import FunctionService
@@ -239,7 +240,16 @@ class AgentNetwork(RemoteFactory, Messenger):
         ``middleware`` runs around each call, job and step, the first one outermost: see ``zmesh.middleware``.
 
         A function with ``@zmesh.subscriber`` is subscribed to its topic instead.
+
+        A class with ``@zmesh.actor`` is served with all its methods, and takes only ``middleware``. Closing the
+        returned agent hands its keys over to the other nodes that serve the class.
         """
+        if (actor := actor_options_of(function)) is not None:
+            if any(option is not None for option in (name, concurrency, agent_id, health)):
+                raise UsageError(f"{actor.name} is an actor, for which serve() has only the option middleware=")
+            host = await self._functions.serve_actor(function, actor, middleware)
+            self._node_on_loop.policy.warn_of([str(options.name) for _, options in actor.methods])
+            return host
         subscriber = subscriber_options_of(function)
         if subscriber is not None:
             server = SubscriberServer(function, name, middleware, self._node_on_loop, partial(Context, self))

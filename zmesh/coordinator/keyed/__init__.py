@@ -6,6 +6,7 @@ same plan from the table, and claim or hand over slots to follow it. An agent ha
 and only while its host holds its lease (docs/design/15-work-done-once.md).
 
 - ``client``: ``KeyedAgents``, the public class: sends requests, and repeats them while a slot moves.
+- ``router``: ``KeyRouter``, through which typed actors use keyed agents.
 - ``table``: this node's copy of the table, and the plan that balances it.
 - ``host``: this node's lease, and the slots that it claims and hands over.
 - ``runner``: starts the agents of this node's slots, gives them their turns, and stops them.

@@ -14,12 +14,12 @@ import re
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 from zlib import crc32
 
 import msgspec
 
-from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import AgentMessage
 from zmesh.base.process.loop import finished
 from zmesh.base.process.tasks import Tasks
@@ -27,7 +27,7 @@ from zmesh.base.public import exported_from
 from zmesh.coordinator.keyed.host import KeyedHost
 from zmesh.coordinator.keyed.runner import CUT_OFF, NOT_HERE, Factory, KeyedAgent, KeyedRunner
 from zmesh.coordinator.keyed.table import SLOTS, HostEntry, Slot, SlotTable, slot_of
-from zmesh.coordinator.keyed.turns import PROBE_S, TURN, AgentKey, Cycle, DeadlockProbe, Turn, Wait, explain_deadlock
+from zmesh.coordinator.keyed.turns import TURN, AgentKey, Cycle, DeadlockProbe, unless_deadlocked
 from zmesh.errors import (
     HandlerFailed,
     MinorityPartition,
@@ -146,7 +146,8 @@ class KeyedAgents:
         target = slot.target
         turn = TURN.get()
         if turn is not None and not turn.is_over:
-            return await self._ask_in_turn(turn, key, slot, request, timeout_s, idempotent=idempotent)
+            ask = partial(self._ask, key, slot, request, began, timeout_s, idempotent=idempotent)
+            return await unless_deadlocked(turn, key, ask, self._send_probe, self._tasks, self._incidents)
         agent = self._agent
         if (
             target and used < KEY_WINDOW_BYTES and not idempotent and agent is not None
@@ -276,34 +277,6 @@ class KeyedAgents:
             self._open[key] = used
 
     # -- deadlocks -----------------------------------------------------------------------------------------------------
-
-    async def _ask_in_turn(
-        self, turn: Turn, key: str, slot: Slot, request: bytes, timeout_s: float, *, idempotent: bool
-    ) -> AgentMessage:
-        """Send the request of a keyed agent, and search for a deadlock if the answer is late."""
-        searches: list[asyncio.Task[None]] = []
-        scope = asyncio.timeout(None)
-        wait = Wait(turn, key, scope, self._send_probe)
-        timer = asyncio.get_running_loop().call_later(
-            PROBE_S, lambda: searches.append(self._tasks.spawn(wait.search(), f"deadlock detection for {self.name}"))
-        )
-        try:
-            async with scope:
-                return await self._ask(key, slot, request, self._clock(), timeout_s, idempotent=idempotent)
-        except (TimeoutError, RequestTimeout, asyncio.CancelledError) as error:
-            if not wait.cycle:
-                raise
-            reason = explain_deadlock(wait.cycle)
-            first = turn.agent
-            self._incidents.report(IncidentKind.KEYED_CIRCLE, source=f"{first.name}/{first.key}", reason=reason)
-            if isinstance(error, asyncio.CancelledError):
-                raise
-            raise RequestTimeout(reason) from None
-        finally:
-            wait.end()
-            timer.cancel()
-            for search in searches:
-                search.cancel()
 
     async def _send_probe(self, probe: DeadlockProbe) -> Cycle:
         target = self._slots[slot_of(probe.key.encode())].target

@@ -64,6 +64,7 @@ class KeyedAgent(Protocol):
 
 
 Factory = Callable[[str, StrongValue], KeyedAgent]
+Handle = Callable[[KeyedAgent], object]
 
 
 class ServedSlot:
@@ -167,7 +168,7 @@ class KeyedRunner:
         running = slot.keys.get(key)
         term = self._term
         if running is None or running.turn is not None or not slot.is_open or now >= self._held_until or term is None:
-            return self._answer_later(message, key, slot) if key else self._answer_probe(message.payload)
+            return self.answer_with(message, key, None) if key else self._answer_probe(message.payload)
         running.used_at = now
         try:
             result = running.agent.handle(message)  # type: ignore[union-attr]  # without a turn, it has an agent
@@ -181,12 +182,37 @@ class KeyedRunner:
         work = result if inspect.iscoroutine(result) else _awaited(result)
         return self._take_turn(running, self._begin_turn(running, message, now), work, term)
 
-    async def _answer_later(self, message: AgentMessage, key: bytes, slot: ServedSlot) -> bytes:
-        """Answer a request whose agent must start first, is busy, or waits for a move or the renewal of the lease."""
+    def agent_of(self, key: bytes) -> KeyedAgent | None:
+        """The agent of a key, for reading it without a turn. Returns None unless this node surely owns the key now."""
+        slot = self._slots[crc32(key) % SLOTS]
+        if slot.fence is None or self._term is None:
+            return None
+        now = self._clock()
+        if now >= self._held_until:
+            if not self._term.is_held:
+                return None
+            self._held_until = self._term.held_until
+        running = slot.keys.get(key) or self._add_key(key, slot)
+        if running.is_ending:
+            return None
+        if running.agent is None:
+            running.agent = self._made(running)
+        running.used_at = now
+        return running.agent
+
+    def _add_key(self, key: bytes, slot: ServedSlot) -> RunningKey:
+        running = slot.keys[key] = RunningKey(AgentKey(self._name, key.decode()), key, slot)
+        return running
+
+    async def answer_with(self, message: AgentMessage, key: bytes, handle: Handle | None) -> bytes:
+        """Answer a request whose agent may have to start, be busy, or wait for a move or the renewal of the lease.
+
+        If ``handle`` is given, it is called with the agent instead of the agent's own method.
+        """
+        slot = self._slots[slot_of(key)]
         if slot.fence is None:
             return NOT_HERE
-        if (running := slot.keys.get(key)) is None:
-            running = slot.keys[key] = RunningKey(AgentKey(self._name, key.decode()), key, slot)
+        running = slot.keys.get(key) or self._add_key(key, slot)
         if running.turn is None and slot.is_open:
             turn: Turn | None = self._begin_turn(running, message, self._clock())
         else:
@@ -198,7 +224,7 @@ class KeyedRunner:
                 term = self._term
                 if term.is_held:
                     self._held_until = term.held_until
-                    return await self._take_turn(running, turn, self._handled(running, message), term)
+                    return await self._take_turn(running, turn, self._handled(running, message, handle), term)
                 if term.is_lost or self._store.absence:
                     break
                 if self._lease_renewed.is_set():
@@ -235,10 +261,10 @@ class KeyedRunner:
                 self._end_turn(running, turn)
             raise
 
-    async def _handled(self, running: RunningKey, message: AgentMessage) -> object:
+    async def _handled(self, running: RunningKey, message: AgentMessage, handle: Handle | None) -> object:
         if running.agent is None:
             running.agent = self._made(running)
-        result = running.agent.handle(message)
+        result = running.agent.handle(message) if handle is None else handle(running.agent)
         return await result if inspect.isawaitable(result) else result
 
     def _made(self, running: RunningKey) -> KeyedAgent:
@@ -284,9 +310,10 @@ class KeyedRunner:
         self._incidents.report(IncidentKind.KEYED_FAILED, source=f"{self._name} {where} {error_type}", reason=reason)
 
     def _report_cancelled(self, running: RunningKey, turn: Turn, error: BaseException) -> None:
+        is_stream = turn.message is not None and turn.message.is_stream  # Its reader may stop at any time.
         if not is_cancelled():
             self._report_failure(running, error)
-        elif (took_s := self._clock() - turn.began_at) >= self._stop_s:
+        elif (took_s := self._clock() - turn.began_at) >= self._stop_s and not is_stream:
             what = (
                 f"had still not replied after {took_s:.0f} s, when its caller timed out: check what the handler is "
                 "waiting for"

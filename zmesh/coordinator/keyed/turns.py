@@ -16,7 +16,10 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
+from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import AgentMessage
+from zmesh.base.process.tasks import Tasks
+from zmesh.errors import RequestTimeout
 
 PROBE_S: Final = 0.2  # until the first probe for a request
 PROBE_GROWTH: Final = 4  # of the pause between probes; the first one nearly always finds the cycle
@@ -53,6 +56,9 @@ class DeadlockProbe(msgspec.Struct, array_like=True, frozen=True):
     key: str
     number: int  # with the first agent, it identifies the probe
     path: Cycle
+
+
+SendProbe = Callable[[DeadlockProbe], Awaitable[Cycle]]
 
 
 class TurnAbandoned(Exception):
@@ -171,16 +177,14 @@ TURN: Final[ContextVar[Turn | None]] = ContextVar("zmesh_turn", default=None)
 class Wait:
     """A keyed request that an agent has made in its turn."""
 
-    def __init__(
-        self, turn: Turn, key: str, scope: asyncio.Timeout, send: Callable[[DeadlockProbe], Awaitable[Cycle]]
-    ) -> None:
+    def __init__(self, turn: Turn, key: str, scope: asyncio.Timeout, send: SendProbe, *, is_awaited: bool) -> None:
         """Made by the task that requests, within ``scope``, which ends the request if it is in a cycle."""
         self.cycle: Cycle = []  # the last one found
         self._turn = turn
         self._key = key
         self._scope = scope
         self._send = send
-        self._task = asyncio.current_task()
+        self._task = turn.task if is_awaited else asyncio.current_task()
         turn.waits[self] = None
 
     def end(self) -> None:
@@ -216,6 +220,44 @@ class Wait:
         return cycle
 
 
+async def unless_deadlocked(
+    turn: Turn,
+    key: str,
+    request: Callable[[], Awaitable[T]],
+    send: SendProbe,
+    tasks: Tasks,
+    incidents: IncidentLog,
+    *,
+    is_awaited: bool = False,
+) -> T:
+    """Make a request within a turn, and search for a deadlock if the answer is late. Raises ``RequestTimeout``.
+
+    With ``is_awaited``, the turn is assumed to wait for the request, whichever of its tasks or threads has made it.
+    """
+    searches: list[asyncio.Task[None]] = []
+    scope = asyncio.timeout(None)
+    wait = Wait(turn, key, scope, send, is_awaited=is_awaited)
+    timer = asyncio.get_running_loop().call_later(
+        PROBE_S, lambda: searches.append(tasks.spawn(wait.search(), f"deadlock detection for {turn.agent.name}"))
+    )
+    try:
+        async with scope:
+            return await request()
+    except (TimeoutError, RequestTimeout, asyncio.CancelledError) as error:
+        if not wait.cycle:
+            raise
+        reason = explain_deadlock(wait.cycle, is_awaited=is_awaited)
+        incidents.report(IncidentKind.KEYED_CIRCLE, source=f"{turn.agent.name}/{turn.agent.key}", reason=reason)
+        if isinstance(error, asyncio.CancelledError):
+            raise
+        raise RequestTimeout(reason) from None
+    finally:
+        wait.end()
+        timer.cancel()
+        for search in searches:
+            search.cancel()
+
+
 def _awaits(waiting: object, task: object) -> bool:
     """Whether a task is known to wait for another: it is that one, awaits it, or gathers it.
 
@@ -228,10 +270,13 @@ def _awaits(waiting: object, task: object) -> bool:
     return any(_awaits(each, task) for each in ([awaited] if awaited else getattr(waiting, "_children", ())))
 
 
-def explain_deadlock(cycle: Cycle) -> str:
+def explain_deadlock(cycle: Cycle, *, is_awaited: bool) -> str:
     """A cycle in words, with the remedy."""
     first, *others = (str(step.agent) for step in cycle)
     waits = ", which waits for ".join([*others, first]) if others else "itself"
+    if is_awaited:
+        remedy = "Let actors call each other in one direction only" if others else "Call the method directly on self"
+        return f"deadlock: {first} waits for {waits}, and an actor runs one call at a time. {remedy}"
     return (
         f"deadlock: {first} waits for {waits}, and a keyed agent handles one message at a time. Make requests between "
         "agents in one direction only, or from a task that the handler does not await"

@@ -1,0 +1,53 @@
+"""``KeyRouter``: keyed agents for a higher layer that has its own requests, as typed actors do."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from zmesh.coordinator.keyed.client import ABSENT_S, WAIT_S, KeyedAgents
+from zmesh.coordinator.keyed.runner import KeyedRunner
+from zmesh.coordinator.keyed.table import slot_of
+from zmesh.coordinator.keyed.turns import Cycle, DeadlockProbe
+from zmesh.errors import InternalError, MinorityPartition, UnknownAgent
+from zmesh.state.strong.store import TIMEOUT_S, StrongStore
+
+
+class KeyRouter(KeyedAgents):
+    """Tells a host which node owns a key, and gives it access to the turns of its own keys.
+
+    This is a subclass so that its methods are no part of the public class.
+    """
+
+    @property
+    def runner(self) -> KeyedRunner:
+        if self._runner is None:
+            raise InternalError(f"this node does not host the keyed agents {self.name!r}")
+        return self._runner
+
+    @property
+    def store(self) -> StrongStore:
+        return self._store
+
+    def owner_of(self, key: bytes) -> int:
+        """The agent that receives the requests for a key, or 0 if no live node owns the key."""
+        return self._slots[slot_of(key)].target
+
+    async def find_cycle(self, probe: DeadlockProbe) -> Cycle:
+        return await self._send_probe(probe)
+
+    async def wait_for_owner(self, key: bytes, waited_s: float) -> None:
+        """Pause before another attempt to deliver a request, which no owner has accepted for ``waited_s``.
+
+        Raises ``MinorityPartition``, ``Refused`` or ``UnknownAgent`` if further attempts are useless.
+        """
+        if self._store.absence and self._clock() - self._absent_since >= ABSENT_S:
+            raise MinorityPartition(self._store.absence)
+        if self._is_closing or (self._host is not None and self._host.is_draining and not self._is_offered):
+            raise UnknownAgent("its node is draining or shutting down, and no other node has taken over the key")
+        if waited_s >= ABSENT_S and not self.owner_of(key):
+            # A store that could never be created is not absent. The error of a read explains that case too.
+            await self._store.value(self._table.key_of(slot_of(key)), TIMEOUT_S)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(WAIT_S):
+                await self._table.changed.wait()

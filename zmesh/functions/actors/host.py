@@ -1,0 +1,352 @@
+"""``ActorHost``: the part of an actor class that one node serves (docs/spec/14-functions.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from functools import partial
+from types import MethodType
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.model import AgentMessage
+from zmesh.base.process.loop import finished
+from zmesh.coordinator.coordination import start_router, stop_router
+from zmesh.coordinator.keyed.client import KEY_BYTES
+from zmesh.coordinator.keyed.router import KeyRouter
+from zmesh.coordinator.keyed.runner import NOT_HERE, KeyedRunner
+from zmesh.coordinator.keyed.turns import AgentKey, DeadlockProbe
+from zmesh.errors import (
+    ExpectedError,
+    HandledElsewhere,
+    HandlerFailed,
+    InvalidArguments,
+    LockLost,
+    MessageTooLarge,
+    MinorityPartition,
+    NetworkError,
+    PeerLost,
+    Refused,
+    RequestTimeout,
+    UnknownAgent,
+    UsageError,
+)
+from zmesh.functions.actors.deadlocks import PROBE, key_of
+from zmesh.functions.actors.server import MethodServer
+from zmesh.functions.actors.state import Draft, StateCodec, StoredState
+from zmesh.functions.catalog import ACTOR_KEY, DESCRIBE
+from zmesh.functions.context import ActorCall, PlainCall
+from zmesh.functions.decorator import ActorOptions
+from zmesh.functions.middleware import MiddlewareChain
+from zmesh.functions.node_interface import NodeParts
+from zmesh.functions.server import BROADCAST, FunctionServer, MakeContext
+from zmesh.messaging.agent import Agent
+from zmesh.messaging.mailboxes.handlers import CANCELLED
+from zmesh.messaging.outbox import ReceivedMessage
+from zmesh.state.protocol.kv_store import VALUE_BYTES
+
+# The error type with which a host declines a forwarded call that it has not begun.
+NOT_OWNER: Final = "zmesh.NotOwner"
+# How long a call waits for a silent owner, and a call without a deadline for any owner. A lease expires much sooner.
+OWNER_TIMEOUT_S: Final = 30.0
+# How many items of a forwarded stream may wait in the forwarding node.
+FORWARDED_AHEAD: Final = 64
+# State of this size is reported, so that operators learn of the limit before calls fail.
+LARGE_STATE_BYTES: Final = VALUE_BYTES * 3 // 4
+
+
+class ForwardedCall(msgspec.Struct, array_like=True):
+    """A call on its way from the host that has received it to the owner of its key."""
+
+    method: str
+    key: str
+    caller: str
+    payload: bytes
+
+
+class _Method(NamedTuple):
+    server: MethodServer
+    is_read_only: bool
+
+
+class _NotOwner(ExpectedError):
+    """The call has not begun, because its key belongs to another node or to none."""
+
+    def __init__(self) -> None:
+        super().__init__(NOT_OWNER, "")
+
+
+class ActorHost:
+    """Serves the methods of one actor class.
+
+    A call is repeated only while no owner has begun it. Once one may have, a failure of the mesh reaches the caller as
+    ``PeerLost``, whereas ``MinorityPartition`` and ``UnknownAgent`` mean that the state is unchanged.
+    """
+
+    _router: KeyRouter
+    _runner: KeyedRunner
+    _agent: Agent
+
+    def __init__(
+        self,
+        cls: type,
+        options: ActorOptions,
+        node: NodeParts,
+        context: MakeContext,
+        network: object,
+        middleware: MiddlewareChain | None,
+    ) -> None:
+        """Raises ``UsageError``."""
+        self.name = options.name
+        self._idle_s = options.idle_s
+        self._node = node
+        self._runtime = node.plane.runtime
+        self._codec = StateCodec(cls)
+        self._methods: dict[str, _Method] = {}
+        for function, marks in options.methods:
+            server = MethodServer(MethodType(function, cls), marks, self._runtime, context, network, middleware)
+            self._methods[server.name] = _Method(server, marks.read_only)
+        self.agents: dict[FunctionServer, Agent] = {}
+
+    async def start(self) -> Agent:
+        """Take a share of the keys, and announce the methods. Closing the returned agent stops both."""
+        node = self._node
+        self._router, self._agent = await start_router(
+            node.coordination, self.name, StoredState, self._idle_s, self._receive_forwarded
+        )
+        self._runner = self._router.runner
+        self._runtime.tasks.supervise(f"host of {self.name}", self._stop_when_closed)
+        try:
+            for name, method in self._methods.items():
+                metadata = method.server.metadata | {ACTOR_KEY: "read" if method.is_read_only else "write"}
+                handler: Any = partial(self._receive, method)
+                agent = node.agent_manager.register(None, [name], handler, metadata, None, 1)
+                node.plane.mailboxes[agent.agent_id].make_multiplexed()
+                self.agents[method.server] = agent
+        except NetworkError:
+            await self._agent.close()
+            raise
+        return self._agent
+
+    async def _stop_when_closed(self) -> None:
+        async for _ in self._node.registry.watch():
+            if self._agent.agent_id not in self._node.plane.mailboxes:
+                for agent in self.agents.values():
+                    await agent.close()
+                await stop_router(self._node.coordination, self._router)
+                return
+
+    # -- finding the owner ---------------------------------------------------------------------------------------------
+
+    async def _receive(self, method: _Method, message: ReceivedMessage) -> Any:
+        """The handler of a method's agent."""
+        payload = message.payload
+        if payload[:1] == DESCRIBE or (message.message_type is BROADCAST and message.group is None):
+            return await self._answer_other(method, message)
+        key = key_of(payload) or self._checked_key(method, payload)
+        encoded_key = key.encode()
+        if not 0 < len(encoded_key) <= KEY_BYTES:
+            raise InvalidArguments(f"{method.server.name}: argument `key`: it must have 1 to {KEY_BYTES} bytes")
+        call = ActorCall(key, message.sender_node or "", method.is_read_only)
+        waiting_since = None
+        while True:
+            owner = self._router.owner_of(encoded_key)
+            try:
+                if owner == self._agent.agent_id:
+                    return await self._run(method.server, message, call)
+                if owner:
+                    return await self._forward(owner, method.server, message, call)
+            except _NotOwner:
+                pass
+            waiting_since = waiting_since or self._runtime.clock()
+            await self._wait_for_owner(message, call, self._runtime.clock() - waiting_since)
+
+    async def _answer_other(self, method: _Method, message: ReceivedMessage) -> Any:
+        """Answer a message that is not a call."""
+        if not message.payload.startswith(PROBE):
+            return await method.server.handler(message)
+        probe = msgspec.msgpack.decode(message.payload.removeprefix(PROBE), type=DeadlockProbe)
+        return msgspec.msgpack.encode(await self._router.find_cycle(probe))
+
+    def _checked_key(self, method: _Method, payload: bytes) -> str:
+        try:
+            return str(method.server.signature.read_arguments(payload)["key"])
+        except InvalidArguments as error:
+            hint = f". {self.name} is an actor, and the key selects its instance" if error.path == "key" else ""
+            raise InvalidArguments(f"{error}{hint}") from None
+
+    async def _wait_for_owner(self, message: ReceivedMessage, call: ActorCall, waited_s: float) -> None:
+        if waited_s >= OWNER_TIMEOUT_S and message.remaining_s is None:
+            raise self._not_applied(call, RequestTimeout(f"no node has accepted it for {OWNER_TIMEOUT_S:g} s"))
+        try:
+            await self._router.wait_for_owner(call.key.encode(), waited_s)
+        except (MinorityPartition, UnknownAgent) as error:
+            raise self._not_applied(call, error) from None
+
+    async def _forward(
+        self, owner: int, server: MethodServer, message: ReceivedMessage, call: ActorCall
+    ) -> bytes | None:
+        """Pass a call to its owner, and the outcome back. The request inherits the deadline and the cancellation."""
+        payload = msgspec.msgpack.encode(ForwardedCall(server.name, call.key, call.caller, message.payload))
+        options: dict[str, Any] = {"priority": message.priority, "idle_timeout_s": OWNER_TIMEOUT_S}
+        if server.signature.takes_context:
+            report = PlainCall(message, server.threads, server.step_threads, ()).report
+            options["on_progress"] = lambda progress: report(progress.fraction, progress.text)
+        try:
+            if message.is_stream:
+                items = self._agent.stream(owner, payload, ahead=FORWARDED_AHEAD, **options)
+                return await server.send_or_join(message, items)
+            return (await self._agent.request(owner, payload, **options)).payload
+        except UnknownAgent:
+            raise _NotOwner from None
+        except InvalidArguments as error:
+            raise InvalidArguments(str(error)) from None
+        except MinorityPartition as error:
+            raise _for_caller(MinorityPartition, str(error)) from None
+        except RequestTimeout:
+            raise _for_caller(RequestTimeout, f"{AgentKey(self.name, call.key)} did not answer in time") from None
+        except PeerLost as error:
+            raise self._maybe_applied(call, error) from None
+        except HandlerFailed as error:
+            raise self._relayed(call, error) from None
+
+    def _receive_forwarded(self, message: Any) -> bytes | Coroutine[Any, Any, bytes | None]:
+        """The handler of the keyed agents. A forwarded call names its caller, so only hosts may send one."""
+        if not self.agents:
+            raise _NotOwner
+        if message.message_type is BROADCAST:
+            return b""
+        try:
+            forwarded = msgspec.msgpack.decode(message.payload, type=ForwardedCall)
+        except msgspec.DecodeError:  # It is a deadlock probe.
+            return self._runner.answer(message)
+        if not self._runtime.access.may_offer(message.sender_node, self.name):
+            raise Refused(f"the node {message.sender_node} may not offer {self.name}, so it cannot forward its calls")
+        method = self._methods.get(forwarded.method)
+        if method is None:
+            raise UsageError(
+                f"{AgentKey(self.name, forwarded.key)} is on {self._runtime.node_id}, whose code has no method "
+                f"{forwarded.method}: deploy the same code to all nodes that serve {self.name}"
+            )
+        message.payload = forwarded.payload
+        return self._run(method.server, message, ActorCall(forwarded.key, forwarded.caller, method.is_read_only))
+
+    # -- on the owner --------------------------------------------------------------------------------------------------
+
+    def _run(
+        self, server: MethodServer, message: ReceivedMessage, call: ActorCall
+    ) -> Coroutine[Any, Any, bytes | None]:
+        """Raises ``_NotOwner``."""
+        if not call.is_read_only:
+            return self._in_turn(message, call, partial(self._update, server, message, call))
+        state: Any = self._runner.agent_of(call.key.encode())
+        if state is None:
+            raise _NotOwner
+        if state.cached is None:
+            return self._load_and_read(server, message, call, state)
+        call.instance = self._codec.decode(state.cached)
+        return server.run(message, call)
+
+    async def _load_and_read(
+        self, server: MethodServer, message: ReceivedMessage, call: ActorCall, state: StoredState
+    ) -> bytes | None:
+        call.instance = self._codec.decode(await self._load(call, state))
+        return await server.run(message, call)
+
+    async def _load(self, call: ActorCall, state: StoredState) -> bytes:
+        try:
+            return await state.load()
+        except MinorityPartition as error:
+            raise self._not_applied(call, error) from None
+
+    async def _in_turn(
+        self, message: AgentMessage, call: ActorCall, work: Callable[[Any], Coroutine[Any, Any, bytes | None]]
+    ) -> bytes | None:
+        """Run ``work`` in the key's turn. Its exceptions bypass the runner, since they are those of a function."""
+        failures: list[Exception] = []
+
+        async def handle(state: Any) -> bytes | None:
+            try:
+                return await work(state)
+            except Exception as error:  # noqa: BLE001  # It is raised below.
+                failures.append(error)
+                return None
+
+        try:
+            answer = await self._runner.answer_with(message, call.key.encode(), handle)
+        except MinorityPartition as error:
+            raise self._maybe_applied(call, error) from None
+        if failures:
+            raise failures.pop()
+        if answer == NOT_HERE:
+            raise _NotOwner
+        return answer[1:] or None
+
+    async def _update(
+        self, server: MethodServer, message: ReceivedMessage, call: ActorCall, state: StoredState
+    ) -> bytes | None:
+        """Run a method with its middleware, serialize its result, and only then store its changes."""
+        stored = await self._load(call, state)
+        draft = Draft(self._codec, stored)
+        call.instance = draft.instance
+        reply = await server.run(message, call)
+        # A method that blocks the loop is late without having been cancelled, and one may also catch its cancellation.
+        if message.is_cancelled:
+            raise _for_caller(RequestTimeout, f"{AgentKey(self.name, call.key)} did not answer in time")
+        data = b"" if call.deletes_state else draft.encode()
+        if data != stored:
+            self._check_size(call, len(data))
+            # The turn lasts until the write has ended, even if the caller gives up meanwhile.
+            error = await finished(self._save(call, state, data))
+            if error is not None:
+                raise error
+        return reply
+
+    async def _save(self, call: ActorCall, state: StoredState, data: bytes) -> Exception | None:
+        """Returns the error instead of raising it, because nobody would retrieve it after a cancellation."""
+        try:
+            await state.save(self._router.store, data)
+        except LockLost:
+            return self._not_applied(call, MinorityPartition("its node lost the key while the method was running"))
+        except (Refused, RuntimeError) as error:
+            return error
+        except NetworkError as error:
+            return self._maybe_applied(call, error)
+        return None
+
+    def _check_size(self, call: ActorCall, size: int) -> None:
+        if size < LARGE_STATE_BYTES:
+            return
+        reason = (
+            f"the state of {AgentKey(self.name, call.key)} needs {size:,} bytes, and the limit is {VALUE_BYTES:,}: "
+            "remove old entries, or split the data over several keys"
+        )
+        self._runtime.incidents.report(IncidentKind.ACTOR_STATE_LARGE, source=self.name, reason=reason)
+        if size > VALUE_BYTES:
+            raise MessageTooLarge(reason)
+
+    # -- errors --------------------------------------------------------------------------------------------------------
+
+    def _not_applied(self, call: ActorCall, cause: NetworkError) -> ExpectedError:
+        return _for_caller(type(cause), f"{AgentKey(self.name, call.key)} is unavailable and unchanged: {cause}")
+
+    def _maybe_applied(self, call: ActorCall, cause: NetworkError) -> ExpectedError:
+        doubt = f"the call to {AgentKey(self.name, call.key)} may or may not have taken effect: "
+        return _for_caller(PeerLost, doubt + str(cause).removeprefix(doubt))
+
+    def _relayed(self, call: ActorCall, failure: HandlerFailed) -> Exception:
+        """The exception that gives the caller the same failure as the owner has sent."""
+        if failure.error_type == NOT_OWNER:
+            return _NotOwner()
+        if failure.is_expected:
+            return ExpectedError(failure.error_type, failure.error_text, failure.details)
+        if failure.error_type == CANCELLED:
+            return self._maybe_applied(call, failure)
+        kind: type[Exception] = type(failure.error_type, (HandledElsewhere,), {})
+        return kind(failure.error_text)
+
+
+def _for_caller(kind: type[NetworkError], text: str) -> ExpectedError:
+    """A reply that the caller raises as an error of this class, and not as ``HandlerFailed``."""
+    return ExpectedError(f"zmesh.{kind.__name__}", text)

@@ -1,0 +1,172 @@
+"""The state of an actor: its encoding, and its entry in the Raft store.
+
+A node caches only the stored bytes, and decodes a new instance for each call. A failed call therefore needs no
+rollback, and neither a read-only method nor the thread of a cancelled call can change what other calls see.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cached_property
+from typing import Any
+
+from msgspec import DecodeError, Raw, msgpack
+
+from zmesh.errors import UsageError
+from zmesh.functions.encoding import UNREADABLE, Mismatch, reader_of
+from zmesh.functions.values.graph import Record
+from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Put, Relation
+from zmesh.state.strong.store import TIMEOUT_S, StrongStore, StrongValue, change
+
+Fields = dict[Any, Raw]
+
+
+class StateCodec:
+    """Converts between the instances of an actor class and stored bytes. Empty bytes stand for no stored state."""
+
+    def __init__(self, cls: type) -> None:
+        """Raises ``UsageError`` for a class whose instances cannot be created or stored."""
+        self._cls = cls
+        self._name = cls.__name__
+        remedy = "an actor must be a dataclass, a msgspec.Struct or a pydantic model with serializable fields"
+        try:
+            self._reader = reader_of(cls)
+        except Mismatch as error:
+            raise UsageError(f"the state of {self._name} cannot be stored ({error}): {remedy}") from None
+        record = self._reader.type.core
+        if not isinstance(record, Record) or record.is_array or record.is_root:
+            raise UsageError(f"the state of {self._name} has no named fields: {remedy}")
+        self.fields = {field.name for field in record.fields}
+        for field in record.fields:
+            if field.is_required:
+                hint = ". A method gets its key from context.actor_key" if field.name == "key" else ""
+                raise UsageError(f"{self._name}.{field.name} needs a default, with which a new actor starts{hint}")
+
+    def decode(self, data: bytes) -> Any:
+        """Raises ``TypeError``."""
+        if not data:
+            return self._cls()
+        try:
+            return self._reader.quickly(data)
+        except UNREADABLE:
+            pass
+        try:
+            return self._reader.read(data)
+        except Mismatch as error:
+            raise TypeError(f"the state of {self._name} does not match the types of its fields: {error}") from None
+
+    def encode(self, instance: object) -> bytes:
+        """Raises ``TypeError``."""
+        try:
+            return self._reader.writer.write(instance)
+        except Mismatch as error:
+            raise TypeError(f"the state of {self._name} cannot be serialized: {error}") from None
+
+
+class Draft:
+    """The instance that one call may change.
+
+    The stored state may have fields that only a newer version of the code knows. As in Protocol Buffers, those stay
+    with their object, at any depth, and are written back with it.
+    """
+
+    def __init__(self, codec: StateCodec, stored: bytes) -> None:
+        self._codec = codec
+        self._stored = stored
+        self.instance = codec.decode(stored)
+        self._attributes = codec.fields.union(getattr(self.instance, "__dict__", ()))
+        # Each entry refers to its object, so that no other object gets the same id.
+        self._unknown: dict[int, tuple[object, Fields]] = {}
+        if stored and codec.encode(self.instance) != stored:
+            _visit_records(self.instance, Raw(stored), self._remember_unknown)
+
+    def encode(self) -> bytes:
+        """The state to store. Raises ``TypeError`` if a change would be lost, or the next call could not read it."""
+        cls = type(self.instance)
+        for name in getattr(self.instance, "__dict__", ()):
+            if name not in self._attributes and not isinstance(getattr(cls, name, None), cached_property):
+                raise TypeError(
+                    f"{cls.__name__}.{name} is not a field, so its value would be lost after this call: declare it in "
+                    "the class, with a type and a default"
+                )
+        data = self._codec.encode(self.instance)
+        if self._unknown:
+            data = bytes(_visit_records(self.instance, Raw(data), self._restore_unknown))
+        if data == (self._stored or self._codec.encode(cls())):
+            return self._stored
+        self._codec.decode(data)
+        return data
+
+    def _remember_unknown(self, value: object, record: Record, fields: Fields) -> None:
+        unknown = {key: raw for key, raw in fields.items() if key not in record.keys}
+        if unknown and not record.keeps_unknown:
+            self._unknown[id(value)] = value, unknown
+
+    def _restore_unknown(self, value: object, _record: Record, fields: Fields) -> None:
+        if id(value) in self._unknown:
+            fields.update(self._unknown[id(value)][1])
+
+
+def _visit_records(value: Any, encoded: Raw, visit: Callable[[object, Record, Fields], None]) -> Raw:
+    """Call ``visit`` for each instance within a value, with its encoded fields. Returns the encoding with its edits."""
+    if isinstance(value, str | bytes | int | float | set | frozenset | None):
+        return encoded
+    # A value whose encoding has another structure, such as an array or a date, is left as it is.
+    with suppress(DecodeError, Mismatch, ValueError, TypeError):
+        parts = msgpack.decode(encoded, type=Fields | list[Raw])
+        if isinstance(parts, list):
+            parts = [_visit_records(item, raw, visit) for item, raw in zip(value, parts, strict=True)]
+        elif isinstance(value, dict):
+            for key, item in zip(list(parts), value.values(), strict=True):
+                parts[key] = _visit_records(value.get(key, item), parts[key], visit)
+        elif isinstance(record := reader_of(type(value)).type.core, Record) and not record.is_root:
+            for field in record.fields:
+                if field.key in parts:
+                    parts[field.key] = _visit_records(getattr(value, field.name), parts[field.key], visit)
+            visit(value, record, parts)
+        return Raw(msgpack.encode(parts))
+    return encoded
+
+
+class StoredState:
+    """The keyed agent behind an actor: the owner's cache of one strong key."""
+
+    def __init__(self, _key: str, value: StrongValue) -> None:
+        self._value = value
+        self._revision = 0
+        self._loading = asyncio.Lock()
+        self.cached: bytes | None = None
+
+    def handle(self, _message: object) -> None:
+        raise UsageError(f"{self._value.key} is a typed actor: call its methods with remote(), not with keyed()")
+
+    async def load(self) -> bytes:
+        """Raises ``MinorityPartition``, ``Refused``."""
+        async with self._loading:
+            if self.cached is None:
+                item = await self._value.item()
+                self._revision = 0 if item is None else item.mod_revision
+                self.cached = b"" if item is None else item.value
+            return self.cached
+
+    async def save(self, store: StrongStore, data: bytes) -> None:
+        """Replace the loaded state, or delete it if ``data`` is empty. Raises ``LockLost``, ``MinorityPartition``.
+
+        The fence rejects the write of a former owner. The revision rejects a late write of this owner, which has timed
+        out earlier, and protects a change that somebody has made directly in the store.
+        """
+        key = self._value.key
+        is_current = Compare(key, CompareTarget.MOD_REVISION, Relation.EQUAL, self._revision)
+        operation = Put(key, data) if data else Delete(key)
+        try:
+            done = await change(store, (is_current,), (operation,), TIMEOUT_S, self._value.fence)
+        except BaseException:
+            self.cached = None
+            raise
+        if not done.succeeded:
+            self.cached = None
+            raise RuntimeError(f"the strong key {key!r} has changed in the store, so nothing was stored: call again")
+        self._revision = done.revision if data else 0
+        self.cached = data
