@@ -2,6 +2,7 @@
 
 - ``cost/...``: the processor time of both ends of a call, as a multiple of a request of bytes by id. Each kind of call
   runs in short bursts, and each burst follows one of bytes. A run's ratio is the median of these pairs.
+- ``actor/...``: the same for a read-only call of an actor, as a multiple of a function call. One node serves both.
 - ``map/24``: the time of ``map`` over a fast and a slow worker, as a multiple of the best possible.
 - ``async-def/...`` and ``plain-def/...``: calls a second of the same function in zmesh, FastAPI, NATS and gRPC, one at
   a time and 100 at a time. They are fetched into ``build/rivals``; ``--rival none`` measures zmesh alone.

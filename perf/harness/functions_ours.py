@@ -57,6 +57,8 @@ BY_ID, BY_NAME_TO_FOUR, WITH_ARRAY = "async def by id", "async def by name to 4 
 BY_NAME, WITH_CLASS, PLAINLY = "async def by name to 1 agent", "a dataclass each way, by name", "plain def by name"
 BLOCKING, MAP, BLOCKING_MAP = "connect(), async def by name", "map, async def by name", "connect(), map"
 BYTES, TO_BYTES = "bytes by id", "tobytes() by id"
+ACTOR_CASES = ("actor/1", "actor/500")
+READ_ONLY = "read-only method of an actor"
 
 
 class Cost(NamedTuple):
@@ -71,6 +73,8 @@ COSTS = {
     ONE: Cost(1, 300, (BYTES, BY_ID, BY_NAME, WITH_CLASS, PLAINLY, BLOCKING)),
     MANY: Cost(500, 5000, (BYTES, BY_ID, BY_NAME, BY_NAME_TO_FOUR, WITH_CLASS, PLAINLY, MAP, BLOCKING_MAP)),
     LARGE: Cost(1, 40, (TO_BYTES, WITH_ARRAY)),
+    ACTOR_CASES[0]: Cost(1, 300, (BY_NAME, READ_ONLY)),
+    ACTOR_CASES[1]: Cost(500, 5000, (BY_NAME, READ_ONLY)),
 }
 
 
@@ -96,8 +100,23 @@ async def size(pixels: NDArray[np.uint8]) -> int:
     return pixels.size
 
 
+@zmesh.actor
+@dataclass
+class Note:
+    text: str = ""
+
+    @zmesh.function
+    async def write(self, text: str) -> None:
+        self.text = text
+
+    @zmesh.function(read_only=True)
+    async def read(self, text: str, max_chars: int = 50) -> str:
+        """The arguments and the result are those of ``echo``."""
+        return self.text
+
+
 @side
-async def serve_costs(network: zmesh.AgentNetwork, channel: Channel, _job: Job) -> None:
+async def serve_costs(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Functions and handlers that answer at once, and an agent that tells the processor time of this side."""
 
     async def echo_bytes(message: zmesh.AgentMessage) -> bytes:
@@ -114,6 +133,9 @@ async def serve_costs(network: zmesh.AgentNetwork, channel: Channel, _job: Job) 
     await network.serve(echo_query)
     for _ in range(AGENTS):
         await network.serve(echo, name="several")
+    if job.pattern in ACTOR_CASES:
+        await network.serve(Note)
+        await network.remote(Note.write, key="note")(TEXT)
     await network.register_agent(METER, handler=lambda _message: b"%d" % time.process_time_ns())
     announce(network, channel)
     await channel.until_ended()
@@ -139,6 +161,7 @@ def _bursts(network: zmesh.AgentNetwork, agent: zmesh.Agent, mesh: zmesh.Blockin
     several = network.remote(echo, to=zmesh.Capability("several", zmesh.Choice.LEAST_OUTSTANDING))  # the default
     plain, with_class = network.remote(echo_plainly), network.remote(echo_query)
     with_array, blocking = network.remote(size, to=ARRAY), mesh.remote(echo)
+    read = network.remote(Note.read, key="note")
 
     def call_blocking() -> None:
         for _ in range(job.count):
@@ -164,6 +187,7 @@ def _bursts(network: zmesh.AgentNetwork, agent: zmesh.Agent, mesh: zmesh.Blockin
         BY_NAME_TO_FOUR: _in_tasks(lambda: several(TEXT, max_chars=MAX_CHARS)),
         WITH_CLASS: _in_tasks(lambda: with_class(query)),
         PLAINLY: _in_tasks(lambda: plain(TEXT, max_chars=MAX_CHARS)),
+        READ_ONLY: _in_tasks(lambda: read(TEXT, max_chars=MAX_CHARS)),
         MAP: map_all,
         BLOCKING: lambda _job: asyncio.to_thread(call_blocking),
         BLOCKING_MAP: lambda _job: asyncio.to_thread(map_blocking),
@@ -187,11 +211,12 @@ async def call_costs(network: zmesh.AgentNetwork, channel: Channel, job: Job) ->
     with zmesh.connect(config_of(job, "blocking")) as mesh:
         bursts = _bursts(network, agent, mesh, job)
         kinds = COSTS[job.pattern].kinds
+        ratio = "times_a_function" if job.pattern in ACTOR_CASES else "times_by_id"
         for kind in kinds:
             pairs = [(await cost_us(bursts[kinds[0]]), await cost_us(bursts[kind])) for _ in range(1 + BURSTS)][1:]
             channel.tell(
                 cpu_us_per_request=statistics.median(own for _, own in pairs),
-                times_by_id=statistics.median(own / base for base, own in pairs),
+                **{ratio: statistics.median(own / base for base, own in pairs)},
             )
 
 

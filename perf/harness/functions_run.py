@@ -11,7 +11,7 @@ from functools import partial
 from tempfile import TemporaryDirectory
 
 from harness.compare_run import NO_RIVAL, install, made_identity, serving, versions
-from harness.functions_ours import BY_ID, BY_NAME_TO_FOUR, COSTS, LARGE, MANY, ONE, WITH_ARRAY
+from harness.functions_ours import ACTOR_CASES, READ_ONLY, BY_ID, BY_NAME_TO_FOUR, COSTS, LARGE, MANY, ONE, WITH_ARRAY
 from harness.functions_rivals import ASYNC, IN_FLIGHT, PLAIN
 from harness.rivals import RivalMissing
 from harness.runner import OURS, RUN_S, TLS, UNIX, Contender, Goal, Job, Process, Results, benchmark_parser, loop_names
@@ -27,6 +27,7 @@ GOALS = [
     Goal(MANY, "times_by_id", "", at_most=1.5, ours=BY_ID),
     Goal(MANY, "times_by_id", "", at_most=2.5, ours=BY_NAME_TO_FOUR),
     Goal(LARGE, "times_by_id", "", at_most=1.3, ours=WITH_ARRAY),
+    *(Goal(case, "times_a_function", "", at_most=1.5, ours=READ_ONLY) for case in ACTOR_CASES),
     Goal(MAP, "times_the_best", "", at_most=1.2),
     *(Goal(case, "requests_per_second", rival, at_least=1) for case in RATES for rival in FORMS),
 ]

@@ -435,6 +435,7 @@ UNITS = {
     "cpu_us_sender": "us",
     "cpu_us_receiver": "us",
     "times_by_id": "x",
+    "times_a_function": "x",
     "times_the_other": "x",
     "idle_cpu_ratio": "x",
     "times_the_best": "x",

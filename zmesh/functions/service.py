@@ -59,6 +59,20 @@ def _origin_of(function: Any) -> _Origin:
     return _Origin(getattr(named, "__module__", ""), named.__qualname__)
 
 
+def _options_for_serving(function: Any) -> FunctionOptions:
+    """Raises ``UsageError`` for anything that cannot be served as a function."""
+    if not callable(function) or isinstance(function, type):
+        raise UsageError(f"serve() takes a function or a bound method, not {function!r:.100}")
+    options = function_options_of(function) or FunctionOptions()
+    if options.actor:
+        raise UsageError(f"{options.name} is a method of an actor: serve its class, which must have @zmesh.actor")
+    if options.read_only:
+        raise UsageError(f"{_origin_of(function)} has read_only=True, which needs a class with @zmesh.actor")
+    if is_unbound(function):
+        raise UsageError(f"{function.__qualname__} needs an instance: write serve(instance.{function.__name__})")
+    return options
+
+
 class FunctionService:
     """The functions that one network serves, and the agent from which it calls those of the mesh.
 
@@ -121,15 +135,7 @@ class FunctionService:
     ) -> Agent:
         """See ``AgentNetwork.serve``."""
         node = self.node()
-        if not callable(function) or isinstance(function, type):
-            raise UsageError(f"serve() takes a function or a bound method, not {function!r:.100}")
-        options = function_options_of(function) or FunctionOptions()
-        if options.actor:
-            raise UsageError(f"{options.name} is a method of an actor: serve its class, which must have @zmesh.actor")
-        if options.read_only:
-            raise UsageError(f"{_origin_of(function)} has read_only=True, which needs a class with @zmesh.actor")
-        if is_unbound(function):
-            raise UsageError(f"{function.__qualname__} needs an instance: write serve(instance.{function.__name__})")
+        options = _options_for_serving(function)
         options = options._replace(
             name=options.name if name is None else name,
             concurrency=options.concurrency if concurrency is None else concurrency,
