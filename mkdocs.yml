@@ -140,6 +140,7 @@ nav:
       - Behaviour and limits:
           - Functions: reference/functions.md
           - Types: reference/types.md
+          - Actors: reference/actors.md
           - Jobs: reference/jobs.md
           - Schedules and limits: reference/scheduling.md
           - Listing jobs, and bulk changes: reference/job-queries.md
