@@ -127,6 +127,8 @@ def served_names(agents: Sequence[Agent]) -> list[str]:
 
 
 def _label(agent: Agent) -> str:
+    if "keyed" in agent.metadata:
+        return f"{agent.metadata['keyed']} (actor)"
     is_subscriber = agent.metadata.keys() == {"name", "topic"}
     return "{name} (on {topic})".format_map(agent.metadata) if is_subscriber else f"agent {agent.agent_id}"
 

@@ -157,6 +157,9 @@ class PeerError(NetworkError):
 class PeerLost(PeerError):
     """The node was lost before it acknowledged or answered. It may have acted on the message."""
 
+    may_repeat: bool = True
+    """Whether a job waits and repeats the call. It is False if the call may have changed the state of an actor."""
+
 
 class RequestTimeout(PeerError):
     """No answer came before the request's deadline. The handler may have run."""

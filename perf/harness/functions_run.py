@@ -11,7 +11,7 @@ from functools import partial
 from tempfile import TemporaryDirectory
 
 from harness.compare_run import NO_RIVAL, install, made_identity, serving, versions
-from harness.functions_ours import ACTOR_CASES, READ_ONLY, BY_ID, BY_NAME_TO_FOUR, COSTS, LARGE, MANY, ONE, WITH_ARRAY
+from harness.functions_ours import ACTOR_CASES, BY_ID, BY_NAME_TO_FOUR, COSTS, LARGE, MANY, ONE, READ_ONLY, WITH_ARRAY
 from harness.functions_rivals import ASYNC, IN_FLIGHT, PLAIN
 from harness.rivals import RivalMissing
 from harness.runner import OURS, RUN_S, TLS, UNIX, Contender, Goal, Job, Process, Results, benchmark_parser, loop_names

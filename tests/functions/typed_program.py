@@ -1,6 +1,7 @@
 """For type checkers, not to be run. mypy fails if a line with a waiver has no error."""
 
 from collections.abc import AsyncIterator, Generator, Iterator
+from dataclasses import dataclass
 from typing import Any, assert_type
 
 import zmesh
@@ -103,3 +104,46 @@ async def with_jobs(network: zmesh.AgentNetwork, mesh: zmesh.BlockingClient, con
     assert_type(await context.step(network.remote(plan), "a"), int)
     assert_type(await context.input("Which?", bool), bool)
     await network.remote(summarize).spawn("a", max_words="3")  # type: ignore[arg-type]  # a text
+
+
+@zmesh.actor
+@dataclass
+class Chat:
+    lines: int = 0
+
+    @zmesh.function
+    async def say(self, context: zmesh.Context, text: str) -> AsyncIterator[str]:
+        yield text
+
+    @zmesh.function
+    def replay(self) -> Iterator[bytes]:
+        yield b""
+
+    @zmesh.function(read_only=True)
+    def count(self) -> int:
+        return self.lines
+
+    @zmesh.function
+    async def note(self, value: Any, times: int) -> float:
+        return 0.0
+
+    @zmesh.function
+    async def name(self, context: zmesh.Context) -> str:
+        return context.actor_key
+
+
+async def with_actors(network: zmesh.AgentNetwork, client: zmesh.AsyncClient, mesh: zmesh.BlockingClient) -> None:
+    await network.serve(Chat)
+    assert_type(await anext(network.remote(Chat.say, key="k")("a")), str)
+    assert_type(await anext(network.remote(Chat.replay, key="k")()), bytes)
+    assert_type(await client.remote(Chat.count, key="k", timeout_s=1)(), int)
+    assert_type(await client.remote(Chat.note, key="k")("a", 2), float)
+    assert_type(await client.remote(Chat.name, key="k")(), str)
+    assert_type(next(mesh.remote(Chat.say, key="k")(text="a")), str)
+    assert_type(next(mesh.remote(Chat.replay, key="k")()), bytes)
+    assert_type(mesh.remote(Chat.count, key="k")(), int)
+    assert_type(mesh.remote(Chat.note, key="k")("a", 2), float)
+    assert_type(mesh.remote(Chat.name, key="k")(), str)
+    mesh.remote("Chat.count", key="k")()
+    mesh.remote(Chat.say, key="k")(1)  # type: ignore[arg-type]  # a number
+    mesh.remote(Chat.count)()  # type: ignore[call-arg]  # no key

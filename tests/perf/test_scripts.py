@@ -170,7 +170,10 @@ def test_cliffs_measures_the_last_release_too(rows_of: Any, tmp_path: Path) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("case", "metric"), [("cost/1", "times_by_id"), ("actor/1", "times_a_function"), ("plain-def/1", "requests_per_second")])
+@pytest.mark.parametrize(
+    ("case", "metric"),
+    [("cost/1", "times_by_id"), ("actor/1", "times_a_function"), ("plain-def/1", "requests_per_second")],
+)
 def test_typed_functions(rows_of: Any, case: str, metric: str) -> None:
     rows = rows_of("functions.py", "--case", case, "--rival", "none", "--scale", 0.001, "--loop", "asyncio")
     assert min(row["value"] for row in rows if row["metric"] == metric) > 0

@@ -51,8 +51,8 @@ class AsyncClient(RemoteFactory, Messenger):
         self._dispatcher = Dispatcher(checked_config(config, "AsyncClient"))
         self._topics: AsyncClientTopics | None = None
 
-    def _remote_for(self, function: Callable[..., Any] | str, options: CallOptions) -> BaseRemote:
-        return remote_for(AttachedCalls(self._dispatcher, Callee.of(function), options))
+    def _remote_for(self, callee: Callee, options: CallOptions) -> BaseRemote:
+        return remote_for(AttachedCalls(self._dispatcher, callee, options))
 
     async def functions(self, name: str | None = None) -> list[FunctionInfo]:
         """List the functions of the mesh, or only the one with ``name``. Raises ``UnknownFunction`` without a node."""

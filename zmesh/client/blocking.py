@@ -26,7 +26,7 @@ from zmesh.errors import NotJoined, UsageError
 from zmesh.functions.callee import CallOptions, OnProgress
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.node.clients.messages import Op, Request, decode
-from zmesh.node.context import Context, TakesAnything
+from zmesh.node.context import Context, MethodTakesAnything, TakesAnything
 
 if TYPE_CHECKING:  # an attached client imports no node
     from zmesh.client.areas.agents import AttachedMessages, BlockingRegistry
@@ -83,7 +83,70 @@ class BlockingClient:
         self._handles: WeakSet[NodeHandle] = WeakSet()  # with earlier nodes, which finish their calls
 
     @overload
-    def remote(self, function: str, /, **options: Unpack[CallOptions]) -> BlockingNamedRemote: ...
+    def remote(
+        self, function: str, /, *, key: str | None = None, **options: Unpack[CallOptions]
+    ) -> BlockingNamedRemote: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self,
+        function: MethodTakesAnything[P, AsyncIterator[R] | Iterator[R]],
+        /,
+        *,
+        key: str,
+        **options: Unpack[CallOptions],
+    ) -> BlockingRemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self, function: MethodTakesAnything[P, Coroutine[Any, Any, R]], /, *, key: str, **options: Unpack[CallOptions]
+    ) -> BlockingRemote[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: MethodTakesAnything[P, R], /, *, key: str, **options: Unpack[CallOptions]
+    ) -> BlockingRemote[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self,
+        function: Callable[Concatenate[Any, Context, P], AsyncIterator[R] | Iterator[R]],
+        /,
+        *,
+        key: str,
+        **options: Unpack[CallOptions],
+    ) -> BlockingRemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self,
+        function: Callable[Concatenate[Any, Context, P], Coroutine[Any, Any, R]],
+        /,
+        *,
+        key: str,
+        **options: Unpack[CallOptions],
+    ) -> BlockingRemote[P, R]: ...
+    @overload
+    def remote(
+        self, function: Callable[Concatenate[Any, Context, P], R], /, *, key: str, **options: Unpack[CallOptions]
+    ) -> BlockingRemote[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self,
+        function: Callable[Concatenate[Any, P], AsyncIterator[R] | Iterator[R]],
+        /,
+        *,
+        key: str,
+        **options: Unpack[CallOptions],
+    ) -> BlockingRemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self,
+        function: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]],
+        /,
+        *,
+        key: str,
+        **options: Unpack[CallOptions],
+    ) -> BlockingRemote[P, R]: ...
+    @overload
+    def remote(
+        self, function: Callable[Concatenate[Any, P], R], /, *, key: str, **options: Unpack[CallOptions]
+    ) -> BlockingRemote[P, R]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
@@ -131,8 +194,12 @@ class BlockingClient:
     ) -> BlockingRemote[P, R]: ...
     @overload
     def remote(self, function: Callable[P, R], /, **options: Unpack[CallOptions]) -> BlockingRemote[P, R]: ...
-    def remote(self, function: Callable[..., Any] | str, /, **options: Unpack[CallOptions]) -> object:
+    def remote(
+        self, function: Callable[..., Any] | str, /, *, key: str | None = None, **options: Unpack[CallOptions]
+    ) -> object:
         """A function of the mesh, to call like the function itself: ``mesh.remote(summarize)(text)``.
+
+        For a method of an actor, ``key`` selects the instance: ``remote(Chat.say, key="alice")``.
 
         With a name in place of ``function``, results are plain values. ``CallOptions`` lists the options. Nothing is
         sent before the first call, so a remote can be created at the top of a module.
@@ -140,7 +207,7 @@ class BlockingClient:
         ``on_progress`` is called in the thread that waits for the call. Raises ``UsageError``.
         """
         try:
-            return blocking_remote_for(self, function, options)
+            return blocking_remote_for(self, function, options, key)
         except UsageError as error:
             shorten(error)
             raise

@@ -145,7 +145,7 @@ class BaseBlockingRemote:
         shorten(error, *self._stub.callee.marks.raises)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return blocking_remote_for, (self._client, self._target, self._options)
+        return blocking_remote_for, (self._client, self._target, self._options, self._stub.callee.key)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
@@ -369,10 +369,10 @@ class BlockingNamedRemote(BlockingRemote[..., Any]):
 
 
 def blocking_remote_for(
-    client: SessionSource, target: Callable[..., Any] | str, options: CallOptions
+    client: SessionSource, target: Callable[..., Any] | str, options: CallOptions, key: str | None = None
 ) -> BaseBlockingRemote:
     """See ``BlockingClient.remote``."""
-    stub = Stub(Callee.of(target), options)
+    stub = Stub(Callee.of(target, key), options)
     if stub.callee.signature is None:
         return BlockingNamedRemote(client, target, options, stub)
     if stub.callee.is_stream:

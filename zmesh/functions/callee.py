@@ -81,17 +81,22 @@ class Callee(NamedTuple):
     marks: FunctionOptions = FunctionOptions()  # the options of its decorator
     is_stream: bool = False
     read: Callable[[bytes], Any] = read_untyped  # decodes a result, or an item
+    key: str | None = None  # Each call of an actor's method gets this as its argument ``key``.
 
     @classmethod
-    def of(cls, target: Callable[..., Any] | str) -> Callee:
+    def of(cls, target: Callable[..., Any] | str, key: str | None = None) -> Callee:
         """Raises ``UsageError``."""
+        if not isinstance(key, str | None):
+            raise UsageError(f"key={key!r:.100} must be a string")
         if isinstance(target, str) and target:
-            return cls(str(target))
+            return cls(str(target), key=key)
         if not callable(target) or isinstance(target, type):
             raise UsageError(f"remote() takes a function or its name, not {target!r:.100}")
         marks = function_options_of(target) or FunctionOptions()
         signature = _signature_of(target, marks.name)
-        return cls(signature.name, signature, marks, signature.is_stream, signature.read_result)
+        if key is not None and not marks.actor:
+            raise UsageError(f"{signature.name} is not a method of an actor, so remote() takes no key= for it")
+        return cls(signature.name, signature, marks, signature.is_stream, signature.read_result, key)
 
     def may_need_class_names(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         """Whether only the function's description can tell if the classes of these arguments must be named."""
@@ -102,6 +107,10 @@ class Callee(NamedTuple):
     ) -> bytes:
         """Encode arguments. ``names`` and ``info`` describe a function that is known by its name alone."""
         try:
+            if self.key is not None:
+                if "key" in kwargs:
+                    raise InvalidArguments(f"{self.name}: argument `key`: given twice, to remote() and in the call")
+                kwargs = {**kwargs, "key": self.key}
             if self.signature is not None:
                 return self.signature.pack_arguments(args, kwargs)
             named = dict(zip(names, args, strict=False), **kwargs)

@@ -26,7 +26,7 @@ from zmesh.registry.registry import Registry
 
 logger = logging.getLogger("zmesh.functions")
 # In the metadata of an actor's method. The value is "read" if the method is read-only, and "write" otherwise.
-ACTOR_KEY: Final = "actor"
+ACTOR_KEY: Final = "function.actor"
 DESCRIBE: Final = b"?"
 AS_JSON: Final = b"??"  # before the arguments of a job in MessagePack
 DESCRIPTION_HASH_KEY: Final = "function"  # in an agent's metadata: the hash of its description

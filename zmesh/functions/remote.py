@@ -82,6 +82,7 @@ class BaseRemote(RemoteFunction):
         self._backend = backend
         self._callee = backend.callee
         self._signature = backend.callee.signature
+        self._key = backend.callee.key
 
     async def _pack(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, waits_in_job: bool = True) -> bytes:
         backend = self._backend

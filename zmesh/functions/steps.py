@@ -32,6 +32,7 @@ class RemoteFunction:
 
     name: str
     _signature: Signature | None
+    _key: str | None = None  # The key of the actor, if the function is a method of one.
 
 
 class Parameters(NamedTuple):
@@ -110,7 +111,7 @@ class Step:
         self._with_copies: ContentsCheckpoint | None = None
         if isinstance(work, RemoteFunction):
             self.name = work.name
-            self.label = f"remote({work.name})"
+            self.label = f"remote({work.name})" if work._key is None else f"remote({work.name}, key={work._key!a})"
             self.is_plain = False
             self._reader = reader_of(Any) if work._signature is None else work._signature.result
             self._parameters = _parameters_of_remote(work._signature)

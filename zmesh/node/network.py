@@ -259,8 +259,8 @@ class AgentNetwork(RemoteFactory, Messenger):
         self._node_on_loop.policy.warn_of(agent.capabilities)
         return agent
 
-    def _remote_for(self, function: Callable[..., Any] | str, options: CallOptions) -> BaseRemote:
-        return remote_for(LocalCalls(self._functions, Callee.of(function), options))
+    def _remote_for(self, callee: Callee, options: CallOptions) -> BaseRemote:
+        return remote_for(LocalCalls(self._functions, callee, options))
 
     async def functions(self, name: str | None = None) -> list[FunctionInfo]:
         """The functions of the mesh, sorted by name; with ``name``, only that one. Raises ``NotJoined``.

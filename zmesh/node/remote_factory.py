@@ -6,9 +6,9 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack, overload
 
-from zmesh.functions.callee import CallOptions
+from zmesh.functions.callee import Callee, CallOptions
 from zmesh.functions.remote import BaseRemote, NamedRemote, Remote, RemoteStream
-from zmesh.node.context import Context, TakesAnything
+from zmesh.node.context import Context, MethodTakesAnything, TakesAnything
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -20,7 +20,68 @@ class RemoteFactory(ABC):
     # The exact result types keep mypy from taking a signature with Any in it, such as an array's, for ambiguous.
     # A first parameter that accepts anything would pass for a Context, so it comes first.
     @overload
-    def remote(self, function: str, /, **options: Unpack[CallOptions]) -> NamedRemote: ...
+    def remote(self, function: str, /, *, key: str | None = None, **options: Unpack[CallOptions]) -> NamedRemote: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self,
+        function: MethodTakesAnything[P, AsyncIterator[R] | Iterator[R]],
+        /,
+        *,
+        key: str,
+        **options: Unpack[CallOptions],
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self, function: MethodTakesAnything[P, Coroutine[Any, Any, R]], /, *, key: str, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: MethodTakesAnything[P, R], /, *, key: str, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self,
+        function: Callable[Concatenate[Any, Context, P], AsyncIterator[R] | Iterator[R]],
+        /,
+        *,
+        key: str,
+        **options: Unpack[CallOptions],
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self,
+        function: Callable[Concatenate[Any, Context, P], Coroutine[Any, Any, R]],
+        /,
+        *,
+        key: str,
+        **options: Unpack[CallOptions],
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(
+        self, function: Callable[Concatenate[Any, Context, P], R], /, *, key: str, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self,
+        function: Callable[Concatenate[Any, P], AsyncIterator[R] | Iterator[R]],
+        /,
+        *,
+        key: str,
+        **options: Unpack[CallOptions],
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(
+        self,
+        function: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]],
+        /,
+        *,
+        key: str,
+        **options: Unpack[CallOptions],
+    ) -> Remote[P, R]: ...
+    @overload
+    def remote(
+        self, function: Callable[Concatenate[Any, P], R], /, *, key: str, **options: Unpack[CallOptions]
+    ) -> Remote[P, R]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
@@ -68,15 +129,19 @@ class RemoteFactory(ABC):
     ) -> Remote[P, R]: ...
     @overload
     def remote(self, function: Callable[P, R], /, **options: Unpack[CallOptions]) -> Remote[P, R]: ...
-    def remote(self, function: Callable[..., Any] | str, /, **options: Unpack[CallOptions]) -> object:
+    def remote(
+        self, function: Callable[..., Any] | str, /, *, key: str | None = None, **options: Unpack[CallOptions]
+    ) -> object:
         """A function of the mesh, to call like the function itself: ``await network.remote(summarize)(text)``.
+
+        For a method of an actor, ``key`` selects the instance: ``remote(Chat.say, key="alice")``.
 
         Only the signature of ``function`` is used, so you can pass a stub. With a name, results are plain values.
         ``CallOptions`` lists the options. Nothing is sent before the first call, so a remote can be created at the top
         of a module, before joining. Raises ``UsageError``.
         """
-        return self._remote_for(function, options)
+        return self._remote_for(Callee.of(function, key), options)
 
     @abstractmethod
-    def _remote_for(self, function: Callable[..., Any] | str, options: CallOptions) -> BaseRemote:
+    def _remote_for(self, callee: Callee, options: CallOptions) -> BaseRemote:
         """The remote of ``remote``. Raises ``UsageError``."""

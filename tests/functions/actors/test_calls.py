@@ -93,10 +93,9 @@ async def key_on(caller, node_id):
     """Wait until the keys are spread over two hosts, and return one that this host owns."""
     while True:
         owners = {(await caller.remote(Log.where, key=key)())[0]: key for key in "abcdefgh"}
-        if len(owners) == 2:
-            await asyncio.sleep(1)
-            if (await caller.remote(Log.where, key=owners[node_id])())[0] == node_id:
-                return owners[node_id]
+        await asyncio.sleep(0.5)
+        if len(owners) == 2 and (await caller.remote(Log.where, key=owners[node_id])())[0] == node_id:
+            return owners[node_id]
 
 
 async def two_hosts(mesh, route="direct", **options):

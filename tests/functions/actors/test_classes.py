@@ -87,7 +87,7 @@ def class_with(method, **attributes):
         (lambda: zmesh.actor(class_with(zmesh.function(durable=True)(lambda self: 0))), "neither durable"),
         (lambda: zmesh.actor(class_with(zmesh.function(concurrency=2)(lambda self: 0))), "nor concurrency"),
         (lambda: zmesh.actor(class_with(Log.add, twin=Log.add)), "same name"),
-        (lambda: zmesh.AgentNetwork().remote(class_with, key="k"), "not a method of an actor"),
+        (lambda: zmesh.AgentNetwork().remote(lambda: 0, key="k"), "not a method of an actor"),
         (lambda: zmesh.AgentNetwork().remote(Log.add, key=7), "must be a string"),
     ],
 )

@@ -22,6 +22,16 @@ def call(node, method, key, *arguments, **options):
     return node.call(node.network.remote(method, key=key, **options), *arguments)
 
 
+def check_outcomes(lines, by_line):
+    assert len(set(lines)) == len(lines)
+    for line, outcome in by_line.items():
+        if isinstance(outcome, int):
+            assert lines[outcome - 1] == line
+        elif not isinstance(outcome, zmesh.PeerLost | zmesh.RequestTimeout):
+            assert isinstance(outcome, zmesh.MinorityPartition | zmesh.UnknownAgent)
+            assert line not in lines
+
+
 @pytest.mark.slow
 @partial(directed, longest_s=200)
 async def test_no_update_is_lost_or_applied_twice(mesh):
@@ -63,14 +73,7 @@ async def test_no_update_is_lost_or_applied_twice(mesh):
 
     assert errors()
     for key, by_line in outcomes.items():
-        lines = await call(hub, Log.read, key)
-        assert len(set(lines)) == len(lines)
-        for line, outcome in by_line.items():
-            if isinstance(outcome, int):
-                assert lines[outcome - 1] == line
-            elif not isinstance(outcome, zmesh.PeerLost | zmesh.RequestTimeout):
-                assert isinstance(outcome, zmesh.MinorityPartition | zmesh.UnknownAgent)
-                assert line not in lines
+        check_outcomes(await call(hub, Log.read, key), by_line)
 
 
 @directed
@@ -112,7 +115,9 @@ async def test_call_without_the_store_names_the_machine_to_start(mesh):
 
 @directed
 async def test_call_fails_with_the_reason_if_no_store_can_be_created(mesh):
-    alone = await mesh.node("alone", voter=False)
+    await mesh.node("hub")
+    alone = await mesh.node("alone")
+    mesh.kill("hub")
     await serve(alone)
     with pytest.raises(zmesh.MinorityPartition, match=r"Log 'k' is unavailable and unchanged: .*Raft store"):
         await call(alone, Log.add, "k", "line", timeout_s=15)

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from zmesh.base.config import REQUEST_TIMEOUT_S
 from zmesh.base.lazy import load
 from zmesh.base.model import Capability, Choice, NodeStatus
+from zmesh.coordinator.keyed.turns import TURN
 from zmesh.errors import (
     HandlerFailed,
     InvalidArguments,
@@ -21,8 +22,9 @@ from zmesh.errors import (
     UnknownAgent,
     UsageError,
 )
+from zmesh.functions.actors.deadlocks import wait_for_actor
 from zmesh.functions.callee import Callee, CallOptions, checked_call_options
-from zmesh.functions.catalog import timed_out
+from zmesh.functions.catalog import ACTOR_KEY, timed_out
 from zmesh.functions.context import RUNNING_JOB
 from zmesh.functions.exceptions import Classes, own_error
 from zmesh.functions.jobs.handle import JobBackend
@@ -36,6 +38,7 @@ from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.rpc.requester import MIN_TIMEOUT_S
 from zmesh.messaging.rpc.slot_requests import NO_SLOT, RESTARTS_TIMEOUT
 
+T = TypeVar("T")
 Names = tuple[str, ...]
 MIN_QUEUED_S: Final = 0.1  # a timeout error does not mention a shorter wait for a worker
 REQUEST_OPTIONS: Final[Names] = (
@@ -133,7 +136,10 @@ class LocalCalls:
         began = self._functions.clock()
         while True:
             try:
-                answer = await (agent.request(to, payload, **options) if options else agent.request(to, payload))
+                if TURN.get() is not None and self._changes_actor():
+                    answer = await self._wait_for_actor(payload, partial(agent.request, to, payload, **options))
+                else:
+                    answer = await (agent.request(to, payload, **options) if options else agent.request(to, payload))
             except NetworkError as error:
                 is_first = options is self._request_options
                 retry_options = await self._wait_for_worker(error, to, options, began) if is_first else None
@@ -144,6 +150,18 @@ class LocalCalls:
                 repeat = partial(self._repeat, to, payload, began)
                 return await retry_in_job(self, failure, to, self._functions.clock() - began, repeat)
             options = retry_options
+
+    def _changes_actor(self) -> bool:
+        """Whether the function is a method of an actor that is not read-only."""
+        if self.callee.marks.actor:
+            return not self.callee.marks.read_only
+        agents = self._functions.node().registry.agents(self.name)
+        if not agents:
+            return self.callee.key is not None
+        return any(agent.metadata.get(ACTOR_KEY) == "write" for agent in agents)
+
+    def _wait_for_actor(self, payload: bytes, wait: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+        return wait_for_actor(self._functions.node().plane.runtime, self._functions.caller(), self.name, payload, wait)
 
     async def _repeat(self, to: int | Capability, payload: bytes, began: float) -> Any:
         """Make a call again after an outage."""
@@ -169,6 +187,11 @@ class LocalCalls:
             items = agent.stream(to, payload, **options)
             try:
                 async with items:
+                    if TURN.get() is not None and self._changes_actor():
+                        next_item = partial(anext, items, None)
+                        while (data := await self._wait_for_actor(payload, next_item)) is not None:
+                            yield self._read(data)
+                        return
                     async for item in items:
                         yield self._read(item)
                 return
@@ -230,6 +253,10 @@ class LocalCalls:
         if isinstance(error, RequestTimeout) and error.waited_s is not None and self._functions.agent is not None:
             error.args = (self._describe_timeout(error.agent_id, error.waited_s),)
             return error
+        if type(error) is PeerLost and self._functions.agent is not None and self._changes_actor():
+            lost = PeerLost(f"{self.name}: {error}")
+            lost.may_repeat = self.options.get("idempotent", False)
+            return lost
         return type(error)(f"{self.name}: {error}") if type(error) in (RequestTimeout, PeerLost) else error
 
     def _describe_timeout(self, agent_id: int | None, waited_s: float) -> str:
@@ -257,6 +284,8 @@ class LocalCalls:
         workers = sorted(catalog.workers(self.name), key=lambda worker: (worker.node_id, worker.agent_id))
         if not workers:
             raise catalog.unknown(self.name)
+        if self._changes_actor():
+            raise UsageError(f"{self.name} changes an actor, and all() would apply it once for each worker: call it")
         outcomes: tuple[type[Exception], ...] = (NetworkError, *self._raises)
 
         async def outcome(agent_id: int) -> Any:

@@ -86,7 +86,7 @@ class Outage:
         """Whether to wait and try again. A call that keeps losing its worker may be what kills it."""
         if isinstance(error, PeerLost):
             self._lost_workers += 1
-            return self._lost_workers < self._attempt.context.max_crashes
+            return error.may_repeat and self._lost_workers < self._attempt.context.max_crashes
         return isinstance(error, MinorityPartition | UnknownAgent)
 
     async def wait(self, error: NetworkError) -> None:
