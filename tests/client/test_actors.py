@@ -30,6 +30,14 @@ class Cart:
         zmesh.connect().remote(Cart.call_itself, key=context.actor_key)()
 
 
+@pytest.fixture
+def node(make_worker):
+    """With the timings of other tests, a new host would wait nine seconds for the lease of a possible predecessor."""
+    node = make_worker(timings=zmesh.Timings(least_wait_s=30.0))
+    node.serve()
+    return node
+
+
 def test_actor_is_called_by_method_and_by_name(api, node):
     node.serve(Cart)
     assert list(api.remote(Cart.add, key="alice")("tea")) == ["tea"]

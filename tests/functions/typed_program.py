@@ -116,7 +116,7 @@ class Chat:
         yield text
 
     @zmesh.function
-    def replay(self) -> Iterator[bytes]:
+    def replay(self, filters: dict[str, Any] | None = None) -> Iterator[bytes]:
         yield b""
 
     @zmesh.function(read_only=True)
@@ -124,11 +124,11 @@ class Chat:
         return self.lines
 
     @zmesh.function
-    async def note(self, value: Any, times: int) -> float:
+    async def note(self, value: object, times: int) -> float:
         return 0.0
 
     @zmesh.function
-    async def name(self, context: zmesh.Context) -> str:
+    async def name(self, context: zmesh.Context, extra: dict[str, Any] | None = None) -> str:
         return context.actor_key
 
 

@@ -34,7 +34,7 @@ from zmesh.errors import (
 )
 from zmesh.functions.actors.deadlocks import PROBE, key_of
 from zmesh.functions.actors.server import MethodServer
-from zmesh.functions.actors.state import Draft, StateCodec, StoredState
+from zmesh.functions.actors.state import ActorState, Draft, StateCodec
 from zmesh.functions.catalog import ACTOR_KEY, DESCRIBE
 from zmesh.functions.context import ActorCall, PlainCall
 from zmesh.functions.decorator import ActorOptions
@@ -113,7 +113,7 @@ class ActorHost:
         """Take a share of the keys, and announce the methods. Closing the returned agent stops both."""
         node = self._node
         self._router, self._agent = await start_router(
-            node.coordination, self.name, StoredState, self._idle_s, self._receive_forwarded
+            node.coordination, self.name, ActorState, self._idle_s, self._receive_forwarded
         )
         self._runner = self._router.runner
         self._runtime.tasks.supervise(f"host of {self.name}", self._stop_when_closed)
@@ -249,12 +249,12 @@ class ActorHost:
         return server.run(message, call)
 
     async def _load_and_read(
-        self, server: MethodServer, message: ReceivedMessage, call: ActorCall, state: StoredState
+        self, server: MethodServer, message: ReceivedMessage, call: ActorCall, state: ActorState
     ) -> bytes | None:
         call.instance = self._codec.decode(await self._load(call, state))
         return await server.run(message, call)
 
-    async def _load(self, call: ActorCall, state: StoredState) -> bytes:
+    async def _load(self, call: ActorCall, state: ActorState) -> bytes:
         try:
             return await state.load()
         except MinorityPartition as error:
@@ -284,7 +284,7 @@ class ActorHost:
         return answer[1:] or None
 
     async def _update(
-        self, server: MethodServer, message: ReceivedMessage, call: ActorCall, state: StoredState
+        self, server: MethodServer, message: ReceivedMessage, call: ActorCall, state: ActorState
     ) -> bytes | None:
         """Run a method with its middleware, serialize its result, and only then store its changes."""
         stored = await self._load(call, state)
@@ -303,7 +303,7 @@ class ActorHost:
                 raise error
         return reply
 
-    async def _save(self, call: ActorCall, state: StoredState, data: bytes) -> Exception | None:
+    async def _save(self, call: ActorCall, state: ActorState, data: bytes) -> Exception | None:
         """Returns the error instead of raising it, because nobody would retrieve it after a cancellation."""
         try:
             await state.save(self._router.store, data)

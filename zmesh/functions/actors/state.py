@@ -130,7 +130,7 @@ def _visit_records(value: Any, encoded: Raw, visit: Callable[[object, Record, Fi
     return encoded
 
 
-class StoredState:
+class ActorState:
     """The keyed agent behind an actor: the owner's cache of one strong key."""
 
     def __init__(self, _key: str, value: StrongValue) -> None:
