@@ -37,7 +37,7 @@ from harness.runner import (
 from harness.state_nodes import Group, cpu_ns
 
 import zmesh
-from zmesh.state.strong.store import StrongValue
+from zmesh.state.api.strong_keys import StrongValue
 
 KILLED, LOOKED_UP, RESTARTED = "singleton-killed", "keyed-lookup", "keyed-restarts"
 NODES = 10

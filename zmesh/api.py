@@ -115,20 +115,14 @@ if TYPE_CHECKING:
         JobStatus,
         JobStep,
     )
+    from zmesh.state.api.crdts import Counter, Flag, MultiRegister, Register, SharedMap, SharedSet
+    from zmesh.state.api.locks import Lock
+    from zmesh.state.api.strong_keys import Fence, StrongValue, Transaction
     from zmesh.state.backup import back_up_state, back_up_strong_state, restore_state, restore_strong_state
     from zmesh.state.protocol.kv_store import KeyValue
     from zmesh.state.state import State
-    from zmesh.state.strong.store import (
-        ElectedLeader,
-        Election,
-        Fence,
-        Lock,
-        StrongMember,
-        StrongStatus,
-        StrongValue,
-        Transaction,
-    )
-    from zmesh.state.values import Counter, Document, Flag, MultiRegister, Register, Resolution, SharedMap, SharedSet
+    from zmesh.state.strong.store import ElectedLeader, Election, StrongMember, StrongStatus
+    from zmesh.state.values import Document, Resolution
 else:
 
     def __getattr__(name: str) -> object:
@@ -140,6 +134,8 @@ else:
 
 _LATE_MODULES = (
     "zmesh.state.protocol.kv_store",
+    "zmesh.state.api.shared_state",
+    "zmesh.state.api.locks",
     "zmesh.state.strong.store",
     "zmesh.state.values",
     "zmesh.state.state",

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 import zmesh
 from harness.runner import Channel, Job, Role, run_on_loop
-from zmesh.state.strong.store import StrongValue, Transaction
+from zmesh.state.api.strong_keys import StrongValue, Transaction
 
 # -- the record of each call: a line when it begins, a line when it ends -----------------------------------------------
 

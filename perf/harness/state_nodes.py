@@ -23,9 +23,9 @@ from typing import Any
 import zmesh
 from harness.mesh import config_of, timed
 from harness.runner import RUN_S, START_S, Channel, Job, Process, Role, Stopwatch, latency_values, run_on_loop
+from zmesh.state.api.strong_keys import Transaction
 from zmesh.state.protocol.raft import RaftStatus
 from zmesh.state.strong.replica import RaftReplica
-from zmesh.state.strong.store import Transaction
 
 VOTERS = 3
 PLACES = LEADER, FOLLOWER, OUTSIDE = "leader", "follower", "outside"  # where clients are: a job's pattern

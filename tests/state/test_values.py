@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 
 from tests.state.protocol.crdt.reference import join
+from zmesh.state.api.codec import decode_value, encode_value
 from zmesh.state.protocol import crdt
 from zmesh.state.protocol.crdt import ItemKind, Items, Shard
-from zmesh.state.values import PartsView, decode_value, encode_value
+from zmesh.state.values import PartsView
 
 KEY = "key"
 VALUES = [1, "two", [3], {"four": 4}]

@@ -13,8 +13,9 @@ from msgspec.structs import replace
 
 from zmesh.base.model import ConsistencyLevel
 from zmesh.errors import InternalError, NetworkError, UsageError
-from zmesh.state.strong.store import Lock, StrongValue
-from zmesh.state.strong.store import Transaction as Running
+from zmesh.state.api.locks import Lock
+from zmesh.state.api.strong_keys import StrongValue
+from zmesh.state.api.strong_keys import Transaction as Running
 from zmesh.testing.histories import (
     Acquire,
     Append,

@@ -19,7 +19,8 @@ from msgspec.structs import replace
 from zmesh.base.model import AgentMessage
 from zmesh.coordinator.keyed.client import KeyedAgents
 from zmesh.errors import LockLost, MinorityPartition, PeerError, UnknownAgent
-from zmesh.state.strong.store import Lock, StrongValue
+from zmesh.state.api.locks import Lock
+from zmesh.state.api.strong_keys import StrongValue
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
 from zmesh.testing.simulation import CoroutineProcess, Main, Place
 from zmesh.testing.world import Host, World

@@ -40,16 +40,9 @@ from zmesh.registry.member_table import RegistryEventKind
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import KEYED
 from zmesh.security.policy.rules import Act
+from zmesh.state.api.locks import TTL_S, Locks, checked_lock_name
 from zmesh.state.strong.access_check import LOCKS, WORK
-from zmesh.state.strong.store import (
-    TTL_S,
-    Election,
-    Lock,
-    StrongStore,
-    checked_lock_name,
-    checked_lock_ttl,
-    queue_position,
-)
+from zmesh.state.strong.store import Election, StrongStore, queue_position
 
 logger = logging.getLogger("zmesh.work")
 HOLDERS_S: Final = 5.0
@@ -102,7 +95,7 @@ LIVENESS_EVENTS: Final = (  # events that can change whether a node counts as de
 
 
 @exported_from("zmesh")
-class Coordination:
+class Coordination(Locks):
     """``network.coordinator``: locks, elections, singletons and keyed agents for the whole mesh.
 
     All of them are leases in the Raft store, so they need a majority of its voters. This object keeps the work that
@@ -120,6 +113,7 @@ class Coordination:
         partitions: Partitions,
     ) -> None:
         """``dead_after_s`` is that of ``Timings``."""
+        super().__init__(store, plane.runtime.node_id)
         self._validity_s = validity_s_of(dead_after_s)
         self._partitions = partitions
         self._agent_manager = messenger
@@ -138,18 +132,6 @@ class Coordination:
         self._is_watching_nodes = False
         self._is_draining = False
         self._has_left = False
-
-    def lock(self, name: str, *, ttl_s: float = TTL_S, timeout_s: float | None = None) -> Lock:
-        """A lock for the whole mesh.
-
-        If its holder dies, the next one gets the lock after ``ttl_s`` at most. With less than 3 s, a holder may also
-        lose it when the leader of the Raft store dies.
-
-        ``timeout_s`` is how long to wait for the lock: None for as long as it takes, 0 to take it only if it is free.
-        Raises ``UsageError``.
-        """
-        own = self._runtime.node_id.encode()  # for ``holders``
-        return Lock(self._store, f"~lock/{checked_lock_name(name)}/", checked_lock_ttl(ttl_s), timeout_s, own)
 
     def leader(self, group: str) -> Election:
         """The election of a leader for a group of agents. Raises ``UsageError``."""

@@ -20,9 +20,10 @@ import msgspec
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.tasks import is_cancelled
 from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
+from zmesh.state.api.locks import Lock
 from zmesh.state.protocol.kv_store import Delete, Operation, Put, Txn
 from zmesh.state.strong.access_check import WORK
-from zmesh.state.strong.store import ANSWER_S, Lock, StrongStore, lease_of
+from zmesh.state.strong.store import ANSWER_S, StrongStore, lease_of
 
 # From the beginning of the last attempt to that of the next, by the number that have stayed. One or two may be the
 # machines' fault. Work whose nodes are killed now and then has run for longer than this, and so does not wait.

@@ -19,6 +19,7 @@ from typing import Final
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
 from zmesh.errors import NetworkError
+from zmesh.state.api.locks import Lock
 from zmesh.state.protocol.kv_store import (
     GRACE,
     RENEWALS,
@@ -32,7 +33,7 @@ from zmesh.state.protocol.kv_store import (
     Txn,
 )
 from zmesh.state.strong.access_check import WORK
-from zmesh.state.strong.store import ANSWER_S, Lock, StrongStore, lease_of
+from zmesh.state.strong.store import ANSWER_S, StrongStore, lease_of
 
 logger = logging.getLogger("zmesh.work")
 

@@ -21,9 +21,11 @@ from zmesh.coordinator.crash_backoff import POLL_S, CrashBackoff, Work
 from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
 from zmesh.coordinator.singletons import Singleton
 from zmesh.errors import LockLost, MinorityPartition, NetworkError, UsageError
+from zmesh.state.api.locks import Lock
+from zmesh.state.api.strong_keys import StrongValue
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Operation, Put, Relation, Txn
 from zmesh.state.strong.access_check import WORK
-from zmesh.state.strong.store import ANSWER_S, Lock, StrongStore, StrongValue, change
+from zmesh.state.strong.store import ANSWER_S, StrongStore, change
 
 logger = logging.getLogger("zmesh.work")
 

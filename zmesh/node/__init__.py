@@ -9,6 +9,7 @@ method, and with ``assembly`` to see what depends on what.
 - ``remote_factory``: the typed method ``remote``, which ``AgentNetwork`` shares with ``AsyncClient``.
 - ``messenger``: ``send``, ``request`` and ``broadcast``, which those two classes share as well.
 - ``context``: ``Context``, the first parameter of a served function.
+- ``state_codec``: typed values in shared state, with the serialization of functions.
 - ``assembly``: ``Node``, which creates, starts and closes the components.
 - ``environment``: the interfaces to everything outside the node.
 - ``real_environment``: their implementation with ZeroMQ and a key directory; enrolment and certificate renewal.

@@ -295,6 +295,7 @@ class Node:
         )
 
     def _make_state_host(self) -> StateHost:
+        from zmesh.node.state_codec import codec_for
         from zmesh.state.state import StateHost
 
         return StateHost(
@@ -305,6 +306,7 @@ class Node:
             self.rpc.link_to,
             announce=self.own_record.change,
             peers=self.initial_sync,
+            codec_for=codec_for,
         )
 
     def _make_pairing(self) -> Pairing:

@@ -6,8 +6,9 @@ EVENTUAL, CAUSAL and QUORUM. The *strong* store is a linearizable key-value stor
 serves STRONG, and the locks, elections and jobs of other components. docs/reference/state.md has the details, and
 docs/design/10-shared-state.md the design.
 
-- ``state``: ``State``, the API, and ``StateHost``, which assembles both stores on a node
-- ``values``: counters, flags, registers, sets, maps, documents and versioned bytes
+- ``api/``: the public classes that nodes and clients have in common
+- ``state``: ``State``, its local backend, and ``StateHost``, which assembles both stores on a node
+- ``values``: the local backend of counters, flags, registers, sets and maps; documents and versioned bytes
 - ``consistency``: how each consistency level reads and writes
 - ``channel``: messages between the stores of different nodes
 - ``storage``: what the stores need from a node's home directory

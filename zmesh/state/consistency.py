@@ -15,17 +15,17 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.limits import FRAME_BYTES, MAX_NUMBER
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.errors import InternalError, MinorityPartition, ProtocolViolation, UsageError
+from zmesh.state.api.shared_state import Seen
+from zmesh.state.api.timeouts import DefaultTimeout
 from zmesh.state.protocol.anti_entropy import QuorumRefused, ReadAnswer, ReadAnswered, ReadRequest
 from zmesh.state.protocol.crdt import SHARDS, CausalContext, Dot, Shard
 from zmesh.state.protocol.kv_store import Delete, Get, Put, ReadResult, Txn
 from zmesh.state.protocol.placement import QuorumTally
-from zmesh.state.strong.store import DefaultTimeout, StrongStore
+from zmesh.state.strong.store import StrongStore
 from zmesh.state.values import Versioned
 from zmesh.state.weak.replicator import QuorumAnswer
 from zmesh.state.weak.store import WeakStore
 from zmesh.state.weak.usage import ShardUse
-
-Seen = Sequence[DistributedState] | None
 
 
 class Level(Protocol):

@@ -1,27 +1,18 @@
-"""The values that agents share: counters, flags, registers, sets, maps, documents, and versioned bytes.
-
-They are CRDTs: any node may write them at any time, and all copies converge. When the ``await`` of a write returns, the
-write is visible on this node. Some milliseconds later it is on the node's disk, and is then sent to the other nodes. A
-write does not wait for them, so all of this also works in a minority partition and on a single node. Each class says
-how concurrent writes are resolved. ``ttl_s`` is how long a write lasts; None means forever.
-"""
+"""The values of the weak store on a node: the local backend of CRDTs, versioned bytes, and documents."""
 
 from __future__ import annotations
 
 import asyncio
 import enum
 import logging
-import reprlib
 import struct
 from bisect import bisect_left
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import aclosing, closing, suppress
 from functools import partial
 from heapq import heapify, heappop, heappush
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, TypeVar
-
-import msgspec
+from typing import TYPE_CHECKING, Any, Final
 
 from zmesh.base.extras import install_advice
 from zmesh.base.model import ConsistencyLevel, DistributedState
@@ -35,8 +26,11 @@ from zmesh.errors import (
     UsageError,
 )
 from zmesh.security.policy.rules import Act
+from zmesh.state.api.codec import VALUE_BYTES, decode_value
+from zmesh.state.api.timeouts import WatchTimeout
 from zmesh.state.protocol import crdt
-from zmesh.state.protocol.crdt import MAX_SUM, CrdtItem, Dot, ItemKind, Items, PartChanges, Shard
+from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, Items, PartChanges, Shard
+from zmesh.state.strong.store import limit_waits
 from zmesh.state.weak.store import WeakStore
 
 if TYPE_CHECKING:
@@ -44,158 +38,98 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("zmesh.state")
 
-VALUE_BYTES: Final = 1024 * 1024
 
-V = TypeVar("V")
+class LocalCrdt:
+    """The ``CrdtBackend`` that reads and writes this node's copy of a key."""
 
-
-class Shared(Generic[V]):
-    """The base class of all shared values. Two objects with the same key access the same value."""
-
-    def __init__(self, store: WeakStore, key: str) -> None:
-        self.key = key  # the key's name
+    def __init__(self, store: WeakStore, key: str, kind: ItemKind) -> None:
         self._store = store
+        self._key = key
+        self._kind = kind
         self._use = store.use_of(key)
 
-    def __repr__(self) -> str:
-        return f"{type(self).__name__}({self.key!r})"
+    async def read(self, name: bytes | None = None) -> Any:
+        shard = await self._store.readable(self._use, self._key)
+        items = shard.items(self._key) if name is None else shard.part(self._key, self._kind, name)
+        match self._kind:
+            case ItemKind.COUNTER:
+                return crdt.total(items)
+            case ItemKind.FLAG:
+                return crdt.is_enabled(items, self._store.wall_ms())
+            case ItemKind.REGISTER:
+                item = crdt.latest(items, self._store.wall_ms())
+                return None if item is None else decode_value(item.value)
+            case ItemKind.MULTI_REGISTER:
+                return [decode_value(item.value) for item in crdt.concurrent(items, self._store.wall_ms())]
+        return self._build([self._decode(*part) for part in self._parts(items).items()])
 
-    async def value(self) -> V:
-        """The present value, as far as this node knows. The first use waits up to 2 s for another node's copy.
+    def watch(self, timeout: WatchTimeout) -> AsyncGenerator[Any]:
+        has_parts = self._kind in (ItemKind.SET, ItemKind.MAP)
+        return limit_waits(self._watch_parts() if has_parts else watch_key(self._store, self._key, self.read), timeout)
 
-        A client has no copy of its own. It waits up to 10 s, and then raises ``MinorityPartition``.
-        """
-        return self._read(await self._store.readable(self._use, self.key))
+    async def _watch_parts(self) -> AsyncGenerator[Any]:
+        """Watch a set or a map, and decode only the parts that change."""
+        view = PartsView(self._key, self._kind, self._parts, self._decode, self._store.wall_ms)
 
-    async def watch(self) -> AsyncIterator[V]:
-        """Yield the present value, and then each new one. A slow reader skips intermediate values."""
-        event = self._store.watchers.add(self.key)
-        self._use.watchers += 1
-        try:
-            with self._reading() as read:
-                last = read(await self._store.readable(self._use, self.key))
-                yield last
-                while await self._store.watchers.changed_and_readable(event, self.key):
-                    value = read(await self._store.readable(self._use, self.key))
-                    if value != last:
-                        last = value
-                        yield value
-        finally:
-            self._use.watchers -= 1
-            self._store.watchers.remove(self.key, event)
+        async def read() -> Any:
+            return self._build(view.read(await self._store.readable(self._use, self._key)))
 
-    async def delete(self) -> None:
-        """Delete the key, as if it had never been written. Concurrent writes by other nodes stay."""
-        shard = self._store.writable_now(self._use) or await self._store.writable(self._use, self.key)
-        shard.delete(self.key)
-        self._store.wrote(self._use, self.key)
+        with closing(view):
+            async with aclosing(watch_key(self._store, self._key, read)) as values:
+                async for value in values:
+                    yield value
 
-    def _read(self, shard: Shard) -> V:
-        raise NotImplementedError
-
-    @contextmanager
-    def _reading(self) -> Iterator[Callable[[Shard], V]]:
-        """Yield a function that reads the value repeatedly."""
-        yield self._read
-
-    async def _put(self, kind: ItemKind, name: bytes, value: bytes, ttl_s: float | None) -> None:
-        shard = self._store.writable_now(self._use) or await self._store.writable(self._use, self.key)
-        shard.put(self.key, kind, name, value, self._store.stamp(), self._store.expiry(ttl_s))
-        self._store.wrote(self._use, self.key)
-
-    async def _discard(self, kind: ItemKind, name: bytes) -> None:
-        shard = self._store.writable_now(self._use) or await self._store.writable(self._use, self.key)
-        shard.discard(self.key, kind, name)
-        self._store.wrote(self._use, self.key)
-
-
-@exported_from("zmesh")
-class Counter(Shared[int]):
-    """A number that any agent can add to. Concurrent additions all count."""
-
-    async def add(self, amount: int = 1) -> None:
-        """Add a whole number, which may be negative. Raises ``UsageError``, also if this node's sum gets too large."""
-        if type(amount) is not int or not -MAX_SUM <= amount <= MAX_SUM:
-            raise UsageError(f"a counter amount must be an integer between -2^63 and 2^63, not {amount!r}")
-        use = self._use
-        if not (self._store.writable_now(use) or await self._store.writable(use, self.key)).count(self.key, amount):
+    async def count(self, amount: int) -> None:
+        shard = self._store.writable_now(self._use) or await self._store.writable(self._use, self._key)
+        if not shard.count(self._key, amount):
             raise UsageError(
-                f"cannot add {amount:+} to the counter {self.key!r}: each node's total must stay between -2^63 and 2^63"
+                f"cannot add {amount:+} to the counter {self._key!r}: each node's total must stay between -2^63 and "
+                "2^63"
             )
-        self._store.wrote(use, self.key)
+        self._store.wrote(self._use, self._key)
 
-    def _read(self, shard: Shard) -> int:
-        return crdt.total(shard.items(self.key))
+    async def put(self, name: bytes, value: bytes, ttl_s: float | None) -> None:
+        shard = self._store.writable_now(self._use) or await self._store.writable(self._use, self._key)
+        shard.put(self._key, self._kind, name, value, self._store.stamp(), self._store.expiry(ttl_s))
+        self._store.wrote(self._use, self._key)
 
-
-@exported_from("zmesh")
-class Flag(Shared[bool]):
-    """On or off. A flag that is switched on and off concurrently is on."""
-
-    async def enable(self, *, ttl_s: float | None = None) -> None:
-        """Switch the flag on."""
-        await self._put(ItemKind.FLAG, b"", b"", ttl_s)
-
-    async def disable(self) -> None:
-        """Switch the flag off. An ``enable`` that has not reached this node yet stays in force."""
-        await self._discard(ItemKind.FLAG, b"")
-
-    def _read(self, shard: Shard) -> bool:
-        return crdt.is_enabled(shard.items(self.key), self._store.wall_ms())
-
-
-@exported_from("zmesh")
-class Register(Shared[Any]):
-    """Plain data. The last of several concurrent writes wins, by hybrid logical clocks, which respect causality."""
-
-    async def set(self, value: Any, *, ttl_s: float | None = None) -> None:
-        """Replace the value. Raises ``UsageError``, ``MessageTooLarge``."""
-        await self._put(ItemKind.REGISTER, b"", encode_value(value), ttl_s)
-
-    def _read(self, shard: Shard) -> Any:
-        item = crdt.latest(shard.items(self.key), self._store.wall_ms())
-        return None if item is None else decode_value(item.value)
-
-
-@exported_from("zmesh")
-class MultiRegister(Shared[list[Any]]):
-    """Plain data. Concurrent writes are all kept, until an agent that has seen them writes again."""
-
-    async def set(self, value: Any, *, ttl_s: float | None = None) -> None:
-        """Replace all values that this node has seen. Raises ``UsageError``, ``MessageTooLarge``."""
-        await self._put(ItemKind.MULTI_REGISTER, b"", encode_value(value), ttl_s)
-
-    def _read(self, shard: Shard) -> list[Any]:
-        return [decode_value(item.value) for item in crdt.concurrent(shard.items(self.key), self._store.wall_ms())]
-
-
-class SharedParts(Shared[V]):
-    """The base class of sets and maps: values with named parts, each of which is written separately."""
-
-    _kind: ClassVar[ItemKind]
-
-    def _read(self, shard: Shard) -> V:
-        return self._build([self._decode(*part) for part in self._parts(shard.items(self.key)).items()])
+    async def discard(self, name: bytes | None) -> None:
+        shard = self._store.writable_now(self._use) or await self._store.writable(self._use, self._key)
+        if name is None:
+            shard.delete(self._key)
+        else:
+            shard.discard(self._key, self._kind, name)
+        self._store.wrote(self._use, self._key)
 
     def _parts(self, items: Items) -> dict[bytes, bytes | int]:
-        """The encoded data of the present parts, sorted by name."""
-        raise NotImplementedError
+        """The encoded elements of a set or values of a map, sorted by name."""
+        if self._kind is ItemKind.SET:
+            return {name: name for name in crdt.elements(items, self._store.wall_ms())}
+        return {name: item.value for name, item in crdt.fields(items, self._store.wall_ms()).items()}
 
     def _decode(self, name: bytes, data: bytes | int) -> Any:
-        """Decode a part for the value that users read."""
-        raise NotImplementedError
+        return decode_value(data) if self._kind is ItemKind.SET else (name.decode(), decode_value(data))
 
-    def _build(self, parts: list[Any]) -> V:
-        raise NotImplementedError
+    def _build(self, parts: list[Any]) -> Any:
+        return parts if self._kind is ItemKind.SET else dict(parts)
 
-    @contextmanager
-    def _reading(self) -> Iterator[Callable[[Shard], V]]:
-        """See ``Shared``. Decodes only the parts that have changed."""
-        view = PartsView(self.key, self._kind, self._parts, self._decode, self._store.wall_ms)
-        try:
-            yield lambda shard: self._build(view.read(shard))
-        finally:
-            view.close()
+
+async def watch_key(store: WeakStore, key: str, read: Callable[[], Awaitable[Any]]) -> AsyncGenerator[Any]:
+    """Yield the result of ``read`` now, and whenever a change of the key has changed that result."""
+    use = store.use_of(key)
+    event = store.watchers.add(key)
+    use.watchers += 1
+    try:
+        last = await read()
+        yield last
+        while await store.watchers.changed_and_readable(event, key):
+            value = await read()
+            if value != last:
+                last = value
+                yield value
+    finally:
+        use.watchers -= 1
+        store.watchers.remove(key, event)
 
 
 class PartsView:
@@ -275,139 +209,9 @@ class PartsView:
             self._shard = None
 
 
-@exported_from("zmesh")
-class SharedSet(SharedParts[list[Any]]):
-    """Elements of plain data, in the same order on all nodes.
-
-    This is an observed-remove set (OR-set), in which add wins: an element that is added and removed concurrently stays.
-    """
-
-    _kind = ItemKind.SET
-
-    async def add(self, element: Any, *, ttl_s: float | None = None) -> None:
-        """Add an element. Raises ``UsageError``, ``MessageTooLarge``."""
-        await self._put(ItemKind.SET, encode_value(element), b"", ttl_s)
-
-    async def discard(self, element: Any) -> None:
-        """Remove an element. An ``add`` that has not reached this node yet stays in force."""
-        await self._discard(ItemKind.SET, encode_value(element))
-
-    async def contains(self, element: Any) -> bool:
-        """Whether an element is in the set."""
-        name = encode_value(element)
-        found = (await self._store.readable(self._use, self.key)).part(self.key, ItemKind.SET, name)
-        return bool(crdt.elements(found, self._store.wall_ms()))
-
-    def _parts(self, items: Items) -> dict[bytes, bytes | int]:
-        return {name: name for name in crdt.elements(items, self._store.wall_ms())}
-
-    def _decode(self, name: bytes, data: bytes | int) -> Any:
-        return decode_value(name)
-
-    def _build(self, parts: list[Any]) -> list[Any]:
-        return parts
-
-
-@exported_from("zmesh")
-class SharedMap(SharedParts[dict[str, Any]]):
-    """Fields with plain data. Each field is a register. A field that is set and removed concurrently stays."""
-
-    _kind = ItemKind.MAP
-
-    async def set(self, field: str, value: Any, *, ttl_s: float | None = None) -> None:
-        """Set a field. Raises ``UsageError``, ``MessageTooLarge``."""
-        await self._put(ItemKind.MAP, _name_of(field), encode_value(value), ttl_s)
-
-    async def get(self, field: str) -> Any:
-        """The value of a field, or None if there is none. Raises ``UsageError``."""
-        name = _name_of(field)
-        found = (await self._store.readable(self._use, self.key)).part(self.key, ItemKind.MAP, name)
-        item = crdt.fields(found, self._store.wall_ms()).get(name)
-        return None if item is None else decode_value(item.value)
-
-    async def discard(self, field: str) -> None:
-        """Remove a field. A ``set`` that has not reached this node yet stays in force."""
-        await self._discard(ItemKind.MAP, _name_of(field))
-
-    def _parts(self, items: Items) -> dict[bytes, bytes | int]:
-        return {name: item.value for name, item in crdt.fields(items, self._store.wall_ms()).items()}
-
-    def _decode(self, name: bytes, data: bytes | int) -> tuple[str, Any]:
-        return name.decode(), decode_value(data)
-
-    def _build(self, parts: list[Any]) -> dict[str, Any]:
-        return dict(parts)
-
-
-def _name_of(field: str) -> bytes:
-    try:
-        name = field.encode()
-    except (AttributeError, UnicodeEncodeError):
-        raise UsageError(f"a map's field names must be strings, not {field!r:.80}") from None
-    if len(name) > VALUE_BYTES:
-        raise MessageTooLarge(f"a field name of {len(name)} bytes exceeds the limit of {VALUE_BYTES} bytes")
-    return name
-
-
-# -- plain data, in MessagePack: equal values have equal bytes ---------------------------------------------------------
-
-_encode = msgspec.msgpack.Encoder(order="deterministic").encode
-_decode = msgspec.msgpack.Decoder(strict=False).decode
-PLAIN_DATA: Final = "None, bool, int, float, str, bytes, and lists and dicts of these, with strings as keys"
-_SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
-# with their subclasses, since the decoded value is equal
-_EQUAL: Final = (int, float, str, bytes, bytearray, memoryview)
-
-
-def encode_value(value: Any) -> bytes:
-    """Encode None, a bool, number, string, bytes, or a list or dict of these.
-
-    Raises ``UsageError``, ``MessageTooLarge``.
-    """
-    try:
-        data = _encode(value)
-    except (TypeError, OverflowError, ValueError, RecursionError) as error:
-        raise UsageError(f"{reprlib.repr(value)} cannot be serialized ({error}): use {PLAIN_DATA}") from None
-    if (part := _converted(value)) is not None:
-        raise UsageError(
-            f"{part!r:.80} cannot be stored, because it would not be deserialized as a {type(part).__name__}: use "
-            f"{PLAIN_DATA}"
-        )
-    if len(data) > VALUE_BYTES:
-        raise MessageTooLarge(f"a value of {len(data)} bytes exceeds the limit of {VALUE_BYTES}: split it into parts")
-    return data
-
-
-def _converted(value: object) -> object | None:
-    """A part of a value that MessagePack has no type for, so that readers would get a list, string or dict instead."""
-    parts = [value]
-    while parts:
-        part = parts.pop()
-        if isinstance(part, list):
-            parts += [each for each in part if type(each) not in _SCALARS]
-        elif isinstance(part, dict):
-            parts += [each for each in part.values() if type(each) not in _SCALARS]
-        elif part is not None and not isinstance(part, _EQUAL):
-            return part
-    return None
-
-
 def is_nested(data: bytes | int) -> bool:
     """Whether an encoded value is a list or a dict, which its reader could modify."""
     return isinstance(data, bytes) and (0x80 <= data[0] <= 0x9F or 0xDC <= data[0] <= 0xDF)
-
-
-def decode_value(data: bytes | int) -> Any:
-    """Raises ``UsageError`` for more than 1,024 levels, which only a writer with Python 3.12 or newer can encode."""
-    try:
-        return _decode(data) if isinstance(data, bytes) else data
-    except RecursionError:  # the writer had fewer calls on its stack than this reader
-        import msgpack  # needs no stack, and is rarely used
-
-        try:
-            return msgpack.unpackb(data)
-        except msgpack.StackError:
-            raise UsageError("this shared value is nested too deeply to be read: write a flatter one") from None
 
 
 # -- versioned bytes ---------------------------------------------------------------------------------------------------

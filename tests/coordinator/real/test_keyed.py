@@ -12,7 +12,7 @@ import pytest
 import zmesh
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
 from zmesh.coordinator.keyed.client import KeyedAgents
-from zmesh.state.strong.store import StrongValue
+from zmesh.state.api.strong_keys import StrongValue
 
 # A free slot is first used after 30 % of ``dead_after_s``, which is 9 s with the patient preset.
 QUICK = zmesh.Timings(least_wait_s=30.0)

@@ -12,7 +12,7 @@ import pytest
 import zmesh
 from tests.support.etcds import Etcd, need_etcd
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
-from zmesh.state.strong.store import Lock
+from zmesh.state.api.locks import Lock
 
 
 @pytest.fixture(scope="module")

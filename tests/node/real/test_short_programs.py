@@ -11,9 +11,9 @@ import pytest
 import zmesh
 from tests.support.real_meshes import PATIENCE_S, USUAL_WAITS, Mesh, config, in_loop, node_of, until
 from zmesh import ConsistencyLevel
+from zmesh.state.api.strong_keys import Transaction
 from zmesh.state.protocol.placement import EpochPlannerSettings
 from zmesh.state.strong import service
-from zmesh.state.strong.store import Transaction
 from zmesh.state.weak import shard_map
 
 KEYS = [f"key-{number}" for number in range(16)]  # of as many shards, nearly

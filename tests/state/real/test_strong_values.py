@@ -15,8 +15,8 @@ import pytest
 import zmesh
 from tests.support.etcds import Etcd, need_etcd
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, node_of, until
+from zmesh.state.api.strong_keys import Transaction
 from zmesh.state.channel import Service
-from zmesh.state.strong.store import Transaction
 from zmesh.testing import inspect_node
 
 

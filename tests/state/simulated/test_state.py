@@ -14,6 +14,7 @@ import zmesh
 from tests.subjects.strong import SmallStrongSubject, StrongSubject
 from zmesh.base.records import NodeRecord
 from zmesh.errors import NetworkError
+from zmesh.state.api.locks import Lock
 from zmesh.state.channel import Channel
 from zmesh.state.consistency import Quorum
 from zmesh.state.protocol.kv_codec import CommandResults
@@ -22,7 +23,6 @@ from zmesh.state.strong import replica as member
 from zmesh.state.strong import store
 from zmesh.state.strong.client import GroupRequests, StrongClient
 from zmesh.state.strong.replica import PendingRequests
-from zmesh.state.strong.store import Lock
 from zmesh.testing import Fault, Place, Simulation, direct, draw_scenario
 from zmesh.testing.conditions import LAN, Conditions, Delay, between
 from zmesh.testing.environment import make_record

@@ -12,7 +12,7 @@ from tests.support.directed import DirectedMesh, directed
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import PATIENCE_S, until
 from zmesh import IncidentKind
-from zmesh.state.strong.store import TIMEOUT_S
+from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.testing.conditions import between
 from zmesh.tools.commands import doctor
 

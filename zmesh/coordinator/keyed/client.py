@@ -42,7 +42,9 @@ from zmesh.messaging.agent import Agent
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.validation import check_seconds
-from zmesh.state.strong.store import ANSWER_S, StrongStore, checked_lock_name, checked_lock_ttl, marking_user_timeout
+from zmesh.state.api.locks import checked_lock_name, checked_lock_ttl
+from zmesh.state.api.timeouts import marking_user_timeout
+from zmesh.state.strong.store import ANSWER_S, StrongStore
 
 __all__ = ["IDLE_S", "Factory", "KeyedAgent", "KeyedAgents"]
 

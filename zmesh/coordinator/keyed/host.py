@@ -24,8 +24,10 @@ from zmesh.coordinator.keyed.table import SLOTS, HostEntry, RegisteredHost, Slot
 from zmesh.coordinator.leases import AdaptiveLease, LeaseValidityTable
 from zmesh.coordinator.singletons import LEASE_CHECK_S, RETRY_S, OfferRetry
 from zmesh.errors import LeaseGone, NetworkError
+from zmesh.state.api.locks import Lock
+from zmesh.state.api.strong_keys import Fence
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Operation, Put, Relation, Txn
-from zmesh.state.strong.store import ANSWER_S, Fence, Lock, StrongStore, lease_of
+from zmesh.state.strong.store import ANSWER_S, StrongStore, lease_of
 
 logger = logging.getLogger("zmesh.work")
 

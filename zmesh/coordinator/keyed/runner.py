@@ -30,7 +30,10 @@ from zmesh.coordinator.singletons import LEASE_CHECK_S, LeasedWork
 from zmesh.errors import MinorityPartition, UsageError
 from zmesh.messaging.context import NodeContext
 from zmesh.messaging.pending_requests import DEADLINE
-from zmesh.state.strong.store import TIMEOUT_S, Fence, Lock, StrongStore, StrongValue
+from zmesh.state.api.locks import Lock
+from zmesh.state.api.strong_keys import Fence, StrongValue
+from zmesh.state.api.timeouts import TIMEOUT_S
+from zmesh.state.strong.store import StrongStore
 
 logger = logging.getLogger("zmesh.work")
 

@@ -15,8 +15,9 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.coordinator.retry import QUICK_BACKOFF, StoreRetry, retry_until_available
 from zmesh.errors import LeaseGone, MinorityPartition, NetworkError, NotJoined, PeerLost, Refused
+from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Txn
-from zmesh.state.strong.store import TIMEOUT_S, StrongStore
+from zmesh.state.strong.store import StrongStore
 
 logger = logging.getLogger("zmesh.jobs")
 STORE_TIMEOUT_S: Final = TIMEOUT_S  # for one request to the strong store

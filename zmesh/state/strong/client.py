@@ -15,6 +15,7 @@ from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.loop import LoopThread
 from zmesh.errors import LeaseGone, MinorityPartition, NetworkError, Refused, UsageError
 from zmesh.security.policy.enforcer import PausedWatches
+from zmesh.state.api.timeouts import TIMEOUT_S, DefaultTimeout
 from zmesh.state.protocol.kv_codec import (
     WRITE_FAILED,
     CancelWatch,
@@ -54,16 +55,7 @@ from zmesh.state.protocol.kv_store import (
     TxnDone,
 )
 from zmesh.state.strong.availability import NO_REPLICA, QuorumMonitor, explain_missing
-from zmesh.state.strong.store import (
-    REFUSED_RETRY,
-    TIMEOUT_S,
-    ChangesGone,
-    DefaultTimeout,
-    StrongMember,
-    StrongStatus,
-    StrongStore,
-    unexpected,
-)
+from zmesh.state.strong.store import REFUSED_RETRY, ChangesGone, StrongMember, StrongStatus, StrongStore, unexpected
 from zmesh.state.strong.voters import ADDED, CHOICE_PREFIX, REMOVED, VOTERS_PREFIX, AvailableNode, VoterPlan, refusal_of
 
 SESSION_S: Final = 30.0  # how long the store keeps the session of a node that no longer renews it

@@ -45,6 +45,7 @@ from zmesh.errors import (
     NetworkError,
     Refused,
 )
+from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.kv_codec import DescribeGroup, NotLeader, decode_strong, encode_strong
 from zmesh.state.protocol.kv_store import (
@@ -64,7 +65,7 @@ from zmesh.state.protocol.kv_store import (
     Txn,
     TxnDone,
 )
-from zmesh.state.strong.store import TIMEOUT_S, ChangesGone, StrongStore
+from zmesh.state.strong.store import ChangesGone, StrongStore
 
 SESSION_S: Final = 60.0  # how long a node's guards stay in etcd after its last renewal
 IF_SILENT: Final = "; the change may or may not have been made"

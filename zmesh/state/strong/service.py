@@ -22,6 +22,8 @@ from zmesh.errors import KeystoreError, NetworkError
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import AccessControl, PausedWatches
+from zmesh.state.api.strong_keys import StrongValue
+from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.kv_codec import (
     WRITE_FAILED,
@@ -57,7 +59,6 @@ from zmesh.state.strong.hosting import HostedReplica, ReplicaHost
 from zmesh.state.strong.placement import PlacementCache
 from zmesh.state.strong.replica import RaftReplica
 from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
-from zmesh.state.strong.store import TIMEOUT_S, StrongValue
 from zmesh.state.strong.voters import (
     PAST_VOTERS_KEY,
     VOTERS_PREFIX,

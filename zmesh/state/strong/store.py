@@ -1,4 +1,4 @@
-"""Strong keys, transactions, locks and elections, on any ``StrongStore``.
+"""``StrongStore``, with the local backends of strong keys and locks, and elections.
 
 A ``StrongStore`` is the mesh's own Raft group (``client.StrongClient``), or an etcd that the user runs
 (``zmesh.state.strong.etcd_store``).
@@ -7,29 +7,26 @@ A ``StrongStore`` is the mesh's own Raft group (``client.StrongClient``), or an 
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import aclosing, contextmanager, suppress
-from contextvars import ContextVar
-from math import inf
-from types import TracebackType
-from typing import Final, NamedTuple, Self, TypeVar
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import aclosing, nullcontext, suppress
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
-from zmesh.base.model import check_state_key, check_timeout
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.public import exported_from
 from zmesh.errors import InternalError, LeaseGone, LockLost, MinorityPartition, NetworkError, RequestTimeout, UsageError
+from zmesh.state.api.locks import IN_USE, TTL_S, Lock, LockSettings, checked_lock_ttl
+from zmesh.state.api.strong_keys import FENCE_FAILED, Fence, KeyChange
+from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeout
 from zmesh.state.protocol.kv_store import (
     Compare,
     CompareTarget,
-    Delete,
     Get,
     HeldLease,
     KeyValue,
@@ -196,6 +193,52 @@ class StrongStore(ABC):
         if isinstance(found, int):
             raise unexpected(done)
         return found.items[0] if found.items else None
+
+    async def commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None = None) -> TxnDone:
+        """Like ``change``. The keys that the transaction writes are deleted after ``ttl_s``."""
+        if ttl_s is None:
+            return await change(self, txn.compares, txn.then, timeout_s, fence)
+        deadline = self.clock() + timeout_s
+        while True:
+            lease = (await self.grant(_checked_ttl(ttl_s), timeout_s, lambda: None)).lease_id
+            self.held_leases.stop_renewing(lease)
+            leased = tuple(Put(each.key, each.value, lease) if isinstance(each, Put) else each for each in txn.then)
+            try:
+                return await change(self, txn.compares, leased, timeout_s, fence)
+            except LeaseGone as error:  # The write took longer than ``ttl_s``.
+                if error.is_repeated or self.clock() >= deadline:
+                    raise
+
+    def watch_value(
+        self, key: str, since: int | None, timeout_s: float, timeout: WatchTimeout
+    ) -> AsyncGenerator[KeyChange]:
+        """Yield the changes of a key. Without ``since``, begin with its current value, read within ``timeout_s``."""
+        return limit_waits(self._changes_of(key, since, timeout_s), timeout)
+
+    async def _changes_of(self, key: str, since: int | None, timeout_s: float) -> AsyncGenerator[KeyChange]:
+        if since is None:
+            with marking_user_timeout(timeout_s):
+                done = await self.read((Get(key),), timeout_s)
+            found = done.answers[0]
+            yield done.revision, found.items[0].value if not isinstance(found, int) and found.items else None
+            since = done.revision + 1
+        async with aclosing(self.watch_pausable(Get(key), since)) as batches:
+            async for batch in batches:
+                for item in batch:
+                    yield item.mod_revision, item.value if item.version else None
+
+    def lock_backend(self, settings: LockSettings) -> LocalLock:
+        return LocalLock(self, settings)
+
+    async def release(self, lease: int, on_failure: Callable[[], object] = lambda: None) -> None:
+        """Revoke the lease of a lock. If the store cannot be reached, this is tried again in the background."""
+        try:
+            await self.revoke(lease, RELEASE_S)
+        except BaseException as error:
+            on_failure()
+            self.held_leases.end_soon(lease)
+            if not isinstance(error, NetworkError):
+                raise
 
 
 def unexpected(result: Result) -> NetworkError:
@@ -399,38 +442,7 @@ class HeldLeases:
 T = TypeVar("T")
 
 
-class DefaultTimeout(float):
-    """A timeout that the user has not chosen, and that may therefore be extended while the store is starting.
-
-    Any other number is a strict limit, even if it has the same value or was computed from this one.
-    """
-
-
-TIMEOUT_S: Final[float] = DefaultTimeout(5.0)
 MAX_TTL_S: Final = 10 * 365 * 24 * 3600
-
-
-@contextmanager
-def marking_user_timeout(timeout_s: float | None) -> Iterator[None]:
-    """Set ``has_user_timeout`` on a ``MinorityPartition`` if the user has chosen this timeout."""
-    try:
-        yield
-    except MinorityPartition as error:
-        if timeout_s is not None and not isinstance(timeout_s, DefaultTimeout):
-            error.has_user_timeout = True
-        raise
-
-
-@exported_from("zmesh")
-class Fence(msgspec.Struct, frozen=True):
-    """Makes a strong write conditional: it takes effect only while the lock, singleton or keyed agent is still held.
-
-    ``Lock.fence`` returns it. It can be sent to another node, which then writes on behalf of the holder. The members of
-    the Raft store check it as they write, so a late write of an earlier holder is refused.
-    """
-
-    key: str  # the holder's key
-    revision: int  # the revision that created the key; greater than those of all earlier holders
 
 
 async def change(
@@ -443,224 +455,29 @@ async def change(
     """Carry out operations if all comparisons hold. Raises ``LockLost`` if the fence is no longer valid."""
     if fence is None:
         return await client.transact(Txn(compares, operations), timeout_s)
-    if not isinstance(fence, Fence):
-        raise UsageError(f"fence must be the fencing token of a lock, as in fence=lock.fence, not {fence!r:.80}")
     is_held = Compare(fence.key, CompareTarget.MOD_REVISION, Relation.EQUAL, fence.revision)
     done = await client.transact(Txn((is_held, *compares), operations, (Get(fence.key),)), timeout_s)
     if not done.succeeded:
         (found,) = done.answers
         if isinstance(found, int) or not found.items or found.items[0].mod_revision != fence.revision:
-            raise LockLost(
-                "the lock that guards this write was lost, and another node may hold it now: nothing was written"
-            )
+            raise LockLost(FENCE_FAILED)
     return done
 
 
-@exported_from("zmesh")
-class StrongValue:
-    """A strong key. A read sees every write that was acknowledged before, on any node.
-
-    All methods raise ``MinorityPartition`` if most voters cannot be reached within ``timeout_s``. A write may have
-    taken effect then, or not.
-    """
-
-    def __init__(
-        self, client: StrongStore, key: str, timeout_s: float = TIMEOUT_S, fence: Callable[[], Fence] | None = None
-    ) -> None:
-        """``fence`` returns the fence for writes that are called without one."""
-        self.key = key  # the key's name
-        self._client = client
-        self._timeout_s = timeout_s
-        self._fence = fence
-
-    def __repr__(self) -> str:
-        return f"StrongValue({self.key!r})"
-
-    @property
-    def fence(self) -> Fence | None:
-        """The fence of the keyed agent that has this value: for its writes to other keys. None for other values."""
-        return self._fence() if self._fence is not None else None
-
-    async def get(self) -> bytes | None:
-        """The value, or None if there is none."""
-        item = await self.item()
-        return None if item is None else item.value
-
-    async def item(self) -> KeyValue | None:
-        """The value with its version, and the revisions that created it and changed it last."""
-        with marking_user_timeout(self._timeout_s):
-            return await self._client.value(self.key, self._timeout_s)
-
-    async def put(self, value: bytes, *, ttl_s: float | None = None, fence: Fence | None = None) -> int:
-        """Write the value. Returns the store's revision, which grows with every write to any key.
-
-        The key is deleted after ``ttl_s``, unless it is written again. With the ``fence`` of a lock, the value is only
-        written while the lock is held. Otherwise this method and those below raise ``LockLost``.
-        """
-        _checked_value(value)
-        if ttl_s is None:
-            return (await self._change((), Put(self.key, value), fence)).revision
-        deadline = self._client.clock() + self._timeout_s
+async def limit_waits(items: AsyncGenerator[T], limit: WatchTimeout) -> AsyncGenerator[T]:
+    """Yield the items of a watch. Raises ``RequestTimeout`` if the reader waits too long for one."""
+    wait_s = limit.first_s
+    async with aclosing(items):
         while True:
-            with marking_user_timeout(self._timeout_s):
-                lease = (await self._client.grant(_checked_ttl(ttl_s), self._timeout_s, lambda: None)).lease_id
-            self._client.held_leases.stop_renewing(lease)
             try:
-                return (await self._change((), Put(self.key, value, lease), fence)).revision
-            except LeaseGone as error:  # the write took longer than ``ttl_s``
-                if error.is_repeated or self._client.clock() >= deadline:
-                    raise
-
-    async def delete(self, *, fence: Fence | None = None) -> bool:
-        """Delete the key. Returns whether it existed."""
-        return (await self._change((), Delete(self.key), fence)).answers[0] != 0
-
-    async def compare_and_set(self, expected: bytes | None, value: bytes | None, *, fence: Fence | None = None) -> bool:
-        """Write ``value`` if the present value is ``expected``. Returns whether it was. None means an absent key."""
-        if expected is None:
-            condition = Compare(self.key, CompareTarget.VERSION, Relation.EQUAL, 0)
-        else:
-            condition = Compare(self.key, CompareTarget.VALUE, Relation.EQUAL, _checked_value(expected))
-        operation = Delete(self.key) if value is None else Put(self.key, _checked_value(value))
-        return (await self._change((condition,), operation, fence)).succeeded
-
-    async def _change(self, compares: tuple[Compare, ...], operation: Operation, fence: Fence | None) -> TxnDone:
-        if fence is None and self._fence is not None:
-            fence = self._fence()
-        with marking_user_timeout(self._timeout_s):
-            done = await change(self._client, compares, (operation,), self._timeout_s, fence)
-        if done.succeeded:
-            _record_writes([self.key])
-        return done
-
-    async def watch(self, since: int | None = None) -> AsyncIterator[bytes | None]:
-        """Yield the present value, and then every new one. With ``since``, yield only changes from that revision on.
-
-        Raises ``NetworkError`` if changes from so long ago are no longer kept, or the reader is too far behind.
-        """
-        if since is not None and type(since) is not int:
-            raise UsageError(f"since= must be a revision, as returned by put(), not {since!r:.80}")
-        if since is None:
-            with marking_user_timeout(self._timeout_s):
-                done = await self._client.read((Get(self.key),), self._timeout_s)
-            found = done.answers[0]
-            yield found.items[0].value if not isinstance(found, int) and found.items else None
-            since = done.revision + 1
-        async for changes in self._client.watch_pausable(Get(self.key), since):
-            for change in changes:
-                yield change.value if change.version else None
-
-
-@exported_from("zmesh")
-class Transaction:
-    """The reads and writes of a function passed to ``state.transact``.
-
-    They take effect atomically. If a key that was read has changed meanwhile, the function runs again.
-    """
-
-    def __init__(self, client: StrongStore, timeout_s: float) -> None:
-        self._client = client
-        self._timeout_s = timeout_s
-        self._seen: dict[str, KeyValue | None] = {}
-        self._written: dict[str, bytes | None] = {}
-        self._spoilt = ""  # a key that its own function has written in another way after reading it
-
-    def _record_writes(self, keys: Iterable[str]) -> None:
-        """Record that the function wrote these keys without this transaction."""
-        self._spoilt = next((key for key in keys if key in self._seen), self._spoilt)
-
-    async def get(self, key: str) -> bytes | None:
-        """The value of a key, or None. The transaction only commits if it is still the same then."""
-        if check_state_key(key) in self._written:
-            return self._written[key]
-        if key not in self._seen:
-            self._seen[key] = await self._client.value(key, self._timeout_s)
-        item = self._seen[key]
-        return None if item is None else item.value
-
-    def put(self, key: str, value: bytes) -> None:
-        """Write a key when the transaction commits."""
-        self._written[check_state_key(key)] = _checked_value(value)
-
-    def delete(self, key: str) -> None:
-        """Delete a key when the transaction commits."""
-        self._written[check_state_key(key)] = None
-
-    async def commit(self, fence: Fence | None = None) -> bool:
-        """Write everything if nothing that was read has changed. Returns whether it was written."""
-        changes = tuple(Delete(key) if value is None else Put(key, value) for key, value in self._written.items())
-        done = await change(self._client, self._unchanged(), changes, self._timeout_s, fence)
-        if done.succeeded:
-            _record_writes(self._written)
-        return done.succeeded
-
-    async def is_current(self) -> bool:
-        """Whether nothing that was read has changed."""
-        return (await self._client.transact(Txn(self._unchanged(), ()), self._timeout_s)).succeeded
-
-    def _unchanged(self) -> tuple[Compare, ...]:
-        return tuple(
-            Compare(key, CompareTarget.MOD_REVISION, Relation.EQUAL, 0 if item is None else item.mod_revision)
-            for key, item in self._seen.items()
-        )
-
-
-RUNNING: Final[ContextVar[Transaction | None]] = ContextVar("zmesh_transaction", default=None)
-MAX_SPOILT: Final = 5  # successive runs of a function that has made its own commit impossible
-
-
-def _record_writes(keys: Iterable[str]) -> None:
-    if (transaction := RUNNING.get()) is not None:
-        transaction._record_writes(keys)
-
-
-async def _run(function: Callable[[Transaction], Awaitable[T]], transaction: Transaction) -> T:
-    token = RUNNING.set(transaction)
-    try:
-        work = function(transaction)
-        if not inspect.isawaitable(work):
-            raise UsageError(f"a transaction must be an 'async def' function, not {function!r:.80}")
-        return await work
-    finally:
-        RUNNING.reset(token)
-
-
-async def transact(
-    client: StrongStore,
-    function: Callable[[Transaction], Awaitable[T]],
-    timeout_s: float = TIMEOUT_S,
-    fence: Fence | None = None,
-) -> T:
-    """Run ``function`` until nothing that it read was changed by others meanwhile.
-
-    An exception of the function is also raised only if nothing has changed: the function may have read one key before a
-    change by others, and the next key after it.
-    """
-    spoilt = 0
-    while True:
-        transaction = Transaction(client, timeout_s)
-        try:
-            result = await _run(function, transaction)
-        except NetworkError:
-            raise
-        except Exception:
-            if await transaction.is_current():
-                raise
-        else:
-            if await transaction.commit(fence):
-                return result
-        spoilt = spoilt + 1 if transaction._spoilt else 0
-        if spoilt == MAX_SPOILT:
-            raise UsageError(
-                f"this transaction can never commit: its function reads {transaction._spoilt!r}, and then writes that "
-                "key outside the transaction. Write it with transaction.put(...)"
-            )
-
-
-def _checked_value(value: bytes) -> bytes:
-    if not isinstance(value, bytes):
-        raise UsageError(f"a value in the Raft store must be bytes, not {type(value).__name__}")
-    return value
+                async with nullcontext() if wait_s is None else asyncio.timeout(wait_s):
+                    item = await anext(items)
+            except StopAsyncIteration:
+                return
+            except TimeoutError:
+                raise limit.error() from None
+            wait_s = limit.timeout_s
+            yield item
 
 
 def _checked_ttl(ttl_s: object) -> float:
@@ -680,7 +497,6 @@ def _checked_ttl(ttl_s: object) -> float:
 # was paused for longer than its lease does not know that it has lost the lock. The protected resource can detect that,
 # if it refuses any token lower than the highest that it has seen (Kleppmann, "How to do distributed locking", 2016).
 
-TTL_S: Final = 10.0
 ANSWER_S: Final = TIMEOUT_S  # timeout of a single request
 RELEASE_S: Final = 1.0  # to release a lock; after that it is tried again in the background
 HELD: Final = {
@@ -688,93 +504,34 @@ HELD: Final = {
     "~leader": "the leadership of",
     "~work": "the singleton",
 }  # by the first part of the key
-NAME_CHARS: Final = 100  # so that the whole key has 512 at most
 
 
-def checked_lock_name(name: object) -> str:
-    if not isinstance(name, str) or not 0 < len(name) <= NAME_CHARS or "/" in name:
-        raise UsageError(
-            f"the name of a lock or an election must have 1 to {NAME_CHARS} characters without '/', not {name!r:.80}"
-        )
-    return name
+class LocalLock:
+    """The ``LockBackend`` that queues for a lock in the store, with a lease that this node renews."""
 
-
-def checked_lock_ttl(ttl_s: object) -> float:
-    if not isinstance(ttl_s, int | float) or not 0.5 <= ttl_s <= 3600:
-        raise UsageError(f"ttl_s must be between 0.5 and 3600 seconds, not {ttl_s!r}")
-    return ttl_s
-
-
-@exported_from("zmesh")
-class Lock:
-    """A lock for the whole mesh: ``async with coordinator.lock("name") as lock:`` waits until it is free.
-
-    One object is one holder, so it cannot be entered twice at once. Strong writes with ``fence`` are refused once the
-    lock is lost. If the lock protects another resource, send ``fencing_token`` with each request to it, and let it
-    refuse any token lower than the highest that it has seen.
-    """
-
-    def __init__(
-        self,
-        client: StrongStore,
-        prefix: str,
-        ttl_s: float,
-        timeout_s: float | None,
-        value: bytes,
-        queued: Callable[[], object] = lambda: None,
-        trust_s: float = inf,
-    ) -> None:
-        """``queued`` is called each time this object has entered the queue.
-
-        The holder relies on the lock for ``validity_s`` after each renewal, but never longer than its lease lasts.
-        """
-        check_timeout(timeout_s)
-        self._queued = queued
-        self._validity_s = trust_s
-        self.fencing_token = 0  # of this holder; greater than those of all earlier ones
-        self._client = client
-        self._prefix = prefix
-        self._ttl_s = ttl_s
-        self._timeout_s = timeout_s
-        self._value = value
+    def __init__(self, client: StrongStore, settings: LockSettings) -> None:
+        self.clock = client.clock
+        self.fencing_token = 0
+        self.fence: Fence | None = None
         self._lease: HeldLease | None = None
-        self._fence: Fence | None = None
+        self._client = client
+        self._prefix, self._ttl_s, self._timeout_s, self._value, self._queued, self._validity_s = settings
         self._lost = asyncio.Event()
 
     @property
-    def is_held(self) -> bool:
-        """Whether no other holder can have the lock now. Check it before each step that needs the lock."""
-        return self._client.clock() < self.held_until
-
-    @property
     def held_until(self) -> float:
-        """The time until which the lock is held in any case, by the store's clock; 0 if it is lost."""
         return 0.0 if self._lease is None or self._lost.is_set() else self._lease.valid_until
 
     @property
     def is_lost(self) -> bool:
-        """Whether the lock was released, lost or never taken. For a moment it may be neither held nor lost."""
         return self._lease is None or self._lost.is_set()
 
-    @property
-    def fence(self) -> Fence:
-        """Makes strong writes conditional on this lock: ``put(value, fence=lock.fence)``. Raises ``UsageError``."""
-        if self._fence is None:
-            raise UsageError(
-                "this lock was never acquired: acquire it first, with 'async with' or 'await lock.acquire()'"
-            )
-        return self._fence
-
     async def lost(self) -> None:
-        """Wait until the lock is lost: its lease could not be renewed in time."""
         await self._lost.wait()
 
-    async def acquire(self) -> Self:
-        """Wait for the lock. Raises ``RequestTimeout`` after ``timeout_s``, and ``MinorityPartition``."""
+    async def acquire(self) -> None:
         if self._lease is not None:
-            raise UsageError(
-                "this lock object is already held or being acquired: create a separate object for each holder"
-            )
+            raise UsageError(IN_USE)
         try:
             async with asyncio.timeout(self._timeout_s or None):  # with 0, still wait for the store's answer
                 with marking_user_timeout(self._timeout_s):
@@ -788,7 +545,6 @@ class Lock:
         except BaseException:
             await self.release()
             raise
-        return self
 
     async def _queue(self) -> bool:
         """Queue for the lock, and wait until it is free. Returns False if the lease expired meanwhile."""
@@ -810,7 +566,7 @@ class Lock:
                 kind, _, remainder = self._prefix.partition("/")
                 if kind in HELD:
                     self._client.held_leases.name(self._lease.lease_id, f"{HELD[kind]} {remainder.partition('/')[0]!r}")
-                self._fence = Fence(key_of(self._prefix, self._lease.lease_id), self.fencing_token)
+                self.fence = Fence(key_of(self._prefix, self._lease.lease_id), self.fencing_token)
                 return True
             if self._timeout_s == 0:
                 raise TimeoutError
@@ -829,32 +585,18 @@ class Lock:
                     return
 
     async def release(self) -> None:
-        """Release the lock. If the store cannot be reached, this is tried again in the background."""
         lease = self._lease
         self._lease = None
         if lease is not None:
-            try:
-                await self._client.revoke(lease.lease_id, RELEASE_S)
-            except BaseException as error:
-                self._lost.set()
-                self._client.held_leases.end_soon(lease.lease_id)
-                if not isinstance(error, NetworkError):
-                    raise
-
-    async def __aenter__(self) -> Self:
-        return await self.acquire()
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        await self.release()
+            await self._client.release(lease.lease_id, self._lost.set)
 
 
 def lease_of(lock: Lock) -> HeldLease:
     """The lease of a lock that was acquired. Raises ``LeaseGone`` after its release."""
-    if lock._lease is None:
+    backend = lock._backend
+    if not isinstance(backend, LocalLock) or backend._lease is None:
         raise LeaseGone
-    return lock._lease
+    return backend._lease
 
 
 @exported_from("zmesh")

@@ -18,6 +18,8 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.timers import Timers
 from zmesh.errors import MinorityPartition, NetworkError
+from zmesh.state.api.locks import Lock
+from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Get, KeyValue, Put, Relation, Txn
 from zmesh.state.protocol.placement import (
     MIN_NODES,
@@ -29,7 +31,7 @@ from zmesh.state.protocol.placement import (
     lose_majority,
     replicas_in,
 )
-from zmesh.state.strong.store import TIMEOUT_S, Lock, StrongStore
+from zmesh.state.strong.store import StrongStore
 from zmesh.state.weak.access_check import WeakAccessCheck
 from zmesh.state.weak.recovery import RollbackRecovery
 from zmesh.state.weak.shard_map import ShardMap

@@ -1,0 +1,147 @@
+"""Typed values in shared state (docs/reference/state.md#types).
+
+A stored value has no label for its encoding, and commands, HTTP clients and older nodes read it too. So a key holds
+JSON, and a CRDT holds plain data. A value that this would change, such as an array, is packed behind ``PACKED_MARK``.
+Clients import this module, so it must import neither asyncio nor a node.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from zmesh.errors import UsageError
+from zmesh.functions.encoding import UNREADABLE, Mismatch, as_json, is_json, name_of, reader_of, write
+from zmesh.functions.values import graph, wire
+from zmesh.state.api.codec import UNTYPED, ValueCodec, decode_value, encode_value
+from zmesh.state.protocol.kv_store import VALUE_BYTES
+
+# This is the start of a MessagePack map that only wraps a value, so ``zmesh.unpack`` reads marked values too.
+PACKED_MARK: Final = write({wire.CLASS_KEY: [], wire.VALUE_KEY: None})[:-1]
+
+
+def codec_for(key: str, kind: object) -> ValueCodec:
+    """Raises ``UsageError`` for a type that cannot be serialized."""
+    try:
+        return UNTYPED if kind is None else TypedCodec(key, kind)
+    except Mismatch as error:
+        raise UsageError(f"the key {key!r} cannot have the type {name_of(kind)}: {error}") from None
+
+
+class TypedCodec(ValueCodec):
+    """Converts the values of one key with the serialization of functions."""
+
+    def __init__(self, key: str, kind: object) -> None:
+        self.is_canonical = kind in (str, int, bytes)
+        self._key = key
+        self._kind = kind
+        self._reader = reader_of(kind)
+        self._writer = self._reader.writer
+
+    def to_bytes(self, value: Any) -> bytes:
+        packed = self._pack(value)
+        if self._kind is bytes:
+            return bytes(value)
+        data = self._exact_json(value, packed)
+        # ``zmesh.unpack`` would take a single digit for MessagePack, so a space follows it.
+        return PACKED_MARK + packed if data is None else data.ljust(2)
+
+    def from_bytes(self, data: bytes | None) -> Any:
+        if data is None or self._kind is bytes:
+            return data
+        try:
+            return self._reader.read(data.removeprefix(PACKED_MARK), as_json=is_json(data))
+        except Mismatch as error:
+            if self._kind is str:
+                with suppress(UnicodeDecodeError):
+                    return data.decode()
+            raise self._unreadable(error) from None
+
+    def to_plain(self, value: Any) -> Any:
+        packed = self._pack(value)
+        with suppress(UsageError, *UNREADABLE):
+            plain = decode_value(packed)
+            encode_value(plain)  # This refuses what is not plain data, such as a datetime.
+            return plain
+        if data := self._exact_json(value, packed):
+            plain = msgspec.json.decode(data)
+            if self._is_exact(self.from_plain(plain), packed):
+                return plain
+        return PACKED_MARK + packed
+
+    def from_plain(self, plain: Any) -> Any:
+        if _is_marked(plain):
+            return self.from_bytes(plain)
+        try:
+            return self._reader.read(write(plain))
+        except Mismatch as error:
+            if isinstance(plain, str | list | dict):
+                with suppress(Mismatch):
+                    return self._reader.read(write(plain, as_json=True), as_json=True)
+            raise self._unreadable(error) from None
+
+    def are_equal(self, one: Any, other: Any) -> bool:
+        with suppress(ValueError):  # Arrays have no truth value.
+            if (one == other) is True:
+                return True
+        return self._writer.write(one) == self._writer.write(other)
+
+    def _pack(self, value: object) -> bytes:
+        try:
+            packed = self._writer.write(value)
+            received = self._reader.read(packed)
+            # An unrelated class would be read as the declared one, if that has defaults for its fields.
+            are_records = all(wire.field_names(type(each)) is not None for each in (value, received))
+            if are_records and not isinstance(value, type(received)):
+                raise Mismatch("", f"got `{type(value).__name__}`")
+        except Mismatch as error:
+            raise UsageError(f"cannot write this value to {self._key!r} as {name_of(self._kind)}: {error}") from None
+        return packed
+
+    def _exact_json(self, value: object, packed: bytes) -> bytes | None:
+        """The value as JSON, or None if a reader would get another value than from ``packed``."""
+        if graph.ARRAYS not in self._reader.type.traits:
+            with suppress(Mismatch):
+                data = self._writer.write(value, as_json=True)
+                if len(data) <= VALUE_BYTES and self._is_exact(self._reader.read(data, as_json=True), packed):
+                    return data
+        return None
+
+    def _is_exact(self, received: object, packed: bytes) -> bool:
+        return self._writer.write(received) == self._writer.write(self._reader.read(packed))
+
+    def _unreadable(self, error: Mismatch) -> UsageError:
+        return UsageError(
+            f"cannot read the value of {self._key!r} as {name_of(self._kind)}: {error}. Write a new value, or read the "
+            "key without a type"
+        )
+
+
+def readable_bytes(data: bytes) -> bytes:
+    """The value of a key for commands and HTTP clients: JSON in place of a packed value, and other bytes unchanged."""
+    if _is_marked(data):
+        with suppress(Mismatch):
+            return as_json(data.removeprefix(PACKED_MARK), is_json=False)
+    return data
+
+
+def readable_value(value: Any) -> Any:
+    """Like ``readable_bytes``, for any result of ``State.contents``."""
+    if isinstance(value, list):
+        return [_readable_part(each) for each in value]
+    if isinstance(value, dict):
+        return {field: _readable_part(each) for field, each in value.items()}
+    return readable_bytes(value) if isinstance(value, bytes) else value
+
+
+def _readable_part(plain: Any) -> Any:
+    if _is_marked(plain):
+        with suppress(msgspec.DecodeError):
+            return msgspec.json.decode(readable_bytes(plain))
+    return plain
+
+
+def _is_marked(value: object) -> bool:
+    return isinstance(value, bytes) and value.startswith(PACKED_MARK)

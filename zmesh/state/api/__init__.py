@@ -1,0 +1,13 @@
+"""The public classes of shared state and locks, which nodes and clients have in common.
+
+Each class checks and converts values, and passes the operation to a backend. The local backends use this node's stores.
+The attached backends in ``zmesh.client.areas`` send requests to a node, which calls its local backends. Blocking
+clients import these modules, so they must import neither asyncio nor a store.
+
+- ``shared_state``: ``SharedState``, which is ``mesh.state``, and keys with a consistency level
+- ``crdts``: counters, flags, registers, sets and maps
+- ``strong_keys``: strong keys, fences and transactions
+- ``locks``: ``Locks``, which is ``mesh.coordinator`` on a client, and ``Lock``
+- ``codec``: how values are converted for storage
+- ``timeouts``: the timeouts of operations and watches
+"""

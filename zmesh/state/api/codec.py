@@ -1,0 +1,131 @@
+"""How values are converted for storage. Keys hold bytes, and CRDTs hold plain data."""
+
+from __future__ import annotations
+
+import logging
+import reprlib
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+
+from zmesh.errors import MessageTooLarge, UsageError
+
+# The types of the values of a key and of a CRDT. At run time, Python 3.11 has no defaults for type variables.
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    B = TypeVar("B", default=bytes)
+    T = TypeVar("T", default=Any)
+else:
+    from typing import TypeVar
+
+    B = TypeVar("B")
+    T = TypeVar("T")
+
+logger = logging.getLogger("zmesh.state")
+
+VALUE_BYTES: Final = 1024 * 1024
+
+
+class ValueCodec:
+    """Stores values that have no declared type as they are. ``zmesh.node.state_codec`` has the codec for types.
+
+    The methods that convert raise ``UsageError`` for a value of another type.
+    """
+
+    is_canonical = True
+    """Whether equal values always have the same stored form."""
+
+    def to_bytes(self, value: Any) -> Any:
+        return value
+
+    def from_bytes(self, data: bytes | None) -> Any:
+        return data
+
+    def to_plain(self, value: Any) -> Any:
+        return value
+
+    def from_plain(self, plain: Any) -> Any:
+        return plain
+
+    def are_equal(self, one: Any, other: Any) -> bool:
+        return bool(one == other)
+
+
+UNTYPED: Final = ValueCodec()
+# Returns the codec for a key and its declared type. Serialization belongs to a higher layer, so it is passed in.
+CodecFactory = Callable[[str, object], ValueCodec]
+
+
+async def converted(stored: AsyncGenerator[Any], convert: Callable[[Any], T]) -> AsyncGenerator[T]:
+    """Convert the values of a watch. One bad write must not end all watches, so only a bad first value is an error."""
+    is_first = True
+    async with aclosing(stored):
+        async for each in stored:
+            try:
+                value = convert(each)
+            except UsageError as error:
+                if is_first:
+                    raise
+                logger.warning("a watch has skipped a value: %s", error)
+            else:
+                is_first = False
+                yield value
+
+
+# -- plain data, in MessagePack: equal values have equal bytes ---------------------------------------------------------
+
+_encode = msgspec.msgpack.Encoder(order="deterministic").encode
+_decode = msgspec.msgpack.Decoder(strict=False).decode
+PLAIN_DATA: Final = "None, bool, int, float, str, bytes, and lists and dicts of these, with strings as keys"
+_SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
+# with their subclasses, since the decoded value is equal
+_EQUAL: Final = (int, float, str, bytes, bytearray, memoryview)
+
+
+def encode_value(value: Any) -> bytes:
+    """Encode None, a bool, number, string, bytes, or a list or dict of these.
+
+    Raises ``UsageError``, ``MessageTooLarge``.
+    """
+    try:
+        data = _encode(value)
+    except (TypeError, OverflowError, ValueError, RecursionError) as error:
+        raise UsageError(f"{reprlib.repr(value)} cannot be serialized ({error}): use {PLAIN_DATA}") from None
+    if (part := _non_plain_part(value)) is not None:
+        raise UsageError(
+            f"{part!r:.80} cannot be stored, because it would not be deserialized as a {type(part).__name__}: use "
+            f"{PLAIN_DATA}"
+        )
+    if len(data) > VALUE_BYTES:
+        raise MessageTooLarge(f"a value of {len(data)} bytes exceeds the limit of {VALUE_BYTES}: split it into parts")
+    return data
+
+
+def _non_plain_part(value: object) -> object | None:
+    """A part of a value that MessagePack has no type for, so that readers would get a list, string or dict instead."""
+    parts = [value]
+    while parts:
+        part = parts.pop()
+        if isinstance(part, list):
+            parts += [each for each in part if type(each) not in _SCALARS]
+        elif isinstance(part, dict):
+            parts += [each for each in part.values() if type(each) not in _SCALARS]
+        elif part is not None and not isinstance(part, _EQUAL):
+            return part
+    return None
+
+
+def decode_value(data: bytes | int) -> Any:
+    """Raises ``UsageError`` for more than 1,024 levels, which only a writer with Python 3.12 or newer can encode."""
+    try:
+        return _decode(data) if isinstance(data, bytes) else data
+    except RecursionError:  # the writer had fewer calls on its stack than this reader
+        import msgpack  # needs no stack, and is rarely used
+
+        try:
+            return msgpack.unpackb(data)
+        except msgpack.StackError:
+            raise UsageError("this shared value is nested too deeply to be read: write a flatter one") from None

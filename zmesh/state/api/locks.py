@@ -1,0 +1,162 @@
+"""Locks for the whole mesh. ``zmesh.state.strong.store`` has the algorithm."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Final, NamedTuple, Protocol, Self
+
+from zmesh.base.model import check_timeout
+from zmesh.base.public import exported_from
+from zmesh.errors import UsageError
+from zmesh.state.api.strong_keys import Fence
+
+TTL_S: Final = 10.0
+IN_USE: Final = "this lock object is already held or being acquired: create a separate object for each holder"
+NAME_CHARS: Final = 100  # so that the whole key has 512 at most
+
+
+def checked_lock_name(name: object) -> str:
+    if not isinstance(name, str) or not 0 < len(name) <= NAME_CHARS or "/" in name:
+        raise UsageError(
+            f"the name of a lock or an election must have 1 to {NAME_CHARS} characters without '/', not {name!r:.80}"
+        )
+    return name
+
+
+def checked_lock_ttl(ttl_s: object) -> float:
+    if not isinstance(ttl_s, int | float) or not 0.5 <= ttl_s <= 3600:
+        raise UsageError(f"ttl_s must be between 0.5 and 3600 seconds, not {ttl_s!r}")
+    return ttl_s
+
+
+class LockSettings(NamedTuple):
+    """The arguments of a ``Lock``."""
+
+    prefix: str
+    ttl_s: float
+    timeout_s: float | None
+    value: bytes
+    queued: Callable[[], object]
+    validity_s: float
+
+
+class LockBackend(Protocol):
+    """One candidate for a lock. ``Lock`` describes the members."""
+
+    clock: Callable[[], float]
+    fence: Fence | None
+    fencing_token: int
+
+    @property
+    def held_until(self) -> float: ...
+    @property
+    def is_lost(self) -> bool: ...
+    async def lost(self) -> None: ...
+    async def acquire(self) -> None: ...
+    async def release(self) -> None: ...
+
+
+class LockProvider(Protocol):
+    """A ``StrongStore``, or a client's connection to its node."""
+
+    def lock_backend(self, settings: LockSettings) -> LockBackend: ...
+
+
+@exported_from("zmesh")
+class Lock:
+    """A lock for the whole mesh: ``async with coordinator.lock("name") as lock:`` waits until it is free.
+
+    One object is one holder, so it cannot be entered twice at once. Strong writes with ``fence`` are refused once the
+    lock is lost. If the lock protects another resource, send ``fencing_token`` with each request to it, and let it
+    refuse any token lower than the highest that it has seen.
+    """
+
+    def __init__(
+        self,
+        client: LockProvider,
+        prefix: str,
+        ttl_s: float,
+        timeout_s: float | None,
+        value: bytes,
+        queued: Callable[[], object] = lambda: None,
+        trust_s: float = inf,
+    ) -> None:
+        """``queued`` is called each time this object has entered the queue.
+
+        The holder relies on the lock for ``trust_s`` after each renewal, but never longer than its lease lasts.
+        """
+        check_timeout(timeout_s)
+        self._backend = client.lock_backend(LockSettings(prefix, ttl_s, timeout_s, value, queued, trust_s))
+
+    @property
+    def is_held(self) -> bool:
+        """Whether no other holder can have the lock now. Check it before each step that needs the lock."""
+        return self._backend.clock() < self._backend.held_until
+
+    @property
+    def held_until(self) -> float:
+        """The time until which the lock is held in any case, by the store's clock; 0 if it is lost."""
+        return self._backend.held_until
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the lock was released, lost or never taken. For a moment it may be neither held nor lost."""
+        return self._backend.is_lost
+
+    @property
+    def fencing_token(self) -> int:
+        """This holder's number, which is greater than the numbers of all earlier holders."""
+        return self._backend.fencing_token
+
+    @property
+    def fence(self) -> Fence:
+        """Makes strong writes conditional on this lock: ``put(value, fence=lock.fence)``. Raises ``UsageError``."""
+        if self._backend.fence is None:
+            raise UsageError("this lock was never acquired: acquire it first, in a 'with' block or by lock.acquire()")
+        return self._backend.fence
+
+    async def lost(self) -> None:
+        """Wait until the lock is lost: its lease could not be renewed in time, or the client's node has stopped."""
+        await self._backend.lost()
+
+    async def acquire(self) -> Self:
+        """Wait for the lock, and return this object.
+
+        Raises:
+            RequestTimeout: The lock did not become free within its ``timeout_s``.
+            MinorityPartition: A majority of the voters cannot be reached.
+        """
+        await self._backend.acquire()
+        return self
+
+    async def release(self) -> None:
+        """Release the lock. If the store cannot be reached, this is tried again in the background."""
+        await self._backend.release()
+
+    async def __aenter__(self) -> Self:
+        return await self.acquire()
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.release()
+
+
+@exported_from("zmesh")
+class Locks:
+    """``mesh.coordinator`` on a client: locks for the whole mesh."""
+
+    def __init__(self, provider: LockProvider, node_id: str = "") -> None:
+        self._provider = provider
+        self._holder = node_id.encode()
+
+    def lock(self, name: str, *, ttl_s: float = TTL_S, timeout_s: float | None = None) -> Lock:
+        """Return a lock for the whole mesh: ``async with mesh.coordinator.lock("door"):``.
+
+        Args:
+            name: The lock's name, of 1 to 100 characters without "/".
+            ttl_s: If the holder's node dies, the next holder gets the lock after this time at most. With less than
+                3 s, a holder may also lose the lock when the leader of the Raft store dies.
+            timeout_s: How long to wait for the lock: None for no limit, or 0 to take the lock only if it is free.
+        """
+        prefix = f"~lock/{checked_lock_name(name)}/"
+        return Lock(self._provider, prefix, checked_lock_ttl(ttl_s), timeout_s, self._holder)

@@ -1,0 +1,377 @@
+"""``mesh.state``: the shared state of a mesh, with a consistency level for each key (docs/reference/state.md)."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from typing import Any, Final, Generic, Protocol, overload
+
+import msgspec
+
+from zmesh.base.model import ConsistencyLevel, DistributedState, check_state_key, check_timeout, is_agent_id
+from zmesh.base.public import exported_from
+from zmesh.errors import UsageError
+from zmesh.state.api.codec import B, CodecFactory, T, ValueCodec, converted
+from zmesh.state.api.crdts import Counter, CrdtBackend, Flag, MultiRegister, Register, SharedMap, SharedSet
+from zmesh.state.api.strong_keys import Fence, StrongBackend, StrongValue, Transaction, transact
+from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeout
+from zmesh.state.protocol.crdt import ItemKind, VectorClock
+
+EVENTUAL: Final = ConsistencyLevel.EVENTUAL
+Seen = Sequence[DistributedState] | None
+
+
+class StateBackend(Protocol):
+    """The operations of ``SharedState`` on encoded values, with arguments that it has checked."""
+
+    @property
+    def strong(self) -> StrongBackend: ...
+    def crdt(self, key: str, kind: ItemKind) -> CrdtBackend: ...
+    async def put(
+        self, given: DistributedState, seen: Seen, ttl_s: float | None, timeout_s: float, readers: Sequence[str] | None
+    ) -> DistributedState: ...
+    async def get(self, key: str, consistency: ConsistencyLevel, timeout_s: float) -> DistributedState | None: ...
+    async def delete(self, key: str, consistency: ConsistencyLevel, timeout_s: float) -> None: ...
+    def watch_key(
+        self, key: str, consistency: ConsistencyLevel, timeout_s: float, timeout: WatchTimeout
+    ) -> AsyncGenerator[bytes | None]: ...
+    async def siblings(self, key: str) -> list[DistributedState]: ...
+    async def strong_items(self, prefix: str, timeout_s: float) -> dict[str, bytes]: ...
+    async def keys(self, prefix: str) -> list[str]: ...
+    def watch(self, prefix: str, timeout: WatchTimeout) -> AsyncGenerator[str]: ...
+    async def flushed(self) -> None: ...
+
+
+@exported_from("zmesh")
+class SharedKey(Generic[B]):
+    """One key at one consistency level. The commands ``zmesh state get`` and ``put`` access the same value.
+
+    All methods raise ``MinorityPartition`` if fewer nodes answer in time than the level needs. A write may have taken
+    effect then, or not.
+    """
+
+    def __init__(
+        self, backend: StateBackend, key: str, codec: ValueCodec, consistency: ConsistencyLevel, timeout_s: float
+    ) -> None:
+        self.key = key
+        """The key's name."""
+        self._backend = backend
+        self._codec = codec
+        self._consistency = consistency
+        self._timeout_s = timeout_s
+
+    def __repr__(self) -> str:
+        return f"SharedKey({self.key!r})"
+
+    async def get(self) -> B | None:
+        """Return the value, or None if there is none. Raises ``UsageError`` if the value has another type."""
+        state = await self._backend.get(self.key, self._consistency, self._timeout_s)
+        return None if state is None else self._codec.from_bytes(state.data)
+
+    async def put(self, value: B, *, ttl_s: float | None = None) -> None:
+        """Write the value.
+
+        Args:
+            value: A value of the declared type, or bytes if no type is declared.
+            ttl_s: The time after which the value expires, or None for never. For STRONG, use ``state.strong``.
+
+        Raises:
+            UsageError: The value has another type.
+        """
+        data = self._codec.to_bytes(value)
+        state = DistributedState(state_id=self.key, agent_id=0, data=data, consistency_level=self._consistency)
+        await _write(self._backend, state, None, ttl_s, self._timeout_s)
+
+    async def delete(self) -> None:
+        """Delete the key. Concurrent writes by other nodes stay."""
+        await self._backend.delete(self.key, self._consistency, self._timeout_s)
+
+    def watch(self, *, timeout_s: float | None = None) -> AsyncGenerator[B | None]:
+        """Yield the current value or None, and then each new one. Below STRONG, a slow reader skips values.
+
+        Args:
+            timeout_s: How long to wait for each change, or None for no limit.
+
+        Raises:
+            RequestTimeout: Nothing changed within ``timeout_s``. This ends the watch.
+        """
+        check_timeout(timeout_s)
+        timeout = WatchTimeout(self.key, timeout_s)
+        stored = self._backend.watch_key(self.key, self._consistency, self._timeout_s, timeout)
+        return converted(stored, self._codec.from_bytes)
+
+
+@exported_from("zmesh")
+class SharedState:
+    """``mesh.state``: the keys and replicated values that all nodes and clients of a mesh share.
+
+        await mesh.state.counter("visits").add()
+        limits = await mesh.state.strong("limits", Limits).get()
+
+    Replicated values, such as counters and sets, can be written on any node at any time, and converge. Strong keys are
+    linearizable, and need a majority of the voters. A ``kind`` can be any type that functions accept.
+
+    An access that the mesh's policy forbids raises ``Refused``. If a client loses its node during a write, the write
+    raises ``PeerLost``. It may have been applied, and it is not repeated.
+    """
+
+    def __init__(self, backend: StateBackend, codec_for: CodecFactory) -> None:
+        self._backend = backend
+        self._codec_for = codec_for
+
+    def counter(self, key: str) -> Counter:
+        """Return a number that any agent can add to."""
+        return Counter(self._backend.crdt(key, ItemKind.COUNTER), key)
+
+    def flag(self, key: str) -> Flag:
+        """Return a flag that is on or off. If both are written concurrently, it is on."""
+        return Flag(self._backend.crdt(key, ItemKind.FLAG), key)
+
+    @overload
+    def register(self, key: str, kind: type[T]) -> Register[T | None]: ...
+    @overload
+    def register(self, key: str, kind: object = None) -> Register[Any]: ...
+    def register(self, key: str, kind: object = None) -> Register[Any]:
+        """Return a register for a value of the type ``kind``, or for plain data. The last write wins."""
+        return Register(self._backend.crdt(key, ItemKind.REGISTER), key, self._codec_for(key, kind))
+
+    @overload
+    def multi_register(self, key: str, kind: type[T]) -> MultiRegister[T]: ...
+    @overload
+    def multi_register(self, key: str, kind: object = None) -> MultiRegister[Any]: ...
+    def multi_register(self, key: str, kind: object = None) -> MultiRegister[Any]:
+        """Return a register for values of the type ``kind``, or for plain data, that keeps all concurrent writes."""
+        return MultiRegister(self._backend.crdt(key, ItemKind.MULTI_REGISTER), key, self._codec_for(key, kind))
+
+    @overload
+    def set(self, key: str, kind: type[T]) -> SharedSet[T]: ...
+    @overload
+    def set(self, key: str, kind: object = None) -> SharedSet[Any]: ...
+    def set(self, key: str, kind: object = None) -> SharedSet[Any]:
+        """Return a set whose elements have the type ``kind``, or are plain data. Adding wins over removing."""
+        return SharedSet(self._backend.crdt(key, ItemKind.SET), key, self._codec_for(key, kind))
+
+    @overload
+    def map(self, key: str, kind: type[T]) -> SharedMap[T]: ...
+    @overload
+    def map(self, key: str, kind: object = None) -> SharedMap[Any]: ...
+    def map(self, key: str, kind: object = None) -> SharedMap[Any]:
+        """Return a map from strings to values of the type ``kind``, or to plain data. Each field is a register."""
+        return SharedMap(self._backend.crdt(key, ItemKind.MAP), key, self._codec_for(key, kind))
+
+    @overload
+    def key(
+        self, key: str, kind: type[B] | None = None, *, consistency: ConsistencyLevel = ..., timeout_s: float = ...
+    ) -> SharedKey[B]: ...
+    @overload
+    def key(
+        self, key: str, kind: object, *, consistency: ConsistencyLevel = ..., timeout_s: float = ...
+    ) -> SharedKey[Any]: ...
+    def key(
+        self, key: str, kind: object = None, *, consistency: ConsistencyLevel = EVENTUAL, timeout_s: float = TIMEOUT_S
+    ) -> SharedKey[Any]:
+        """Return a key at any consistency level: ``await mesh.state.key("plan", Plan).get()``.
+
+        Args:
+            key: The key's name.
+            kind: The type of the values, or None for bytes.
+            consistency: The level of all reads and writes.
+            timeout_s: How long each read or write waits for other nodes.
+        """
+        _check_access(key, consistency, timeout_s)
+        return SharedKey(self._backend, key, self._codec_for(key, kind), consistency, timeout_s)
+
+    @overload
+    def strong(self, key: str, kind: type[B] | None = None, *, timeout_s: float = ...) -> StrongValue[B]: ...
+    @overload
+    def strong(self, key: str, kind: object, *, timeout_s: float = ...) -> StrongValue[Any]: ...
+    def strong(self, key: str, kind: object = None, *, timeout_s: float = TIMEOUT_S) -> StrongValue[Any]:
+        """Return a key that all nodes agree on, with compare-and-set and fences.
+
+        Args:
+            key: The key's name. The same name at another consistency level is another key.
+            kind: The type of the values, or None for bytes.
+            timeout_s: How long each read or write waits for the Raft store.
+        """
+        check_timeout(timeout_s, is_optional=False)
+        return StrongValue(self._backend.strong, check_state_key(key), timeout_s, None, self._codec_for(key, kind))
+
+    async def transact(
+        self,
+        function: Callable[[Transaction], Awaitable[T]],
+        *,
+        timeout_s: float = TIMEOUT_S,
+        fence: Fence | None = None,
+    ) -> T:
+        """Read and write several strong keys atomically, and return the result of ``function``.
+
+        Args:
+            function: Takes the transaction. It runs again, with its side effects, if a key that it read has changed.
+            timeout_s: How long each read and the commit wait for the Raft store.
+            fence: The ``fence`` of a lock. The keys are written only while that lock is held.
+
+        Raises:
+            MinorityPartition: A majority of the voters cannot be reached.
+            LockLost: The lock of ``fence`` is no longer held.
+        """
+        check_timeout(timeout_s, is_optional=False)
+        with marking_user_timeout(timeout_s):
+            return await transact(self._backend.strong, function, timeout_s, fence, self._codec_for)
+
+    async def strong_items(self, prefix: str = "", *, timeout_s: float = TIMEOUT_S) -> dict[str, bytes]:
+        """Return all strong keys with a prefix, sorted, with their stored bytes. Raises ``MinorityPartition``."""
+        check_timeout(timeout_s, is_optional=False)
+        return await self._backend.strong_items(checked_prefix(prefix), timeout_s)
+
+    async def put(
+        self,
+        key: str,
+        data: bytes,
+        *,
+        consistency: ConsistencyLevel = EVENTUAL,
+        agent_id: int = 0,
+        ttl_s: float | None = None,
+        seen: DistributedState | Sequence[DistributedState] | None = None,
+        timeout_s: float = TIMEOUT_S,
+        readers: Sequence[str] | None = None,
+    ) -> DistributedState:
+        """Write the value of a key. With ``seen``, replace only the values that the caller has read.
+
+        ``seen`` is a result of ``get`` or ``siblings``; values that were written since are kept, except the one that
+        the same ``agent_id`` has written here from that result. Raises ``MinorityPartition`` if fewer nodes answer
+        within ``timeout_s`` than the consistency level needs. The value may have been written all the same, or be
+        written later.
+
+        With ``readers``, a list of node names, the value is encrypted for these nodes. Other nodes store copies that
+        they cannot read. This node cannot read the value either, unless it is on the list. ``get`` and ``siblings``
+        decrypt it. Raises ``ConcurrentWrites`` if the key already has 64 concurrent values that nobody has read,
+        ``UsageError``, ``MessageTooLarge``.
+        """
+        seen = _checked_seen(check_state_key(key), seen)
+        given = DistributedState(state_id=key, agent_id=agent_id, data=data, consistency_level=consistency)
+        if seen and agent_id:
+            given.vector_clock = seen[-1].vector_clock
+        return await _write(self._backend, given, seen, ttl_s, timeout_s, readers)
+
+    async def get(
+        self, key: str, *, consistency: ConsistencyLevel = EVENTUAL, timeout_s: float = TIMEOUT_S
+    ) -> DistributedState | None:
+        """The value of a key, or None if there is none.
+
+        Raises ``ConcurrentWrites`` if the key's policy is ``KEEP_ALL`` and there are several values,
+        ``MinorityPartition`` as ``put`` does, and ``Refused`` if the value is encrypted for other nodes.
+        """
+        _check_access(key, consistency, timeout_s)
+        return await self._backend.get(key, consistency, timeout_s)
+
+    async def delete(self, key: str, *, consistency: ConsistencyLevel = EVENTUAL, timeout_s: float = TIMEOUT_S) -> None:
+        """Delete a key. Concurrent writes by other nodes stay. Raises the same errors as ``put``."""
+        _check_access(key, consistency, timeout_s)
+        await self._backend.delete(key, consistency, timeout_s)
+
+    async def sync(self, state: DistributedState) -> DistributedState:
+        """Write a value at its own ``consistency_level``. Returns it with its version, vector clock and replicas.
+
+        A value that was read before has a ``vector_clock``. It replaces only the values that its reader had seen or
+        has written since, and concurrent writes are kept. A STRONG value replaces the present one in any case. A new
+        value must not have ``replicas`` or a ``version``. Raises the same errors as ``put``.
+        """
+        if not isinstance(state, DistributedState):
+            raise UsageError(f"expected a zmesh.DistributedState, not {state!r:.80}")
+        if not state.vector_clock and (state.replicas or state.version):
+            raise UsageError(
+                f"the replicas and the version of {state.state_id!r} are assigned by the mesh: omit them, and read "
+                "them from the returned state"
+            )
+        seen = [state] if state.vector_clock and state.consistency_level is not ConsistencyLevel.STRONG else None
+        return await _write(self._backend, state, _checked_seen(state.state_id, seen))
+
+    async def siblings(self, key: str) -> list[DistributedState]:
+        """Return all concurrent values of a key, the latest last."""
+        return await self._backend.siblings(check_state_key(key))
+
+    async def keys(self, prefix: str = "") -> list[str]:
+        """Return the readable keys with a prefix, sorted, except strong keys. The node fetches all shared state."""
+        return await self._backend.keys(checked_prefix(prefix))
+
+    def watch(self, prefix: str = "", *, timeout_s: float | None = None) -> AsyncGenerator[str]:
+        """Yield the current keys with a prefix, and then each key that changes. Several quick changes yield it once.
+
+        The node keeps a copy of all shared state while the watch runs. A key that it may not read is yielded once it
+        may. Strong keys are not included.
+
+        Args:
+            prefix: The beginning of the keys' names.
+            timeout_s: How long to wait for each change, or None for no limit.
+
+        Raises:
+            RequestTimeout: Nothing changed within ``timeout_s``. This ends the watch.
+            Refused: The mesh's policy lets the node read none of these keys.
+        """
+        check_timeout(timeout_s)
+        return self._backend.watch(checked_prefix(prefix), WatchTimeout(prefix, timeout_s, starts_with_value=False))
+
+    async def flushed(self) -> None:
+        """Wait until all writes of this node are on its disk. A client's writes wait for that by themselves.
+
+        Raises:
+            JournalError: The disk is full or fails. The node keeps trying to store the writes.
+            MinorityPartition: This is a node with ``client=True``, and no other node has stored its writes.
+        """
+        await self._backend.flushed()
+
+
+async def _write(
+    backend: StateBackend,
+    given: DistributedState,
+    seen: Seen,
+    ttl_s: float | None = None,
+    timeout_s: float = TIMEOUT_S,
+    readers: Sequence[str] | None = None,
+) -> DistributedState:
+    """The ``agent_id`` and the ``vector_clock`` of ``given`` identify the writer."""
+    _check_access(given.state_id, given.consistency_level, timeout_s)
+    data = given.data
+    if not isinstance(data, bytes):
+        raise UsageError(
+            f"a versioned value must be bytes, not {type(data).__name__}; for other data, use "
+            "state.key(key, Type) or a register"
+        )
+    if not is_agent_id(given.agent_id):
+        raise UsageError(f"agent_id must be an agent id, or 0 for none, not {given.agent_id!r}")
+    return await backend.put(given, seen, ttl_s, timeout_s, readers)
+
+
+def _check_access(key: str, consistency: ConsistencyLevel, timeout_s: float) -> None:
+    check_state_key(key)
+    if not isinstance(consistency, ConsistencyLevel):
+        raise UsageError(f"consistency must be a zmesh.ConsistencyLevel, not {consistency!r}")
+    check_timeout(timeout_s, is_optional=False)
+
+
+def _checked_seen(key: str, seen: object) -> Sequence[DistributedState] | None:
+    """The states that a write replaces. Their clocks are stored and sent with it. Raises ``UsageError``."""
+    if seen is None:
+        return None
+    states = [seen] if isinstance(seen, DistributedState) else seen
+    if not isinstance(states, Sequence) or not all(isinstance(each, DistributedState) for each in states):
+        raise UsageError("seen= must be the result of get() or siblings(), or the states of a ConcurrentWrites error")
+    for state in states:
+        if state.state_id != key:
+            raise UsageError(
+                f"seen= contains a value of the key {state.state_id!r}: pass only the values of {key!r} that this "
+                "write replaces"
+            )
+        try:
+            msgspec.convert(state.vector_clock, VectorClock)
+        except msgspec.ValidationError as error:
+            raise UsageError(
+                f"vector_clock must come from a value that was read, not {state.vector_clock!r:.80} ({error})"
+            ) from None
+    return states
+
+
+def checked_prefix(prefix: str) -> str:
+    """Raises ``UsageError``."""
+    if not isinstance(prefix, str):
+        raise UsageError(f"prefix must be a string (empty for all keys), not {prefix!r:.80}")
+    return prefix

@@ -1,0 +1,296 @@
+"""Strong keys, fences and transactions."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from contextvars import ContextVar
+from typing import Any, Final, Generic, Protocol, overload
+
+import msgspec
+
+from zmesh.base.model import check_state_key, check_timeout
+from zmesh.base.public import exported_from
+from zmesh.errors import NetworkError, UsageError
+from zmesh.state.api.codec import UNTYPED, B, CodecFactory, T, ValueCodec, converted
+from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeout
+from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, KeyValue, Put, Relation, Txn, TxnDone
+
+FENCE_FAILED: Final = "the lock that guards this write was lost, and another node may hold it now: nothing was written"
+# The revision of a key's change, and its new value, which is None after a deletion.
+KeyChange = tuple[int, bytes | None]
+
+
+@exported_from("zmesh")
+class Fence(msgspec.Struct, frozen=True):
+    """Makes a strong write conditional: it takes effect only while the lock, singleton or keyed agent is still held.
+
+    ``Lock.fence`` returns it. It can be sent to another node, which then writes on behalf of the holder. The members of
+    the Raft store check it as they write, so a late write of an earlier holder is refused.
+    """
+
+    key: str  # the holder's key
+    revision: int  # the revision that created the key; greater than those of all earlier holders
+
+
+class StrongBackend(Protocol):
+    """The operations on strong keys. ``StrongStore`` is the local backend, and describes them."""
+
+    async def value(self, key: str, timeout_s: float) -> KeyValue | None: ...
+
+    async def commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None = None) -> TxnDone: ...
+
+    def watch_value(
+        self, key: str, since: int | None, timeout_s: float, timeout: WatchTimeout
+    ) -> AsyncGenerator[KeyChange]: ...
+
+
+@exported_from("zmesh")
+class StrongValue(Generic[B]):
+    """A strong key. A read sees every write that was acknowledged before, on any node.
+
+    All methods raise ``MinorityPartition`` if most voters cannot be reached within ``timeout_s``. A write may have
+    taken effect then, or not.
+    """
+
+    def __init__(
+        self,
+        client: StrongBackend,
+        key: str,
+        timeout_s: float = TIMEOUT_S,
+        fence: Callable[[], Fence] | None = None,
+        codec: ValueCodec = UNTYPED,
+    ) -> None:
+        """``fence`` returns the fence for writes that are called without one."""
+        self.key = key
+        """The key's name."""
+        self._codec = codec
+        self._backend = client
+        self._timeout_s = timeout_s
+        self._fence = fence
+
+    def __repr__(self) -> str:
+        return f"StrongValue({self.key!r})"
+
+    @property
+    def fence(self) -> Fence | None:
+        """The fence of the keyed agent that has this value: for its writes to other keys. None for other values."""
+        return self._fence() if self._fence is not None else None
+
+    async def get(self) -> B | None:
+        """Return the value, or None if there is none. Raises ``UsageError`` if the value has another type."""
+        item = await self.item()
+        return self._convert(None if item is None else item.value)
+
+    async def item(self) -> KeyValue | None:
+        """Return the stored bytes with their version and revisions, or None if the key does not exist."""
+        with marking_user_timeout(self._timeout_s):
+            return await self._backend.value(self.key, self._timeout_s)
+
+    async def put(self, value: B, *, ttl_s: float | None = None, fence: Fence | None = None) -> int:
+        """Write the value, and return the store's revision, which grows with every write to any key.
+
+        Args:
+            value: A value of the declared type, or bytes if no type is declared.
+            ttl_s: The time after which the key is deleted unless it is written again, or None for never.
+            fence: The ``fence`` of a lock. The value is written only while that lock is held.
+
+        Raises:
+            UsageError: The value has another type.
+            LockLost: The lock of ``fence`` is no longer held.
+        """
+        return (await self._change((), Put(self.key, self._encode(value)), fence, ttl_s)).revision
+
+    async def delete(self, *, fence: Fence | None = None) -> bool:
+        """Delete the key, and return whether it existed. Raises ``LockLost`` if the lock of ``fence`` is lost."""
+        return (await self._change((), Delete(self.key), fence)).answers[0] != 0
+
+    async def compare_and_set(self, expected: B | None, value: B | None, *, fence: Fence | None = None) -> bool:
+        """Write a value only if the current value equals ``expected``, and return whether it was written.
+
+        Args:
+            expected: The value that the key must have, or None if the key must not exist.
+            value: The new value, or None to delete the key.
+            fence: The ``fence`` of a lock. The value is written only while that lock is held.
+
+        Raises:
+            UsageError: A value has another type.
+            LockLost: The lock of ``fence`` is no longer held.
+        """
+        operation = Delete(self.key) if value is None else Put(self.key, self._encode(value))
+        if expected is None:
+            is_absent = Compare(self.key, CompareTarget.VERSION, Relation.EQUAL, 0)
+            return (await self._change((is_absent,), operation, fence)).succeeded
+        data = self._encode(expected)
+        while True:
+            is_equal = Compare(self.key, CompareTarget.VALUE, Relation.EQUAL, data)
+            if (await self._change((is_equal,), operation, fence)).succeeded:
+                return True
+            # The store compares bytes. An equal value may have other bytes, such as JSON with spaces.
+            item = None if self._codec is UNTYPED else await self.item()
+            if item is None or not self._codec.are_equal(self._convert(item.value), expected):
+                return False
+            data = item.value
+
+    async def _change(
+        self, compares: tuple[Compare, ...], operation: Put | Delete, fence: Fence | None, ttl_s: float | None = None
+    ) -> TxnDone:
+        fence = _checked_fence(fence) or self.fence
+        with marking_user_timeout(self._timeout_s):
+            done = await self._backend.commit(Txn(compares, (operation,)), self._timeout_s, fence, ttl_s)
+        if done.succeeded:
+            _record_writes([self.key])
+        return done
+
+    def watch(self, since: int | None = None, *, timeout_s: float | None = None) -> AsyncGenerator[B | None]:
+        """Yield the current value, and then every new one. None means that the key does not exist.
+
+        Args:
+            since: A revision. The watch then yields only the changes from that revision on.
+            timeout_s: How long to wait for each change, or None for no limit.
+
+        Raises:
+            RequestTimeout: Nothing changed within ``timeout_s``. This ends the watch.
+            NetworkError: The changes from ``since`` on are no longer kept, or the reader is too far behind.
+        """
+        if since is not None and type(since) is not int:
+            raise UsageError(f"since= must be a revision, as returned by put(), not {since!r:.80}")
+        check_timeout(timeout_s)
+        timeout = WatchTimeout(self.key, timeout_s, starts_with_value=since is None)
+        changes = self._backend.watch_value(self.key, since, self._timeout_s, timeout)
+        return converted(changes, lambda change: self._convert(change[1]))
+
+    def _encode(self, value: B) -> bytes:
+        return _checked_value(self._codec.to_bytes(value))
+
+    def _convert(self, data: bytes | None) -> B | None:
+        value: B | None = self._codec.from_bytes(data)
+        return value
+
+
+@exported_from("zmesh")
+class Transaction:
+    """The reads and writes of a function passed to ``state.transact``.
+
+    They take effect atomically. If a key that was read has changed meanwhile, the function runs again.
+    """
+
+    def __init__(self, client: StrongBackend, timeout_s: float, codec_for: CodecFactory = lambda *_: UNTYPED) -> None:
+        self._codec_for = codec_for
+        self._backend = client
+        self._timeout_s = timeout_s
+        self._seen: dict[str, KeyValue | None] = {}
+        self._written: dict[str, bytes | None] = {}
+        self._spoilt = ""  # a key that its own function has written in another way after reading it
+
+    def _record_writes(self, keys: Iterable[str]) -> None:
+        """Record that the function wrote these keys without this transaction."""
+        self._spoilt = next((key for key in keys if key in self._seen), self._spoilt)
+
+    @overload
+    async def get(self, key: str, kind: type[B] | None = None) -> B | None: ...
+    @overload
+    async def get(self, key: str, kind: object) -> Any: ...
+    async def get(self, key: str, kind: object = None) -> Any:
+        """Return a key's value as the type ``kind`` or as bytes, or None. The commit requires that it is unchanged."""
+        codec = self._codec_for(check_state_key(key), kind)
+        if key in self._written:
+            return codec.from_bytes(self._written[key])
+        if key not in self._seen:
+            self._seen[key] = await self._backend.value(key, self._timeout_s)
+        item = self._seen[key]
+        return None if item is None else codec.from_bytes(item.value)
+
+    def put(self, key: str, value: object, kind: object = None) -> None:
+        """Write a key when the transaction commits. The value has the type ``kind``, or is bytes."""
+        self._written[check_state_key(key)] = _checked_value(self._codec_for(key, kind).to_bytes(value))
+
+    def delete(self, key: str) -> None:
+        """Delete a key when the transaction commits."""
+        self._written[check_state_key(key)] = None
+
+    async def commit(self, fence: Fence | None = None) -> bool:
+        """Write everything if nothing that was read has changed. Returns whether it was written."""
+        changes = tuple(Delete(key) if value is None else Put(key, value) for key, value in self._written.items())
+        done = await self._backend.commit(Txn(self._unchanged(), changes), self._timeout_s, _checked_fence(fence))
+        if done.succeeded:
+            _record_writes(self._written)
+        return done.succeeded
+
+    async def is_current(self) -> bool:
+        """Whether nothing that was read has changed."""
+        return (await self._backend.commit(Txn(self._unchanged(), ()), self._timeout_s, None)).succeeded
+
+    def _unchanged(self) -> tuple[Compare, ...]:
+        return tuple(
+            Compare(key, CompareTarget.MOD_REVISION, Relation.EQUAL, 0 if item is None else item.mod_revision)
+            for key, item in self._seen.items()
+        )
+
+
+RUNNING: Final[ContextVar[Transaction | None]] = ContextVar("zmesh_transaction", default=None)
+MAX_SPOILT: Final = 5  # successive runs of a function that has made its own commit impossible
+
+
+def _record_writes(keys: Iterable[str]) -> None:
+    if (transaction := RUNNING.get()) is not None:
+        transaction._record_writes(keys)
+
+
+async def _run(function: Callable[[Transaction], Awaitable[T]], transaction: Transaction) -> T:
+    token = RUNNING.set(transaction)
+    try:
+        work = function(transaction)
+        if not inspect.isawaitable(work):
+            raise UsageError(f"a transaction must be an 'async def' function, not {function!r:.80}")
+        return await work
+    finally:
+        RUNNING.reset(token)
+
+
+async def transact(
+    client: StrongBackend,
+    function: Callable[[Transaction], Awaitable[T]],
+    timeout_s: float,
+    fence: Fence | None,
+    codec_for: CodecFactory,
+) -> T:
+    """Run ``function`` until nothing that it read was changed by others meanwhile.
+
+    An exception of the function is also raised only if nothing has changed: the function may have read one key before a
+    change by others, and the next key after it.
+    """
+    spoilt = 0
+    while True:
+        transaction = Transaction(client, timeout_s, codec_for)
+        try:
+            result = await _run(function, transaction)
+        except NetworkError:
+            raise
+        except Exception:
+            if await transaction.is_current():
+                raise
+        else:
+            if await transaction.commit(fence):
+                return result
+        spoilt = spoilt + 1 if transaction._spoilt else 0
+        if spoilt == MAX_SPOILT:
+            raise UsageError(
+                f"this transaction can never commit: its function reads {transaction._spoilt!r}, and then writes that "
+                "key outside the transaction. Write it with transaction.put(...)"
+            )
+
+
+def _checked_value(value: bytes) -> bytes:
+    if not isinstance(value, bytes):
+        raise UsageError(
+            f"a value in the Raft store must be bytes, not {type(value).__name__}: for other values, declare "
+            "their type, as in state.strong(key, int)"
+        )
+    return value
+
+
+def _checked_fence(fence: object) -> Fence | None:
+    if fence is not None and not isinstance(fence, Fence):
+        raise UsageError(f"fence must be the fencing token of a lock, as in fence=lock.fence, not {fence!r:.80}")
+    return fence

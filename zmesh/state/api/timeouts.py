@@ -1,0 +1,50 @@
+"""The timeouts of operations on shared state, and of watches."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final, NamedTuple
+
+from zmesh.errors import MinorityPartition, RequestTimeout
+
+# A watch waits at least this long for the current value, because the first use of a store creates the store.
+FIRST_VALUE_S: Final = 30.0
+
+
+class DefaultTimeout(float):
+    """A timeout that the user has not chosen, and that may therefore be extended while the store is starting.
+
+    Any other number is a strict limit, even if it has the same value or was computed from this one.
+    """
+
+
+TIMEOUT_S: Final[float] = DefaultTimeout(5.0)
+
+
+@contextmanager
+def marking_user_timeout(timeout_s: float | None) -> Iterator[None]:
+    """Set ``has_user_timeout`` on a ``MinorityPartition`` if the user has chosen this timeout."""
+    try:
+        yield
+    except MinorityPartition as error:
+        if timeout_s is not None and not isinstance(timeout_s, DefaultTimeout):
+            error.has_user_timeout = True
+        raise
+
+
+class WatchTimeout(NamedTuple):
+    """How long the reader of a watch waits for each item."""
+
+    key: str = ""
+    timeout_s: float | None = None
+    starts_with_value: bool = True
+
+    @property
+    def first_s(self) -> float | None:
+        if self.timeout_s is None or not self.starts_with_value:
+            return self.timeout_s
+        return max(self.timeout_s, FIRST_VALUE_S)
+
+    def error(self) -> RequestTimeout:
+        return RequestTimeout(f"the watch of {self.key!r} has ended, as it saw no change for {self.timeout_s:g} s")
