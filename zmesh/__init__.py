@@ -31,8 +31,12 @@ else:
     # The names that a client needs, which must not import a node. ``zmesh.errors`` has further ones.
     _SMALL_MODULES = {
         "zmesh.base.config": "NetworkConfig Timings",
-        "zmesh.base.model": "AgentMessage AgentNode Capability Choice Encoding MessagePriority NodeInfo NodeStatus",
+        "zmesh.base.model": "AgentMessage AgentNode Capability Choice ConsistencyLevel DistributedState Encoding "
+        "MessagePriority NodeInfo NodeStatus",
         "zmesh.client.areas.agents": "AsyncRegistry BlockingRegistry",
+        "zmesh.client.areas.blocking_state": "BlockingCounter BlockingFlag BlockingLock BlockingLocks "
+        "BlockingMultiRegister BlockingRegister BlockingSharedKey BlockingSharedMap BlockingSharedSet "
+        "BlockingSharedState BlockingStrongValue BlockingTransaction",
         "zmesh.client.async_client": "AsyncClient",
         "zmesh.client.blocking": "BlockingClient connect",
         "zmesh.client.blocking_jobs": "BlockingJobs",
@@ -47,6 +51,9 @@ else:
         "zmesh.functions.signatures": "FunctionInfo",
         "zmesh.messaging.protocol.progress": "Progress",
         "zmesh.node.context": "Context StepCaller",
+        "zmesh.state.api.locks": "Lock Locks",
+        "zmesh.state.api.shared_state": "Counter Fence Flag MultiRegister Register SharedKey SharedMap SharedSet "
+        "SharedState StrongValue Transaction",
         "zmesh.topics.decorator": "subscriber",
         "zmesh.topics.topic": "Event Subscription Topic",
     }

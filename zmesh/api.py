@@ -101,6 +101,20 @@ from zmesh.topics.decorator import subscriber
 from zmesh.topics.topic import Event, Subscription, Topic
 
 if TYPE_CHECKING:
+    from zmesh.client.areas.blocking_state import (
+        BlockingCounter,
+        BlockingFlag,
+        BlockingLock,
+        BlockingLocks,
+        BlockingMultiRegister,
+        BlockingRegister,
+        BlockingSharedKey,
+        BlockingSharedMap,
+        BlockingSharedSet,
+        BlockingSharedState,
+        BlockingStrongValue,
+        BlockingTransaction,
+    )
     from zmesh.coordinator.coordination import Coordination, Holder
     from zmesh.coordinator.keyed.client import KeyedAgents
     from zmesh.coordinator.keyed.runner import KeyedAgent
@@ -116,7 +130,8 @@ if TYPE_CHECKING:
         JobStep,
     )
     from zmesh.state.api.crdts import Counter, Flag, MultiRegister, Register, SharedMap, SharedSet
-    from zmesh.state.api.locks import Lock
+    from zmesh.state.api.locks import Lock, Locks
+    from zmesh.state.api.shared_state import SharedKey, SharedState
     from zmesh.state.api.strong_keys import Fence, StrongValue, Transaction
     from zmesh.state.backup import back_up_state, back_up_strong_state, restore_state, restore_strong_state
     from zmesh.state.protocol.kv_store import KeyValue
@@ -140,6 +155,7 @@ _LATE_MODULES = (
     "zmesh.state.values",
     "zmesh.state.state",
     "zmesh.state.backup",
+    "zmesh.client.areas.blocking_state",
     "zmesh.coordinator.singletons",
     "zmesh.coordinator.keyed.runner",
     "zmesh.coordinator.keyed.client",
@@ -164,14 +180,26 @@ __all__ = [
     "AuthorityMember",
     "BacklogFull",
     "BlockingClient",
+    "BlockingCounter",
+    "BlockingFlag",
     "BlockingJob",
     "BlockingJobs",
+    "BlockingLock",
+    "BlockingLocks",
+    "BlockingMultiRegister",
     "BlockingNamedRemote",
+    "BlockingRegister",
     "BlockingRegistry",
     "BlockingRemote",
     "BlockingRemoteStream",
+    "BlockingSharedKey",
+    "BlockingSharedMap",
+    "BlockingSharedSet",
+    "BlockingSharedState",
+    "BlockingStrongValue",
     "BlockingSubscription",
     "BlockingTopic",
+    "BlockingTransaction",
     "CallInfo",
     "CallOptions",
     "Capability",
@@ -223,6 +251,7 @@ __all__ = [
     "KeystoreError",
     "Lock",
     "LockLost",
+    "Locks",
     "Loss",
     "LossCause",
     "MailboxFull",
@@ -267,8 +296,10 @@ __all__ = [
     "Resolution",
     "Retention",
     "RouteInfo",
+    "SharedKey",
     "SharedMap",
     "SharedSet",
+    "SharedState",
     "Singleton",
     "State",
     "Statistics",

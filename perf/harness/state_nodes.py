@@ -294,7 +294,7 @@ PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 async def _until_there(network: zmesh.AgentNetwork, prefix: str, count: int) -> None:
     """Wait until this node has so many keys."""
     seen: dict[str, None] = {}
-    async with aclosing(network.state.watch(prefix)) as keys:  # type: ignore[type-var]  # an iterator that is a generator
+    async with aclosing(network.state.watch(prefix)) as keys:
         async for key in keys:
             seen[key] = None
             if len(seen) >= count:

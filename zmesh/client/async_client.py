@@ -27,8 +27,12 @@ from zmesh.node.remote_factory import RemoteFactory
 
 if TYPE_CHECKING:  # These are imported on first use.
     from zmesh.client.topics.asynchronous import AsyncClientTopics
+    from zmesh.state.api.locks import Locks
+    from zmesh.state.api.shared_state import SharedState
     from zmesh.topics.topic import Topic
 else:
+    Locks = forward_reference("Locks")
+    SharedState = forward_reference("SharedState")
     Topic = forward_reference("Topic")
 
 T = TypeVar("T")
@@ -88,6 +92,18 @@ class AsyncClient(RemoteFactory, Messenger):
     @property
     def _messages(self) -> AttachedMessages:
         return AttachedMessages(self._dispatcher)
+
+    @property
+    def state(self) -> SharedState:
+        """The keys, counters, sets and maps that the mesh shares: ``await mesh.state.counter("visits").add()``."""
+        state: SharedState = load("zmesh.client.areas.state").attached_state(self._dispatcher)
+        return state
+
+    @property
+    def coordinator(self) -> Locks:
+        """Locks for the whole mesh: ``async with mesh.coordinator.lock("door"):``."""
+        locks: Locks = load("zmesh.client.areas.locks").attached_locks(self._dispatcher)
+        return locks
 
     @property
     def jobs(self) -> Jobs:

@@ -30,6 +30,7 @@ from zmesh.node.context import Context, MethodTakesAnything, TakesAnything
 
 if TYPE_CHECKING:  # an attached client imports no node
     from zmesh.client.areas.agents import AttachedMessages, BlockingRegistry
+    from zmesh.client.areas.blocking_state import BlockingLocks, BlockingSharedState
     from zmesh.client.blocking_jobs import BlockingJobs
     from zmesh.client.node_thread import NodeHandle
     from zmesh.client.portal import LoopPortal
@@ -37,6 +38,8 @@ if TYPE_CHECKING:  # an attached client imports no node
     from zmesh.client.topics.publishing import Bursts
     from zmesh.node.network import AgentNetwork
 else:
+    BlockingLocks = forward_reference("BlockingLocks")
+    BlockingSharedState = forward_reference("BlockingSharedState")
     BlockingTopic = forward_reference("BlockingTopic")
     AgentNetwork = forward_reference("AgentNetwork")
     BlockingRegistry = forward_reference("BlockingRegistry")
@@ -324,6 +327,18 @@ class BlockingClient:
         return BlockingRegistry(self._sender)
 
     @property
+    def state(self) -> BlockingSharedState:
+        """The keys, counters, sets and maps that the whole mesh shares: ``mesh.state.counter("visits").add()``."""
+        state: BlockingSharedState = load("zmesh.client.areas.blocking_state").blocking_state(self._sender)
+        return state
+
+    @property
+    def coordinator(self) -> BlockingLocks:
+        """Locks for the whole mesh: ``with mesh.coordinator.lock("door"):``."""
+        locks: BlockingLocks = load("zmesh.client.areas.blocking_state").blocking_locks(self._sender)
+        return locks
+
+    @property
     def jobs(self) -> BlockingJobs:
         """The jobs of all functions, by their names."""
         load_small("zmesh.client.blocking_jobs")
@@ -340,7 +355,7 @@ class BlockingClient:
     def run(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call ``work(network, ...)`` in the node's event loop, await it, and return its result.
 
-        This gives the rest of the API: ``mesh.run(lambda network: network.state.get("key"))``. ``work`` must not block,
+        This reaches what only a node has: ``mesh.run(lambda network: network.problems())``. ``work`` must not block,
         and objects of the network that it returns can only be used within another ``run``. Ctrl-C cancels it.
 
         It needs a node in this process. So the client starts its own, and makes all later calls through it.

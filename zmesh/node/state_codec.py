@@ -14,7 +14,7 @@ import msgspec
 
 from zmesh.errors import UsageError
 from zmesh.functions.encoding import UNREADABLE, Mismatch, as_json, is_json, name_of, reader_of, write
-from zmesh.functions.values import graph, wire
+from zmesh.functions.values import checks, graph, wire
 from zmesh.state.api.codec import UNTYPED, ValueCodec, decode_value, encode_value
 from zmesh.state.protocol.kv_store import VALUE_BYTES
 
@@ -52,7 +52,7 @@ class TypedCodec(ValueCodec):
         if data is None or self._kind is bytes:
             return data
         try:
-            return self._reader.read(data.removeprefix(PACKED_MARK), as_json=is_json(data))
+            return self._read(data.removeprefix(PACKED_MARK), as_json=is_json(data))
         except Mismatch as error:
             if self._kind is str:
                 with suppress(UnicodeDecodeError):
@@ -75,11 +75,11 @@ class TypedCodec(ValueCodec):
         if _is_marked(plain):
             return self.from_bytes(plain)
         try:
-            return self._reader.read(write(plain))
+            return self._read(write(plain))
         except Mismatch as error:
             if isinstance(plain, str | list | dict):
                 with suppress(Mismatch):
-                    return self._reader.read(write(plain, as_json=True), as_json=True)
+                    return self._read(write(plain, as_json=True), as_json=True)
             raise self._unreadable(error) from None
 
     def are_equal(self, one: Any, other: Any) -> bool:
@@ -88,10 +88,16 @@ class TypedCodec(ValueCodec):
                 return True
         return self._writer.write(one) == self._writer.write(other)
 
+    def _read(self, data: bytes, *, as_json: bool = False) -> Any:
+        value = self._reader.read(data, as_json=as_json)
+        if graph.CLASS_DEFAULTS in self._reader.type.traits:
+            checks.set_class_defaults(self._reader.type, value)
+        return value
+
     def _pack(self, value: object) -> bytes:
         try:
             packed = self._writer.write(value)
-            received = self._reader.read(packed)
+            received = self._read(packed)
             # An unrelated class would be read as the declared one, if that has defaults for its fields.
             are_records = all(wire.field_names(type(each)) is not None for each in (value, received))
             if are_records and not isinstance(value, type(received)):
@@ -105,12 +111,12 @@ class TypedCodec(ValueCodec):
         if graph.ARRAYS not in self._reader.type.traits:
             with suppress(Mismatch):
                 data = self._writer.write(value, as_json=True)
-                if len(data) <= VALUE_BYTES and self._is_exact(self._reader.read(data, as_json=True), packed):
+                if len(data) <= VALUE_BYTES and self._is_exact(self._read(data, as_json=True), packed):
                     return data
         return None
 
     def _is_exact(self, received: object, packed: bytes) -> bool:
-        return self._writer.write(received) == self._writer.write(self._reader.read(packed))
+        return self._writer.write(received) == self._writer.write(self._read(packed))
 
     def _unreadable(self, error: Mismatch) -> UsageError:
         return UsageError(
@@ -129,6 +135,7 @@ def readable_bytes(data: bytes) -> bytes:
 
 def readable_value(value: Any) -> Any:
     """Like ``readable_bytes``, for any result of ``State.contents``."""
+    value = wire.untyped(value, for_json=True)
     if isinstance(value, list):
         return [_readable_part(each) for each in value]
     if isinstance(value, dict):

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from zmesh.base.extras import install_advice
 from zmesh.base.model import ConsistencyLevel, DistributedState
+from zmesh.base.moved import former_names
 from zmesh.base.public import exported_from
 from zmesh.errors import (
     ConcurrentWrites,
@@ -35,6 +36,8 @@ from zmesh.state.weak.store import WeakStore
 
 if TYPE_CHECKING:
     import pycrdt
+
+__getattr__ = former_names(__name__, "zmesh", "Counter Flag MultiRegister Register SharedMap SharedSet")
 
 logger = logging.getLogger("zmesh.state")
 

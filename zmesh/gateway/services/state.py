@@ -6,9 +6,9 @@ value, and not whether it existed.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
 from contextlib import aclosing, contextmanager
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final
 
 import msgspec
 
@@ -17,8 +17,7 @@ from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.errors import ConcurrentWrites, LockLost, Refused
 from zmesh.gateway.errors import ValueChanged
 from zmesh.gateway.services.authorization import ClientRights, with_rights_changes
-
-T = TypeVar("T")
+from zmesh.node.state_codec import readable_bytes, readable_value
 
 READ: Final = "read"
 WRITE: Final = "write"
@@ -63,23 +62,27 @@ class ClientState:
     async def contents(self, key: str) -> dict[str, Any]:
         """See ``State.contents``."""
         self._rights.check(READ, key)
-        return await self._state.contents(key)
+        return await self._contents(key)
+
+    async def _contents(self, key: str) -> dict[str, Any]:
+        return {kind: readable_value(value) for kind, value in (await self._state.contents(key)).items()}
 
     async def get(self, key: str, consistency: ConsistencyLevel = EVENTUAL) -> DistributedState | None:
         """See ``State.get``."""
         self._rights.check(READ, key)
-        return await self._state.get(key, consistency=consistency, **self._limit)
+        found = await self._state.get(key, consistency=consistency, **self._limit)
+        return found and _readable(found)
 
     async def get_strong(self, key: str) -> tuple[bytes, int] | None:
         """The value of a strong key and its revision, or None."""
         self._rights.check(READ, key)
         item = await self._state.strong(key, **self._limit).item()
-        return None if item is None else (item.value, item.mod_revision)
+        return None if item is None else (readable_bytes(item.value), item.mod_revision)
 
     async def siblings(self, key: str) -> list[DistributedState]:
         """See ``State.siblings``."""
         self._rights.check(READ, key)
-        return await self._state.siblings(key)
+        return [_readable(each) for each in await self._state.siblings(key)]
 
     async def count(self, key: str) -> int:
         """The value of a counter."""
@@ -94,10 +97,10 @@ class ClientState:
         """The same keys, each with a kind and a value."""
         if is_strong:
             values = await self._state.strong_items(prefix, **self._limit)
-            found = [(key, STRONG, value) for key, value in values.items()]
+            found = [(key, STRONG, readable_bytes(value)) for key, value in values.items()]
         else:
             keys = filter(self.may_read, await self._state.keys(prefix))
-            found = [(key, kind, value) for key in keys for kind, value in (await self._state.contents(key)).items()]
+            found = [(key, kind, value) for key in keys for kind, value in (await self._contents(key)).items()]
         return [item for item in found if self._shows(item[0])]
 
     # -- watching ------------------------------------------------------------------------------------------------------
@@ -134,7 +137,7 @@ class ClientState:
 
     async def _contents_if_readable(self, key: str) -> dict[str, Any] | None:
         try:
-            contents = await self._state.contents(key) if self.may_read(key) else None
+            contents = await self._contents(key) if self.may_read(key) else None
         except Refused:  # the node has lost the right meanwhile
             return None
         return contents if self._shows(key) else None
@@ -144,14 +147,14 @@ class ClientState:
         found = await self._state.get(key)
         if not self.may_read(key):
             raise Refused(f"this client no longer has permission to read the key {key!r}")
-        return found
+        return found and _readable(found)
 
     async def watch_strong(self, key: str) -> AsyncGenerator[bytes | None]:
         """Yield the value of a strong key, and then each new one; None while it has none."""
         self._rights.check(READ, key)
-        async with _closing(self._state.strong(key, **self._limit).watch()) as values:
+        async with aclosing(self._state.strong(key, **self._limit).watch()) as values:
             async for value in values:
-                yield value
+                yield value and readable_bytes(value)
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
@@ -238,7 +241,7 @@ class ClientState:
         """Remove a key. Returns False only if the caller may read it, and it had no value in the weak store."""
         self._rights.check(WRITE, key)
         checks_existence = consistency is EVENTUAL and self.may_read(key)
-        existed = not checks_existence or bool(await self._state.contents(key))
+        existed = not checks_existence or bool(await self._contents(key))
         await self._state.delete(key, consistency=consistency)
         await self._state.flushed()
         return existed or not self.may_read(key)
@@ -253,6 +256,5 @@ class ClientState:
         return value if self.may_read(key) else None
 
 
-def _closing(iterator: AsyncIterator[T]) -> aclosing[AsyncGenerator[T]]:
-    """End a watch with the block, not at its garbage collection."""
-    return aclosing(cast("AsyncGenerator[T]", iterator))
+def _readable(state: DistributedState) -> DistributedState:
+    return msgspec.structs.replace(state, data=readable_bytes(state.data))

@@ -14,4 +14,5 @@ The areas:
 - ``functions``: calls, streams and descriptions of functions.
 - ``topics``: publishing and subscribing.
 - ``jobs``: spawns, reads and changes jobs.
+- ``state``, ``locks``: shared state and locks. ``state_messages`` has their payload, which clients import too.
 """

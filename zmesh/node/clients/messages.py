@@ -59,6 +59,9 @@ class OpRules(NamedTuple):
     """The first version of the protocol that has the operation."""
 
 
+_STATE_READ: Final = OpRules("state", Resend.ALWAYS)
+_STATE_WRITE: Final = OpRules("state", Resend.NEVER)
+_STATE_WATCH: Final = OpRules("state", Resend.ALWAYS, window=1, waits=True)
 _CALL: Final = OpRules("functions", Resend.IF_IDEMPOTENT, needs_worker=True, since=1)
 _LOOKUP: Final = OpRules("functions", Resend.ALWAYS, needs_worker=True, since=1)
 _SPAWN: Final = OpRules("jobs", Resend.IF_JOB_HAS_ID, needs_worker=True, since=1)
@@ -121,6 +124,24 @@ class Op(enum.StrEnum):
     TOPIC_SUBSCRIBE = "topic.subscribe", OpRules("topics", Resend.ALWAYS, window=1, waits=True)
 
     # State and locks.
+    STATE_GET = "state.get", _STATE_READ
+    STATE_PUT = "state.put", _STATE_WRITE
+    STATE_DELETE = "state.delete", _STATE_WRITE
+    STATE_SIBLINGS = "state.siblings", _STATE_READ
+    STATE_KEYS = "state.keys", _STATE_READ
+    STATE_WATCH = "state.watch", _STATE_WATCH._replace(window=MAX_WINDOW_ITEMS)
+    STATE_WATCH_KEY = "state.watch_key", _STATE_WATCH
+    CRDT_READ = "state.crdt.read", _STATE_READ
+    CRDT_COUNT = "state.crdt.count", _STATE_WRITE
+    CRDT_PUT = "state.crdt.put", _STATE_WRITE
+    CRDT_DISCARD = "state.crdt.discard", _STATE_WRITE
+    CRDT_WATCH = "state.crdt.watch", _STATE_WATCH
+    STRONG_READ = "state.strong.read", _STATE_READ
+    STRONG_ITEMS = "state.strong.items", _STATE_READ
+    STRONG_COMMIT = "state.strong.commit", _STATE_WRITE
+    STRONG_WATCH = "state.strong.watch", _STATE_WATCH._replace(window=MAX_WINDOW_ITEMS)
+    LOCK_ACQUIRE = "lock.acquire", OpRules("locks", Resend.UNTIL_FIRST_ITEM, window=MAX_WINDOW_ITEMS, waits=True)
+    LOCK_RELEASE = "lock.release", OpRules("locks", Resend.ALWAYS)
 
     # Actors.
 

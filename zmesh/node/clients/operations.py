@@ -56,6 +56,12 @@ class Operations:
     def items(self, request: Request, on_progress: OnProgress | None) -> AsyncGenerator[bytes]:
         return self._area(request.op.rules.area).items(request, on_progress)
 
+    def shut_down(self) -> None:
+        """Tell the areas that hold something for clients, and therefore have this method, that the node will stop."""
+        for area in self._areas.values():
+            if hasattr(area, "shut_down"):
+                area.shut_down()
+
     def _area(self, name: str) -> Area:
         if name not in self._areas:
             self._areas[name] = _area_class(name)(self._network, self._functions)

@@ -211,6 +211,7 @@ class ClientServer:
         self.is_closing = True
         self._grace_ends = self.runtime.clock() + self.network.config.grace_period_s
         self._listener.close()
+        self.operations.shut_down()
         for connection in list(self._connections):
             connection.shut_down()
 

@@ -1017,6 +1017,8 @@ def _majority_lost(missing: Sequence[str], is_sent: bool) -> MinorityPartition:
 # -- watches -----------------------------------------------------------------------------------------------------------
 
 BACKLOG: Final = 65_536  # how many changes a reader may be behind
+# The same limit in bytes, for the watches of users and clients.
+BACKLOG_BYTES: Final = 64 * 1024 * 1024
 WATCH_RETRY_S: Final = 0.2
 CONFIRMATION: Final = Backoff(3.0, 60.0)  # for a member's first answer to a watch, which may hold many changes
 
@@ -1074,6 +1076,7 @@ class WatchClient:
                 if isinstance(changes, NetworkError):
                     raise changes
                 watch.waiting -= len(changes)
+                watch.waiting_bytes -= sum(len(each.value) for each in changes)
                 await self._until_allowed(watch)
                 yield changes
         finally:
@@ -1192,9 +1195,12 @@ class WatchClient:
         watch.since = max(watch.since, message.revision + 1)
         if changes:
             watch.waiting += len(changes)
+            watch.waiting_bytes += sum(len(each.value) for each in changes)
             watch.changes.put_nowait(changes)
-        if watch.waiting > BACKLOG:
-            reason = f"this watch fell more than {BACKLOG} changes behind: start a new watch"
+        if watch.waiting > BACKLOG or (watch.may_pause and watch.waiting_bytes > BACKLOG_BYTES):
+            reason = (
+                f"this watch fell more than {BACKLOG} changes or {BACKLOG_BYTES >> 20} MiB behind: start a new watch"
+            )
             self._fail(message.watch, NetworkError(reason))
 
     def _broken(self, message: WatchBroken, watch: _Watch) -> None:
@@ -1267,6 +1273,7 @@ class _Watch:
         self.node_id = ""
         self.changes: asyncio.Queue[list[KeyValue] | NetworkError] = asyncio.Queue()
         self.waiting = 0
+        self.waiting_bytes = 0
         self.may_pause = False  # whether it pauses, and does not fail, while the policy forbids it
         self.is_paused = False
         self.is_new = True

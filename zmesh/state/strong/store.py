@@ -18,6 +18,7 @@ import msgspec
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.moved import former_names
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.public import exported_from
 from zmesh.errors import InternalError, LeaseGone, LockLost, MinorityPartition, NetworkError, RequestTimeout, UsageError
@@ -40,6 +41,8 @@ from zmesh.state.protocol.kv_store import (
     Txn,
     TxnDone,
 )
+
+__getattr__ = former_names(__name__, "zmesh", "StrongValue Transaction")
 
 logger = logging.getLogger("zmesh.strong")
 
@@ -654,6 +657,11 @@ class Election:
 def key_of(prefix: str, lease: int) -> str:
     """The key of a lease in the queue for a lock."""
     return f"{prefix}{lease:016x}"
+
+
+def lease_in(fence: Fence) -> int:
+    """The lease in the fence of a lock. This is the inverse of ``key_of``."""
+    return int(fence.key.rpartition("/")[2], 16)
 
 
 def enter(prefix: str, lease: int, value: bytes = b"") -> Txn:

@@ -1,0 +1,78 @@
+"""Locks of clients exclude each other, and end with their connection."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import zmesh
+
+
+@pytest.mark.parametrize("api_kind", ["blocking", "async", "network", "blocking-own-node", "async-own-node"])
+def test_lock_has_one_holder_and_its_fence_ends_with_it(api, caplog):
+    report = api.state.strong("report", str)
+    lock = api.coordinator.lock("door", timeout_s=0)
+    tokens = []
+    for _ in range(2):
+        with lock:
+            assert lock.is_held
+            assert not lock.is_lost
+            tokens.append(lock.fencing_token)
+            report.put("on time", fence=lock.fence)
+            with pytest.raises(zmesh.RequestTimeout, match="did not become free"):
+                api.coordinator.lock("door", timeout_s=0).acquire()
+            with pytest.raises(zmesh.UsageError, match="already held"):
+                lock.acquire()
+        assert not lock.is_held
+        with pytest.raises(zmesh.LockLost):
+            report.put("too late", fence=lock.fence)
+    assert tokens[0] < tokens[1]
+    assert report.get() == "on time"
+    assert "is lost" not in caplog.text
+
+
+def test_threads_of_one_client_exclude_each_other(api):
+    total = api.state.key("total", int)
+
+    def increment(_):
+        with api.coordinator.lock("total"):
+            total.put((total.get() or 0) + 1)
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(increment, range(12)))
+    assert total.get() == 12
+
+
+@pytest.mark.parametrize("api_kind", ["blocking", "async"])
+def test_lock_is_lost_with_its_node_but_stays_taken_until_its_holder_has_finished(api, node):
+    for _ in range(2):
+        with api.coordinator.lock("door", ttl_s=600, timeout_s=0) as lock:
+            node.do(node.clients.drain())
+            node.stop_accepting()
+            lock.lost()
+            assert not lock.is_held
+            node.accept()
+            with pytest.raises(zmesh.LockLost):
+                api.state.strong("report").put(b"late", fence=lock.fence)
+            assert [holder.name for holder in node.do(node.network.coordinator.holders())] == ["door"]
+        assert node.do(node.network.coordinator.holders()) == []
+
+
+@pytest.mark.parametrize("api_kind", ["blocking", "async"])
+def test_closed_client_frees_its_lock(api, node):
+    lock = api.coordinator.lock("door", ttl_s=600).acquire()
+    api.close()
+    lock.lost()
+    node.do(node.network.coordinator.lock("door").acquire())
+
+
+@pytest.mark.parametrize("api_kind", ["blocking"])
+def test_served_function_takes_a_lock_through_its_own_node(api, node):
+    def visit() -> int:
+        with zmesh.connect() as mesh, mesh.coordinator.lock("door", timeout_s=0):
+            mesh.state.counter("visits").add()
+            return mesh.state.counter("visits").value()
+
+    node.serve(zmesh.function(visit))
+    assert [api.remote("visit")() for _ in range(2)] == [1, 2]

@@ -1,0 +1,188 @@
+"""Shared state behaves alike on the blocking client, ``AsyncClient`` and ``AgentNetwork``."""
+
+from __future__ import annotations
+
+import json
+from contextlib import closing
+from dataclasses import dataclass
+
+import pytest
+
+import zmesh
+from zmesh import ConsistencyLevel
+
+CLIENTS = pytest.mark.parametrize("api_kind", ["blocking", "async"])
+
+
+@dataclass(frozen=True)
+class Limits:
+    rate: int
+    burst: int = 1
+
+
+@pytest.mark.parametrize("api_kind", ["blocking", "async", "network", "blocking-own-node", "async-own-node"])
+def test_typed_key_is_written_read_watched_and_deleted_at_every_level(api):
+    for level in ConsistencyLevel:
+        key = api.state.key(level.name, Limits, consistency=level)
+        with closing(key.watch()) as watch:
+            assert next(watch) is None
+            key.put(Limits(5))
+            assert key.get() == next(watch) == Limits(5)
+            stored = api.state.get(level.name, consistency=level)
+            assert json.loads(stored.data) == {"rate": 5, "burst": 1}
+            assert stored.consistency_level is level
+            api.state.put(level.name, b'{"rate": 6}', consistency=level)
+            assert next(watch) == Limits(6)
+            key.delete()
+            assert key.get() is next(watch) is None
+
+
+def test_counters_flags_registers_sets_and_maps(api):
+    state = api.state
+    state.counter("visits").add()
+    state.counter("visits").add(4)
+    assert state.counter("visits").value() == 5
+    state.counter("visits").delete()
+    assert state.counter("visits").value() == 0
+    state.flag("open").enable(ttl_s=600)
+    assert state.flag("open").value() is True
+    state.flag("open").disable()
+    assert state.flag("open").value() is False
+
+    assert state.register("a.one", Limits).value() is None
+    state.register("a.one", Limits).set(Limits(1))
+    assert state.register("a.one", Limits).value() == Limits(1)
+    assert state.register("a.one").value() == {"rate": 1, "burst": 1}
+    state.multi_register("a.many", Limits).set(Limits(2))
+    assert state.multi_register("a.many", Limits).value() == [Limits(2)]
+    assert state.keys("a.") == ["a.many", "a.one"]
+
+    users = state.map("users", Limits)
+    users.set("ada", Limits(3))
+    users.set("bob", Limits(4))
+    users.discard("bob")
+    assert users.get("ada") == Limits(3)
+    assert users.get("bob") is None
+    assert users.value() == {"ada": Limits(3)}
+
+    # The first element was added before the class had its second field.
+    state.set("tiers").add({"rate": 1})
+    tiers = state.set("tiers", Limits)
+    assert tiers.contains(Limits(1))
+    assert not tiers.contains(Limits(2))
+    tiers.add(Limits(1))
+    assert tiers.value() == [Limits(1)]
+    tiers.add(Limits(2))
+    tiers.discard(Limits(1))
+    assert tiers.value() == [Limits(2)]
+
+
+def test_compare_and_set_compares_values_and_not_their_spelling(api):
+    limits = api.state.strong("limits", Limits)
+    assert not limits.compare_and_set(Limits(1), Limits(2))
+    assert limits.compare_and_set(None, Limits(1))
+    assert not limits.compare_and_set(None, Limits(2))
+    revision = api.state.strong("limits").put(b'{ "rate": 3 }', ttl_s=600)
+    assert limits.item().mod_revision == revision
+    assert limits.item().lease
+    assert not limits.compare_and_set(Limits(1), Limits(2))
+    assert limits.compare_and_set(Limits(3), Limits(4))
+    assert api.state.strong_items("lim") == {"limits": b'{"rate":4,"burst":1}'}
+    assert limits.compare_and_set(Limits(4), None)
+    assert not limits.delete()
+
+
+def test_transaction_runs_again_after_a_concurrent_write(api, api_kind, node):
+    stock = node.network.state.strong("stock", int)
+    node.do(stock.put(10))
+
+    def sell(transaction):
+        count = transaction.get("stock", int)
+        if count == 10:
+            node.do(stock.put(5))
+        transaction.put("stock", count - 1, int)
+        return transaction.get("stock", int)
+
+    async def sell_async(transaction):
+        count = await transaction.get("stock", int)
+        if count == 10:
+            await stock.put(5)
+        transaction.put("stock", count - 1, int)
+        return await transaction.get("stock", int)
+
+    right, wrong = (sell, sell_async) if api_kind == "blocking" else (sell_async, print)
+    assert api.state.transact(right) == node.do(stock.get()) == 4
+    with pytest.raises(zmesh.UsageError, match="def'"):
+        api.state.transact(wrong)
+
+
+def test_bad_arguments_are_refused_at_the_writer(api):
+    state = api.state
+    for write in (state.key("k", Limits).put, state.strong("k", Limits).put, state.set("k", Limits).add):
+        with pytest.raises(zmesh.UsageError, match=r"'k' as .*Limits.*rate"):
+            write(Limits("fast"))
+        for ttl_s in ("soon", -1, object()):
+            with pytest.raises(zmesh.UsageError):
+                write(Limits(1), ttl_s=ttl_s)
+    for make in (state.key, state.strong, state.counter):
+        with pytest.raises(zmesh.UsageError, match="a key must"):
+            make("~lock/door")
+    with pytest.raises(zmesh.UsageError, match="declare their type"):
+        state.strong("k").put(5)
+    with pytest.raises(zmesh.MessageTooLarge):
+        state.strong("k").put(bytes(600_000))
+    assert state.keys() == []
+    assert state.strong_items() == {}
+
+
+def test_conflict_arrives_with_its_values(api, node):
+    node.network.state.set_policy("plan", zmesh.Resolution.KEEP_ALL)
+    api.state.put("plan", b"left", seen=[])
+    api.state.put("plan", b"right", seen=[])
+    with pytest.raises(zmesh.ConcurrentWrites, match="2 concurrent"):
+        next(api.state.key("plan").watch())
+    with pytest.raises(zmesh.ConcurrentWrites, match="2 concurrent") as conflict:
+        api.state.get("plan")
+    assert list(conflict.value.states) == api.state.siblings("plan")
+    api.state.put("plan", b"both", seen=conflict.value.states)
+    assert api.state.get("plan").data == b"both"
+
+
+def test_watch_times_out_only_after_the_current_value(api):
+    for shared in (api.state.strong("k"), api.state.key("k"), api.state.register("k")):
+        watch = shared.watch(timeout_s=0.001)
+        assert next(watch) is None
+        with pytest.raises(zmesh.RequestTimeout, match=r"'k'.* 0\.001 s"):
+            next(watch)
+    with pytest.raises(zmesh.RequestTimeout):
+        next(api.state.watch(timeout_s=0.001))
+
+
+def test_watch_skips_a_value_of_another_type(api, caplog):
+    limits = api.state.strong("limits", Limits)
+    with closing(limits.watch()) as watch:
+        next(watch)
+        api.state.strong("limits").put(b"typo")
+        with pytest.raises(zmesh.UsageError, match="cannot read the value of 'limits'"):
+            next(limits.watch())
+        limits.put(Limits(1))
+        assert next(watch) == Limits(1)
+    assert "skipped a value" in caplog.text
+
+
+@CLIENTS
+def test_watches_resume_after_each_restart(api, node):
+    level = node.network.state.strong("level", int)
+    since = node.do(level.put(0))
+    with (
+        closing(api.state.strong("level", int).watch()) as current,
+        closing(api.state.strong("level", int).watch(since)) as history,
+    ):
+        assert next(current) == next(history) == 0
+        for value in (10, 20):
+            node.stop_accepting()
+            node.do(level.put(value - 1))
+            node.do(level.put(value))
+            node.accept()
+            assert next(current) == value
+            assert [next(history), next(history)] == [value - 1, value]

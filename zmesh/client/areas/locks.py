@@ -1,0 +1,178 @@
+"""The attached backend of locks. A held lock is an open request, so it ends with the client's connection."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from typing import Any, Final
+
+from msgspec import Struct
+
+from zmesh.base.process.portability import clock_with_sleep
+from zmesh.client.sender import BlockingSender, ReplyStream, RequestSender, run_blocking
+from zmesh.errors import LockLost, NetworkError, RequestTimeout, UsageError
+from zmesh.node.clients.messages import Op, decode
+from zmesh.node.clients.state_messages import state_request
+from zmesh.state.api.locks import IN_USE, Locks, LockSettings
+from zmesh.state.api.strong_keys import Fence
+from zmesh.state.api.timeouts import FIRST_VALUE_S
+
+logger = logging.getLogger("zmesh.clients")
+
+# The node applies a lock's timeout. The client waits so much longer, in case that node is stalled or has restarted.
+LATE_S: Final = 5.0
+# If a release does not reach the node, the lock's request is cancelled within this time.
+CHECK_S: Final = 0.25
+# The locks that this process has lost with their node. Their leases may not have expired yet.
+lost_fences: Final[set[Fence]] = set()
+
+
+def attached_locks(sender: RequestSender) -> Locks:
+    return Locks(AttachedLocks(sender))
+
+
+class AttachedLocks:
+    """A client's ``LockProvider``."""
+
+    def __init__(self, sender: RequestSender) -> None:
+        self._sender = sender
+
+    def lock_backend(self, settings: LockSettings) -> AttachedLock:
+        return AttachedLock(self._sender, settings)
+
+
+class AttachedLock:
+    """A client's ``LockBackend``.
+
+    The node renews the lease, and reports each new end of it by the machine's clock. A thread or a task reads those
+    reports. So the holder stops relying on the lock in time even if the node is frozen.
+    """
+
+    def __init__(self, sender: RequestSender, settings: LockSettings) -> None:
+        self.clock = clock_with_sleep()
+        self.fence: Fence | None = None
+        self.fencing_token = 0
+        self._sender = sender
+        self._settings = settings
+        self._name = settings.prefix.split("/")[1]
+        self._in_use = threading.Lock()
+        self._lease: _Lease | None = None
+        self._wait_for_follower: Callable[[], Awaitable[object]] | None = None
+
+    @property
+    def held_until(self) -> float:
+        lease = self._lease
+        return 0.0 if lease is None or lease.is_lost or lease.pid != os.getpid() else lease.ends_at
+
+    @property
+    def is_lost(self) -> bool:
+        return not self.held_until
+
+    async def lost(self) -> None:
+        if self._wait_for_follower is not None:
+            await self._wait_for_follower()
+
+    async def acquire(self) -> None:
+        if not self._in_use.acquire(blocking=False):
+            raise UsageError(IN_USE)
+        settings = self._settings
+        request = state_request(Op.LOCK_ACQUIRE, self._name, settings.timeout_s, ttl_s=settings.ttl_s)
+        stream = None
+        try:
+            stream = self._sender.open(request)
+            fence, ends_at = await self._wait_for_grant(stream)
+            lost_fences.discard(fence)
+            self.fence = fence
+            self.fencing_token = fence.revision
+            self._lease = _Lease(fence, ends_at, os.getpid())
+            start = _start_thread if isinstance(self._sender, BlockingSender) else _start_task
+            self._wait_for_follower = start(self._follow(stream, self._lease))
+        except BaseException:
+            self._lease = None
+            self._in_use.release()
+            if stream is not None:
+                await stream.aclose()
+            raise
+
+    async def _wait_for_grant(self, stream: ReplyStream) -> tuple[Fence, float]:
+        timeout_s = self._settings.timeout_s
+        try:
+            item = await stream.receive(None if timeout_s is None else (timeout_s or FIRST_VALUE_S) + LATE_S)
+        except TimeoutError:
+            raise RequestTimeout(f"the lock {self._name!r} was not acquired within {timeout_s:g} s") from None
+        if item is None:
+            raise LockLost(f"the lock {self._name!r} was lost while it was being acquired: try again")
+        return decode(item, type=tuple[Fence, float])
+
+    async def _follow(self, stream: ReplyStream, lease: _Lease) -> None:
+        """Read the renewals until the lock is released or lost."""
+        try:
+            with suppress(NetworkError):
+                while not lease.is_lost:
+                    # A renewal that has already arrived counts, even if this process was too busy to read it.
+                    has_expired = self.clock() >= lease.ends_at
+                    try:
+                        item = await stream.receive(CHECK_S)
+                    except TimeoutError:
+                        if has_expired:
+                            break
+                        continue
+                    if item is None:
+                        break
+                    _, lease.ends_at = decode(item)
+            if self._lease is lease:
+                lost_fences.add(lease.fence)
+                logger.warning("the lock %r is lost: this client's node has stopped or could not renew it", self._name)
+        finally:
+            lease.is_lost = True
+            await stream.aclose()
+
+    async def release(self) -> None:
+        lease = self._lease
+        if lease is None:
+            return
+        self._lease = None
+        try:
+            # A forked child must not release its parent's lock.
+            if lease.pid == os.getpid():
+                with suppress(NetworkError):
+                    await self._sender.perform(state_request(Op.LOCK_RELEASE, self._name, LATE_S, fence=lease.fence))
+        finally:
+            lease.is_lost = True
+            self._in_use.release()
+
+
+class _Lease(Struct):
+    """One acquisition of a lock."""
+
+    fence: Fence
+    ends_at: float
+    pid: int
+    is_lost: bool = False
+
+
+def _start_thread(work: Coroutine[Any, Any, None]) -> Callable[[], Awaitable[object]]:
+    """Run ``work`` in the background. Returns a function that waits for its end."""
+    has_ended = threading.Event()
+
+    def run() -> None:
+        try:
+            run_blocking(work)
+        finally:
+            has_ended.set()
+
+    async def wait() -> None:
+        has_ended.wait()
+
+    threading.Thread(target=run, name="zmesh-lock", daemon=True).start()
+    return wait
+
+
+def _start_task(work: Coroutine[Any, Any, None]) -> Callable[[], Awaitable[object]]:
+    import asyncio  # A blocking client must not import it.
+
+    task = asyncio.create_task(work)
+    return lambda: asyncio.wait([task])

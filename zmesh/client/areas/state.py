@@ -1,0 +1,189 @@
+"""The attached backends of shared state. Each method is one request, for which the node calls its local backend."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from typing import Any
+
+from msgspec.structs import replace
+
+from zmesh.base.model import ConsistencyLevel, DistributedState, check_state_key
+from zmesh.client.areas.locks import lost_fences
+from zmesh.client.sender import RequestSender
+from zmesh.errors import ConcurrentWrites, LockLost, MinorityPartition
+from zmesh.node.clients.messages import Op, Request, decode
+from zmesh.node.clients.state_messages import state_request
+from zmesh.node.state_codec import codec_for
+from zmesh.state.api.codec import decode_value
+from zmesh.state.api.shared_state import Seen, SharedState
+from zmesh.state.api.strong_keys import FENCE_FAILED, Fence, KeyChange
+from zmesh.state.api.timeouts import WatchTimeout
+from zmesh.state.protocol.crdt import ItemKind
+from zmesh.state.protocol.kv_codec import encode_command
+from zmesh.state.protocol.kv_store import KeyValue, Txn, TxnDone
+
+
+def attached_state(sender: RequestSender) -> SharedState:
+    return SharedState(AttachedState(sender), codec_for)
+
+
+class AttachedState:
+    """A client's ``StateBackend``."""
+
+    def __init__(self, sender: RequestSender) -> None:
+        self.strong = AttachedStrongKeys(sender)
+        self._sender = sender
+
+    def crdt(self, key: str, kind: ItemKind) -> AttachedCrdt:
+        return AttachedCrdt(self._sender, check_state_key(key), kind)
+
+    async def put(
+        self, given: DistributedState, seen: Seen, ttl_s: float | None, timeout_s: float, readers: Sequence[str] | None
+    ) -> DistributedState:
+        request = state_request(
+            Op.STATE_PUT,
+            given.state_id,
+            timeout_s,
+            state=given,
+            seen=seen and [replace(each, data=b"") for each in seen],
+            ttl_s=ttl_s,
+            readers=readers,
+            consistency=given.consistency_level,
+        )
+        return decode(await self._perform(request), type=DistributedState)
+
+    async def get(self, key: str, consistency: ConsistencyLevel, timeout_s: float) -> DistributedState | None:
+        reply = await self._perform(state_request(Op.STATE_GET, key, timeout_s, consistency=consistency))
+        found: DistributedState | None = decode(reply, type=DistributedState | None)
+        return found
+
+    async def delete(self, key: str, consistency: ConsistencyLevel, timeout_s: float) -> None:
+        await self._perform(state_request(Op.STATE_DELETE, key, timeout_s, consistency=consistency))
+
+    def watch_key(
+        self, key: str, consistency: ConsistencyLevel, timeout_s: float, timeout: WatchTimeout
+    ) -> AsyncGenerator[bytes | None]:
+        return _watch(self._sender, state_request(Op.STATE_WATCH_KEY, key, timeout_s, consistency=consistency), timeout)
+
+    async def siblings(self, key: str) -> list[DistributedState]:
+        return decode(await self._perform(state_request(Op.STATE_SIBLINGS, key)), type=list[DistributedState])
+
+    async def strong_items(self, prefix: str, timeout_s: float) -> dict[str, bytes]:
+        return decode(await self._perform(state_request(Op.STRONG_ITEMS, prefix, timeout_s)), type=dict[str, bytes])
+
+    async def keys(self, prefix: str) -> list[str]:
+        return decode(await self._perform(state_request(Op.STATE_KEYS, prefix)), type=list[str])
+
+    def watch(self, prefix: str, timeout: WatchTimeout) -> AsyncGenerator[str]:
+        return _watch(self._sender, state_request(Op.STATE_WATCH, prefix), timeout)
+
+    async def flushed(self) -> None:
+        """The node has flushed each write before it answered."""
+
+    async def _perform(self, request: Request) -> bytes:
+        try:
+            return await self._sender.perform(request)
+        except ConcurrentWrites as error:
+            raise _with_states(error) from None
+
+
+class AttachedCrdt:
+    """A client's ``CrdtBackend``."""
+
+    def __init__(self, sender: RequestSender, key: str, kind: ItemKind) -> None:
+        self._sender = sender
+        self._key = key
+        self._kind = kind
+
+    async def read(self, name: bytes | None = None) -> Any:
+        return decode_value(await self._perform(Op.CRDT_READ, name=name))
+
+    def watch(self, timeout: WatchTimeout) -> AsyncGenerator[Any]:
+        return _watch(self._sender, state_request(Op.CRDT_WATCH, self._key, kind=self._kind), timeout)
+
+    async def count(self, amount: int) -> None:
+        await self._perform(Op.CRDT_COUNT, amount=amount)
+
+    async def put(self, name: bytes, value: bytes, ttl_s: float | None) -> None:
+        await self._perform(Op.CRDT_PUT, name=name, data=value, ttl_s=ttl_s)
+
+    async def discard(self, name: bytes | None) -> None:
+        await self._perform(Op.CRDT_DISCARD, name=name)
+
+    async def _perform(self, op: Op, **arguments: Any) -> bytes:
+        return await self._sender.perform(state_request(op, self._key, kind=self._kind, **arguments))
+
+
+class AttachedStrongKeys:
+    """A client's ``StrongBackend``."""
+
+    def __init__(self, sender: RequestSender) -> None:
+        self._sender = sender
+
+    async def value(self, key: str, timeout_s: float) -> KeyValue | None:
+        reply = await self._sender.perform(state_request(Op.STRONG_READ, key, timeout_s))
+        found: KeyValue | None = decode(reply, type=KeyValue | None)
+        return found
+
+    async def commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None = None) -> TxnDone:
+        if fence in lost_fences:
+            raise LockLost(FENCE_FAILED)
+        key = getattr(txn.then[0], "key", "") if txn.then else ""
+        request = state_request(Op.STRONG_COMMIT, key, timeout_s, data=encode_command(txn), fence=fence, ttl_s=ttl_s)
+        return decode(await self._sender.perform(request), type=TxnDone)
+
+    def watch_value(
+        self, key: str, since: int | None, timeout_s: float, timeout: WatchTimeout
+    ) -> AsyncGenerator[KeyChange]:
+        request = state_request(Op.STRONG_WATCH, key, timeout_s, since=since)
+        changes = _watch(self._sender, request, timeout)
+        return changes if since is None else _without_repeats(changes, request, since)
+
+
+async def _without_repeats(
+    changes: AsyncGenerator[KeyChange], request: Request, since: int
+) -> AsyncGenerator[KeyChange]:
+    """Make the next node continue a watch after the last revision that was read. The stream may have read ahead."""
+    async with aclosing(changes):
+        async for revision, value in changes:
+            if revision >= since:
+                since = revision + 1
+                request.payload = state_request(request.op, request.function, since=since).payload
+                yield revision, value
+
+
+async def _watch(sender: RequestSender, request: Request, limit: WatchTimeout) -> AsyncGenerator[Any]:
+    """Yield the items of a watch. Once it has begun, it outlasts an unavailable store, as a watch on a node does."""
+    stream = sender.open(request)
+    has_begun = False
+    wait_s = limit.first_s
+    try:
+        while True:
+            began = time.monotonic()
+            try:
+                item = await stream.receive(wait_s)
+            except MinorityPartition:
+                if not has_begun:
+                    raise
+                wait_s = None if wait_s is None else max(0, began + wait_s - time.monotonic())
+                request.arguments = {"is_retry": True}
+                stream = sender.open(request)
+                continue
+            if item is None:
+                return
+            has_begun = True
+            wait_s = limit.timeout_s
+            yield decode_value(item)
+    except TimeoutError:
+        raise limit.error() from None
+    except ConcurrentWrites as error:
+        raise _with_states(error) from None
+    finally:
+        await stream.aclose()
+
+
+def _with_states(error: ConcurrentWrites) -> ConcurrentWrites:
+    """The node sends the states encoded."""
+    return ConcurrentWrites(error.key, decode(vars(error)["states"], type=tuple[DistributedState, ...]))

@@ -1,0 +1,121 @@
+"""``StateOperations``: carries out the requests of clients for shared state with the node's local backend."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing, contextmanager
+from typing import Any, Final
+
+from zmesh.base.model import ConsistencyLevel, check_state_key
+from zmesh.errors import ConcurrentWrites, UsageError
+from zmesh.functions.service import FunctionService
+from zmesh.node.clients.messages import Op, Request, Resend, decode, encode
+from zmesh.node.clients.state_messages import StateArguments
+from zmesh.node.network import AgentNetwork
+from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout
+from zmesh.state.protocol.kv_codec import decode_command
+from zmesh.state.protocol.kv_store import Txn
+from zmesh.state.state import LocalState
+
+# The delay before a watch that could not be resumed is tried again.
+RETRY_WATCH_S: Final = 0.5
+
+
+class StateOperations:
+    """A write is answered only when it is on disk, because the client may outlive this node."""
+
+    def __init__(self, network: AgentNetwork, functions: FunctionService) -> None:
+        self._functions = functions
+
+    @property
+    def _state(self) -> LocalState:
+        return self._functions.node().state_host.backend
+
+    async def perform(self, request: Request, _on_progress: object) -> bytes:
+        given = decode(request.payload, type=StateArguments)
+        carry_out = self._read if request.op.rules.resend is Resend.ALWAYS else self._write
+        with _sending_states():
+            return encode(await carry_out(request.op, request.function, given))
+
+    async def _read(self, op: Op, key: str, given: StateArguments) -> object:
+        state = self._state
+        match op:
+            case Op.CRDT_READ:
+                return await state.crdt(key, given.kind).read(given.name)
+            case Op.STRONG_READ:
+                return await state.strong.value(check_state_key(key), _timeout_s(given))
+            case Op.STRONG_ITEMS:
+                return await state.strong_items(key, _timeout_s(given))
+            case Op.STATE_GET:
+                return await state.get(key, given.consistency, _timeout_s(given))
+            case Op.STATE_SIBLINGS:
+                return await state.siblings(key)
+        return await state.keys(key)
+
+    async def _write(self, op: Op, key: str, given: StateArguments) -> object:
+        state = self._state
+        written = None
+        match op:
+            case Op.STRONG_COMMIT:
+                return await state.strong.commit(_checked_txn(given.data), _timeout_s(given), given.fence, given.ttl_s)
+            case Op.CRDT_COUNT:
+                await state.crdt(key, given.kind).count(given.amount)
+            case Op.CRDT_PUT:
+                await state.crdt(key, given.kind).put(given.name or b"", given.data, given.ttl_s)
+            case Op.CRDT_DISCARD:
+                await state.crdt(key, given.kind).discard(given.name)
+            case Op.STATE_PUT if given.state is not None:
+                written = await state.put(given.state, given.seen, given.ttl_s, _timeout_s(given), given.readers)
+            case Op.STATE_DELETE:
+                await state.delete(key, given.consistency, _timeout_s(given))
+        if given.consistency in (ConsistencyLevel.EVENTUAL, ConsistencyLevel.CAUSAL):
+            await state.flushed()
+        return written
+
+    async def items(self, request: Request, _on_progress: object) -> AsyncGenerator[bytes]:
+        if request.arguments.get("is_retry"):
+            await asyncio.sleep(RETRY_WATCH_S)
+        with _sending_states():
+            async with aclosing(self._watch(request)) as values:
+                async for value in values:
+                    yield encode(value)
+
+    def _watch(self, request: Request) -> AsyncGenerator[Any]:
+        """The client applies the timeout of a watch, because only the client knows when its reader waits."""
+        given = decode(request.payload, type=StateArguments)
+        key = request.function
+        match request.op:
+            case Op.CRDT_WATCH:
+                return self._state.crdt(key, given.kind).watch(WatchTimeout())
+            case Op.STRONG_WATCH:
+                strong = self._state.strong
+                return strong.watch_value(check_state_key(key), given.since, _timeout_s(given), WatchTimeout())
+            case Op.STATE_WATCH_KEY:
+                return self._state.watch_key(key, given.consistency, _timeout_s(given), WatchTimeout())
+        return self._state.watch(key, WatchTimeout())
+
+
+@contextmanager
+def _sending_states() -> Iterator[None]:
+    """Encode the states of a ``ConcurrentWrites``, because a ``Failure`` carries only strings, bytes and numbers."""
+    try:
+        yield
+    except ConcurrentWrites as error:
+        vars(error)["states"] = encode(error.states)
+        error.args = ()
+        raise
+
+
+def _timeout_s(given: StateArguments) -> float:
+    return TIMEOUT_S if given.timeout_s is None else given.timeout_s
+
+
+def _checked_txn(data: bytes) -> Txn:
+    """Raises ``UsageError`` for the reserved keys of locks and jobs."""
+    txn = decode_command(data)
+    if not isinstance(txn, Txn):
+        raise UsageError("a client can send only transactions to the Raft store")
+    for part in (*txn.compares, *txn.then):
+        check_state_key(getattr(part, "key", None))
+    return txn

@@ -1,0 +1,46 @@
+"""The payload of a client's requests for shared state and locks (docs/spec/17-clients.md)."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from msgspec import Struct
+
+from zmesh.base.model import ConsistencyLevel, DistributedState
+from zmesh.errors import UsageError
+from zmesh.functions.encoding import Mismatch, write
+from zmesh.node.clients.messages import Op, Options, Request
+from zmesh.state.api.strong_keys import Fence
+from zmesh.state.api.timeouts import DefaultTimeout
+from zmesh.state.protocol.crdt import ItemKind
+
+# However short the timeout of an operation is, a busy node gets this long to accept the client.
+MIN_NODE_WAIT_S: Final = 2.0
+
+
+class StateArguments(Struct, omit_defaults=True):
+    """The arguments of a backend's method. The local backend checks the ones of type ``Any``."""
+
+    kind: ItemKind = ItemKind.COUNTER
+    name: bytes | None = None
+    data: bytes = b""
+    amount: int = 0
+    state: DistributedState | None = None
+    seen: list[DistributedState] | None = None
+    readers: Any = None
+    consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
+    fence: Fence | None = None
+    since: int | None = None
+    ttl_s: Any = None
+    timeout_s: float | None = None
+    """None selects the operation's default."""
+
+
+def state_request(op: Op, key: str, timeout_s: float | None = None, **arguments: Any) -> Request:
+    """Raises ``UsageError``. The timeout also limits the wait for a node that is stalled or restarts."""
+    timeout_s = None if timeout_s is None or isinstance(timeout_s, DefaultTimeout) else float(timeout_s)
+    try:
+        payload = write(StateArguments(timeout_s=timeout_s, **arguments))
+    except Mismatch as error:
+        raise UsageError(f"an operation on {key!r} got an invalid argument: {error}") from None
+    return Request(op, key, payload, Options(timeout_s=None if timeout_s is None else max(timeout_s, MIN_NODE_WAIT_S)))
