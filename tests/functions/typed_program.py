@@ -128,7 +128,7 @@ class Chat:
         return 0.0
 
     @zmesh.function
-    async def name(self, context: zmesh.Context, extra: dict[str, Any] | None = None) -> str:
+    async def name(self, context: zmesh.Context) -> str:
         return context.actor_key
 
 

@@ -130,12 +130,11 @@ class BlockingClient:
     ) -> BlockingRemote[P, R]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
-        self,
-        function: Callable[Concatenate[Any, P], AsyncIterator[R] | Iterator[R]],
-        /,
-        *,
-        key: str,
-        **options: Unpack[CallOptions],
+        self, function: Callable[Concatenate[Any, P], AsyncIterator[R]], /, *, key: str, **options: Unpack[CallOptions]
+    ) -> BlockingRemoteStream[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: Callable[Concatenate[Any, P], Iterator[R]], /, *, key: str, **options: Unpack[CallOptions]
     ) -> BlockingRemoteStream[P, R]: ...
     @overload
     def remote(

@@ -62,12 +62,11 @@ class RemoteFactory(ABC):
     ) -> Remote[P, R]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
-        self,
-        function: Callable[Concatenate[Any, P], AsyncIterator[R] | Iterator[R]],
-        /,
-        *,
-        key: str,
-        **options: Unpack[CallOptions],
+        self, function: Callable[Concatenate[Any, P], AsyncIterator[R]], /, *, key: str, **options: Unpack[CallOptions]
+    ) -> RemoteStream[P, R]: ...
+    @overload
+    def remote(  # type: ignore[overload-overlap]  # the first match counts
+        self, function: Callable[Concatenate[Any, P], Iterator[R]], /, *, key: str, **options: Unpack[CallOptions]
     ) -> RemoteStream[P, R]: ...
     @overload
     def remote(
