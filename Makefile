@@ -9,6 +9,7 @@ SHELL := /bin/bash
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
+DEBIAN_CRATES := /usr/share/cargo/registry
 
 # Nothing is left outside the checkout, and Python compiles each file once, when it is first imported.
 PIP := -m pip install -q --no-cache-dir --no-compile --disable-pip-version-check
@@ -56,7 +57,7 @@ $(VENV)/.installed-dev: pyproject.toml setup.cfg | $(BIN)/python
 	@touch $@ $(VENV)/.installed
 
 # The tests make network namespaces with `ip`, open pages in Chromium, ask dnsmasq for names and curl for answers, and
-# complete commands in zsh and fish.
+# complete commands in zsh and fish. The examples in other languages need ZeroMQ's headers, its Rust crate, cargo and npm.
 .PHONY: system-packages
 system-packages:
 	@export PATH="$$PATH:/usr/sbin:/sbin"; \
@@ -68,6 +69,10 @@ system-packages:
 	command -v dnsmasq >/dev/null || missing+=(dnsmasq-base); \
 	command -v zsh >/dev/null || missing+=(zsh); \
 	command -v fish >/dev/null || missing+=(fish); \
+	command -v cargo >/dev/null || missing+=(cargo); \
+	command -v npm >/dev/null || missing+=(npm); \
+	[ -e /usr/include/zmq.h ] || missing+=(libzmq3-dev); \
+	compgen -G '$(DEBIAN_CRATES)/zmq-0*' >/dev/null || missing+=(librust-zmq-dev); \
 	if [ $${#missing[@]} -gt 0 ]; then \
 	  if [ "$$(id -u)" -eq 0 ] && command -v apt-get >/dev/null; then \
 	    echo "== installing on this machine, with apt-get: $${missing[*]}"; \
@@ -95,6 +100,42 @@ $(NEWER)/.installed: pyproject.toml
 	  echo "note: the test on a newer Python is skipped: micromamba has not installed one" >&2; \
 	fi
 
+# The programs of examples/zeromq. The test of one that cannot be built is skipped, which in CI is a failure.
+EXAMPLES := build/examples
+.PHONY: examples
+examples:
+	@echo '== building the examples in C, Node.js, Rust and Zig in $(EXAMPLES)'
+	@mkdir -p $(EXAMPLES)
+	@$(MAKE) --no-print-directory -s -k $(addprefix $(EXAMPLES)/,publish serve.mjs call subscribe) || \
+	  echo 'note: the tests of the examples that were not built are skipped' >&2
+
+$(EXAMPLES)/publish: examples/zeromq/publish.c
+	rm -f $@
+	$(CC) -Wall -Wextra $< -lzmq -o $@
+
+# The package has a prebuilt library, so it needs no install script.
+$(EXAMPLES)/serve.mjs: examples/zeromq/serve.mjs
+	npm install --loglevel error --no-audit --no-fund --no-update-notifier --ignore-scripts --cache $(EXAMPLES)/npm \
+	  --prefix $(EXAMPLES) zeromq@6.8.0 >/dev/null
+	cp $< $@
+
+$(EXAMPLES)/call: examples/zeromq/call.rs examples/zeromq/Cargo.toml
+	rm -f $@
+	cp $^ $(EXAMPLES)
+	cd $(EXAMPLES) && cargo build --quiet --offline --target-dir target \
+	  --config 'source.crates-io.replace-with="debian"' --config 'source.debian.directory="$(DEBIAN_CRATES)"'
+	cp $(EXAMPLES)/target/debug/call $@
+
+# Zig's version is fixed, because the language still changes.
+$(EXAMPLES)/zig/.installed: | $(BIN)/python
+	$(BIN)/python $(PIP) --upgrade --target $(@D) ziglang==0.17.1
+	touch $@
+
+$(EXAMPLES)/subscribe: examples/zeromq/subscribe.zig $(EXAMPLES)/zig/.installed
+	rm -f $@
+	PYTHONPATH=$(EXAMPLES)/zig ZIG_GLOBAL_CACHE_DIR=$(EXAMPLES)/zig-cache ZIG_LOCAL_CACHE_DIR=$(EXAMPLES)/zig-cache \
+	  $(BIN)/python -m ziglang build-exe $< -lc -lzmq -femit-bin=$@
+
 # -- what people run --------------------------------------------------------------------------------------------------
 
 .PHONY: demo
@@ -120,7 +161,7 @@ test-all: test test-rest
 .PHONY: test-rest
 test-rest: $(VENV)/.installed-dev
 	@$(MAKE) --no-print-directory -s $(VENV)/.installed-mutants $(VENV)/.installed-model site
-	@$(MAKE) --no-print-directory system-packages & packages=$$!; \
+	@$(MAKE) --no-print-directory system-packages examples & packages=$$!; \
 	$(MAKE) --no-print-directory -s $(NEWER)/.installed & newer=$$!; \
 	$(MAKE) --no-print-directory servers; wait $$packages; wait $$newer
 	@$(BIN)/python -m tests.run rest
