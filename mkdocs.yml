@@ -101,6 +101,7 @@ nav:
       - Integrations:
           - HTTP gateway: guides/http-gateway.md
           - Browsers and JavaScript: guides/javascript.md
+          - Other languages: guides/other-languages.md
           - AI assistants (MCP): guides/mcp.md
           - A2A agents: guides/a2a.md
           - Using etcd: guides/etcd.md
@@ -259,3 +260,4 @@ nav:
           - spec/15-jobs.md
           - spec/16-relays.md
           - spec/17-clients.md
+          - spec/18-zeromq-frontend.md

@@ -1,10 +1,13 @@
-"""The gateway's WebSocket. Run: ``python perf/gateway.py``.
+"""The gateway's WebSocket and its ZeroMQ frontend. Run: ``python perf/gateway.py``.
 
 ``requests/1000``: a thousand connections, each with one request at a time, to an agent on the gateway's node; beside a
 bare server on the same libraries, which answers the same JSON by itself. ``group/1000``: one agent publishes to a
 thousand connections, of which ten stand still and never read; ``lost`` counts what did not reach the others,
 ``megabytes_grown`` what the server's memory grew by. ``idle/1000``: the processor time of a node without a gateway, of
 one with it, and of one to which a thousand clients are connected. The clients are sockets in one other process.
+
+``calls/1`` and ``calls/64``: one connection calls a function on the gateway's node, with that many calls in flight,
+over ZeroMQ and over the WebSocket. Only ZeroMQ is encrypted.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ import socket
 import struct
 import tempfile
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AsyncExitStack, ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
@@ -26,6 +29,7 @@ from typing import Any, Final
 
 import msgspec
 import uvicorn
+import zmq
 from harness.runner import (
     RUN_S,
     STALL_S,
@@ -53,15 +57,18 @@ import zmesh
 from zmesh.base.model import now_ms
 from zmesh.base.process.memory import rare_collections
 from zmesh.gateway.server import COLLECT_AFTER, ServerSettings, serving
+from zmesh.gateway.zeromq.server import serving_zeromq
 from zmesh.security import Tokens
 
 STILL: Final = 10  # clients that never read
 IDLE_S: Final = 4.0
 GROUP: Final = "group"
 PING: Final = 0x89
+ZEROMQ: Final = "zeromq"
 NO_GATEWAY: Final = "no gateway"
 
 GOALS: Final = (
+    Goal("calls/64", "requests_per_second", "websocket", at_least=1.0),
     Goal("requests/1000", "requests_per_second", "bare", at_least=0.6),
     Goal("group/1000", "lost", "", at_most=0),
     Goal("group/1000", "megabytes_grown", "", at_most=64),
@@ -76,12 +83,23 @@ def serve_zmesh(channel: Channel, job: Job) -> None:
     run_on_loop(job.loop, _serve_zmesh(channel, job))
 
 
+async def echo(text: str) -> str:
+    return text
+
+
 async def _serve_zmesh(channel: Channel, job: Job) -> None:
     config = zmesh.NetworkConfig(home=Path(job.home), node_id="desk", listen="tcp://127.0.0.1:0", mdns=False)
     async with zmesh.AgentNetwork(config) as network, AsyncExitStack() as stack:
         await network.register_agent(7, handler=lambda message: message.payload)
         url = "" if job.pattern == NO_GATEWAY else await stack.enter_async_context(serving(network, ServerSettings()))
-        token, _ = Tokens(config.home / config.mesh_name).make(None, now_ms(), valid_s=3600)
+        await network.serve(echo)
+        tokens = Tokens(config.home / config.mesh_name)
+        if job.pattern == ZEROMQ:
+            url = await stack.enter_async_context(serving_zeromq(network, "127.0.0.1", 0))
+            secret, record = tokens.make_key(None, now_ms(), valid_s=3600)
+            token = f"{tokens.server_keys()[0].decode()} {record.digest.decode()} {secret}"
+        else:
+            token, _ = tokens.make(None, now_ms(), valid_s=3600)
         channel.tell(address=url.removeprefix("http://"), server_key=token)
         await channel.wait_async()
         if job.pattern == GROUP:
@@ -172,15 +190,15 @@ class Client:
                 self.socket.send(b"\x8a" + bytes([0x80 | size, 0, 0, 0, 0]) + data[start : start + size])
                 messages -= 1
             self.published += (came := data.count(b'"op":"published"', start, start + size))
-            self.received += came or (b'"op":"answer"' in data[start : start + size])
+            self.received += came or data.count(b'"op":"answer"', start, start + size)
             begin, messages = start + size, messages + 1
         self._rest = data[begin:]
         return messages
 
-    def ask(self, text: str) -> None:
+    def ask(self, text: str, to: str = "7") -> None:
         """Make the next request, and acknowledge what has come from time to time."""
         self.requests += 1
-        self.socket.send(frame(f'{{"op":"request","id":{self.requests},"to":"7","text":"{text}"}}') + self.report())
+        self.socket.send(frame(f'{{"op":"request","id":{self.requests},"to":"{to}","text":"{text}"}}') + self.report())
 
     def report(self) -> bytes:
         """An acknowledgement where one is due."""
@@ -215,6 +233,56 @@ def _ask_on(clients: Mapping[int, Client], poll: select.epoll, text: str, count:
             if clients[number].read():
                 ended += 1
                 clients[number].ask(text)
+
+
+def call_over_websocket(channel: Channel, job: Job) -> None:
+    """Call a function over one WebSocket."""
+    client = Client(job.address, job.server_key)
+    arguments = json.dumps({"text": "x" * job.size}).replace('"', '\\"')
+
+    def receive() -> int:
+        before = client.received
+        client.read()
+        return client.received - before
+
+    with client.socket:
+        _time_calls(channel, job, partial(client.ask, arguments, "echo"), receive)
+
+
+def call_over_zeromq(channel: Channel, job: Job) -> None:
+    """Call a function over one DEALER socket."""
+    frames = [b"MDPC01", b"echo", json.dumps({"text": "x" * job.size}).encode()]
+    with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
+        dealer.curve_serverkey, dealer.curve_publickey, dealer.curve_secretkey = job.server_key.encode().split()
+        dealer.linger = 0
+        dealer.connect(job.address)
+
+        def receive() -> int:
+            reply = dealer.recv_multipart()
+            assert len(reply) == len(frames), reply
+            return 1
+
+        _time_calls(channel, job, partial(dealer.send_multipart, frames), receive)
+
+
+def _time_calls(channel: Channel, job: Job, send: Callable[[], object], receive: Callable[[], int]) -> None:
+    """Keep ``job.in_flight`` calls open. ``receive`` returns the number of replies that it has read."""
+
+    def complete(count: int) -> None:
+        while count > 0:
+            for _ in range(receive()):
+                count -= 1
+                send()
+
+    for _ in range(job.in_flight):
+        send()
+    complete(job.warmup)
+    channel.tell(ready=1)
+    channel.wait()
+    started_ns = time.monotonic_ns()
+    complete(job.count)
+    channel.tell(requests_per_second=job.count / (time.monotonic_ns() - started_ns) * 1e9)
+    channel.wait()
 
 
 def hear(channel: Channel, job: Job) -> None:
@@ -269,6 +337,8 @@ ROLES: Final[dict[str, Role]] = {
     "gateway.zmesh": serve_zmesh,
     "gateway.bare": serve_bare,
     "gateway.ask": ask,
+    "gateway.websocket": call_over_websocket,
+    "gateway.zeromq": call_over_zeromq,
     "gateway.hear": hear,
     "gateway.idle": idle,
 }
@@ -364,6 +434,17 @@ def cases(clients: int, scale: float, loop: str) -> Iterator[tuple[str, list[Con
             ),
         ],
     )
+    for in_flight in 1, 64:
+        calls = partial(job, count=max(500, int(20_000 * scale)), warmup=200, in_flight=in_flight)
+        over_zeromq = partial(measure_requests, calls("gateway.zmesh", pattern=ZEROMQ), calls("gateway.zeromq"))
+        over_websocket = partial(measure_requests, calls("gateway.zmesh"), calls("gateway.websocket"))
+        yield (
+            f"calls/{in_flight}",
+            [
+                Contender("zmesh", f"zeromq,{loop}", over_zeromq, loop),
+                Contender("uvicorn", f"websocket,{loop}", over_websocket, loop),
+            ],
+        )
     group = partial(job, count=max(20, int(400 * scale)), warmup=0, pattern=GROUP, size=4000)
     measure = partial(measure_group, group("gateway.zmesh"), group("gateway.hear"))
     yield f"group/{clients}", [Contender("zmesh", f"gateway,{loop}", measure, loop)]

@@ -279,8 +279,9 @@ def test_a_revoked_machine_is_gone_everywhere_within_five_seconds() -> None:
 
 
 @pytest.mark.slow
-def test_gateway(rows_of: Any) -> None:
-    rows = rows_of("gateway.py", "--clients", 40, "--case", "requests/40", "--scale", 0.01, "--loop", "asyncio")
+@pytest.mark.parametrize("case", ["requests/40", "calls/64"])
+def test_gateway(rows_of: Any, case: str) -> None:
+    rows = rows_of("gateway.py", "--clients", 40, "--case", case, "--scale", 0.01, "--loop", "asyncio")
     assert ratios_in(rows, "requests_per_second")
 
 

@@ -811,9 +811,9 @@ class AgentNetwork(RemoteFactory, Messenger):
     def refusals_by_door(self) -> dict[tuple[str, str], int]:
         """How often clients were refused since the node joined, by frontend and cause. Raises ``NotJoined``.
 
-        The frontends are ``http``, ``websocket``, ``mcp``, ``a2a`` and ``command``. The causes are ``token`` (missing,
-        wrong, expired or revoked), the token's ``limits``, the ``policy`` for its roles, and the rights of the
-        ``node``.
+        The frontends are ``http``, ``websocket``, ``zeromq``, ``mcp``, ``a2a`` and ``command``. The causes are
+        ``token`` (missing, wrong, expired or revoked), the token's ``limits``, the ``policy`` for its roles, and the
+        rights of the ``node``.
         """
         return dict(self._joined.auditor.refusals.counts)
 

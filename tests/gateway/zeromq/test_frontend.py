@@ -216,12 +216,13 @@ async def test_a_program_that_does_not_read_stalls_nobody_and_learns_what_it_mis
 async def test_state_has_the_same_values_as_in_python(front):
     program = front.program()
     state = front.network.state
-    await program.ask("zmesh.put", {"key": "doors", "value": 7})
+    await program.send(b"MDPC01", b"zmesh.put", msgpack.packb({"key": "doors", "value": 7}))
+    await program.receive()
     assert zmesh.unpack((await state.get("doors")).data, int) == 7
     assert (await program.ask("zmesh.get", {"key": "doors"}))["value"] == 7
-    await state.put("hall", zmesh.pack(55))
-    assert (await program.ask("zmesh.get", {"key": "hall"}))["value"] == 55
-    assert (await program.ask("zmesh.get", {"key": "hall", "raw": True}))["data"] == "Nw=="
+    await state.put("hall", zmesh.pack([55]))
+    assert (await program.ask("zmesh.get", {"key": "hall"}))["value"] == [55]
+    assert (await program.ask("zmesh.get", {"key": "hall", "raw": True}))["data"] == "kTc="
     await program.ask("zmesh.delete", {"key": "hall"})
     assert (await program.ask("zmesh.get", {"key": "hall"})).startswith("NoSuchKey")
     assert await program.ask("zmesh.keys") == ["doors"]

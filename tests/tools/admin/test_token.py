@@ -49,6 +49,7 @@ def test_a_token_is_made_used_listed_and_revoked(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "complaint"),
     [
+        (("--zmq", "ipc://a:1"), "must be PORT or HOST:PORT"),
         (("--http", "8080x"), "must be HOST:PORT"),
         (("--http", "ftp://a:1"), "must be HOST:PORT"),
         (("--http", "0", "--http-certificate", "none.pem"), "none.pem"),

@@ -16,7 +16,7 @@ import msgspec
 from msgspec import Raw, Struct
 
 from zmesh import Agent, AgentMessage, ConsistencyLevel, Encoding, InvalidArguments, UnknownFunction, UsageError
-from zmesh.functions.encoding import UNREADABLE, as_json, is_json, write
+from zmesh.functions.encoding import UNREADABLE, Mismatch, as_json, is_json, write
 from zmesh.gateway.errors import GONE, ClientGone, KeyNotFound
 from zmesh.gateway.limits import MIB
 from zmesh.gateway.services import functions
@@ -227,14 +227,18 @@ class MajordomoOperations:
         found = await self._state.get(given.key, given.consistency)
         if found is None:
             raise KeyNotFound(f"the key {given.key!r} has no value with {given.consistency.value} consistency")
-        # A stored value has no label, so this follows the rule of ``zmesh.unpack``.
-        stored = Encoding.JSON if len(found.data) > 1 and is_json(found.data) else Encoding.PACKED
+        # A stored value has no label. A typed key holds JSON, and other programs may have used ``zmesh.pack``.
+        stored = Encoding.JSON if is_json(found.data) else Encoding.PACKED
         return _content(found.data, Encoding.BYTES if given.raw else stored, encoding) | {"seen": found.vector_clock}
 
     async def _put(self, given: _Put, encoding: Encoding) -> object:
         data, encoding = given.payload(encoding)
-        if encoding is Encoding.JSON and len(data) == 1:  # A single digit would be read as MessagePack.
-            data += b"\n"
+        if encoding is not Encoding.BYTES:
+            try:
+                # ``zmesh.unpack`` would take a single digit for MessagePack, so a space follows it.
+                data = as_json(data, is_json=encoding is Encoding.JSON).ljust(2)
+            except Mismatch as error:
+                raise InvalidArguments(f"the value cannot be stored as JSON: {error}; pass it as 'data'") from None
         if given.seen is None and given.consistency is ConsistencyLevel.EVENTUAL:
             written = await self._state.replace(given.key, data, ttl_s=given.ttl_s)
         else:

@@ -1,0 +1,93 @@
+"""The guide to other languages and its examples, with real nodes. ``make examples`` builds the programs."""
+
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+from perf.harness.servers import free_port
+from tests.tools.programs import PATIENCE_S, ROOT, UNBUFFERED, Program, environment, run_here, soon, start_node
+
+BUILT = ROOT / "build/examples"
+GUIDE = (ROOT / "docs/guides/other-languages.md").read_text()
+APP = """
+import zmesh
+
+@zmesh.function
+def words(text: str):
+    yield from text.split()
+"""
+
+
+def new_keys(home, *arguments):
+    printed = run_here("zmesh", "token", *arguments, home=home).stdout.decode()
+    return dict(word.split("=", 1) for word in shlex.split(printed) if word != "export")
+
+
+@pytest.mark.system
+def test_the_examples_work_across_two_restarts_of_their_node(tmp_path):
+    for name in "publish", "serve.mjs", "call", "subscribe":
+        if not (BUILT / name).exists():
+            (pytest.fail if os.environ.get("CI") else pytest.skip)(f"'make examples' has not built {name}")
+    for name, code in [("app.py", APP), *re.findall(r"```py\n# (\S+)\n(.*?)```", GUIDE, re.DOTALL)]:
+        (tmp_path / name).write_text(code)
+    port = str(free_port())
+    endpoint = f"tcp://127.0.0.1:{port}"
+
+    def run(*command, keys=None):
+        variables = environment(tmp_path, keys)
+        ended = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, timeout=PATIENCE_S)
+        return (ended.stdout + ended.stderr).decode()
+
+    def start(*command, keys):
+        return stack.enter_context(Program(list(command), home=tmp_path, more=keys))
+
+    def wait_for_add():
+        soon(lambda: run(BUILT / "call", endpoint, "add", '{"a":3,"b":4}', keys=admin) == "7\n", "add is not served")
+
+    with ExitStack() as stack:
+        node = stack.enter_context(start_node(tmp_path, "--zmq", port, "--agent", "app", "--workers", "1"))
+        node.event("zmq", endpoint=endpoint)
+        lab = new_keys(tmp_path, *shlex.split(re.search(r"zmesh token (.*) > lab.env", GUIDE)[1]))
+        admin = new_keys(tmp_path, "--curve")
+        service = start("node", BUILT / "serve.mjs", endpoint, keys=lab)
+        # The prefix keeps the test's reader from parsing the lines as a node's events.
+        zig = start("sh", "-c", '"$@" | sed -u "s/^/> /"', "sh", BUILT / "subscribe", endpoint, "sensors.>", keys=admin)
+        zig.line("subscribed")
+        with Program([sys.executable, "watch.py"], home=tmp_path, more=UNBUFFERED) as python:
+            python.line("listening")
+            assert run(BUILT / "publish", endpoint, "sensors.hall", '{"celsius": 21.5}', keys=lab) == ""
+            assert python.line("sensors.hall") in GUIDE
+        assert "does not allow you to publish to news" in run(BUILT / "publish", endpoint, "news", "1", keys=lab)
+        assert run(BUILT / "call", endpoint, "words", '{"text": "a b"}', keys=admin) == '"a"\n"b"\n'
+        wait_for_add()
+        assert run(sys.executable, "call_add.py") == "7\n"
+
+        for signum in signal.SIGTERM, signal.SIGKILL:
+            node.signal(signum)
+            assert "Traceback" not in node.wait()[1]
+            zig.error("shutting down")
+            seen = len(zig.events)
+            node = stack.enter_context(start_node(tmp_path, "--zmq", port))
+            zig.expect(lambda event: "subscribed" in event["text"], since=seen)
+            run(BUILT / "publish", endpoint, "sensors.roof", str(signum.value), keys=lab)
+            zig.line(f'{{"topic":"sensors.roof","value":{signum.value}}}')
+            wait_for_add()
+
+        service.signal(signal.SIGKILL)
+        soon(lambda: "no node serves" in run(BUILT / "call", endpoint, "add", "{}", keys=admin), "add is still served")
+
+
+def test_each_example_has_fewer_than_100_lines():
+    for name in "publish.c", "serve.mjs", "call.rs", "subscribe.zig":
+        assert len((ROOT / "examples/zeromq" / name).read_text().splitlines()) < 100
+
+
+def test_the_frontend_needs_none_of_the_http_libraries():
+    blocked = "import sys; sys.modules.update(dict.fromkeys(['starlette', 'uvicorn', 'websockets', 'h11']))"
+    subprocess.run([sys.executable, "-c", f"{blocked}; import zmesh.gateway.zeromq.server"], check=True)
