@@ -35,7 +35,7 @@ if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
 logger = logging.getLogger("zmesh.coordinator.coordinator")
 
 ANSWER_S: Final = 5.0  # for the reply of another node, in addition to its time to finish
-CONNECTING_S: Final = 2.0  # how long a leaving node waits for the connections that its last acknowledgements need
+CONNECTING_S: Final = 2.0  # how long a leaving node waits for the connections that its last frames need
 CONNECTING_STEP_S: Final = 0.005
 
 
@@ -210,6 +210,15 @@ class Drainer:
         )
 
 
+async def _wait_for_connections(plane: DataPlane, registry: Registry) -> None:
+    """A short program may leave before the connections for its first messages are made."""
+    for link in plane.links.all():
+        while link.awaits_connection(plane.runtime.clock() - CONNECTING_S):
+            if registry.table.is_gone(link.node_id):
+                break
+            await asyncio.sleep(CONNECTING_STEP_S)
+
+
 async def flush_links(plane: DataPlane, registry: Registry, timeout_s: float) -> int:
     """Send everything, and wait until peers have it. Returns how many records were left after ``timeout_s``."""
     links = plane.links.all()
@@ -217,6 +226,7 @@ async def flush_links(plane: DataPlane, registry: Registry, timeout_s: float) ->
         async with asyncio.timeout(timeout_s):
             for link in links:
                 link.flush()
+            await _wait_for_connections(plane, registry)
             for link in links:
                 if link.unacknowledged and link.is_reachable and not registry.table.is_gone(link.node_id):
                     with suppress(NetworkError):  # the other peers are still waited for

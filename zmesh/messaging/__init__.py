@@ -10,6 +10,7 @@ Modules:
 
 - ``agent``: the public ``Agent``, and ``AgentManager``, which owns the agents of a node. Start reading here.
 - ``outbox``: the send buffer, routes, and the message objects that handlers receive.
+- ``pacing``: whether a message is sent at once, or with the next batch.
 - ``pending_requests``: requests that await a reply, and deadline propagation.
 - ``context``: ``NodeContext``, the clocks, limits and counters that all messaging code shares.
 - ``validation``: checks of users' arguments.

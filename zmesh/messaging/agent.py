@@ -3,7 +3,7 @@
 The path of a message: ``Agent.send`` appends it to the outbox of its route, which numbers it. Nothing more is needed
 while the route is cached (``routes/cache.py``) and there is credit. Otherwise ``Agent.send`` calls
 ``AgentManager.send``, which finds the route and waits for credit. The outbox (``outbox.py``) is flushed once per tick
-of the event loop.
+of the event loop, or at once after a pause (``pacing.py``).
 """
 
 from __future__ import annotations
@@ -52,6 +52,7 @@ from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.handlers import Answer, Handler, encoded_answer, is_streamed, joined_items
 from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox
 from zmesh.messaging.outbox import Label, Outbox, ReceivedMessage, Route
+from zmesh.messaging.pacing import SendPacer
 from zmesh.messaging.pending_requests import DEADLINE, OnProgress
 from zmesh.messaging.protocol.frames import SEALED, Kind
 from zmesh.messaging.protocol.loss_log import LossCause
@@ -142,6 +143,7 @@ class Agent:
         self._timeout_s = messenger.request_timeout_s
         self._max_bytes = messenger.max_message_bytes
         self._groups = messenger.groups
+        self._pacer = messenger.pacer
         self._durable = messenger.durable
         self._tracing = messenger.tracing
         senders.add(self)
@@ -160,9 +162,11 @@ class Agent:
     ) -> Receipt:
         """Send ``payload`` to an agent, or to one of those with a capability.
 
-        Returns as soon as the message is queued, and waits only for credit. The receipt tells when the receiving node
-        has the message. Raises ``UnknownAgent``, ``MessageTooLarge``, ``NotJoined``, and ``PeerLost`` if the node is
-        lost meanwhile.
+        Returns as soon as the message is queued. It waits only for credit, and up to 0.25 s for a new connection. The
+        receipt tells when the receiving node has the message. Raises ``UnknownAgent``, ``MessageTooLarge``,
+        ``NotJoined``, and ``PeerLost`` if the node is lost meanwhile.
+
+        ``encoding`` says how the payload is encoded. The receiver finds it in ``message.encoding``.
 
         A ``durable`` message, of up to 1 MiB, is on this machine's disk when this returns. It is delivered even if
         nodes restart, and handed to the handler again until the handler succeeds, or the message fails as
@@ -174,26 +178,28 @@ class Agent:
         node runs an earlier version of zmesh.
         """
         # The hot path. This is ``Outbox.append`` written out, because the call would cost as much as the work.
-        if get_ident() != self._thread_ident:
-            self._thread.check()
+        is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         if sealed:
             is_slow = durable or (self._tracing.is_on and self._tracing.applies())
             receipt = (
                 None if is_slow else self._routes.send_sealed(to, payload, priority, ttl_ms, message_type, encoding)
             )
-            return receipt or await self._manager.send_sealed(
+            receipt = receipt or await self._manager.send_sealed(
                 self, to, payload, priority, ttl_ms, message_type, encoding, durable
             )
+            return await self._pacer.flush(receipt) if is_due else receipt
         if durable:
             journal = self._durable.outbox
             storing = None
             if journal is not None and not (self._mailbox.closed or (self._tracing.is_on and self._tracing.applies())):
                 storing = journal.append(self.agent_id, to, payload, priority, ttl_ms, message_type, encoding)
-            return await (
+            receipt = await (
                 storing or self._manager.send_durable(self, to, payload, priority, ttl_ms, message_type, encoding)
             )
+            return await self._pacer.flush(receipt) if is_due else receipt
         if self._tracing.is_on and self._tracing.applies():
-            return await self._manager.send_traced(self, to, payload, priority, ttl_ms, message_type, encoding)
+            receipt = await self._manager.send_traced(self, to, payload, priority, ttl_ms, message_type, encoding)
+            return await self._pacer.flush(receipt) if is_due else receipt
         try:
             route = self._by_agent.get(to)
         except TypeError:  # a list has no hash
@@ -214,14 +220,15 @@ class Agent:
                 (route.payloads or outbox.open_record_group(route)).append(payload)
                 number = outbox.next_record
                 outbox.next_record = number + 1
-                return Receipt(outbox, number)
+                return await self._pacer.flush(Receipt(outbox, number)) if is_due else Receipt(outbox, number)
             number = outbox.add_to_bundle(route, payload) if size <= self._max_bytes else 0
             receipt = Receipt(outbox, number) if number else None
         elif (found := self._by_capability.get(to)) is not None:
             receipt = found.send(payload, priority, ttl_ms, message_type, encoding, None)
         else:
             receipt = self._routes.set_no_delay(self.agent_id, to, payload, priority, ttl_ms, message_type, encoding)
-        return receipt or await self._manager.send(self, to, payload, priority, ttl_ms, message_type, encoding)
+        receipt = receipt or await self._manager.send(self, to, payload, priority, ttl_ms, message_type, encoding)
+        return await self._pacer.flush(receipt) if is_due else receipt
 
     async def request(
         self,
@@ -321,9 +328,12 @@ class Agent:
         The payload may be an async generator: this returns when its items have been sent. They are joined into one
         answer if the requester takes no items (``message.is_stream``). A durable message also counts as handled when
         its reader asks for the next one. Raises ``UsageError`` for any other message, and for one that is already
-        answered.
+        answered. The requester finds ``encoding`` in the answer; the items of a stream have none.
         """
+        is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         await self._manager.reply(self, message, payload, encoding)
+        if is_due:
+            await self._pacer.flush(None)
 
     async def publish(
         self,
@@ -341,6 +351,7 @@ class Agent:
         ``key`` names the subject of the message: publishers can retain the last messages of each key
         (``AgentNetwork.retain``). A message of higher ``priority`` overtakes those that wait, here and in mailboxes.
         HIGH and CRITICAL ones also pass messages on their way, and need not wait for a slow member.
+        ``encoding`` says how the payload is encoded, so that typed subscribers, tools and browsers can decode it.
 
         A ``sealed`` message is encrypted, with a new key each time, for the nodes that have agents in the group now.
         Nodes that have left cannot read it, nor can nodes that join later and get it as a retained message. It has no
@@ -353,7 +364,8 @@ class Agent:
         theirs. A durable message has up to 1 MiB. Raises ``JournalError`` as well, and ``UnknownAgent`` if the message
         has no receiver.
         """
-        if get_ident() != self._thread_ident or self._mailbox.closed:
+        is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
+        if self._mailbox.closed:
             self._manager.check_open(self)
         if type(group) is not str:  # None would be the broadcast
             checked_group_name(group)
@@ -362,7 +374,8 @@ class Agent:
         tracing = self._tracing
         if priority is _NORMAL and not (key or sealed or durable or (tracing.is_on and tracing.applies())):
             receipt = groups.publish_at_once(agent_id, group, payload, encoding)
-            return receipt or await groups.publish(agent_id, group, payload, encoding=encoding)
+            receipt = receipt or await groups.publish(agent_id, group, payload, encoding=encoding)
+            return await self._pacer.flush(receipt) if is_due else receipt
         if priority is not _NORMAL or type(encoding) is not Encoding:
             check_options(agent_id, _COMMAND, priority, 0, encoding)
         if (sealed or durable) and key:
@@ -371,7 +384,8 @@ class Agent:
                 "of a sealed (end-to-end encrypted) message would be visible to every node that retains it"
             )
         if not (sealed or durable or tracing.has_spans):
-            return await groups.publish(agent_id, group, payload, key, None, priority, encoding)
+            receipt = await groups.publish(agent_id, group, payload, key, None, priority, encoding)
+            return await self._pacer.flush(receipt) if is_due else receipt
         publish: Callable[..., Awaitable[Receipt]] = partial(
             groups.publish, key=key, priority=priority, encoding=encoding
         )
@@ -380,21 +394,25 @@ class Agent:
         elif sealed:
             publish = partial(groups.publish_sealed, priority=priority, encoding=encoding)
         if self._tracing.has_spans:
-            return await self._tracing.send("publish", group, agent_id, payload, publish, agent_id, group, payload)
-        return await publish(agent_id, group, payload)
+            publish = partial(tracing.send, "publish", group, agent_id, payload, publish)
+        receipt = await publish(agent_id, group, payload)
+        return await self._pacer.flush(receipt) if is_due else receipt
 
     async def broadcast(self, payload: bytes, *, encoding: Encoding = _BYTES) -> Receipt:
-        """Send to every other agent of the mesh. Raises ``MessageTooLarge`` above 1 MiB."""
-        if get_ident() != self._thread_ident or self._mailbox.closed:
+        """Send to every other agent of the mesh, like ``publish``. Raises ``MessageTooLarge`` above 1 MiB."""
+        is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
+        if self._mailbox.closed:
             self._manager.check_open(self)
         agent_id = self.agent_id
         groups = self._groups
         tracing = self._tracing
         if not (tracing.is_on and tracing.applies()):
             receipt = groups.publish_at_once(agent_id, None, payload, encoding)
-            return receipt or await groups.publish(agent_id, None, payload, encoding=encoding)
-        publish = partial(groups.publish, agent_id, None, payload, encoding=encoding)
-        return await (tracing.send("publish", None, agent_id, payload, publish) if tracing.has_spans else publish())
+            receipt = receipt or await groups.publish(agent_id, None, payload, encoding=encoding)
+        else:
+            send = partial(groups.publish, agent_id, None, payload, encoding=encoding)
+            receipt = await (tracing.send("publish", None, agent_id, payload, send) if tracing.has_spans else send())
+        return await self._pacer.flush(receipt) if is_due else receipt
 
     async def join_group(
         self, group: str, *, last: int = 0, last_values: bool = False, queue: str | None = None, newest: bool = False
@@ -633,6 +651,7 @@ class AgentManager:
             runtime, registry, self.router, plane.requests, plane.dispatcher.delivery_status, self._append
         )
         self.groups = Groups(plane, signer, self.queues, self.announce, announce_publisher, peers)
+        self.pacer = SendPacer(plane, self.groups.publisher)
         self.health = HealthMonitor(self._announce_health, runtime.tasks)
         self._agents: dict[int, Agent] = {}
         self.recipients = Recipients(plane, registry, self.router, self.groups, durable, self._agents, member_absence_s)
@@ -1112,7 +1131,9 @@ class AgentManager:
 
     async def broadcast(self, payload: bytes, encoding: Encoding) -> Receipt:
         """See ``AgentNetwork.broadcast_message``."""
-        return await self.groups.publish(SYSTEM_AGENT, None, payload, encoding=encoding)
+        is_due = get_ident() != self.pacer.batching_thread and self.pacer.take_token()
+        receipt = await self.groups.publish(SYSTEM_AGENT, None, payload, encoding=encoding)
+        return await self.pacer.flush(receipt) if is_due else receipt
 
     def send_message(self, message: AgentMessage) -> Awaitable[Receipt]:
         """Send a message that the caller has made, with its own id and timestamp."""
@@ -1123,11 +1144,13 @@ class AgentManager:
         return self._send_message(message)
 
     async def _send_message(self, message: AgentMessage) -> Receipt:
+        is_due = get_ident() != self.pacer.batching_thread and self.pacer.take_token()
         from_agent = message.from_agent
         to = message.to_agent
         data = message.payload
         if to is None:
-            return await self.groups.broadcast_message(message, checked_payload(data, self.max_message_bytes))
+            sent = await self.groups.broadcast_message(message, checked_payload(data, self.max_message_bytes))
+            return await self.pacer.flush(sent) if is_due else sent
         message_type = message.message_type
         priority = message.priority
         ttl_ms = message.ttl
@@ -1137,7 +1160,7 @@ class AgentManager:
         if receipt := self._labelled.set_no_delay(
             from_agent, to, data, priority, ttl_ms, message_type, encoding, trace, label
         ):
-            return receipt
+            return await self.pacer.flush(receipt) if is_due else receipt
         data = checked_payload(data, self.max_message_bytes)
         if not self._peers.is_synced:
             check_options(from_agent, message_type, priority, ttl_ms, encoding)
@@ -1145,7 +1168,8 @@ class AgentManager:
             await self._peers.wait_for_agent(to, ttl_ms / 1000 if ttl_ms else inf)
         route = self._route(from_agent, to, message_type, priority, ttl_ms, encoding)
         self._labelled.remember(route)
-        return Receipt(route.outbox, await self._append(route, data, label), message.message_id)
+        receipt = Receipt(route.outbox, await self._append(route, data, label), message.message_id)
+        return await self.pacer.flush(receipt) if is_due else receipt
 
     async def reply(self, agent: Agent, message: AgentMessage, payload: Answer, encoding: Encoding) -> None:
         """See ``Agent.reply``."""

@@ -178,7 +178,7 @@ class Groups:
         self.publisher.start()
 
     async def leave_mesh(self, timeout_s: float) -> None:
-        """Send what only the links can deliver: large messages, and the last conflated ones."""
+        """Send what was published, and wait until the subscribers have it."""
         self.trees.leave()
         for topic in self._published.values():
             topic.flush()
@@ -825,12 +825,17 @@ class Publisher:
             self._topics[name] = topic
         return topic
 
+    def flush(self) -> None:
+        """Send what was published in this tick of the loop."""
+        self._parts.flusher.send_now()
+
     @property
     def is_sending(self) -> bool:
-        """Whether a unicast message waits for the link to a node that can be reached."""
+        """Whether a subscriber that can be reached still lacks a message."""
         nodes = [
             one for one in self._large.busy_nodes() + self.conflating_publisher.busy_nodes() if one not in self._away
         ]
+        nodes += {node_id: None for topic in self._behind for node_id in topic.machine.awaited()}
         links = [self._links.get(node_id) for node_id in nodes]
         return any(link is None or not link.is_seeking for link in links)
 

@@ -138,6 +138,12 @@ class TopicFlusher:
             self._runtime.loop.call_soon(self._flush)
         self._due[topic] = None
 
+    def send_now(self) -> None:
+        """Send the new messages to other nodes. Agents of this node still get them in the next tick."""
+        for topic in self._due:
+            if topic.pending_bytes:
+                topic.flush()
+
     def _flush(self) -> None:
         due = list(self._due)
         self._due = {}

@@ -110,6 +110,8 @@ BURST_GAP_S: Final = 0.0002
 # A view that a handler keeps holds the shared memory of its whole bundle. From this many on, the peer sends no more.
 MAX_PINNED_BUNDLES: Final = 3
 MAX_UNANSWERED_BYTES: Final = INITIAL_CREDIT_BYTES + MAX_PART_BYTES  # what a peer can send without any answer
+# This many repairs wait for a new connection. They carry a topic's first messages to subscribers of a pattern.
+MAX_EARLY_REPAIRS: Final = 16
 MAX_CLOSED_SESSIONS: Final = 16_384  # as many as a mesh can have members; most of these peers never return
 # These records have no receipts, and a frame that can carry their acknowledgement usually follows them soon.
 LONG_ACK_KINDS: Final = frozenset((Kind.REQUEST, Kind.REPLY, Kind.STATE))
@@ -156,6 +158,7 @@ class Link(Outbox):
         "_chunk_lock",
         "_clock",
         "_congestion",
+        "_connecting_since",
         "_dispatcher",
         "_has_been_connected",
         "_is_budget_open",
@@ -234,6 +237,7 @@ class Link(Outbox):
         self._burst_until = -inf
         self._ack_wanted = False
         self._has_been_connected = False
+        self._connecting_since: float | None = None  # This is not set for a connection that replaces a lost one.
         self._last_used = self._clock()
         self._name_origin()
         self._update_room()
@@ -771,6 +775,9 @@ class Link(Outbox):
     def _send_repairs(self) -> None:
         """Send repairs in as few frames as possible. The peer asks again for those that are lost."""
         repairs = self.repairs
+        if not self._has_been_connected and len(repairs) <= MAX_EARLY_REPAIRS:
+            self.open()  # ``connected`` sends them.
+            return
         self.repairs = []
         batch: list[bytes] = []
         size = 0
@@ -1076,6 +1083,12 @@ class Link(Outbox):
         """Whether the connection was lost, and is not restored yet."""
         return self._has_been_connected and self.transport.is_open and not self.transport.is_connected
 
+    def awaits_connection(self, opened_since: float, used_since: float = -inf) -> bool:
+        """Whether messages wait for a new connection, which was opened and last used no earlier than these times."""
+        if self._connecting_since is None or self._connecting_since < opened_since or self.closed is not None:
+            return False
+        return bool(self.repairs or (self.sending.held and self._last_used >= used_since))
+
     @property
     def owes_acknowledgement(self) -> bool:
         """Whether records have arrived, and their acknowledgement waits for a connection that was not lost."""
@@ -1099,6 +1112,8 @@ class Link(Outbox):
             self.open()
 
     def open(self) -> None:
+        if self._connecting_since is None and not self._has_been_connected:
+            self._connecting_since = self._clock()
         self._table.wake(self)
         if self._address is not None and not self.transport.is_open:
             self._last_used = self._clock()
@@ -1115,9 +1130,12 @@ class Link(Outbox):
             if isinstance(effect, Resend):
                 self._resend(effect.frames)
         self._has_been_connected = True
+        self._connecting_since = None
         for callback in self._table.on_connected:
             callback(self.node_id)
         self._send_bare(0)
+        if self.repairs:
+            self._send_repairs()
 
     # -- the end -------------------------------------------------------------------------------------------------------
 

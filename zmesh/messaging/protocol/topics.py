@@ -196,6 +196,10 @@ class TopicPublisher:
         """The subscribers that publishing waits for."""
         return [node_id for node_id, s in self.subscribers.items() if not s.lagging and node_id not in self._away]
 
+    def awaited(self) -> list[str]:
+        """The active subscribers that have not reported all messages."""
+        return [node_id for node_id in self.active() if self.subscribers[node_id].position < self.next_record]
+
     def large_at(self, position: int) -> LargeFrame | None:
         """The held frame with this number, if it is a large one."""
         for held in self._held:

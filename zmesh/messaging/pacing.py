@@ -1,0 +1,143 @@
+"""``SendPacer`` decides whether a message is sent at once, or with a batch in the next tick of the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable
+from math import inf
+from queue import SimpleQueue
+from typing import Final, TypeVar
+
+from zmesh.base.limits import FRAME_BYTES
+from zmesh.base.process.loop import LoopThread
+from zmesh.messaging.groups.publisher import PAUSE_TICKS, Publisher
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.mailboxes.handlers import OVERDRAWN
+
+T = TypeVar("T")
+
+TOKEN_S: Final = 0.00025  # A pause of this length earns one flush, which takes about a tenth of it.
+MAX_TOKENS: Final = 16  # This many messages are sent one by one before a burst is batched.
+MAX_BLOCKED_TOKENS: Final = 256  # The limit is higher for a sender that blocks the loop, since no tick flushes for it.
+BATCHING_S: Final = 0.01  # Batching ends after this time, and starts again if the sender is still fast.
+YIELD_AFTER_S: Final = 0.02  # A sender that has held the loop for this long lets it run.
+HANDLER_YIELD_AFTER_S: Final = 1.0  # A handler does so later, because its agent's next message may start meanwhile.
+DRAIN_SHARE: Final = 0.1  # A blocking sender gives large messages up to this share of its pause to leave.
+MAX_WAIT_S: Final = 0.25  # No send waits longer for a new connection, or for large messages.
+CONNECT_INTERVAL_S: Final = 1.0  # Sends share one such wait per interval, so a loop over many new peers stays fast.
+POLL_S: Final = 0.001
+
+
+class SendPacer:
+    """Sends occasional messages at once, and leaves those of a tight loop to be batched.
+
+    A batch is flushed in the next tick of the event loop, which never comes if the program blocks between its sends. So
+    pauses between sends fill a token bucket, and each token pays for one immediate flush. When the bucket is empty,
+    messages are batched for ``BATCHING_S``. A thread ends that period: the loop may be blocked, and reading the clock
+    would slow down every message. Senders use the pacer like this::
+
+        is_due = get_ident() != pacer.batching_thread and pacer.take_token()
+        receipt = ...
+        return await pacer.flush(receipt) if is_due else receipt
+    """
+
+    def __init__(self, plane: DataPlane, publisher: Publisher) -> None:
+        runtime = plane.runtime
+        self._loop = runtime.loop
+        self._clock = runtime.clock
+        self._links = plane.links
+        self._publisher = publisher
+        self._thread = LoopThread(runtime.loop)
+        # This is the id of the loop's thread during batching, and otherwise 0, so one comparison checks both the mode
+        # and the caller's thread. A simulation always batches, because nothing can block its clock.
+        self.batching_thread = self._thread.ident if getattr(runtime.loop, "is_simulated", False) else 0
+        self._tokens = 0.0
+        self._active_at = -inf  # The last send, flush or batching period ended at this time.
+        self._held_since = inf  # The loop has not run since a flush at this time.
+        self._pause_s = 0.0  # This much time passed before the current send.
+        self._connect_by = -inf
+        self._timer: threading.Thread | None = None
+        self._timer_requests: SimpleQueue[bool] = SimpleQueue()  # True starts a batching period; False ends the thread.
+        self._is_closed = False
+        runtime.on_close.append(self._close)
+
+    def take_token(self) -> bool:
+        """Return whether the next message must be flushed. Raises ``UsageError`` in the wrong thread."""
+        self._thread.check()
+        now = self._clock()
+        self._pause_s = now - self._active_at
+        self._active_at = now
+        limit = MAX_TOKENS if self._held_since == inf else MAX_BLOCKED_TOKENS
+        if self._tokens < limit:
+            self._tokens = min(limit, self._tokens + self._pause_s / TOKEN_S)
+        if self._tokens < 1:
+            return not self._start_batching()
+        self._tokens -= 1
+        return True
+
+    async def flush(self, result: T) -> T:
+        """Send everything that is queued, and return ``result``. The loop runs meanwhile if messages depend on it."""
+        links = self._links.by_node.values()
+        began = self._active_at
+        self._publisher.flush()
+        for link in links:
+            if link.record_groups or link.repairs:
+                link.flush()
+        now = self._clock()
+        is_blocking = now - self._held_since >= YIELD_AFTER_S
+        is_handler = OVERDRAWN.get() is not None
+        if is_blocking or not is_handler:
+            await self._wait_for_connections(now, began)
+        if is_blocking and (not is_handler or now - self._held_since >= HANDLER_YIELD_AFTER_S):
+            until = now + min(MAX_WAIT_S, self._pause_s * DRAIN_SHARE)
+            for _ in range(PAUSE_TICKS):
+                await asyncio.sleep(0)
+            await self._wait_while(lambda: any(link.sending.in_flight_bytes > FRAME_BYTES for link in links), until)
+        self._active_at = self._clock()
+        if self._held_since == inf:
+            self._held_since = self._active_at
+            self._loop.call_soon(self._on_tick)
+        return result
+
+    async def _wait_for_connections(self, now: float, began: float) -> None:
+        """Wait briefly for the new connections that the current send needs."""
+        new = [link for link in self._links.awake() if link.awaits_connection(now - MAX_WAIT_S, used_since=began)]
+        if new:
+            if now > self._connect_by + CONNECT_INTERVAL_S:
+                self._connect_by = now + MAX_WAIT_S
+            await self._wait_while(lambda: not all(link.is_reachable or link.closed for link in new), self._connect_by)
+
+    async def _wait_while(self, condition: Callable[[], bool], until: float) -> None:
+        while self._clock() + POLL_S < until and condition():  # noqa: ASYNC110  # The waits are rare and short.
+            await asyncio.sleep(POLL_S)
+
+    def _on_tick(self) -> None:
+        self._held_since = inf
+
+    def _start_batching(self) -> bool:
+        """Return False if there can be no thread to end the period."""
+        if self._timer is None and not self._is_closed:
+            timer = threading.Thread(target=self._end_periods, name="zmesh-pacer", daemon=True)
+            try:
+                timer.start()
+            except RuntimeError:
+                return False
+            self._timer = timer
+        self._tokens = 1.0  # The first send after the period flushes what is left of the batch.
+        self.batching_thread = self._thread.ident
+        self._timer_requests.put(True)
+        return True
+
+    def _end_periods(self) -> None:
+        while self._timer_requests.get():
+            time.sleep(BATCHING_S)
+            self._active_at = self._clock()
+            self.batching_thread = 0
+
+    def _close(self) -> None:
+        self._is_closed = True
+        if self._timer is not None:
+            self._timer_requests.put(False)
+            self._timer.join()
