@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import gc
+import threading
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
@@ -144,6 +145,11 @@ class Mesh:
 def node_of(network: zmesh.AgentNetwork) -> Node:
     """The node behind a network, for tests that do something to its parts. ``inspect_node`` shows how they are."""
     return network._joined
+
+
+def always_batch(network: zmesh.AgentNetwork) -> None:
+    """Keep each message queued until the loop's next tick, as in a tight loop. Call this before the first send."""
+    node_of(network).agent_manager.pacer.batching_thread = threading.get_ident()
 
 
 def link_of(node: zmesh.AgentNetwork, peer: str) -> Link:

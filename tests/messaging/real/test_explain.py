@@ -8,7 +8,7 @@ import pytest
 
 import zmesh
 from tests.messaging.real.test_receipts import Gate
-from tests.support.real_meshes import PATIENCE_S, Mesh, agents, give_up_peer, in_loop, node_of, until
+from tests.support.real_meshes import PATIENCE_S, Mesh, agents, always_batch, give_up_peer, in_loop, node_of, until
 from zmesh.messaging.protocol.loss_log import LossLog
 
 
@@ -42,6 +42,7 @@ async def test_any_member_is_told_where_a_message_is_and_what_has_become_of_it(h
 async def test_what_has_not_left_or_not_arrived_is_told_by_its_sender(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
+        always_batch(a)
         seven, nine = await agents(a, b)
         await (await seven.send(9, b"x")).delivered(PATIENCE_S)
         receipt = await seven.send(9, b"y")

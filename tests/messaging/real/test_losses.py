@@ -7,7 +7,7 @@ import asyncio
 from pathlib import Path
 
 import zmesh
-from tests.support.real_meshes import PATIENCE_S, Mesh, agents, give_up_peer, in_loop, link_of, until
+from tests.support.real_meshes import PATIENCE_S, Mesh, agents, always_batch, give_up_peer, in_loop, link_of, until
 from zmesh import LossCause
 from zmesh.base.limits import ATTACHMENT_BYTES, LAST_CHUNK_BYTES
 from zmesh.messaging.outbox import Route
@@ -24,6 +24,7 @@ def causes(node: zmesh.AgentNetwork) -> list[LossCause]:
 async def test_an_unknown_agent_a_failing_handler_and_a_closed_agent_are_told_apart(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
+        always_batch(a)
 
         def fail(message: zmesh.AgentMessage) -> None:
             raise ValueError("no")

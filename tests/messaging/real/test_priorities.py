@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop, link_of, until
+from tests.support.real_meshes import PATIENCE_S, Mesh, agents, always_batch, in_loop, link_of, until
 from zmesh.messaging.mailboxes.mailbox import BufferedBytes
 from zmesh.messaging.protocol.backpressure import MailboxBackpressure
 from zmesh.testing import inspect_node
@@ -142,6 +142,7 @@ async def test_large_messages_are_sent_by_priority(home: Path) -> None:
 async def test_of_what_leaves_in_one_tick_the_urgent_is_handled_first(home: Path, is_local: bool) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
+        always_batch(a)
         got: list[bytes] = []
         seven, _ = await agents(a, b)
         await (a if is_local else b).register_agent(10, handler=lambda message: got.append(message.payload))

@@ -13,6 +13,7 @@ from tests.support.real_meshes import (
     PATIENCE_S,
     Mesh,
     agents,
+    always_batch,
     break_connection,
     give_up_peer,
     in_loop,
@@ -47,6 +48,7 @@ class Gate:
 async def test_a_message_is_queued_sent_delivered_and_handled(home: Path, is_local: bool) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
+        always_batch(a)
         gate = Gate()
         seven, _ = await agents(a, b)
         await (a if is_local else b).register_agent(10, handler=gate)
@@ -164,6 +166,7 @@ async def test_a_handler_that_runs_on_when_its_agent_is_closed_has_not_handled_i
 async def test_nobody_knows_what_a_node_that_is_gone_has_handled(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
+        always_batch(a)
         gate = Gate()
         seven, _ = await agents(a, b, b_handler=gate)
         receipt = await seven.send(9, b"x")
@@ -260,6 +263,7 @@ async def test_without_a_check_of_what_handlers_have_had_nobody_is_told(
 async def test_of_what_is_published_it_is_known_when_all_have_it_and_not_what_they_do(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
+        always_batch(a)
         seven, nine = await agents(a, b)
         await nine.join_group("lab")
         receipt = await seven.publish("lab", b"x")
