@@ -109,22 +109,22 @@ def unpack(payload: Payload, kind: object = Any) -> Any:
 def decode_payload(payload: Payload, encoding: int, reader: Reader) -> Any:
     """Decode a message's payload to the reader's type, by its ``Encoding``. Raises ``Mismatch``.
 
-    Opaque bytes stay bytes, unless the receiver has declared another type. Then they are read as by ``unpack``, or as
-    UTF-8 for ``str``, so that senders of earlier versions reach typed receivers.
+    Opaque bytes stay bytes, unless the receiver has declared another type. Then they are read as by ``unpack``, or else
+    as a string in UTF-8, so that byte-level senders and those of earlier versions reach typed receivers.
     """
     if encoding:
         return reader.read(payload, as_json=encoding == _JSON)
     kind = reader.type.core.annotation
     if kind in (Any, object, bytes):
         return reader.read(write(payload))
-    if kind is str:
-        with suppress(Mismatch):
-            return reader.read(payload)
-        try:
+    has_json = kind is not str and len(payload) > 1 and is_json(payload)
+    is_marked = len(payload) > 0 and payload[0] in (wire.DECLARED_ONLY, wire.DECLARED_ONLY_ARRAY)
+    try:
+        return reader.read(payload, as_json=has_json, declared_only=is_marked)
+    except Mismatch:
+        with suppress(Mismatch, UnicodeDecodeError):
             return reader.read(write(str(payload, "utf-8")))
-        except UnicodeDecodeError:
-            raise Mismatch("", "expected `str`, got bytes that are not UTF-8") from None
-    return reader.read(payload, as_json=len(payload) > 1 and is_json(payload))
+        raise
 
 
 def payload_as_json(payload: Payload, encoding: int) -> bytes:

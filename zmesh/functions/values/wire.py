@@ -42,6 +42,7 @@ OFFSET_STEP: Final = datetime.timedelta(minutes=5)
 MAX_OFFSET_STEPS: Final = 216  # 18 hours. The code is at most 433 ns, which readers round down
 # Arguments with the header of "map 32" select no subclass, and their result has only declared fields.
 DECLARED_ONLY: Final = 0xDF
+DECLARED_ONLY_ARRAY: Final = 0xDD  # The header of "array 32" means the same in a message without an encoding.
 SNAPSHOT: Final = 3  # the MessagePack extension type of a value that a job has recorded
 SMALL_BYTES: Final = 16 * 1024  # a search in this many bytes takes a few microseconds
 FEW_ITEMS: Final = 64  # in a large payload with so few items, skipping from item to item is faster than a search
@@ -66,6 +67,15 @@ def as_declared_only(payload: bytes) -> bytes:
         return bytes([DECLARED_ONLY, 0, 0]) + memoryview(payload)[1:]
     if payload and 0x80 <= payload[0] <= 0x8F:
         return bytes([DECLARED_ONLY, 0, 0, 0, payload[0] - 0x80]) + memoryview(payload)[1:]
+    return payload
+
+
+def as_declared_only_array(payload: bytes) -> bytes:
+    """Like ``as_declared_only``, for a MessagePack array."""
+    if payload[:1] == b"\xdc":
+        return bytes([DECLARED_ONLY_ARRAY, 0, 0]) + memoryview(payload)[1:]
+    if payload and 0x90 <= payload[0] <= 0x9F:
+        return bytes([DECLARED_ONLY_ARRAY, 0, 0, 0, payload[0] - 0x90]) + memoryview(payload)[1:]
     return payload
 
 

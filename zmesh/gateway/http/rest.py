@@ -37,8 +37,8 @@ from zmesh import (
     RequestOptions,
     UsageError,
 )
-from zmesh.base.model import destination, payload_fields
-from zmesh.functions.encoding import is_json
+from zmesh.base.model import Encoding, destination, payload_fields
+from zmesh.functions.encoding import Mismatch, is_json
 from zmesh.gateway.errors import KeyNotFound, Unauthenticated
 from zmesh.gateway.http.context import caller_of, gateway_of
 from zmesh.gateway.http.openapi import add_functions
@@ -58,6 +58,7 @@ from zmesh.gateway.services.functions import (
 )
 from zmesh.gateway.services.payloads import for_message, for_request
 from zmesh.gateway.services.state import STRONG, ClientState
+from zmesh.gateway.services.values import MEDIA_TYPES, Format, encoding_of, json_of, value_fields
 from zmesh.security import Act
 
 Seconds = Annotated[float, Meta(gt=0)]
@@ -247,6 +248,11 @@ def destination_of(request: Request, params: ChoiceParams) -> int | Capability:
     return capability_destination(gateway_of(request).network, to.name, choice, params.key)
 
 
+def _encoding_of(request: Request, body: bytes) -> Encoding:
+    media_type = request.headers.get("content-type", "").partition(";")[0].strip().lower()
+    return encoding_of(body, MEDIA_TYPES.get(media_type))
+
+
 @operation("POST", "/v1/request/{to:path}", RequestParams, Payload, has_body=True)
 async def request(request: Request, params: RequestParams) -> Response:
     """Send a request to an agent, and return its answer.
@@ -270,11 +276,20 @@ async def request(request: Request, params: RequestParams) -> Response:
                 return await json_lines_stream(request, events)
     timeout_s = params.timeout_s or network.config.request_timeout_s
     options: RequestOptions = {"idempotent": True} if params.idempotent else {}
+    if name is None:
+        options["encoding"] = _encoding_of(request, payload)
     with suggesting_names(caller, to, timeout_s):
         reply = await while_connected(request, agent.request(to, payload, timeout_s=timeout_s, **options))
     headers = {"Zmesh-Agent": str(reply.from_agent)}
     if name is not None:
         headers["Content-Type"] = "application/json" if is_json(payload) else "application/vnd.msgpack"
+    elif reply.encoding is Encoding.JSON:
+        headers["Content-Type"] = "application/json"
+    elif reply.encoding is Encoding.PACKED:
+        if options["encoding"] is not Encoding.PACKED:
+            with contextlib.suppress(Mismatch):
+                return payload_response(request, json_of(reply), headers | {"Content-Type": "application/json"})
+        headers["Content-Type"] = "application/vnd.msgpack"
     return payload_response(request, reply.payload, headers)
 
 
@@ -318,6 +333,7 @@ async def stream(request: Request, params: StreamParams) -> Response:
                 timeout_s=params.timeout_s,
                 idle_timeout_s=params.idle_timeout_s,
                 idempotent=params.idempotent,
+                encoding=_encoding_of(request, payload),
             ) as found:
                 async for item in found:
                     yield "item", payload_fields(item)
@@ -333,7 +349,14 @@ async def send(request: Request, params: SendParams) -> Response:
     agent = await gateway_of(request).agent_of(caller_of(request))
     priority = MessagePriority[params.priority.upper()]
     with suggesting_names(caller_of(request), to):
-        receipt = await agent.send(to, payload, priority=priority, ttl_ms=params.ttl_ms, durable=params.durable)
+        receipt = await agent.send(
+            to,
+            payload,
+            priority=priority,
+            ttl_ms=params.ttl_ms,
+            durable=params.durable,
+            encoding=_encoding_of(request, payload),
+        )
     if params.until == "delivered":
         await while_connected(request, receipt.delivered(params.timeout_s))
     elif params.until == "handled":
@@ -371,6 +394,9 @@ class Message(msgspec.Struct, frozen=True, kw_only=True):
     retained: bool  # whether it was published before the listener joined
     payload: str
     encoding: Literal["utf-8", "base64"]
+    format: Annotated[Format, Meta(description="how the publisher has encoded the payload")] = "bytes"
+    value: Annotated[Any, Meta(description="the decoded payload, unless its format is bytes")] = None
+    value_error: Annotated[str, Meta(description="why the payload could not be decoded")] = ""
 
 
 class Missed(msgspec.Struct, frozen=True):
@@ -387,7 +413,14 @@ async def publish(request: Request, params: PublishParams) -> Response:
     payload = for_message(await read_body(request))
     agent = await gateway_of(request).agent_of(caller_of(request))
     priority = MessagePriority[params.priority.upper()]
-    receipt = await agent.publish(group, payload, key=params.key, priority=priority, durable=params.durable)
+    receipt = await agent.publish(
+        group,
+        payload,
+        key=params.key,
+        priority=priority,
+        durable=params.durable,
+        encoding=_encoding_of(request, payload),
+    )
     return json_response(Sent(receipt.message_id), 202)
 
 
@@ -486,6 +519,7 @@ def _message_fields(message: AgentMessage) -> dict[str, object]:
         "key": message.key,
         "retained": message.retained,
         **payload_fields(message.payload),
+        **value_fields(message),
     }
 
 

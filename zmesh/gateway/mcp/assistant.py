@@ -21,7 +21,7 @@ import msgspec
 from msgspec import Raw
 
 from zmesh.base.incidents import Incident, IncidentLog
-from zmesh.base.model import AgentMessage, Capability, MessageType, NodeStatus, Overflow, destination, now_ms
+from zmesh.base.model import AgentMessage, Capability, Encoding, MessageType, NodeStatus, Overflow, destination, now_ms
 from zmesh.base.process.tasks import Tasks
 from zmesh.errors import HandledElsewhere, MessageFailed, Refused, UnknownAgent, UnknownFunction, UsageError
 from zmesh.gateway.json_input import for_json
@@ -41,6 +41,7 @@ from zmesh.gateway.services.functions import (
 )
 from zmesh.gateway.services.state import ClientState
 from zmesh.gateway.services.subscriptions import OFFER, ClientSubscriptions, GroupPaused
+from zmesh.gateway.services.values import encoding_of, value_fields
 
 if TYPE_CHECKING:  # the tools are described before the library is loaded
     from zmesh import Agent, AgentNetwork, FunctionInfo, MissedMessages
@@ -71,6 +72,13 @@ class InboxFull(HandledElsewhere):
     """The assistant has too many messages that it has not read."""
 
 
+def _content_of(message: AgentMessage) -> dict[str, object]:
+    """A packed message as its value, and any other as text."""
+    if message.encoding is Encoding.PACKED:
+        return value_fields(message)
+    return {"text": message.payload.decode(errors="backslashreplace")}
+
+
 class InboxMessage:
     """A message for the assistant. Unless it was published, its handler waits until it was read or answered."""
 
@@ -78,7 +86,7 @@ class InboxMessage:
         self.number = number
         self.message = message
         self.is_read = False
-        self.outcome: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
+        self.outcome: asyncio.Future[AgentMessage | None] = asyncio.get_running_loop().create_future()
 
     @property
     def wants_answer(self) -> bool:
@@ -87,7 +95,7 @@ class InboxMessage:
     def described(self) -> dict[str, object]:
         """The message as shown to the assistant."""
         message = self.message
-        text: dict[str, object] = {"text": message.payload.decode(errors="backslashreplace")}
+        text = _content_of(message)
         shown: dict[str, object] = {
             "message": self.number,
             "from": f"{message.from_agent} on {message.sender_node}",
@@ -99,7 +107,7 @@ class InboxMessage:
             shown["answer_within_s"] = None if left_s is None else round(left_s)
         return shown
 
-    def end(self, answer: bytes | None = None) -> None:
+    def end(self, answer: AgentMessage | None = None) -> None:
         if not self.outcome.done():
             self.outcome.set_result(answer)
 
@@ -129,7 +137,7 @@ class AssistantInbox:
         self._read_last: list[InboxMessage] = []
         self._is_in_doubt = False  # whether those may not have reached the assistant
 
-    def take(self, message: AgentMessage) -> Awaitable[bytes | None] | None:
+    def take(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
         """Handle a message to the assistant's agent. Raises ``InboxFull``."""
         if message.to_agent is not None and not message.is_durable:
             size = len(message.payload)
@@ -155,7 +163,7 @@ class AssistantInbox:
         self._published[entry.number] = len(message.payload)
         return None
 
-    async def _outcome_of(self, entry: InboxMessage) -> bytes | None:
+    async def _outcome_of(self, entry: InboxMessage) -> AgentMessage | None:
         try:
             return await entry.outcome
         finally:
@@ -243,7 +251,7 @@ class AssistantInbox:
             )
         if not entry.is_read:
             raise UsageError(f"you have not read message {number}: call 'read' first, and answer what it asks")
-        entry.end(text.encode())
+        entry.end(AgentMessage(0, payload=text.encode(), encoding=encoding_of(text.encode())))
         if entry in self._read_last:  # so the assistant has got them
             self._is_in_doubt = False
 
@@ -438,7 +446,7 @@ class Assistant:
         self._agent.set_result(agent)
         return agent
 
-    def _take(self, message: AgentMessage) -> Awaitable[bytes | None] | None:
+    def _take(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
         if self._subscriptions.may_receive(message.group):
             return self.inbox.take(message)
         if message.to_agent is not None:
@@ -563,9 +571,14 @@ class Assistant:
         on_progress = progress_to(_call.get(), itertools.count(1))
         with suggesting_names(self._rights, found):
             answer = await own.request(
-                found, text.encode(), timeout_s=min(timeout_s, MAX_WAIT_S), on_progress=on_progress
+                found,
+                text.encode(),
+                encoding=encoding_of(text.encode()),
+                timeout_s=min(timeout_s, MAX_WAIT_S),
+                on_progress=on_progress,
             )
-        return answer.payload.decode(errors="backslashreplace")
+        content = _content_of(answer)
+        return content.get("text", content.get("value", content))
 
     @tool
     async def send(self, to: str, text: str) -> object:
@@ -581,7 +594,7 @@ class Assistant:
                 "offline agent, send to its id"
             )
         with suggesting_names(self._rights, destination):
-            receipt = await own.send(destination, text.encode(), durable=True)
+            receipt = await own.send(destination, text.encode(), encoding=encoding_of(text.encode()), durable=True)
         queued = f"stored, and being delivered as {receipt.message_id}"
         if isinstance(destination, Capability):
             return queued
@@ -623,10 +636,10 @@ class Assistant:
 
     @tool
     async def publish(self, group: str, text: str) -> object:
-        """Send a message to all agents of a group."""
+        """Send a message to all agents of a group. Typed subscribers need JSON."""
         _, own = self._network_and_agent
         self._rights.check("publish to", group)
-        receipt = await own.publish(group, text.encode())
+        receipt = await own.publish(group, text.encode(), encoding=encoding_of(text.encode()))
         with contextlib.suppress(MessageFailed):
             await receipt.delivered(timeout_s=DEFAULT_TIMEOUT_S)
         return "published"

@@ -9,6 +9,7 @@ frontend can forget a check or reveal more than another. Nothing here depends on
 - ``functions.py``: which functions a client sees, calls in JSON, and errors as clients get them.
 - ``external_functions.py``: the functions that clients serve.
 - ``payloads.py``: marks MessagePack arguments, so that a client gets only declared classes and fields.
+- ``values.py``: the encodings of the payloads that clients send, and messages as JSON values.
 - ``jobs.py``: the jobs that a client may start, see and change.
 - ``state.py``: reading, writing and watching shared state.
 - ``subscriptions.py``: the capabilities and groups of a client's agent, which pause while they are forbidden.

@@ -41,4 +41,6 @@ def _marked(payload: bytes) -> bytes:
         return payload
     except RecursionError:
         pass  # the worker may have a higher limit
+    if wire.CLASS_MARK in arguments and arguments == payload:
+        payload = arguments = wire.as_declared_only_array(payload)  # The value of a topic can be a list.
     return payload[: len(payload) - len(arguments)] + wire.as_declared_only(arguments)

@@ -15,7 +15,7 @@ export class Content {
   /** As text; bytes that are none become U+FFFD. */
   readonly text: string;
   readonly bytes: Uint8Array;
-  /** Throws `SyntaxError` for what is no JSON. */
+  /** The value of a JSON or packed payload. Throws `SyntaxError` for any other. */
   json<T = any>(): T;
 }
 
@@ -24,7 +24,11 @@ export class Answer extends Content {
   readonly from: string;
 }
 
-export class Message extends Content {
+export class Message<T = any> extends Content {
+  /** How the sender has encoded the payload. */
+  readonly format: "bytes" | "json" | "packed";
+  /** The payload, decoded by its format. Opaque bytes are a string if they are UTF-8. Throws like `json`. */
+  readonly value: T;
   /** The id of the sending agent, which `Mesh.send` and `Mesh.request` take. */
   readonly from: string;
   /** The name of its node. */
@@ -129,6 +133,19 @@ export interface SendOptions extends Route {
   ttlMs?: number;
 }
 
+export interface PublishOptions {
+  key?: string;
+  durable?: boolean;
+  priority?: Route["priority"];
+}
+
+export interface Topic<T> {
+  /** Publish any value as JSON, including a string or null. */
+  publish(value: T, options?: PublishOptions): Promise<{ messageId: string }>;
+  /** Receive messages, like `Mesh.join`. Returns a function that ends the subscription. */
+  subscribe(listener: (message: Message<T>) => unknown, options?: JoinOptions): Promise<() => Promise<void>>;
+}
+
 export interface JoinOptions {
   /** So many retained messages of each name and publisher come first. */
   last?: number;
@@ -204,7 +221,9 @@ export class Mesh extends EventTarget {
   /** Serve a function that any program of the mesh can call. Returns a function that stops serving it. */
   serve<A = any>(name: string, run: (args: A, call: Message) => unknown, options?: ServeOptions): Promise<() => Promise<void>>;
 
-  publish(group: string, content?: Payload, options?: { key?: string; durable?: boolean; priority?: "low" | "normal" | "high" | "critical" }): Promise<{ messageId: string }>;
+  /** A group whose messages are values, as with `mesh.topic` in Python. */
+  topic<T = any>(name: string): Topic<T>;
+  publish(group: string, content?: Payload, options?: PublishOptions): Promise<{ messageId: string }>;
   /** Returns a function that leaves the group. */
   join(group: string, listener: (message: Message) => unknown, options?: JoinOptions): Promise<() => Promise<void>>;
 

@@ -94,6 +94,21 @@ function contentOf(value) {
   return { text: JSON.stringify(value) };
 }
 
+/** Like `contentOf`, for a message. The gateway would take a string such as "42" for the JSON of a number. */
+function messageOf(value) {
+  const isAmbiguous = typeof value === "string" && /^\s*(-?\d|"|true|false|null)/.test(value);
+  return isAmbiguous ? { text: value, format: "bytes" } : contentOf(value);
+}
+
+/** A value as the JSON that Python's types expect: bytes in base64, and sets and other typed arrays as lists. */
+function jsonOf(value) {
+  return JSON.stringify(value ?? null, function (key, part) {
+    if (this[key] instanceof Uint8Array) return toBase64(this[key]);
+    if (part instanceof Map) return Object.fromEntries(part);
+    return ArrayBuffer.isView(part) || part instanceof Set ? Array.from(part) : part;
+  });
+}
+
 /** How large a payload can be at most. A character is up to three bytes; base64 is longer than what it stands for. */
 const mostBytesOf = ({ text, data }) => (text === undefined ? (data ?? "").length : text.length * 3);
 
@@ -101,10 +116,14 @@ const mostBytesOf = ({ text, data }) => (text === undefined ? (data ?? "").lengt
 export class Content {
   #text;
   #data;
+  #value;
+  #valueError;
 
   constructor(op) {
     this.#text = op.text;
     this.#data = op.data;
+    this.#value = op.value;
+    this.#valueError = op.value_error;
   }
 
   /** As text; bytes that are none become U+FFFD. */
@@ -117,9 +136,10 @@ export class Content {
     return this.#data === undefined ? new TextEncoder().encode(this.#text ?? "") : fromBase64(this.#data);
   }
 
-  /** Throws `SyntaxError` for what is no JSON. */
+  /** The value of a JSON or packed payload. Throws `SyntaxError` for any other. */
   json() {
-    return JSON.parse(this.text);
+    if (this.#valueError) throw new SyntaxError(`cannot decode this message: ${this.#valueError}`);
+    return this.#value === undefined ? JSON.parse(this.text) : this.#value;
   }
 }
 
@@ -133,6 +153,7 @@ export class Answer extends Content {
 /** A message for this agent, or one that was published to a group. */
 export class Message extends Content {
   #progress;
+  #isText;
 
   constructor(op, signal, progress) {
     super(op);
@@ -145,7 +166,15 @@ export class Message extends Content {
     this.timeoutMs = op.timeout_s === undefined ? null : op.timeout_s * 1000;
     this.offset = op.offset ?? 0;
     this.signal = signal;
+    this.format = op.format ?? "bytes";
     this.#progress = progress;
+    this.#isText = op.data === undefined;
+  }
+
+  /** The payload, decoded by its format. Opaque bytes are a string if they are UTF-8. Throws like `json`. */
+  get value() {
+    if (this.format !== "bytes") return this.json();
+    return this.#isText ? this.text : this.bytes;
   }
 
   /** Tell the requester how far the work is: from 0 to 1, or null, and a line of text. */
@@ -587,13 +616,9 @@ class Presence {
 
 /** Adapt a served function to a message handler. Its results are always JSON, with bytes in base64. */
 function handlerOf(run, isStream) {
-  function replacer(key, value) {
-    return this[key] instanceof Uint8Array ? toBase64(this[key]) : value;
-  }
-  const encode = (value) => JSON.stringify(value ?? null, replacer);
-  if (!isStream) return async (message) => encode(await run(message.json(), message));
+  if (!isStream) return async (message) => jsonOf(await run(message.json(), message));
   return async function* (message) {
-    for await (const item of await run(message.json(), message)) yield encode(item);
+    for await (const item of await run(message.json(), message)) yield jsonOf(item);
   };
 }
 
@@ -684,14 +709,14 @@ export class Mesh extends EventTarget {
 
   async request(to, content, options = {}) {
     const { idempotent, onProgress, signal, timeoutMs } = checked("request", options);
-    const op = { op: "request", to, ...contentOf(content), ...routeOf(options), idempotent, progress: onProgress && true };
+    const op = { op: "request", to, ...messageOf(content), ...routeOf(options), idempotent, progress: onProgress && true };
     const onOp = ({ fraction, text }) => onProgress?.(fraction ?? null, text ?? "");
     return new Answer(await this.#session.call(op, { again: idempotent, signal, timeoutMs, onOp }).ended);
   }
 
   async *stream(to, content, options = {}) {
     const { idempotent, resume, signal, timeoutMs } = checked("stream", options);
-    const op = { op: "stream", to, ...contentOf(content), ...routeOf(options), idempotent, resume, ahead: STREAM_AHEAD };
+    const op = { op: "stream", to, ...messageOf(content), ...routeOf(options), idempotent, resume, ahead: STREAM_AHEAD };
     const items = [];
     let wake = () => {};
     let end = null;
@@ -735,7 +760,7 @@ export class Mesh extends EventTarget {
 
   async send(to, content, options = {}) {
     const { durable, ttlMs } = checked("send", options);
-    const op = { op: "send", to, ...contentOf(content), ...routeOf(options), durable, ttl_ms: ttlMs };
+    const op = { op: "send", to, ...messageOf(content), ...routeOf(options), durable, ttl_ms: ttlMs };
     const done = await this.#session.call(op).ended;
     return { messageId: done.message_id };
   }
@@ -766,10 +791,22 @@ export class Mesh extends EventTarget {
 
   // -- groups --
 
+  /** A group whose messages are values, as with `mesh.topic` in Python. Strings and null are sent as JSON too. */
+  topic(name) {
+    return {
+      publish: async (value, options) => this.#publish(name, { text: jsonOf(value), format: "json" }, options),
+      subscribe: (listener, options) => this.join(name, listener, options),
+    };
+  }
+
   async publish(group, content, options) {
+    return this.#publish(group, messageOf(content), options);
+  }
+
+  async #publish(group, content, options) {
     const { key, durable, priority } = checked("publish", options);
     const terms = { key, durable, priority: PRIORITIES[priority] ?? priority };
-    const done = await this.#session.call({ op: "publish", group, ...contentOf(content), ...terms }).ended;
+    const done = await this.#session.call({ op: "publish", group, ...content, ...terms }).ended;
     return { messageId: done.message_id };
   }
 
@@ -912,7 +949,7 @@ export class Mesh extends EventTarget {
       const answer = await handler(new Message(op, work.abort.signal, progress));
       if (typeof answer?.next === "function") await this.#sendItems(answer, op.kind === "stream", work, tell);
       else if (op.kind === "stream") await this.#sendItems([answer], true, work, tell);
-      else if (op.kind === "request") tell({ op: "answer", ...contentOf(answer) });
+      else if (op.kind === "request") tell({ op: "answer", ...messageOf(answer) });
       else tell({ op: "done" });
     } catch (error) {
       tell({ op: "error", error: error?.name ?? "Error", text: String(error?.message ?? error) });

@@ -14,10 +14,10 @@ from typing import Final
 
 from starlette.types import Send
 
-from zmesh import AgentMessage, UsageError
+from zmesh import AgentMessage, Encoding, UsageError
 from zmesh.base.process.tasks import Tasks
 from zmesh.gateway.errors import GONE, ClientGone
-from zmesh.gateway.websocket.messages import Codec, Line, PublishedOp
+from zmesh.gateway.websocket.messages import Codec, Line, PublishedOp, format_fields
 
 BUFFER_BYTES: Final = 1024 * 1024  # waiting for a client; above this, group messages are dropped, and others wait
 BATCH_BYTES: Final = 64 * 1024  # the ops in one WebSocket message fill about this much
@@ -234,6 +234,7 @@ class ClientWork:
 
     def __init__(self, message: AgentMessage) -> None:
         self.message = message
+        self.encoding = Encoding.BYTES  # of the answer
         self.ended: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
         self._items: deque[bytes] = deque()
         self._size = 0
@@ -292,7 +293,14 @@ class PublishedOpCache:
             text, data = content_of(message.payload)
             line = codec.encode(
                 PublishedOp(
-                    str(message.from_agent), message.sender_node or "", text, data, message.group, message.key, *key[3:]
+                    str(message.from_agent),
+                    message.sender_node or "",
+                    text,
+                    data,
+                    message.group,
+                    message.key,
+                    *key[3:],
+                    **format_fields(codec, message),
                 )
             )
             if self._size > BUFFER_BYTES:

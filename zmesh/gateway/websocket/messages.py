@@ -15,10 +15,11 @@ import msgspec
 from msgspec import Meta, Struct
 
 from zmesh import RegistryEventKind
-from zmesh.base.model import AgentNode, Choice, ConsistencyLevel, MessagePriority, NodeInfo
+from zmesh.base.model import AgentMessage, AgentNode, Choice, ConsistencyLevel, Encoding, MessagePriority, NodeInfo
 from zmesh.errors import MessageTooLarge, UsageError
 from zmesh.gateway.json_input import TOO_DEEP, decode_json
 from zmesh.gateway.services.external_functions import FunctionDeclaration
+from zmesh.gateway.services.values import Format, encoding_of, value_fields
 
 VERSION: Final = 1
 MAX_PAYLOAD_BYTES: Final = 1024 * 1024
@@ -59,6 +60,26 @@ def check_content(text: str | None, data: bytes | None) -> bytes:
     if text is not None and data is not None:
         raise UsageError("a payload must be either 'text' or 'data' (base64 in JSON), not both")
     return check_size("this payload", data if data is not None else (text or "").encode())
+
+
+def encoding_in(sent: ToAgentOp | PublishOp | AnswerOp, payload: bytes) -> Encoding:
+    """The encoding of an op's payload. Without a format, ``data`` is opaque."""
+    return encoding_of(payload, sent.format or ("bytes" if sent.text is None else None))
+
+
+def format_fields(codec: Codec, message: AgentMessage) -> dict[str, Any]:
+    """The format of a message, and its value if the client cannot read that from ``text`` or ``data``."""
+    if message.encoding is Encoding.PACKED and codec.subprotocol == JSON_PROTOCOL:
+        return value_fields(message)
+    return {"format": message.encoding.name.lower()} if message.encoding else {}
+
+
+class _WithValue(_Op, kw_only=True):
+    """Base of the ops that carry a message of the mesh: see ``format_fields``."""
+
+    format: Format | None = None
+    value: msgspec.Raw = msgspec.Raw()
+    value_error: str = ""
 
 
 # -- start of a connection ---------------------------------------------------------------------------------------------
@@ -125,7 +146,7 @@ class PingOp(_FromClient):
 # -- messages in both directions ---------------------------------------------------------------------------------------
 
 
-class AnswerOp(_Op):
+class AnswerOp(_WithValue):
     """The answer to a request."""
 
     id: int
@@ -201,6 +222,7 @@ class ToAgentOp(_FromClient):
     choice: Choice | None = None  # by default round robin, and for a function whoever is free
     key: str = ""
     priority: MessagePriority = MessagePriority.NORMAL
+    format: Format | None = None
 
 
 class RequestOp(ToAgentOp):
@@ -239,6 +261,7 @@ class PublishOp(_FromClient):
     key: str = ""
     durable: bool = False
     priority: MessagePriority = MessagePriority.NORMAL
+    format: Format | None = None
 
 
 class JoinOp(_FromClient):
@@ -330,7 +353,7 @@ class KeysOp(_FromClient):
 # -- messages to a client ----------------------------------------------------------------------------------------------
 
 
-class MessageOp(_Op):
+class MessageOp(_WithValue):
     """A message to the client's agent, which responds with ``done``.
 
     It responds to a request with ``answer``, or with ``item``s and ``end``.
@@ -355,7 +378,7 @@ class ServingOp(_Op):
     id: int
 
 
-class PublishedOp(_Op):
+class PublishedOp(_WithValue):
     """A message to a group that the client has joined, or without a group, to every agent."""
 
     from_agent: str

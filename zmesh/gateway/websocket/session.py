@@ -59,7 +59,8 @@ from zmesh.gateway.websocket.flow_control import (
     StreamWindow,
     content_of,
 )
-from zmesh.gateway.websocket.messages import Codec, Line, check_content, check_size
+from zmesh.gateway.websocket.messages import Codec, Line, check_content, check_size, encoding_in, format_fields
+from zmesh.messaging.mailboxes.handlers import encoded_answer
 from zmesh.security import Act
 
 MAX_BUFFERED_BYTES: Final = 8 * BUFFER_BYTES  # an answer that would exceed this is replaced by an error
@@ -363,6 +364,8 @@ class ClientSession:
         payload = for_request(self._network, to, check_content(request.text, request.data))
         timeout_s = request.timeout_s
         options = RequestOptions()
+        if encoding := encoding_in(request, payload):
+            options["encoding"] = encoding
         if request.idle_timeout_s is not None:
             options["idle_timeout_s"] = request.idle_timeout_s
         elif timeout_s is None:
@@ -375,7 +378,7 @@ class ClientSession:
         answer = await sender.request(to, payload, timeout_s=timeout_s, priority=request.priority, **options)
         check_size("the answer", answer.payload)
         text, data = content_of(answer.payload)
-        return op.AnswerOp(request.id, str(answer.from_agent), text, data)
+        return op.AnswerOp(request.id, str(answer.from_agent), text, data, **format_fields(self.codec, answer))
 
     def _emit_progress(self, number: int, progress: Progress) -> None:
         if not self.buffer.is_full:
@@ -383,9 +386,11 @@ class ClientSession:
 
     async def _stream(self, request: op.StreamOp) -> Reply:
         to = self._destination(request)
+        payload = for_request(self._network, to, check_content(request.text, request.data))
         stream = (await self._current_sender()).stream(
             to,
-            for_request(self._network, to, check_content(request.text, request.data)),
+            payload,
+            encoding=encoding_in(request, payload),
             timeout_s=request.timeout_s,
             idle_timeout_s=request.idle_timeout_s,
             resume=request.resume,
@@ -421,9 +426,11 @@ class ClientSession:
 
     async def _send(self, request: op.SendOp) -> Reply:
         to = self._destination(request)
+        payload = for_message(check_content(request.text, request.data))
         receipt = await (await self._current_sender()).send(
             to,
-            for_message(check_content(request.text, request.data)),
+            payload,
+            encoding=encoding_in(request, payload),
             priority=request.priority,
             ttl_ms=request.ttl_ms,
             durable=request.durable,
@@ -435,7 +442,12 @@ class ClientSession:
         payload = for_message(check_content(request.text, request.data))
         sender = await self._current_sender()
         receipt = await sender.publish(
-            request.group, payload, key=request.key, priority=request.priority, durable=request.durable
+            request.group,
+            payload,
+            key=request.key,
+            priority=request.priority,
+            durable=request.durable,
+            encoding=encoding_in(request, payload),
         )
         return op.DoneOp(request.id, receipt.message_id)
 
@@ -460,7 +472,7 @@ class ClientSession:
 
     # -- messages to the client ----------------------------------------------------------------------------------------
 
-    def _handle(self, message: AgentMessage) -> Awaitable[bytes | None] | AsyncIterator[bytes] | None:
+    def _handle(self, message: AgentMessage) -> Awaitable[AgentMessage] | AsyncIterator[bytes] | None:
         if message.to_agent is None:
             return self._deliver_published(message) if self._may_receive(message) else None
         return self._items_of_client(message) if message.is_stream else self._deliver(message)
@@ -516,11 +528,11 @@ class ClientSession:
         for group, count in missed.items():
             self._emit(op.MissedOp(count, group))
 
-    async def _deliver(self, message: AgentMessage) -> bytes | None:
+    async def _deliver(self, message: AgentMessage) -> AgentMessage:
         kind = "request" if message.message_type is MessageType.QUERY else "message"
         number, work = await self._begin_work(message, kind)
         try:
-            return await work.ended
+            return encoded_answer(await work.ended or b"", work.encoding)
         finally:
             self._finish_work(number)
 
@@ -554,6 +566,7 @@ class ClientSession:
                 message.key,
                 left_s,
                 message.offset,
+                **format_fields(self.codec, message),
             )
         )
         return number, work
@@ -566,8 +579,13 @@ class ClientSession:
 
     def _end_work(self, ended: op.AnswerOp | op.DoneOp | op.EndOp) -> None:
         work = self._works.get(ended.id)
-        if work is not None:  # the requester may have given up
-            work.end(check_content(ended.text, ended.data) if isinstance(ended, op.AnswerOp) else None)
+        if work is None:  # the requester may have given up
+            return
+        answer = None
+        if isinstance(ended, op.AnswerOp):
+            answer = check_content(ended.text, ended.data)
+            work.encoding = encoding_in(ended, answer)
+        work.end(answer)
 
     def _take_item(self, item: op.ItemOp) -> None:
         work = self._works.get(item.id)
