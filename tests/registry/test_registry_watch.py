@@ -37,7 +37,7 @@ agent_records = st.lists(
 ).map(tuple)
 records = st.builds(
     lambda name, agents, maintenance, port: replace(
-        make_record(name, 1, "h"), agents=agents, maintenance=maintenance, data_port=port
+        make_record(name, 1, "h"), agents=agents, maintenance=maintenance, introduction_port=port
     ),
     st.sampled_from(NAMES),
     agent_records,
@@ -73,7 +73,7 @@ def moved(name: str) -> list[tuple[Any, ...]]:
     """A node whose port changes, and nothing about its agents: found by chance once, and rarely."""
     record = replace(make_record(name, 1, "h"), agents=(AgentRecord(7),))
     kinds = ((MemberEventKind.JOINED, 7001), (MemberEventKind.RESTARTED, 7002))
-    return [("watch",), *(("apply", replace(record, data_port=port), kind, "h1") for kind, port in kinds), ("read", 9)]
+    return [("watch",), *(("apply", replace(record, introduction_port=port), kind, "h1") for kind, port in kinds), ("read", 9)]
 
 
 def listed(of: Registry | RegistryView) -> tuple[list[Any], list[Any]]:

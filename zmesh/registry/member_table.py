@@ -305,7 +305,7 @@ class MeshMemberTable:
         self._up = None
         if replace(node.record, version=old.version, publishes=old.publishes) != old:  # these two are not listed
             self._emit(self._event(node, RegistryEventKind.NODE_CHANGED))
-        self._replace_agents(node, record.agents, has_moved=old.data_port != record.data_port)
+        self._replace_agents(node, record.agents, has_moved=old.introduction_port != record.introduction_port)
 
     def apply(self, event: MemberEvent, host: str, fingerprint: str, shift: int = 0, relay: str = "") -> None:
         """Apply a change of the membership."""
@@ -324,7 +324,7 @@ class MeshMemberTable:
             node.has_left and node.liveness is NodeStatus.DISCONNECTED
         )
         node.heard_ms = self.last_heard_ms(node)  # the control plane may forget the node first
-        has_moved = node.record.data_port != record.data_port
+        has_moved = node.record.introduction_port != record.introduction_port
         has_restarted = node.record.incarnation != record.incarnation
         node.record = replace(record, agents=())  # each agent has an event of its own, below
         self._up = None
