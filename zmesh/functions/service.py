@@ -88,6 +88,8 @@ class FunctionService:
         self._network = network
         self.agent: Agent | None = None  # the caller, from the first call on
         self.clock: Callable[[], float] = time.monotonic  # that of the caller's node, from the first call on
+        # By name: until when calls assume that only functions have this capability.
+        self.checked_until: dict[str, float] = {}
         self._catalog: Catalog | None = None
         self._jobs: JobService | None = None
         self._servers: dict[FunctionServer, Agent] = {}
@@ -216,6 +218,7 @@ class FunctionService:
         for server in self._servers:
             server.close()
         self.agent = None
+        self.checked_until = {}
         self._catalog = None
         self._jobs = None
         self._servers = {}

@@ -35,7 +35,7 @@ async def answered(client, call, *replies):
     message = await next_call(client)
     for reply in replies:
         await client.send(id=message["id"], **{"op": "answer"} | reply)
-    return json.loads(message["text"]), await task
+    return message["value"] if "value" in message else json.loads(message["text"]), await task
 
 
 async def collected(items):
@@ -123,3 +123,29 @@ async def test_serving_needs_the_permission_and_a_valid_declaration(desk):
     for declared in {"arguments": NUMBER}, {"durable": True}, {"concurrency": 0}, {"description": "x" * 2**20}:
         assert (await client.ask("serve", name="add", function=declared))["error"] == "UsageError"
     assert await desk.network.functions() == []
+
+
+@at_desk
+async def test_a_plain_handler_exchanges_values_with_a_python_call_and_bytes_with_others(desk):
+    call = desk.network.remote("add")
+    function = await serving(desk)
+    await answered(function, call(), {"text": "7"})
+    await function.socket.close()
+    await asyncio.sleep(1)
+    client = await Client(desk).begin(token=desk.token(), capabilities=["add"])
+    for reply, result in [
+        ({"text": "7"}, 7),
+        ({"text": "7", "format": "bytes"}, "7"),
+        ({"text": "y"}, "y"),
+        ({"data": "Nw=="}, 55),
+        ({}, None),
+    ]:
+        assert await answered(client, call(a=3), reply) == ({"a": 3}, result)
+    items = {"op": "item", "text": "7"}, {"op": "item", "text": "y"}, {"op": "item", "data": "Nw=="}, {"op": "end"}
+    assert await answered(client, collected(call()), *items) == ({}, [7, "y", 55])
+
+    by_http = desk.call("POST", "/v1/request/add", desk.token(), b"\x80", **{"Content-Type": "application/msgpack"})
+    assert await answered(client, by_http, {"text": "7"}) == ({}, (200, b"7"))
+    request = asyncio.ensure_future((await desk.network.register_agent()).request(zmesh.Capability("add"), b"\x80"))
+    await client.send(op="answer", id=(await next_call(client))["id"], text="7")
+    assert (await request).payload == b"7"

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 from zmesh.base.config import REQUEST_TIMEOUT_S
 from zmesh.base.lazy import load
-from zmesh.base.model import Capability, Choice, NodeStatus
+from zmesh.base.model import Capability, Choice, Encoding, NodeStatus
 from zmesh.coordinator.keyed.turns import TURN
 from zmesh.errors import (
     HandlerFailed,
@@ -24,8 +24,9 @@ from zmesh.errors import (
 )
 from zmesh.functions.actors.deadlocks import wait_for_actor
 from zmesh.functions.callee import Callee, CallOptions, checked_call_options
-from zmesh.functions.catalog import ACTOR_KEY, timed_out
+from zmesh.functions.catalog import ACTOR_KEY, DESCRIPTION_HASH_KEY, timed_out
 from zmesh.functions.context import RUNNING_JOB
+from zmesh.functions.encoding import is_json
 from zmesh.functions.exceptions import Classes, own_error
 from zmesh.functions.jobs.handle import JobBackend
 from zmesh.functions.jobs.options import JobOptions, call_refusal, spawn_options
@@ -40,6 +41,7 @@ from zmesh.messaging.rpc.slot_requests import NO_SLOT, RESTARTS_TIMEOUT
 
 T = TypeVar("T")
 Names = tuple[str, ...]
+RECHECK_S: Final = 0.25  # Calls check this often whether an agent with the function's name is not a function.
 MIN_QUEUED_S: Final = 0.1  # a timeout error does not mention a shorter wait for a worker
 REQUEST_OPTIONS: Final[Names] = (
     "timeout_s",
@@ -134,6 +136,9 @@ class LocalCalls:
             agent = self._functions.caller()
         options = self._request_options
         began = self._functions.clock()
+        if began >= self._functions.checked_until.get(self.name, 0.0):
+            options = options | self._label(payload)
+        first_options = options
         while True:
             try:
                 if TURN.get() is not None and self._changes_actor():
@@ -141,7 +146,7 @@ class LocalCalls:
                 else:
                     answer = await (agent.request(to, payload, **options) if options else agent.request(to, payload))
             except NetworkError as error:
-                is_first = options is self._request_options
+                is_first = options is first_options
                 retry_options = await self._wait_for_worker(error, to, options, began) if is_first else None
                 failure = self._explained(error, to) if retry_options is None else error
             else:
@@ -150,6 +155,19 @@ class LocalCalls:
                 repeat = partial(self._repeat, to, payload, began)
                 return await retry_in_job(self, failure, to, self._functions.clock() - began, repeat)
             options = retry_options
+
+    def _label(self, payload: bytes) -> dict[str, Any]:
+        """The option that labels a call as packed, unless it is certain to reach a function.
+
+        A plain handler behind a gateway needs the label to have its text reply converted. A function does not, and
+        requests without options are faster.
+        """
+        table = self._functions.node().registry.table
+        agents = [table.nodes[node_id].agents[agent_id] for agent_id, node_id in table.index.offering(self.name)]
+        if agents and all(DESCRIPTION_HASH_KEY in agent.metadata for agent in agents):
+            self._functions.checked_until[self.name] = self._functions.clock() + RECHECK_S
+            return {}
+        return {} if is_json(payload) else {"encoding": Encoding.PACKED}
 
     def _changes_actor(self) -> bool:
         """Whether the function is a method of an actor that is not read-only."""
@@ -167,7 +185,7 @@ class LocalCalls:
         """Make a call again after an outage."""
         try:
             answer = await self._functions.caller().request(
-                to, payload, **self._shortened(self._request_options, began)
+                to, payload, **self._shortened(self._request_options, began), **self._label(payload)
             )
         except NetworkError as error:
             raise self._explained(error, to) from None
@@ -184,7 +202,7 @@ class LocalCalls:
         began = self._functions.clock()
         has_discovered = False
         while True:
-            items = agent.stream(to, payload, **options)
+            items = agent.stream(to, payload, **options, **self._label(payload))
             try:
                 async with items:
                     if TURN.get() is not None and self._changes_actor():

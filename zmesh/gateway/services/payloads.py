@@ -1,12 +1,16 @@
-"""Marks a client's MessagePack arguments, so that a function treats their classes and fields as it does for JSON."""
+"""Marks a client's MessagePack arguments, so that a function treats their classes and fields as it does for JSON.
+
+In the other direction, it packs the text with which a client answers a call from Python.
+"""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import msgspec
 
-from zmesh.base.model import Capability
+from zmesh.base.model import AgentMessage, Capability, Encoding
 from zmesh.errors import UnknownAgent
 from zmesh.functions.catalog import DESCRIBE
 from zmesh.functions.values import wire
@@ -31,6 +35,22 @@ def for_request(network: AgentNetwork, to: int | Capability, payload: bytes) -> 
 def for_message(payload: bytes) -> bytes:
     """The payload of a one-way message or a job. It gets no reply, so it needs the mark only if it names a class."""
     return _marked(payload) if wire.CLASS_MARK in payload else payload
+
+
+def expects_packed(network: AgentNetwork, request: AgentMessage) -> bool:
+    """Whether a request is packed, and comes from Python. Another gateway client gets its replies unchanged."""
+    if request.encoding is not Encoding.PACKED:
+        return False
+    sender = network.registry.agent(request.from_agent)
+    return sender is None or "token" not in sender.metadata
+
+
+def pack_text(text: str | None, encoding: Encoding) -> bytes:
+    """Convert a client's reply to MessagePack: its value if it is JSON, and otherwise the string itself."""
+    if text and encoding is Encoding.JSON:
+        with suppress(msgspec.DecodeError, *wire.UNWRITABLE):
+            return msgspec.msgpack.encode(msgspec.json.decode(text))
+    return msgspec.msgpack.encode(text)
 
 
 def _marked(payload: bytes) -> bytes:

@@ -232,8 +232,10 @@ class StreamWindow:
 class ClientWork:
     """A client's work on one message to its agent. ``ended`` has the answer, ``items`` yields the items of a stream."""
 
-    def __init__(self, message: AgentMessage) -> None:
+    def __init__(self, message: AgentMessage, *, packs_text: bool = False) -> None:
+        """With ``packs_text``, the requester reads MessagePack, so the client's text must be converted."""
         self.message = message
+        self.packs_text = packs_text
         self.encoding = Encoding.BYTES  # of the answer
         self.ended: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
         self._items: deque[bytes] = deque()

@@ -23,6 +23,7 @@ from zmesh import (
     ConcurrentWrites,
     ConsistencyLevel,
     DistributedState,
+    Encoding,
     InvalidArguments,
     MessagePriority,
     MessageType,
@@ -47,7 +48,7 @@ from zmesh.gateway.services.functions import (
     with_suggestions,
 )
 from zmesh.gateway.services.gateway import Gateway
-from zmesh.gateway.services.payloads import for_message, for_request
+from zmesh.gateway.services.payloads import expects_packed, for_message, for_request, pack_text
 from zmesh.gateway.services.state import ClientState
 from zmesh.gateway.services.subscriptions import ClientSubscriptions, GroupPaused
 from zmesh.gateway.websocket import messages as op
@@ -551,7 +552,7 @@ class ClientSession:
         if not self._may_receive(message):
             raise GroupPaused(message.group)
         self._last_work = number = self._last_work + 1
-        work = self._works[number] = ClientWork(message)
+        work = self._works[number] = ClientWork(message, packs_text=expects_packed(self._network, message))
         text, data = content_of(message.payload)
         left_s = message.remaining_s
         self._emit(
@@ -585,12 +586,16 @@ class ClientSession:
         if isinstance(ended, op.AnswerOp):
             answer = check_content(ended.text, ended.data)
             work.encoding = encoding_in(ended, answer)
+            if work.packs_text and ended.data is None:
+                answer = pack_text(ended.text, work.encoding)
+                work.encoding = Encoding.PACKED
         work.end(answer)
 
     def _take_item(self, item: op.ItemOp) -> None:
         work = self._works.get(item.id)
         if work is not None:
-            work.add(check_content(item.text, item.data))
+            payload = check_content(item.text, item.data)
+            work.add(pack_text(item.text, Encoding.JSON) if work.packs_text and item.data is None else payload)
 
     def _fail_work(self, failed: op.ErrorOp) -> None:
         work = self._works.get(failed.id or 0)

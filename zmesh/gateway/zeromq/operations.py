@@ -23,6 +23,7 @@ from zmesh.gateway.services import functions
 from zmesh.gateway.services.jobs import ClientJobs
 from zmesh.gateway.services.payloads import for_message, for_request
 from zmesh.gateway.services.state import ClientState
+from zmesh.gateway.services.values import MAX_VALUE_BYTES, encoding_of
 from zmesh.gateway.websocket.messages import agent_row
 from zmesh.gateway.zeromq.messages import MajordomoRequest, decode_map
 from zmesh.security import Act
@@ -185,6 +186,8 @@ class MajordomoOperations:
     async def _publish(self, given: _Publish, encoding: Encoding) -> object:
         self._caller.check(Act.PUBLISH, given.topic)
         payload, encoding = given.payload(encoding)
+        if encoding is Encoding.PACKED:
+            encoding = encoding_of(payload, "packed")
         sender = await self._sender()
         receipt = await sender.publish(
             given.topic, for_message(payload), key=given.key, durable=given.durable, encoding=encoding
@@ -324,7 +327,9 @@ class _EventBuffer:
 
 
 def _content(payload: bytes, source: Encoding, target: Encoding) -> dict[str, object]:
-    """A payload as a ``value`` for a reply in the target encoding, or as ``data`` if it is opaque or invalid."""
+    """A payload as a ``value`` for a reply in the target encoding, or as ``data`` if it cannot be converted."""
+    if source is Encoding.PACKED and target is Encoding.JSON and len(payload) > MAX_VALUE_BYTES:
+        return {"data": payload}
     with suppress(*UNREADABLE):
         if source is not Encoding.BYTES and target is Encoding.JSON:
             return {"value": Raw(as_json(payload, is_json=source is Encoding.JSON))}
