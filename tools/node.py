@@ -370,7 +370,7 @@ def _report_ready(
         sys.stdout.isatty() and not (takes_codes or program.settings.agent or _is_service())
     )
     join = _invitation(network, program.log) if shows_join else None
-    report = banner(info, agents, join, takes_codes=takes_codes)
+    report = banner(info, agents, join, takes_codes=takes_codes, uses_tls=network.config.tls)
     if workers is not None:
         report = replace(report, fields={**report.fields, "workers": list(workers)})
     if program.settings.agent:

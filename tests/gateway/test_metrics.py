@@ -85,7 +85,8 @@ async def test_all_statistics_are_metrics(tmp_path: Path) -> None:
 
 
 @in_loop
-async def test_refusals_the_audit_log_and_certificates_are_metrics(tmp_path: Path) -> None:
+async def test_refusals_the_audit_log_and_certificates_are_metrics(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("ZMESH_TRANSPORT", "tls")
     async with gateway(tmp_path) as (network, client):
         keystore, keys = zmesh.security.Keystore(tmp_path, "default"), zmesh.security.NodeKeys.generate()
         keystore.authority().issue("attic", keys.curve_public, keys.signing_public, now_ms() - 350 * 86_400_000)

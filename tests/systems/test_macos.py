@@ -63,7 +63,7 @@ def test_two_macs_join_by_a_code_and_use_everything(namespaces: MachineFactory, 
             # A command that had not found the node's command socket would be a member itself.
             connections = {each["node_id"]: each["connection"] for each in members}
             connections.pop("lamp/store", None)  # the process with lamp's Raft replica may still be starting
-            assert connections == {"desk": "", "lamp": "tls"}
+            assert connections == {"desk": "", "lamp": "tcp"}
 
             with lamp.start(sys.executable, "-m", FUNCTIONS, "listener") as listener:
                 listener.line("listening")

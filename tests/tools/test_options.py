@@ -60,7 +60,7 @@ SWITCHES = ("mdns", "unix_sockets", "tls", "json", "voter", "relay", "reload")
 
 
 def test_the_examples_cover_every_setting() -> None:
-    assert EXAMPLES.keys() | set(SWITCHES) | {"config"} == {setting.key for setting in NODE_SETTINGS}
+    assert EXAMPLES.keys() | set(SWITCHES) | {"config", "transport"} == {setting.key for setting in NODE_SETTINGS}
 
 
 @pytest.mark.parametrize("key", EXAMPLES)
@@ -84,6 +84,25 @@ def test_each_switch_can_be_set_either_way_in_each_form(key: str, on: bool, tmp_
         node_choice(["--config", path]),
     )
     assert [getattr(choice, key) for choice in forms] == [on] * 3
+
+
+@pytest.mark.parametrize(("transport", "tls"), [("zeromq", False), ("tls", True)])
+def test_the_transport_is_another_spelling_of_tls(transport, tls, tmp_path, monkeypatch):
+    assert node_choice(["--transport", transport], {"ZMESH_TLS": str(not tls)}).tls is tls
+    assert node_choice(["--no-tls" if tls else "--tls"], {"ZMESH_TRANSPORT": transport}).tls is not tls
+    assert node_choice(["--transport", transport, "--tls" if tls else "--no-tls"]).tls is tls
+    assert node_choice(["--config", toml_file(tmp_path, f'transport = "{transport}"')]).tls is tls
+    monkeypatch.setenv("ZMESH_TRANSPORT", transport)
+    assert (NetworkConfig().tls, NetworkConfig(tls=not tls).tls) == (tls, not tls)
+
+
+def test_two_different_transports_in_one_place_are_refused():
+    with pytest.raises(ConfigurationError, match="ZMESH_TRANSPORT and ZMESH_TLS choose different transports"):
+        node_choice([], {"ZMESH_TRANSPORT": "tls", "ZMESH_TLS": "no"})
+
+
+def test_the_default_transport_is_zeromq():
+    assert (node_choice([]).network_config().tls, NetworkConfig().tls) == (False, False)
 
 
 def test_a_flag_wins_over_a_variable_and_that_over_the_file(tmp_path: Path) -> None:

@@ -207,7 +207,7 @@ def test_rows_say_who_and_where() -> None:
     assert node_row(node()) == ["lab2", "active", "tcp://10.0.0.6:7650", "7, 9"]
     assert node_row(node(is_self=True))[2] == "this node"
     assert node_row(msgspec.structs.replace(node(), connection="unix"))[2] == "tcp://10.0.0.6:7650, by Unix socket"
-    assert node_row(msgspec.structs.replace(node(), connection="tcp"))[2] == "tcp://10.0.0.6:7650, by TCP"
+    assert node_row(msgspec.structs.replace(node(), connection="tcp"))[2] == "tcp://10.0.0.6:7650, by ZeroMQ"
     assert node_row(msgspec.structs.replace(node(), connection="tls"))[2] == "tcp://10.0.0.6:7650, by TLS"
     assert agent_row(AGENT) == ["9", "echo, sum", "lab2", "active"]
     assert agent_row(AgentNode(node_id="a", agent_id=1, last_heartbeat=1)) == ["1", "-", "a", "active"]

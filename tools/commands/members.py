@@ -88,7 +88,7 @@ def _with_unreachable(nodes: list[NodeInfo], reasons: dict[str, str]) -> list[No
 
 
 # By ``NodeInfo.connection``, which is empty if nothing was sent recently.
-CONNECTIONS = {"unix": ", by Unix socket", "tls": ", by TLS", "tcp": ", by TCP", "": ""}
+CONNECTIONS = {"unix": ", by Unix socket", "tls": ", by TLS", "tcp": ", by ZeroMQ", "": ""}
 
 
 def node_row(node: NodeInfo, *, is_cut_off: bool = False) -> list[str]:

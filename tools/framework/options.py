@@ -54,7 +54,7 @@ class CommonSettings:
     discover: tuple[str, ...] = field(default=(), repr=False)  # may have a token or password
     mdns: bool = True
     unix_sockets: bool = True
-    tls: bool = True
+    tls: bool = False
     strong: str | None = field(default=None, repr=False)  # it may have a password
     preset: PresetName = "lan"
     json: bool = False

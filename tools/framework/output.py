@@ -254,7 +254,9 @@ INVITATION_S = 3600.0  # the lifetime of the banner's join string: time to walk 
 LABEL_WIDTH = 14
 
 
-def banner(info: NetworkInfo, agents: Sequence[Agent], join: str | None, *, takes_codes: bool = False) -> Report:
+def banner(
+    info: NetworkInfo, agents: Sequence[Agent], join: str | None, *, takes_codes: bool = False, uses_tls: bool = False
+) -> Report:
     """Create the banner. ``join`` is a new join string, or None if this machine does not hold the authority.
 
     ``takes_codes`` means that a user can type the code of another machine here, which is shorter.
@@ -264,6 +266,7 @@ def banner(info: NetworkInfo, agents: Sequence[Agent], join: str | None, *, take
         *_item("node", [f"{info.node_id}  (key {info.fingerprint})"]),
         *_item("mesh", [f"{info.mesh}  (id {info.mesh_id}{origin})"]),
         *_item("addresses", info.addresses),
+        *_item("transport", ["TLS 1.3, or ZeroMQ with nodes that do not use it" if uses_tls else "ZeroMQ with CURVE"]),
         *_item("discovery", [f"{way}: {state}" for way, state in info.discovery.items()]),
         *_item(
             "policy",
@@ -278,6 +281,7 @@ def banner(info: NetworkInfo, agents: Sequence[Agent], join: str | None, *, take
         "mesh_id": info.mesh_id,
         "fingerprint": info.fingerprint,
         "addresses": list(info.addresses),
+        "transport": "tls" if uses_tls else "zeromq",
         "discovery": dict(info.discovery),
         "has_policy": info.has_policy,
         "agents": [{"agent_id": agent.agent_id, "capabilities": list(agent.capabilities)} for agent in agents],

@@ -108,7 +108,8 @@ class NetworkConfig:
     join: str | None = field(default=_unless_set(None), repr=False)  # a join string, which is a secret
     mdns: bool = _unless_set(True)  # discover nodes on the local network with mDNS, and announce this one
     unix_sockets: bool = _unless_set(True)  # for nodes of the same machine and user: no TCP and no encryption
-    tls: bool = _unless_set(True)  # use TLS with nodes of other machines that do the same; otherwise ZeroMQ
+    # The transport between machines. False: ROUTER/DEALER with CURVE. True: TLS 1.3, with nodes that choose it too.
+    tls: bool = _unless_set(False)
     zone: str = _unless_set("")  # availability zone or site: nodes in the same zone count as close to each other
     client: bool = False  # a short-lived node: it stores nothing for others, and they do not rely on it
     preset: PresetName = field(default=_unless_set("lan"))  # "local", "lan", "wan" or "patient": see ``Timings``
@@ -910,6 +911,13 @@ LISTEN = Setting(
     metavar="tcp://HOST:PORT",
     parse=_validated_by(parse_address),
 )
+_TRANSPORT = Setting(
+    "transport",
+    "how messages travel between machines: ZeroMQ with CURVE, or TLS 1.3 where both nodes choose it (default: zeromq)",
+    metavar="zeromq|tls",
+    choices=("zeromq", "tls"),
+)
+_TLS = Setting("tls", "the same as --transport tls, or with --no-tls as --transport zeromq", ValueKind.SWITCH)
 COMMON_SETTINGS = (
     Setting(
         "mesh",
@@ -946,11 +954,8 @@ COMMON_SETTINGS = (
         "use Unix sockets instead of TCP between nodes of the same user on this machine (default: yes)",
         ValueKind.SWITCH,
     ),
-    Setting(
-        "tls",
-        "use TLS instead of ZeroMQ between machines, where possible (default: yes)",
-        ValueKind.SWITCH,
-    ),
+    _TRANSPORT,
+    _TLS,
     Setting(
         "strong",
         "use an external etcd cluster instead of the built-in Raft store for jobs, locks and strongly consistent "
@@ -1130,18 +1135,32 @@ def chosen_elsewhere(
     """
     environment = os.environ if environment is None else environment
     wanted = {setting.key: setting for setting in settings}
-    chosen = {
+    if _TLS.key in wanted:
+        wanted[_TRANSPORT.key] = _TRANSPORT
+    in_variables = {
         key: setting.read(text, setting.variable)
         for key, setting in (wanted | {_FILE.key: _FILE}).items()
         # An empty variable counts as not set, because service files often cannot unset one. A file with Windows line
         # ends leaves a "\r" in the value, which ``strip`` removes.
         if (text := environment.get(setting.variable, "").strip())
     }
-    chosen |= {key: setting.read(flags[key], setting.flag) for key, setting in wanted.items() if key in flags}
+    in_flags = {key: setting.read(flags[key], setting.flag) for key, setting in wanted.items() if key in flags}
+    chosen = _transport_as_tls(in_variables, f"{_TRANSPORT.variable} and {_TLS.variable}")
+    chosen |= _transport_as_tls(in_flags, "--transport and --tls or --no-tls")
     path = chosen.pop(_FILE.key, None)
     if path is None or not wanted:
         return chosen
-    return {key: value for key, value in read_settings_file(str(path)).items() if key in wanted} | chosen
+    in_file = _transport_as_tls(read_settings_file(str(path)), f"{path}: transport and tls")
+    return {key: value for key, value in in_file.items() if key in wanted} | chosen
+
+
+def _transport_as_tls(values: dict[str, Value], names: str) -> dict[str, Value]:
+    """Replace ``transport`` by ``tls`` in the values of one source. They are two spellings of the same setting."""
+    if _TRANSPORT.key in values:
+        is_tls = values.pop(_TRANSPORT.key) == "tls"
+        if values.setdefault(_TLS.key, is_tls) != is_tls:
+            raise ConfigurationError(f"{names} choose different transports: remove one of them")
+    return values
 
 
 def read_settings_file(path: str) -> dict[str, Value]:

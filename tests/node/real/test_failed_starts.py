@@ -51,7 +51,7 @@ def fail_at(step: str, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("step", STEPS)
 @in_loop
 async def test_a_failed_start_raises_its_error_and_can_be_tried_again(home: Path, monkeypatch, step: str) -> None:
-    network = zmesh.AgentNetwork(config(home, "a"))
+    network = zmesh.AgentNetwork(config(home, "a", tls=True))
     with monkeypatch.context() as patch:
         fail_at(step, patch)
         with pytest.raises(Injected):

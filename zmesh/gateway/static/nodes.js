@@ -22,7 +22,7 @@ import {
 
 const KEPT_SNAPSHOTS = 60; // there is one per second
 const MAX_EXPANDED_NODES = 40; // a longer list has only the machines and their unhealthy nodes
-const CONNECTIONS = { unix: "by Unix socket", tls: "by TLS", tcp: "by TCP" };
+const CONNECTIONS = { unix: "by Unix socket", tls: "by TLS", tcp: "by ZeroMQ" };
 
 const recent = []; // for each snapshot, the rates by node
 
