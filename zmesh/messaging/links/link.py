@@ -1341,9 +1341,13 @@ class InboundSession:
             payload = bytes(payload)
         record_group.payloads = [payload]  # type: ignore[list-item]  # of agents that take views, any buffer
         # The credit of its earlier chunks was returned when they arrived. The whole message uses credit until it is
-        # handled.
-        credit_bytes = max(credit_bytes, len(payload))
-        return credit_bytes * self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
+        # handled, so take that credit back first: the recipient may release all of it during the delivery.
+        earlier_bytes = max(0, len(payload) - credit_bytes)
+        if earlier_bytes:
+            self.state.consumed(self._runtime.clock(), -earlier_bytes)
+        credit_bytes += earlier_bytes
+        held = credit_bytes * self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
+        return held - earlier_bytes
 
 
 def _urgent_first(frame: ReceivedFrame) -> list[tuple[RecordGroup, int]]:

@@ -20,7 +20,7 @@ import zmesh
 from tests.messaging.durable.real.test_durable import Child, Handler, child, noted
 from tests.support.programs.durable_child import STEPS
 from tests.support.proxy import DATA, PORTS, Proxy
-from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop, until
+from tests.support.real_meshes import PATIENCE_S, Mesh, agents, give_up_peer, in_loop, until
 from zmesh.base.sqlite import journal
 from zmesh.testing import inspect_node
 
@@ -320,3 +320,21 @@ async def test_a_receiver_whose_disk_is_full_takes_them_when_there_is_space(home
         ballast.unlink()
         await until(lambda: len(handler.done) > len(payloads), "all are handled")
         assert handler.done == [b"first", *payloads]
+
+
+@in_loop
+async def test_a_duplicate_that_arrives_in_chunks_is_acknowledged(home, monkeypatch):
+    """Its credit is returned during its delivery, because nothing has to be stored."""
+    handler = Handler()
+    async with Mesh(home) as mesh:
+        a, b = await mesh.pair(unix_sockets=False)  # a new TCP connection begins with small chunks
+        seven, _ = await agents(a, b, b_handler=handler)
+        with monkeypatch.context() as patch:
+            patch.setattr("zmesh.messaging.durable.sender.DurableOutbox.receive_ack", lambda *_: None)
+            receipt = await seven.send(9, bytes(1_000_000), durable=True)
+            await until(lambda: handler.done, "it is handled")
+            give_up_peer(a, "b")
+            await until(lambda: b.statistics().durable_duplicates, "it has arrived again")
+        give_up_peer(a, "b")
+        await receipt.delivered(PATIENCE_S)
+        assert (len(handler.done), inspect_node(b).incidents_of("internal_error")) == (1, [])
