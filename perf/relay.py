@@ -19,7 +19,6 @@ from functools import partial
 from pathlib import Path
 
 from harness.runner import (
-    TLS,
     Contender,
     Goal,
     Measured,
@@ -32,7 +31,7 @@ from harness.runner import (
     run_script,
 )
 
-from tests.support.residents import Resident, Residents, both_ways, soon
+from tests.support.residents import CONNECTION, Resident, Residents, both_ways, soon
 from tests.support.routers import FIRST_PORT, Internet
 
 REQUESTS, REQUEST_BYTES = 3_000, 64
@@ -73,11 +72,11 @@ def speed(peer_kind: str, options: argparse.Namespace, *, is_direct: bool) -> Me
             peer = mesh.start("desk", internet.machine(), relay=False)
         elif peer_kind == "both-hidden":
             peer = at_home(internet, mesh, "desk", is_mapped=is_direct)
-        way = {"relay": "" if is_direct else server.name, "connection": TLS}
+        way = {"relay": "" if is_direct else server.name, "connection": CONNECTION}
         requests, messages = (max(LEAST, int(count * options.scale)) for count in (REQUESTS, MESSAGES))
         both_ways("reach", peer, laptop)
         peer.sees(laptop, **way)
-        laptop.sees(peer, connection=TLS)
+        laptop.sees(peer, connection=CONNECTION)
         peer("time_requests", laptop.agent_id, int(requests * WARMUP_SHARE), REQUEST_BYTES)
         times = latency_values(peer("time_requests", laptop.agent_id, requests, REQUEST_BYTES))
         peer("time_messages", laptop.agent_id, int(messages * WARMUP_SHARE), MESSAGE_BYTES)

@@ -48,6 +48,8 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 for name in [name for name in os.environ if name.startswith("ZMESH_")]:  # what whoever runs the tests has set for nodes
     del os.environ[name]
+if transport := os.environ.get("TEST_TRANSPORT"):  # the nodes then communicate as if each had its own machine
+    os.environ |= {"ZMESH_TRANSPORT": transport, "ZMESH_UNIX_SOCKETS": "no"}
 
 settings.register_profile(
     "any machine",

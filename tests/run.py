@@ -4,6 +4,9 @@
 
 Tests that compute run first, one on each core. Tests in real time follow when the cores are free: they mostly wait, so
 more of them run at once, and nothing else makes them miss their deadlines.
+
+Nodes of one machine use Unix sockets. ``rest`` therefore repeats the tests of whole nodes on each transport between
+machines. To do that for any test, set ``TEST_TRANSPORT`` to ``zeromq`` or ``tls``.
 """
 
 import os
@@ -22,6 +25,14 @@ MARKERS = {"quick": "quick", "rest": "not quick"}
 COMPUTING = {"protocol", "security", "simulated", "sqlite", "testing"}  # folders whose tests have the marker `computes`
 CORES = min(len(os.sched_getaffinity(0)), 8)  # each worker collects all tests, so more would gain little
 NO_TESTS = 5  # pytest's exit code
+WHOLE_NODES = [
+    *(f"tests/messaging/{folder}" for folder in ("real", "rpc/real", "groups/real", "durable/real")),
+    *(f"tests/state/real/test_{name}.py" for name in ("state", "state_faults", "strong_values")),
+    *(f"tests/security/real/test_{name}.py" for name in ("policy", "sealed")),
+    "tests/coordinator/real",
+]
+IN_NAMESPACES = [f"tests/transport/real/test_{name}.py" for name in ("nat", "slow_links")]  # these have run on ZeroMQ
+ON_TRANSPORTS = {"zeromq": WHOLE_NODES, "tls": IN_NAMESPACES + WHOLE_NODES}
 
 
 def only_computes(path):
@@ -30,14 +41,15 @@ def only_computes(path):
     return "real" not in folders and not COMPUTING.isdisjoint(folders)
 
 
-def pytest(title, markers, workers, arguments):
+def pytest(title, markers, workers, arguments, **variables):
     """Run some tests, in a temporary directory that goes with them. Returns the outcome of each case."""
     print(f"\n== {title}", flush=True)
     with tempfile.TemporaryDirectory(prefix="zmesh-") as directory:
         os.chmod(directory, 0o711)  # tests of permissions act as another user
         report = Path(directory, "report.xml")
         command = [sys.executable, "-m", "pytest", "-q", "-m", markers, f"-n{workers}", "--dist=worksteal"]
-        code = subprocess.call([*command, f"--junitxml={report}", *arguments], env=os.environ | {"TMPDIR": directory})
+        environment = os.environ | variables | {"TMPDIR": directory}
+        code = subprocess.call([*command, f"--junitxml={report}", *arguments], env=environment)
         cases = ElementTree.parse(report).iter("testcase") if report.exists() else ()
         outcomes = [(f"{case.get('classname')}::{case.get('name')}", outcome(case)) for case in cases]
     if code not in (0, NO_TESTS) and all(result != "failed" for _, result in outcomes):
@@ -73,6 +85,9 @@ def main(part, *arguments):
         if checks := log.read():
             print(f"\n== lint and types\n{checks}", end="", flush=True)
     outcomes += pytest("tests in real time", f"{markers} and not computes", 2 * CORES, [*real_time, *arguments])
+    if part == "rest":
+        for transport, paths in ON_TRANSPORTS.items():
+            outcomes += pytest(f"tests over {transport}", "", 2 * CORES, [*paths, *arguments], TEST_TRANSPORT=transport)
 
     counts = Counter(result for _, result in outcomes)
     if checking.returncode:

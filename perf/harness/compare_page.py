@@ -340,7 +340,7 @@ INTRODUCTION = (
     "- **Unencrypted** is for programs of one user on one machine. All libraries use a Unix socket, except NATS, "
     "whose server supports only TCP. pyzmq and Zenoh are also measured over TCP.\n"
     "- **Encrypted** is for programs on different machines, and is measured over TCP on loopback. zmesh is measured "
-    "over TLS, its default, and over ZeroMQ with CURVE, as with `--no-tls`. In a mesh of this size, broadcasts "
+    "over ZeroMQ with CURVE, its default, and with `--transport tls`. In a mesh of this size, broadcasts "
     "always use PUB/SUB with CURVE, so the fan-out case has no result for zmesh over TLS.\n"
 )
 METHOD = (

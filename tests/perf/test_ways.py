@@ -22,8 +22,10 @@ import throughput
 import ways
 from harness import compare_run
 from harness.compare_page import CASES
-from harness.mesh import WrongWay, config_of, timed
+from harness.mesh import WrongWay, _tcp_sockets, config_of, timed
 from harness.runner import CURVE, TLS, UNIX, WAYS, Job, Results, SideFailed
+
+from tests.support.real_meshes import Mesh, agents, in_loop, link_of, node_of, until
 
 LOOPS = ["asyncio"]
 PATIENCE_S = 60
@@ -130,3 +132,20 @@ def test_a_fan_out_that_is_labelled_tls_gives_no_figure(monkeypatch, capfd):
     with pytest.raises(SideFailed):
         throughput.measure_fan_out(publisher, replace(publisher, role="zmesh.subscribe"))
     assert "% over curve" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("transport", ["", "tls"], ids=["default", "tls"])
+@in_loop
+async def test_the_kernel_counts_the_bytes_at_the_port_of_the_transport(tmp_path, monkeypatch, transport):
+    monkeypatch.setenv("ZMESH_TRANSPORT", transport)
+    async with Mesh(tmp_path) as mesh:
+        a, b = await mesh.pair(unix_sockets=False)
+        seven, _ = await agents(a, b, b_handler=lambda message: b"")
+        await seven.request(9, b"")
+        await until(lambda: link_of(a, "b").transport.connection == (transport or "tcp"), "the transport is in use")
+        await seven.request(9, bytes(2**20))
+        record = node_of(b).record
+        assert bool(record.tls_port) == bool(transport)
+        port = record.tls_port if transport else record.data_port  # the latter is that of the ROUTER
+        busy = [ports for _, ports, carried_bytes in _tcp_sockets() if carried_bytes > 2**20]
+        assert [port in ports for ports in busy] == [True, True]  # the two ends of one connection

@@ -24,6 +24,8 @@ ROOT = Path(__file__).parents[2]
 PROGRAM = PROGRAMS / "resident_program.py"
 PATIENCE_S = 90.0  # longer than that of the program, which says where it was
 POLL_S = 0.05
+TRANSPORT = os.environ.get("TEST_TRANSPORT", "zeromq")
+CONNECTION = {"zeromq": "tcp", "tls": "tls"}[TRANSPORT]  # as ``NodeInfo.connection`` names it
 
 
 def soon(found: Callable[[], Any], complaint: Callable[[], object]) -> Any:
@@ -44,7 +46,7 @@ class Resident:
         self.home = Path(settings["home"])
         self._command = [sys.executable, str(PROGRAM), str(agent_id), json.dumps(settings)]
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("ZMESH_")}
-        self._variables = inherited | {"PYTHONPATH": str(source)}
+        self._variables = inherited | {"PYTHONPATH": str(source), "ZMESH_TRANSPORT": TRANSPORT}
         self.start()
 
     def start(self) -> None:

@@ -130,6 +130,11 @@ class Internet:
             """,
         )
 
+    def close_ports(self, machine: Machine, *ports: int) -> None:
+        """Silently drop all packets to these TCP ports of a machine."""
+        rule = f"tcp dport {{ {', '.join(map(str, ports))} }} drop"
+        _nft(machine, f"table inet ports {{ chain input {{ type filter hook input priority 0; {rule}; }}; }}")
+
     def block(self, machine: Machine, *sources: Machine, only_new: bool = False) -> None:
         """Drop all that these machines send to this one, or only their new connections. Replaces the last call."""
         match = "tcp flags & (syn | ack) == syn" if only_new else ""

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from zmesh import ConfigurationError
+from zmesh import ConfigurationError, NetworkConfig
 from zmesh.base.config import CLIENT_SETTINGS, LISTEN, NODE_SETTINGS, Setting, ValueKind, read_settings_file
 from zmesh.tools.framework.options import ClientSettings, NodeSettings, Parser, add_flags, load_settings
 

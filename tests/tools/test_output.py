@@ -297,6 +297,13 @@ def test_the_banner_gives_the_command_for_the_next_machine() -> None:
     assert "policy        none: every node may do everything (set one with 'zmesh policy')" in lines
 
 
+@pytest.mark.parametrize(("transport", "text"), [("zeromq", "ZeroMQ with CURVE"), ("tls", "TLS 1.3")])
+def test_the_banner_names_the_transport(transport, text):
+    report = banner(INFO, [], None, uses_tls=transport == "tls")
+    assert report.fields["transport"] == transport
+    assert any(f"transport     {text}" in line for line in report.lines)
+
+
 def test_without_authority_the_banner_says_where_to_get_an_invitation() -> None:
     report = banner(INFO, [], None)
     assert "'zmesh invite' on a machine with the CA key" in report.lines[-1]

@@ -174,6 +174,8 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
     is_absent = store.advice == WITHOUT_STORE
     for finding in (*await problems(network, is_store_absent=is_absent), *(() if is_absent else await jobs(network))):
         yield finding
+    for finding in await blocked_ports(network):
+        yield finding
     wanted = None if network.is_alone else network.info().discovery.get("bootstrap", "").replace(",", " ").split()
     for incident in latest_incidents(network.past_incidents(), wanted):
         if incident.kind in AT_ONE_ADDRESS and _owners_of(network, incident.source):
@@ -600,6 +602,43 @@ async def ports_of(addresses: Sequence[str]) -> list[Finding]:
     return [finding for target in targets for finding in await _ports(*target)]
 
 
+async def blocked_ports(network: AgentNetwork) -> list[Finding]:
+    """Name the ports that a firewall blocks on members whose heartbeats arrive.
+
+    Only a sample of a large mesh is tested, beginning with the members that this node has a problem with.
+    """
+    tls_offsets = {
+        record.node_id: record.tls_port - record.introduction_port
+        for record in network.registry.records_up()
+        if record.tls_port and network.config.tls
+    }
+    troubled = {problem.source for problem in network.problems()}
+    peers = [
+        node
+        for node in network.registry.nodes()
+        if node.status in UP and node.address and node.connection != "unix"
+        if not (node.is_self or node.is_client or node.relay)
+    ]
+    peers.sort(key=lambda node: (node.node_id not in troubled, bool(node.connection)))
+    found = await asyncio.gather(*(_blocked(node, tls_offsets.get(node.node_id)) for node in peers[:PROBED_AT_ONCE]))
+    return [finding for finding in found if finding is not None]
+
+
+async def _blocked(node: NodeInfo, tls_offset: int | None) -> Finding | None:
+    purposes = dict(enumerate(PURPOSES, node.port))
+    if tls_offset is not None and node.connection != "tls":
+        purposes[node.port + tls_offset] = "TLS; messages use ZeroMQ instead"
+    states = await asyncio.gather(*(_state(node.address, port, greets=False) for port in purposes))
+    blocked = [f"{port} ({purposes[port]})" for port, state in zip(purposes, states, strict=True) if state != ANSWERS]
+    if not blocked or ANSWERS not in states:  # if no port is open, the node has just ended or lost its network
+        return None
+    return Finding(
+        False,
+        f"this machine cannot connect to TCP port {' or '.join(blocked)} of {node.node_id} at {node.address}",
+        "open these ports in the firewall of that machine, and forward them if it is behind a router or in a container",
+    )
+
+
 async def _ports(address: str, host: str, port: int) -> list[Finding]:
     states = await asyncio.gather(*(_state(host, each) for each in range(port, port + PORTS_PER_NODE)))
     if all(state == ANSWERS for state in states):
@@ -631,12 +670,14 @@ ADVICE: Final = {
 }
 
 
-async def _state(host: str, port: int) -> str:
-    """Connect to a port, and describe what answers."""
+async def _state(host: str, port: int, *, greets: bool = True) -> str:
+    """Connect to a port, and describe what answers. Without ``greets``, any listener counts as a node."""
     writer = None
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(host, port)
+            if not greets:
+                return ANSWERS
             writer.write(ZMTP_START + bytes(8) + b"\x7f")
             return ANSWERS if await reader.readexactly(1) == ZMTP_START else FOREIGN
     except ConnectionRefusedError:

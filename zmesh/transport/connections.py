@@ -1,4 +1,4 @@
-"""Chooses the transport to each peer: a Unix socket within a machine and user, TLS between machines, or ZeroMQ.
+"""Chooses the transport to each peer: ZeroMQ, a Unix socket within a machine and user, or TLS if both choose it.
 
 ``PeerTransport`` is the connection to one peer. It first tries a *direct connection*, which the event loop reads
 itself: a Unix socket, or else TLS. If neither works, it uses ZeroMQ, and retries the direct connection from time to

@@ -79,7 +79,7 @@ async def test_what_a_node_that_is_gone_did_not_acknowledge_is_in_the_loss_log_o
 @in_loop
 async def test_what_nodes_say_for_their_own_purposes_is_no_loss(home: Path) -> None:
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
+        a, b = await mesh.pair(unix_sockets=True)  # no congestion window
         seven, _ = await agents(a, b)
         await (await seven.send(9, b"x")).delivered(PATIENCE_S)
         link = link_of(a, "b")
@@ -99,7 +99,7 @@ async def test_what_nodes_say_for_their_own_purposes_is_no_loss(home: Path) -> N
 @in_loop
 async def test_last_chunk_takes_a_small_rest_and_still_names_its_message(home: Path) -> None:
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair()
+        a, b = await mesh.pair(unix_sockets=True)  # no congestion window
         seven, nine = await agents(a, b)
         link = link_of(a, "b")
         for size, chunks in (

@@ -188,6 +188,7 @@ async def test_without_holds_it_would(home: Path, monkeypatch: pytest.MonkeyPatc
 @pytest.mark.slow
 @in_loop
 async def test_without_buffering_what_was_under_way_would(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ZMESH_UNIX_SOCKETS", "yes")  # a congestion window would keep most of it at the sender
     monkeypatch.setattr(BufferedBytes, "reserve", lambda *arguments: False)
     assert not await others_are_served(home)
 

@@ -379,7 +379,7 @@ async def test_a_handler_may_send_to_its_own_agent_without_end(home: Path) -> No
 @in_loop
 async def test_a_sender_waits_for_a_receiver_that_does_not_read(home: Path, is_local: bool) -> None:
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair(window_bytes=256 * KIB)
+        a, b = await mesh.pair(window_bytes=256 * KIB, unix_sockets=True)  # no congestion window
         seven, nine = await agents(a, b)
         receiver = await a.register_agent(8) if is_local else nine
         sent = 0
@@ -416,7 +416,7 @@ async def _stable(value: object) -> int:
 async def test_one_slow_agent_holds_up_senders_and_not_requests_to_them(home: Path) -> None:
     """Node a cannot send to b for want of credit; b asks a all the same, and a's answers overdraw."""
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair(window_bytes=64 * KIB)
+        a, b = await mesh.pair(window_bytes=64 * KIB, unix_sockets=True)  # no congestion window
         seven, nine = await agents(a, b, handler=lambda message: message.payload * 2)
 
         async def push() -> None:

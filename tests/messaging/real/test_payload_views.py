@@ -25,7 +25,7 @@ async def test_a_view_stays_as_it_is_for_as_long_as_it_is_kept(home: Path, takes
         messages.append(message)
 
     async with Mesh(home) as mesh:
-        a, b = await mesh.node("a"), await mesh.node("b")
+        a, b = await mesh.node("a", unix_sockets=True), await mesh.node("b", unix_sockets=True)
         await a.register_agent(7, handler=keep, payload_views=takes_views)
         sender = await b.register_agent(9)
         await b.registry.wait_for_agent(7, PATIENCE_S)

@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.namespaces import Machine
-from tests.support.residents import Resident, Residents, both_ways, nothing_is_lost, soon
+from tests.support.residents import CONNECTION, TRANSPORT, Resident, Residents, both_ways, nothing_is_lost, soon
 from tests.support.routers import Internet
 from tests.tools.programs import PATIENCE_S, Program, command, environment
 
-USUAL_PORTS = {"ZMESH_LISTEN": ""}
+USUAL_PORTS = {"ZMESH_LISTEN": "", "ZMESH_TRANSPORT": TRANSPORT}
 FORGETS_AFTER_S = 3
 HELLO = """
 import sys, zmesh
@@ -69,7 +69,7 @@ class Desk:
         inside = self._machine.inside(command("zmesh-node", "--json", *arguments))
         return Program(inside, home=self._home, more=USUAL_PORTS)
 
-    def run(self, *words: str) -> str:
+    def run(self, *words: str, code: int = 0) -> str:
         program = [sys.executable, *words[1:]] if words[0] == "python" else command(*words)
         variables = environment(self._home, USUAL_PORTS | {"ZMESH_TIMEOUT": "60"})
         done = subprocess.run(
@@ -80,8 +80,23 @@ class Desk:
             text=True,
             timeout=PATIENCE_S,
         )
-        assert done.returncode == 0, done.stderr
+        assert done.returncode == code, done.stdout + done.stderr
         return done.stdout.strip()
+
+
+def test_the_doctor_names_the_ports_that_a_firewall_blocks(internet: Internet, tmp_path: Path) -> None:
+    machine = internet.machine()
+    server, laptop = Desk(machine, tmp_path / "server"), Desk(internet.machine(), tmp_path / "laptop")
+    internet.close_ports(machine, 7659)
+    with server.node("--name", "server", "--no-relay") as first:
+        assert first.event("banner")["transport"] == TRANSPORT
+        with laptop.node("--name", "laptop", "--no-relay", "--join", server.run("zmesh", "invite")) as second:
+            second.expect(lambda event: event["event"] == "node_joined" and event["node"]["node_id"] == "server")
+            assert "cannot connect" not in server.run("zmesh", "doctor")
+            internet.close_ports(machine, 7653)
+            report = laptop.run("zmesh", "doctor", code=1)
+    tls = " or 7659 (TLS; messages use ZeroMQ instead)" if TRANSPORT == "tls" else ""
+    assert f"cannot connect to TCP port 7653 (groups){tls} of server at {machine.ipv4}" in report
 
 
 def test_the_two_machine_start_works_with_the_second_behind_a_router(internet: Internet, tmp_path: Path) -> None:
@@ -111,7 +126,7 @@ def test_two_hidden_nodes_do_everything_through_a_member_until_one_is_revoked(
         node("offer_everything")
     both_ways("use_everything", laptop, server)
     both_ways("use_everything", laptop, desk)
-    desk.sees(laptop, relay="server", connection="tls")
+    desk.sees(laptop, relay="server", connection=CONNECTION)
     laptop.sees(server, relay="")
     soon(lambda: server("voters") == ["server"], lambda: server("voters"))
     server("revoke", "desk")
@@ -171,7 +186,7 @@ def test_mapped_ports_are_used_as_far_as_they_go(internet: Internet, mesh: Resid
     for node in (four, one):
         both_ways("talk", node, server)
     server.sees(four, relay="", connection="tcp", address=router.ipv4, port=17650)
-    server.sees(one, relay="server", connection="tls")
+    server.sees(one, relay="server", connection=CONNECTION)
 
 
 def test_a_home_server_with_mapped_ports_joins_its_network_and_a_laptop(internet: Internet, mesh: Residents) -> None:
@@ -185,9 +200,9 @@ def test_a_home_server_with_mapped_ports_joins_its_network_and_a_laptop(internet
     assert second("addresses") == [f"tcp://{machine.ipv4}:7660"]
     for one, other in ((desk, laptop), (desk, server), (second, server), (second, laptop)):
         both_ways("talk", one, other)
-    desk.sees(server, relay="", address=machine.ipv4, port=7650, connection="tls")
+    desk.sees(server, relay="", address=machine.ipv4, port=7650, connection=CONNECTION)
     server.sees(desk, relay="")
-    laptop.sees(server, relay="", address=router.ipv4, port=17650, connection="tls")
+    laptop.sees(server, relay="", address=router.ipv4, port=17650, connection=CONNECTION)
     laptop.sees(desk, relay="server")
 
 
