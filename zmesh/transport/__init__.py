@@ -2,8 +2,8 @@
 
 A frame is a string of bytes to this package. It does not number, acknowledge or resend frames: ``zmesh.messaging`` does
 that. What it guarantees is that the receiver knows which node has sent a frame, and that the frames of one connection
-arrive in order. For each peer it uses the fastest transport that works: a Unix socket within a machine, TLS between
-machines, and ZeroMQ with CURVE otherwise. A peer that cannot be dialled is reached through a relay.
+arrive in order. It uses a Unix socket within a machine. Between machines it uses ZeroMQ with CURVE, or TLS if both
+nodes choose that. A peer that cannot be dialled is reached through a relay.
 
 The components import only ``interfaces.py``, so that the simulator can replace the rest.
 

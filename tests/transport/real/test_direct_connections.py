@@ -38,7 +38,7 @@ async def test_messages_arrive_once_and_in_order_while_connections_are_cut_again
     """After each cut a node goes over to ZeroMQ, and soon comes back."""
     monkeypatch.setattr(connections, "RETRY", Backoff(0.2, 0.2))
     async with Mesh(home) as mesh:
-        a, b = await mesh.pair(unix_sockets=way == "unix")
+        a, b = await mesh.pair(unix_sockets=way == "unix", tls=True)
         got: list[int] = []
         seven, _ = await agents(a, b, b_handler=lambda message: got.append(int.from_bytes(message.payload[:4])))
         sent = 0
