@@ -27,11 +27,18 @@ class PublishOptions(Struct, frozen=True, omit_defaults=True):
 PLAIN: Final = PublishOptions()
 
 
+class PackedEvent(Struct, array_like=True, eq=False, gc=False):
+    """A serialized value and its key. Two events with the same value are different events."""
+
+    payload: bytes
+    key: str
+
+
 class PublishBatch(Struct):
-    """The payload of a client's request to publish. Each event is a packed value and its key."""
+    """The payload of a client's request to publish."""
 
     topic: str
-    events: list[tuple[bytes, str]]
+    events: list[PackedEvent]
     options: PublishOptions
 
 

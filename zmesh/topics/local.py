@@ -21,6 +21,7 @@ from zmesh.topics.backend import (
     PLAIN,
     EncodedEvent,
     EventBatch,
+    PackedEvent,
     PublishBatch,
     PublishOptions,
     SubscribeOptions,
@@ -46,7 +47,7 @@ class LocalTopics:
     def publish(self, topic: str, payload: bytes, key: str, options: PublishOptions) -> Awaitable[object]:
         if options is PLAIN:
             return self._functions.caller().publish(topic, payload, key=key, encoding=_PACKED)
-        return self.publish_batch(PublishBatch(topic, [(payload, key)], options))
+        return self.publish_batch(PublishBatch(topic, [PackedEvent(payload, key)], options))
 
     async def publish_batch(self, batch: PublishBatch) -> None:
         agent = self._functions.caller()
@@ -61,8 +62,8 @@ class LocalTopics:
             if node.config.client:
                 raise JournalError(NO_JOURNAL)
             await manager.recipients.ask_all_nodes(agent.agent_id, topic)
-        for payload, key in batch.events:
-            await agent.publish(topic, payload, key=key, durable=durable, sealed=sealed, encoding=_PACKED)
+        for event in batch.events:
+            await agent.publish(topic, event.payload, key=event.key, durable=durable, sealed=sealed, encoding=_PACKED)
 
     async def flush(self, topic: str) -> None:
         """The node has each event when ``publish`` returns."""

@@ -14,6 +14,7 @@ import sys
 import threading
 import time
 from abc import ABC, abstractmethod
+from collections import deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 from weakref import WeakSet
@@ -24,7 +25,7 @@ from zmesh.base.lazy import load
 from zmesh.base.limits import RECORD_OVERHEAD_BYTES
 from zmesh.client.sender import RequestSender, run_blocking
 from zmesh.node.clients.messages import Op, Options, Request, encode
-from zmesh.topics.backend import PublishBatch, PublishOptions, SubscribeOptions
+from zmesh.topics.backend import PackedEvent, PublishBatch, PublishOptions, SubscribeOptions
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -53,7 +54,11 @@ def _request(batch: PublishBatch) -> Request:
 
 
 class Burst:
-    """Sends the events of one topic in batches, until the publisher pauses or ``finish`` is called."""
+    """Sends the events of one topic in batches, until the publisher pauses or ``finish`` is called.
+
+    It relies on the atomic operations of a deque. With a lock, a signal handler that publishes or closes the client
+    would deadlock if it interrupted ``add``.
+    """
 
     def __init__(self, topic: str, options: PublishOptions, max_bytes: int) -> None:
         # The result is the error that has ended the burst, or None.
@@ -62,29 +67,40 @@ class Burst:
         self._topic = topic
         self._options = options
         self._max_bytes = max_bytes
-        self._lock = threading.Lock()
-        self._changed = threading.Condition(self._lock)
-        self._events: list[tuple[bytes, str]] = []
+        self._events: deque[PackedEvent] = deque()
         self._size = 0
         self._is_open = True
+        # The thread sleeps by acquiring this lock, and any thread wakes it by releasing the lock.
+        self._wakeup = threading.Lock()
 
     def add(self, payload: bytes, key: str, options: PublishOptions) -> bool:
         """Return False if the burst has ended, is full, or has other options."""
-        with self._lock:
-            # A character of the key has up to four bytes.
-            size = self._size + len(payload) + 4 * len(key) + RECORD_OVERHEAD_BYTES
-            if size > self._max_bytes or not self._is_open or options != self._options:
-                return False
-            if not self._events:
-                self._changed.notify()
-            self._events.append((payload, key))
-            self._size = size
-            return True
+        # A character of the key has up to four bytes.
+        size = len(payload) + 4 * len(key) + RECORD_OVERHEAD_BYTES
+        if self._size + size > self._max_bytes or not self._is_open or options != self._options:
+            return False
+        self._size += size
+        event = PackedEvent(payload, key)
+        self._events.append(event)
+        if self._wakeup.locked():
+            self._wake()
+        return self._is_open or not self._withdraw(event)
+
+    def _withdraw(self, event: PackedEvent) -> bool:
+        """Take back an event that was added as the burst ended. Return False if it is in the last batch."""
+        try:
+            self._events.remove(event)
+        except ValueError:
+            return False
+        return True
+
+    def _wake(self) -> None:
+        with suppress(RuntimeError):  # The lock is already released.
+            self._wakeup.release()
 
     def finish(self) -> None:
-        with self._lock:
-            self._is_open = False
-            self._changed.notify()
+        self._is_open = False
+        self._wake()
 
     def run(self, sender: RequestSender) -> None:
         failure = None
@@ -101,17 +117,19 @@ class Burst:
         finally:
             self.done.set_result(failure)
 
-    def _take(self) -> list[tuple[bytes, str]]:
-        with self._lock:
-            if self._is_open and not self._events:
-                self._changed.wait(BURST_IDLE_S)
-            events = self._events
-            self._events = []
-            self._size = 0
-            # A daemon thread that keeps publishing must not keep the program alive.
-            if not events or not threading.main_thread().is_alive():
+    def _take(self) -> list[PackedEvent]:
+        while self._is_open and not self._events:
+            if not self._wakeup.acquire(timeout=BURST_IDLE_S):
                 self._is_open = False
-            return events
+        # A daemon thread that keeps publishing must not keep the program alive.
+        if not threading.main_thread().is_alive():
+            self._is_open = False
+        self._size = 0
+        events = []
+        with suppress(IndexError):  # An event was withdrawn.
+            for _ in range(len(self._events)):
+                events.append(self._events.popleft())
+        return events
 
 
 class Bursts:
@@ -121,7 +139,7 @@ class Bursts:
         self.by_topic: dict[str, Burst] = {}
         # By topic: how many events came in quick succession, and when the last one was accepted.
         self._streaks: dict[str, tuple[int, float]] = {}
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         _all_bursts.add(self)
 
     def count(self, topic: str, began: float) -> bool:
@@ -154,7 +172,7 @@ class Bursts:
     def disown(self) -> None:
         """Leave the waiting events to the parent process, after a fork."""
         self.by_topic = {}
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
 
 
 def _exit_waits_for_threads() -> bool:
@@ -184,7 +202,7 @@ class ClientPublisher(ABC):
                 return
             await self.flush(topic)
         began = time.monotonic()
-        await self._sender.perform(_request(PublishBatch(topic, [(payload, key)], options)))
+        await self._sender.perform(_request(PublishBatch(topic, [PackedEvent(payload, key)], options)))
         if not (options.durable or options.sealed) and self._bursts.count(topic, began):
             self._start_burst(topic, options)
 
