@@ -203,6 +203,7 @@ bench: $(VENV)/.installed-dev
 	$(BIN)/python perf/jobs.py --rival none --json perf/results/jobs.json
 	$(BIN)/python perf/memory.py --json perf/results/memory.json
 	$(BIN)/python perf/clients.py --rival none --json perf/results/clients.json
+	$(BIN)/python perf/topics.py --rival none --json perf/results/topics.json
 	$(BIN)/python perf/start.py --json perf/results/start.json
 	$(BIN)/python perf/idle.py --json perf/results/idle.json
 	$(BIN)/python perf/newest.py --way unix --way tls --json perf/results/newest.json

@@ -261,6 +261,25 @@ def test_script_that_exits_without_closing_loses_nothing(worker, program):
     assert received == list(range(5000))
 
 
+@pytest.mark.slow
+def test_fork_during_a_burst_neither_repeats_nor_loses_events(make_worker):
+    program = """
+        import os
+        topic = mesh.topic("numbers", int)
+        with topic.subscribe() as events:
+            for number in range(500):
+                topic.publish(number)
+            if os.fork() == 0:
+                for number in range(500, 1000):
+                    topic.publish(number)
+                topic.flush()
+                os._exit(0)
+            os.wait()
+            print(sorted(events.receive().value for _ in range(1000)) == list(range(1000)))
+    """
+    assert output_of(make_worker(), program) == ["True"]
+
+
 def test_publishing_script_imports_neither_asyncio_nor_logging(make_worker):
     program = "import sys; mesh.topic('a', int).publish(1); print(*{'asyncio', 'logging', 'zmq'} & set(sys.modules))"
     assert output_of(make_worker(), program) == []

@@ -110,6 +110,13 @@ def test_the_comparison_runs_and_writes_its_page(tmp_path, case, metric):
 
 
 @pytest.mark.slow
+def test_topics(tmp_path: Path) -> None:
+    small = ("--runs", 1, "--scripts", 2, "--events", 100, "--frames", 2)
+    run("topics.py", "--rival", "none", *small, "--json", tmp_path / "values")
+    assert json.loads((tmp_path / "values").read_text())["64-byte events per second"]["zmesh"][0] > 0
+
+
+@pytest.mark.slow
 def test_clients(tmp_path: Path) -> None:
     small = ("--runs", 1, "--scripts", 4, "--calls", 10, "--idle-s", 0.1)
     run("clients.py", "--rival", "none", *small, "--json", tmp_path / "values")
