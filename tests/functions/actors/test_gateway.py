@@ -1,5 +1,7 @@
 """The gateway reaches the methods of an actor as it reaches functions."""
 
+import json
+
 import pytest
 
 from tests.functions.actors.test_calls import Log
@@ -21,5 +23,6 @@ async def test_actor_is_reached_over_http_and_mcp(desk):
     status, content = await desk.call("POST", "/v1/request/Log.add", token, b'{"line": "x"}')
     assert status == 422
     assert b"the key selects its instance" in content
-    (info,) = await desk.network.functions("Log.add")
-    assert sorted(info.arguments["required"]) == ["key", "line"]
+    _, content = await desk.call("GET", "/openapi.json", token)
+    assert "/v1/request/Log.add" in json.loads(content)["paths"]
+    assert b"The key that selects the actor" in content

@@ -41,7 +41,7 @@ from zmesh.gateway.a2a.messages import (
 from zmesh.gateway.a2a.tasks import FunctionTasks, TaskFilter, TaskParams
 from zmesh.gateway.coercion import accepts_string
 from zmesh.gateway.errors import Overloaded
-from zmesh.gateway.http.context import caller_of, gateway_of
+from zmesh.gateway.http.context import authenticate, caller_of, gateway_of
 from zmesh.gateway.http.rest import json_response, payload_response, read_body
 from zmesh.gateway.http.sse import Events, event, event_stream, while_connected
 from zmesh.gateway.mcp.function_tools import MAX_COLLECTED_BYTES
@@ -94,7 +94,7 @@ async def card(request: Request) -> Response:
     gateway = gateway_of(request)
     info = None
     if request.headers.get("authorization"):
-        caller = gateway.authenticate(request)
+        caller = authenticate(request)
         gateway.load.count(caller.name)
         info = await function_named(caller, name)
     body = msgspec.json.encode(_card(request, name, info))

@@ -40,7 +40,7 @@ from zmesh import (
 from zmesh.base.model import Encoding, destination, payload_fields
 from zmesh.functions.encoding import Mismatch, is_json
 from zmesh.gateway.errors import KeyNotFound, Unauthenticated
-from zmesh.gateway.http.context import caller_of, gateway_of
+from zmesh.gateway.http.context import authenticate, caller_of, gateway_of
 from zmesh.gateway.http.openapi import add_functions
 from zmesh.gateway.http.operations import OPERATIONS, Payload, QueryParams, openapi_document, operation
 from zmesh.gateway.http.sse import EVENTS, Events, event_stream, json_lines_stream, while_connected
@@ -700,7 +700,7 @@ async def openapi(request: Request) -> Response:
     described["info"]["description"] = "Request this document with a valid token to include the mesh's functions."
     if request.headers.get("authorization", "").partition(" ")[2].strip() and gateway.network.is_joined:
         with contextlib.suppress(Unauthenticated):
-            caller = gateway.authenticate(request)
+            caller = authenticate(request)
             gateway.load.count(caller.name)
             add_functions(described, await functions_for(caller))
             del described["info"]["description"]
