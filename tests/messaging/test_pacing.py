@@ -13,6 +13,7 @@ import pytest
 import zmesh
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, node_of, statistics, until
+from zmesh.messaging.groups.local_members import topic_of
 from zmesh.messaging.pacing import MAX_TOKENS, MAX_WAIT_S, YIELD_AFTER_S
 
 TRANSPORTS = {"unix": {}, "tls": {"unix_sockets": False}, "zeromq": {"unix_sockets": False, "tls": False}}
@@ -154,6 +155,16 @@ async def test_a_node_that_sends_and_leaves_loses_nothing(mesh: SimulatedMesh, w
     await WAYS[way](network, await network.register_agent(1), b"only")
     await network.leave_network()
     await until(lambda: received == [b"only"], "the message has arrived")
+
+
+@simulated
+async def test_leaving_waits_only_briefly_for_a_subscriber_that_never_connects(mesh: SimulatedMesh):
+    network = await mesh.node("script")
+    node_of(network).agent_manager.groups.publisher.subscribed("unreachable", topic_of("news"))
+    await (await network.register_agent(1)).publish("news", b"only")
+    began = asyncio.get_running_loop().time()
+    await network.leave_network()
+    assert 1 < asyncio.get_running_loop().time() - began < 3
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)

@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 import zmesh
-from tests.released.releases import COMMITS_WITH_JOBS
+from tests.released.releases import VERSIONS
 from tests.support.processes import start
 from tests.support.real_fixtures import source_of
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
@@ -16,7 +16,7 @@ ECHO = """
 import asyncio, inspect, pathlib, sys, zmesh
 
 async def main(home, join):
-    settings = {"node_id": "old", "listen": "tcp://127.0.0.1:0", "mdns": False, "preset": "patient"}
+    settings = {"node_id": "old", "listen": "tcp://127.0.0.1:0", "mdns": False, "preset": "wan"}
     async with zmesh.AgentNetwork(zmesh.NetworkConfig(home=pathlib.Path(home), join=join, **settings)) as network:
         async def echo(message):
             await agent.send(1, (await agent.request(3, message.payload)).payload)
@@ -35,7 +35,7 @@ asyncio.run(main(*sys.argv[1:]))
 PACKED = zmesh.Encoding.PACKED
 
 
-@pytest.mark.parametrize("commit", COMMITS_WITH_JOBS)
+@pytest.mark.parametrize("commit", VERSIONS)
 @in_loop
 async def test_a_released_node_gets_the_payloads_of_messages_with_an_encoding(tmp_path, commit):
     source = source_of(commit, tmp_path)
@@ -49,7 +49,7 @@ async def test_a_released_node_gets_the_payloads_of_messages_with_an_encoding(tm
         try:
             assert (await anext(agent)).payload == b"retained"
             await until(lambda: new.registry.queues_of("work"), "the old node is in all groups")
-            options = [{}, {"sealed": True}, {"durable": True}]
+            options = [{}, {"sealed": VERSIONS[commit] != "0.1.0"}, {"durable": True}]
             for send in (
                 *(partial(agent.send, 2, **each) for each in options),
                 *(partial(agent.publish, "news", **each) for each in options),

@@ -987,6 +987,7 @@ class Link(Outbox):
         if self.transport.is_open and self.is_idle() and now - self._last_used > self._table.idle_link_s:
             self.transport.close()
             self._has_been_connected = False  # the next connection replaces none that was lost
+            self._connecting_since = None
         is_awake = self.transport.is_open or not self.is_idle()
         idle_at = self._last_used + self._table.idle_link_s if is_awake else None
         return earliest(self.sending.next_deadline(), self._congestion.next_deadline(), idle_at)
@@ -1082,6 +1083,10 @@ class Link(Outbox):
     def is_seeking(self) -> bool:
         """Whether the connection was lost, and is not restored yet."""
         return self._has_been_connected and self.transport.is_open and not self.transport.is_connected
+
+    def has_failed_to_connect(self, opened_before: float) -> bool:
+        """Whether the connection was lost, or was opened before this time and has still not been made."""
+        return self.is_seeking or (self._connecting_since is not None and self._connecting_since < opened_before)
 
     def awaits_connection(self, opened_since: float, used_since: float = -inf) -> bool:
         """Whether messages wait for a new connection, which was opened and last used no earlier than these times."""

@@ -14,6 +14,7 @@ from tests.support.real_meshes import (
     PATIENCE_S,
     Mesh,
     agents,
+    always_batch,
     in_loop,
     link_of,
     node_of,
@@ -121,6 +122,7 @@ async def test_a_restarted_subscriber_is_not_told_of_where_the_one_before_had_co
         a = await mesh.node("a")
         agent = await a.register_agent(7)
         publisher = groups_at(a).publisher
+        always_batch(a)
         link = link_of(a, "late")  # which nobody answers yet
         for payload in (b"1", b"2"):
             await (await agent.publish("rooms.hall", payload)).sent()
