@@ -72,6 +72,8 @@ async def test_published_values_arrive_as_the_json_of_a_function(desk):
                 assert (received["format"], received["value"]) == ("packed", as_result(value, kind))
         for received in await publish(b"\xc1", PACKED):
             assert "malformed" in received["value_error"]
+        for received in await publish(zmesh.pack(np.zeros((100_000, *[1] * 30), np.uint8)), PACKED):
+            assert "too many axes of length 1" in received["value_error"]
         event, op = await publish(b"[\n2]", JSON)
         assert (event["format"], event["value"], op["format"], op["text"]) == ("json", [2], "json", "[\n2]")
         event, op = await publish(b"2", BYTES)

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from tests.base.sqlite.kinds import KINDS, Store
-from tests.base.sqlite.makers import opened, raw, settle
+from tests.base.sqlite.makers import opened, outgoing, raw, settle
+from zmesh.base.model import Encoding
 from zmesh.base.sqlite import journal as journals
 from zmesh.base.sqlite.files import holds_messages
 from zmesh.base.sqlite.journal import Journal
@@ -218,3 +219,18 @@ def test_a_copy_with_a_damaged_row_is_refused(tmp_path: Path) -> None:
         raw(copy, f"UPDATE {table} SET {'blob' if kind == 'weak' else 'data'} = x'00'")  # noqa: S608  # names of ours
         with pytest.raises(JournalError, match=r"checksum mismatch.*use another backup"):
             restore(copy, directory / "j")
+
+
+def test_messages_of_the_version_before_encodings_are_restored_and_converted(quick_directory: Path) -> None:
+    path = quick_directory / "j"
+    with opened(quick_directory / "copy") as journal:
+        OutboxTable(journal).append([outgoing(1)])
+    raw(quick_directory / "copy", "PRAGMA user_version = 4")
+    restore(quick_directory / "copy", path)
+    packed = outgoing(2, 3)
+    packed.encoding = Encoding.PACKED
+    with opened(path) as journal:
+        OutboxTable(journal).append([packed])
+    with opened(path) as journal:
+        assert [span.encoding for span in OutboxTable(journal).load_now()] == [Encoding.BYTES, Encoding.PACKED]
+    assert raw(path, "PRAGMA user_version") == [(5,)], "released nodes must refuse the file"

@@ -92,6 +92,12 @@ def empty_rows(shape: Sequence[int]) -> int:
     return sum(accumulate(shape, mul)) if 0 in shape else 0
 
 
+def surplus_rows(shape: Sequence[int]) -> int:
+    """The lists in the JSON of an array beyond four per item. Axes of length 1 can turn 1 MiB into gigabytes."""
+    *rows, items = accumulate(shape, mul, initial=1)
+    return max(0, sum(rows) - 4 * items) if items else 0
+
+
 def read_array(value: Any, scalar_type: Any = None) -> Any:
     """The array of a packed one or of nested lists, with the demanded type of items. Raises ``Mismatch``."""
     if isinstance(value, list):

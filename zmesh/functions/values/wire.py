@@ -195,10 +195,11 @@ def _plain_by_pydantic(value: Any) -> Any:
 class _JsonHook:
     """``plain`` for the JSON of one value."""
 
-    __slots__ = ("_empty_rows",)
+    __slots__ = ("_empty_rows", "_surplus_rows")
 
     def __init__(self) -> None:
         self._empty_rows = 0
+        self._surplus_rows = 0
 
     def __call__(self, value: Any) -> Any:
         if "numpy" in sys.modules and isinstance(value, sys.modules["numpy"].ndarray):
@@ -222,6 +223,9 @@ class _JsonHook:
                 f"an empty array of the shape {tuple(shape)} exceeds the {arrays.MAX_EMPTY_ROWS:,} empty rows that a "
                 "value may have in JSON: return an array of the shape (0,) instead"
             )
+        self._surplus_rows += arrays.surplus_rows(shape)
+        if self._surplus_rows > arrays.MAX_EMPTY_ROWS:
+            raise ValueError(f"an array of the shape {tuple(shape)} has too many axes of length 1 for JSON: squeeze it")
 
 
 _CONVERSIONS: Final[tuple[tuple[Any, Any], ...]] = (
