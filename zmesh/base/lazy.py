@@ -27,6 +27,7 @@ def load(name: str) -> ModuleType:
         return _without_collector(name)
 
 
+@cache
 def load_small(name: str) -> ModuleType:
     """``load``, without its import of ``logging`` if there is no other thread that could fork meanwhile."""
     return load(name) if threading.active_count() > 1 else _without_collector(name)

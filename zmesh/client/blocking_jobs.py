@@ -13,7 +13,7 @@ from zmesh.client.areas.jobs import attached_jobs
 from zmesh.client.blocking_remotes import BlockingJob, blocking_remote_for
 from zmesh.client.request_queue import SessionSource
 from zmesh.client.sender import BlockingSender, run_blocking
-from zmesh.functions.jobs.handle import Job
+from zmesh.functions.jobs.handle import Job, Jobs
 from zmesh.functions.jobs.status import JobCounts, JobSchedule, JobState, JobStatus
 
 
@@ -27,7 +27,10 @@ class BlockingJobs:
 
     def __init__(self, client: SessionSource) -> None:
         self._client = client
-        self._jobs = attached_jobs(BlockingSender(client))
+
+    @property
+    def _jobs(self) -> Jobs:
+        return attached_jobs(BlockingSender(self._client))
 
     def _blocking(self, job: Job[Any]) -> BlockingJob[Any]:
         return BlockingJob(blocking_remote_for(self._client, job.function, {}), job.id, job.is_new)
