@@ -1,5 +1,6 @@
 """``Job`` and ``Jobs`` behave alike on all three APIs."""
 
+import asyncio
 import json
 import logging
 import pickle
@@ -155,6 +156,19 @@ def test_a_sync_job_spawns_children_with_a_blocking_client(api, node):
         job.result()
     job.cancel(children=True)
     assert [child.state for child in job.children()] == ["cancelled"] * 3
+
+
+@pytest.mark.parametrize("api_kind", ["blocking"])
+def test_a_blocking_watch_outlives_the_event_loop_in_which_it_began(api):
+    job = api.remote(divide).spawn(1)
+    statuses = job.watch()
+
+    async def first_state():
+        return next(statuses).state
+
+    assert asyncio.run(first_state()) == "queued"
+    job.cancel()
+    assert [status.state for status in statuses] == ["cancelled"]
 
 
 def test_blocking_handles_can_be_pickled():

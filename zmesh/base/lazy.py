@@ -47,6 +47,16 @@ def forward_reference(name: str) -> ForwardRef:
     return ForwardRef(f"__import__('zmesh').{name}")
 
 
+class GenericReference:
+    """Like ``forward_reference``, for a class that annotations use with type arguments."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __getitem__(self, arguments: object) -> object:
+        return getattr(import_module("zmesh"), self._name)[arguments]
+
+
 def _without_collector(name: str) -> ModuleType:
     collects = gc.isenabled()
     gc.disable()

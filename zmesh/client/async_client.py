@@ -8,7 +8,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
 from zmesh.base.config import NetworkConfig
-from zmesh.base.lazy import forward_reference, load
+from zmesh.base.lazy import GenericReference, forward_reference, load
 from zmesh.base.public import exported_from
 from zmesh.client.areas.agents import AsyncRegistry, AttachedMessages
 from zmesh.client.areas.jobs import AttachedJob, attached_jobs, spawn_job
@@ -33,7 +33,7 @@ if TYPE_CHECKING:  # These are imported on first use.
 else:
     Locks = forward_reference("Locks")
     SharedState = forward_reference("SharedState")
-    Topic = forward_reference("Topic")
+    Topic = GenericReference("Topic")
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, ParamSpec, Self, Type
 from weakref import WeakSet
 
 from zmesh.base.config import NetworkConfig
-from zmesh.base.lazy import forward_reference, load, load_small
+from zmesh.base.lazy import GenericReference, forward_reference, load, load_small
 from zmesh.base.model import AgentMessage, Capability, Encoding, MessagePriority
 from zmesh.base.public import exported_from
 from zmesh.client.attachment import Attachment, checked_config, green_library
@@ -40,7 +40,7 @@ if TYPE_CHECKING:  # an attached client imports no node
 else:
     BlockingLocks = forward_reference("BlockingLocks")
     BlockingSharedState = forward_reference("BlockingSharedState")
-    BlockingTopic = forward_reference("BlockingTopic")
+    BlockingTopic = GenericReference("BlockingTopic")
     AgentNetwork = forward_reference("AgentNetwork")
     BlockingRegistry = forward_reference("BlockingRegistry")
     BlockingJobs = forward_reference("BlockingJobs")

@@ -34,10 +34,9 @@ from zmesh.node.clients.messages import (
     Op,
     ReplyKind,
     Request,
-    Resend,
+    ResendRule,
     decode,
     frame,
-    version_of,
     window_of,
 )
 
@@ -194,7 +193,7 @@ class Connection:
 
         Raises ``MessageTooLarge``, ``UsageError``, and ``ConfigurationError`` if the node is too old for the request.
         """
-        if version_of(request) > self.version and self.is_usable:
+        if request.op.rules.since > self.version and self.is_usable:
             raise ConfigurationError(
                 f"{request.function or request.op}: {self.node_id}, the node that this client is attached to, runs an "
                 "older zmesh that does not support this operation: restart the node with the new version"
@@ -276,11 +275,11 @@ class Connection:
     def _loss_of(self, call: OpenCall) -> Exception:
         request = call.request
         may_resend = {
-            Resend.NEVER: False,
-            Resend.ALWAYS: True,
-            Resend.UNTIL_FIRST_ITEM: not call.has_had_items,
-            Resend.IF_IDEMPOTENT: request.options.idempotent and not call.has_had_items,
-            Resend.IF_JOB_HAS_ID: request.job_id is not None,
+            ResendRule.NEVER: False,
+            ResendRule.ALWAYS: True,
+            ResendRule.UNTIL_FIRST_ITEM: not call.has_had_items,
+            ResendRule.IF_IDEMPOTENT: request.options.idempotent and not call.has_had_items,
+            ResendRule.IF_JOB_HAS_ID: request.job_id is not None,
         }
         if may_resend[request.op.rules.resend]:
             return MustResend()

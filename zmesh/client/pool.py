@@ -19,7 +19,7 @@ from zmesh.client.attachment import Search
 from zmesh.client.connection import CHECK_S, READ_BYTES, Connection, MustResend, OpenCall, TimeLimits, disown_inherited
 from zmesh.errors import NotJoined, ProtocolViolation
 from zmesh.functions.callee import OnProgress
-from zmesh.node.clients.messages import VERSION, Request, version_of
+from zmesh.node.clients.messages import Request
 
 MAX_IDLE_CONNECTIONS: Final = 32  # each costs the node a file descriptor
 CLOSED: Final = "this client is closed: create a new one with zmesh.connect()"
@@ -107,7 +107,7 @@ class AttachedSession:
 
     def start(self, request: Request, limits: TimeLimits) -> AttachedAttempt:
         connection = self._connection
-        if connection.version < VERSION and connection.version < version_of(request):
+        if request.op.rules.since > connection.version:
             self.poll()  # The node may have been upgraded while this connection was idle.
         call, data = connection.begin(request, limits, self._on_progress)
         if not (connection.is_usable and self.send(data, call)) and not call.is_done:

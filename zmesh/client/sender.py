@@ -6,6 +6,7 @@ Backends and public classes are written once, as coroutines. The sender of a blo
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import AsyncGenerator, Coroutine, Generator
 from math import inf
@@ -34,7 +35,7 @@ class ReplyStream(Protocol):
 
 
 class RequestSender(Protocol):
-    """Sends requests to the client's current node, and again to the next node if their ``Resend`` rule allows."""
+    """Sends requests to the client's current node, and again to the next node if their ``ResendRule`` allows."""
 
     async def perform(self, request: Request, on_progress: OnProgress | None = None) -> bytes:
         """Return the encoded result of a request."""
@@ -115,11 +116,21 @@ def iterate_blocking(items: AsyncGenerator[T]) -> Generator[T]:
     """Like ``run_blocking``, for an async generator."""
     try:
         while True:
-            yield run_blocking(items.asend(None))
+            yield _next_blocking(items)
     except StopAsyncIteration:
         return
     finally:
         run_blocking(items.aclose())
+
+
+def _next_blocking(items: AsyncGenerator[T]) -> T:
+    """Hide the generators from an event loop that runs in this thread, which would close them when it ends."""
+    hooks = sys.get_asyncgen_hooks()
+    try:
+        sys.set_asyncgen_hooks(None, None)
+        return run_blocking(items.asend(None))
+    finally:
+        sys.set_asyncgen_hooks(*hooks)
 
 
 def shorten(error: BaseException, *expected: type[BaseException]) -> None:

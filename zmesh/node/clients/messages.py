@@ -33,7 +33,7 @@ _LENGTH: Final = struct.Struct(">I")
 _PLAIN: Final = (str, bytes, int, float, type(None))
 
 
-class Resend(enum.Enum):
+class ResendRule(enum.Enum):
     """Whether a client sends a request to the next node, if the node that had started the request has gone."""
 
     NEVER = enum.auto()
@@ -48,7 +48,7 @@ class OpRules(NamedTuple):
 
     area: str
     """The module of this package that carries the operation out."""
-    resend: Resend
+    resend: ResendRule
     window: int = 0
     """How many items the node sends without credit, or 0 if the operation is not answered with items."""
     waits: bool = False
@@ -59,14 +59,14 @@ class OpRules(NamedTuple):
     """The first version of the protocol that has the operation."""
 
 
-_STATE_READ: Final = OpRules("state", Resend.ALWAYS)
-_STATE_WRITE: Final = OpRules("state", Resend.NEVER)
-_STATE_WATCH: Final = OpRules("state", Resend.ALWAYS, window=1, waits=True)
-_CALL: Final = OpRules("functions", Resend.IF_IDEMPOTENT, needs_worker=True, since=1)
-_LOOKUP: Final = OpRules("functions", Resend.ALWAYS, needs_worker=True, since=1)
-_SPAWN: Final = OpRules("jobs", Resend.IF_JOB_HAS_ID, needs_worker=True, since=1)
-_JOB_READ: Final = OpRules("jobs", Resend.ALWAYS, since=1)
-_JOB_WRITE: Final = OpRules("jobs", Resend.NEVER, since=1)
+_STATE_READ: Final = OpRules("state", ResendRule.ALWAYS)
+_STATE_WRITE: Final = OpRules("state", ResendRule.NEVER)
+_STATE_WATCH: Final = OpRules("state", ResendRule.ALWAYS, window=1, waits=True)
+_CALL: Final = OpRules("functions", ResendRule.IF_IDEMPOTENT, needs_worker=True, since=1)
+_LOOKUP: Final = OpRules("functions", ResendRule.ALWAYS, needs_worker=True, since=1)
+_SPAWN: Final = OpRules("jobs", ResendRule.IF_JOB_HAS_ID, needs_worker=True, since=1)
+_JOB_READ: Final = OpRules("jobs", ResendRule.ALWAYS, since=1)
+_JOB_WRITE: Final = OpRules("jobs", ResendRule.NEVER, since=1)
 
 
 class Op(enum.StrEnum):
@@ -111,17 +111,17 @@ class Op(enum.StrEnum):
     JOBS_CANCEL_ALL = "jobs.cancel_all", _JOB_WRITE
 
     # The registry, and messages to agents.
-    REGISTRY_NODES = "registry.nodes", OpRules("agents", Resend.ALWAYS)
-    REGISTRY_AGENTS = "registry.agents", OpRules("agents", Resend.ALWAYS)
-    REGISTRY_AGENT = "registry.agent", OpRules("agents", Resend.ALWAYS)
-    REGISTRY_WAIT = "registry.wait", OpRules("agents", Resend.ALWAYS)
-    SEND = "send", OpRules("agents", Resend.NEVER, needs_worker=True)
-    REQUEST = "request", OpRules("agents", Resend.IF_IDEMPOTENT, needs_worker=True)
-    BROADCAST = "broadcast", OpRules("agents", Resend.NEVER)
+    REGISTRY_NODES = "registry.nodes", OpRules("agents", ResendRule.ALWAYS)
+    REGISTRY_AGENTS = "registry.agents", OpRules("agents", ResendRule.ALWAYS)
+    REGISTRY_AGENT = "registry.agent", OpRules("agents", ResendRule.ALWAYS)
+    REGISTRY_WAIT = "registry.wait", OpRules("agents", ResendRule.ALWAYS)
+    SEND = "send", OpRules("agents", ResendRule.NEVER, needs_worker=True)
+    REQUEST = "request", OpRules("agents", ResendRule.IF_IDEMPOTENT, needs_worker=True)
+    BROADCAST = "broadcast", OpRules("agents", ResendRule.NEVER)
 
     # Topics.
-    TOPIC_PUBLISH = "topic.publish", OpRules("topics", Resend.IF_IDEMPOTENT)
-    TOPIC_SUBSCRIBE = "topic.subscribe", OpRules("topics", Resend.ALWAYS, window=1, waits=True)
+    TOPIC_PUBLISH = "topic.publish", OpRules("topics", ResendRule.IF_IDEMPOTENT)
+    TOPIC_SUBSCRIBE = "topic.subscribe", OpRules("topics", ResendRule.ALWAYS, window=1, waits=True)
 
     # State and locks.
     STATE_GET = "state.get", _STATE_READ
@@ -140,12 +140,8 @@ class Op(enum.StrEnum):
     STRONG_ITEMS = "state.strong.items", _STATE_READ
     STRONG_COMMIT = "state.strong.commit", _STATE_WRITE
     STRONG_WATCH = "state.strong.watch", _STATE_WATCH._replace(window=MAX_WINDOW_ITEMS)
-    LOCK_ACQUIRE = "lock.acquire", OpRules("locks", Resend.UNTIL_FIRST_ITEM, window=MAX_WINDOW_ITEMS, waits=True)
-    LOCK_RELEASE = "lock.release", OpRules("locks", Resend.ALWAYS)
-
-    # Actors.
-
-    # Observers.
+    LOCK_ACQUIRE = "lock.acquire", OpRules("locks", ResendRule.UNTIL_FIRST_ITEM, window=MAX_WINDOW_ITEMS, waits=True)
+    LOCK_RELEASE = "lock.release", OpRules("locks", ResendRule.ALWAYS)
 
 
 CALLS: Final = frozenset({Op.CALL, Op.STREAM, Op.MAP, Op.ALL})
@@ -324,11 +320,6 @@ class FrameReader:
 def window_of(request: Request) -> int:
     """How many items of a stream the node sends without credit."""
     return min(request.options.ahead or MAX_WINDOW_ITEMS, request.op.rules.window)
-
-
-def version_of(request: Request) -> int:
-    """The first version of the protocol whose nodes understand all of a request."""
-    return request.op.rules.since
 
 
 def for_first_version(op: Op, reply: bytes) -> bytes:

@@ -20,8 +20,6 @@ AREA_CLASSES: Final = {
     "topics": "TopicOperations",
     "state": "StateOperations",
     "locks": "LockOperations",
-    "actors": "ActorOperations",
-    "observers": "ObserverOperations",
 }
 
 

@@ -38,7 +38,7 @@ from zmesh.node.clients.messages import (
     Op,
     ReplyKind,
     Request,
-    Resend,
+    ResendRule,
     encode,
     for_first_version,
     frame,
@@ -301,7 +301,9 @@ class ClientConnection(asyncio.Protocol):
         self._send(ReplyKind.CLOSING, self._last_id)
         for request_id, (op, _) in list(self._open.items()):
             has_had_items = request_id in self._windows and self._windows[request_id].has_had_items
-            if op.rules.resend is Resend.ALWAYS or (op.rules.resend is Resend.UNTIL_FIRST_ITEM and not has_had_items):
+            if op.rules.resend is ResendRule.ALWAYS or (
+                op.rules.resend is ResendRule.UNTIL_FIRST_ITEM and not has_had_items
+            ):
                 self._cancel(request_id)
                 self._send(ReplyKind.RESEND, request_id)
         self._close_if_done()

@@ -10,7 +10,7 @@ from typing import Any, Final
 from zmesh.base.model import ConsistencyLevel, check_state_key
 from zmesh.errors import ConcurrentWrites, UsageError
 from zmesh.functions.service import FunctionService
-from zmesh.node.clients.messages import Op, Request, Resend, decode, encode
+from zmesh.node.clients.messages import Op, Request, ResendRule, decode, encode
 from zmesh.node.clients.state_messages import StateArguments
 from zmesh.node.network import AgentNetwork
 from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout
@@ -34,7 +34,7 @@ class StateOperations:
 
     async def perform(self, request: Request, _on_progress: object) -> bytes:
         given = decode(request.payload, type=StateArguments)
-        carry_out = self._read if request.op.rules.resend is Resend.ALWAYS else self._write
+        carry_out = self._read if request.op.rules.resend is ResendRule.ALWAYS else self._write
         with _sending_states():
             return encode(await carry_out(request.op, request.function, given))
 
