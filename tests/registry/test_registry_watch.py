@@ -73,7 +73,11 @@ def moved(name: str) -> list[tuple[Any, ...]]:
     """A node whose port changes, and nothing about its agents: found by chance once, and rarely."""
     record = replace(make_record(name, 1, "h"), agents=(AgentRecord(7),))
     kinds = ((MemberEventKind.JOINED, 7001), (MemberEventKind.RESTARTED, 7002))
-    return [("watch",), *(("apply", replace(record, introduction_port=port), kind, "h1") for kind, port in kinds), ("read", 9)]
+    return [
+        ("watch",),
+        *(("apply", replace(record, introduction_port=port), kind, "h1") for kind, port in kinds),
+        ("read", 9),
+    ]
 
 
 def listed(of: Registry | RegistryView) -> tuple[list[Any], list[Any]]:
