@@ -22,8 +22,10 @@ TOKEN_S: Final = 0.00025  # A pause of this length earns one flush, which takes 
 MAX_TOKENS: Final = 16  # This many messages are sent one by one before a burst is batched.
 MAX_BLOCKED_TOKENS: Final = 256  # The limit is higher for a sender that blocks the loop, since no tick flushes for it.
 BATCHING_S: Final = 0.01  # Batching ends after this time, and starts again if the sender is still fast.
-YIELD_AFTER_S: Final = 0.02  # A sender that has held the loop for this long lets it run.
-HANDLER_YIELD_AFTER_S: Final = 1.0  # A handler does so later, because its agent's next message may start meanwhile.
+BLOCKING_S: Final = 0.001  # A sender that pauses this long without letting the loop run is blocking it.
+YIELD_AFTER_S: Final = 0.02  # Such a sender lets the loop run when it has held it for this long.
+# Tight loops do so much later. So do handlers, because the agent's next message may start while one is suspended.
+LATE_YIELD_AFTER_S: Final = 1.0
 DRAIN_SHARE: Final = 0.1  # A blocking sender gives large messages up to this share of its pause to leave.
 MAX_WAIT_S: Final = 0.25  # No send waits longer for a new connection, or for large messages.
 CONNECT_INTERVAL_S: Final = 1.0  # Sends share one such wait per interval, so a loop over many new peers stays fast.
@@ -86,11 +88,12 @@ class SendPacer:
             if link.record_groups or link.repairs:
                 link.flush()
         now = self._clock()
-        is_blocking = now - self._held_since >= YIELD_AFTER_S
+        held_s = now - self._held_since
+        is_blocking = held_s >= YIELD_AFTER_S and self._pause_s >= BLOCKING_S
         is_handler = OVERDRAWN.get() is not None
         if is_blocking or not is_handler:
             await self._wait_for_connections(now, began)
-        if is_blocking and (not is_handler or now - self._held_since >= HANDLER_YIELD_AFTER_S):
+        if (is_blocking and not is_handler) or held_s >= LATE_YIELD_AFTER_S:
             until = now + min(MAX_WAIT_S, self._pause_s * DRAIN_SHARE)
             for _ in range(PAUSE_TICKS):
                 await asyncio.sleep(0)

@@ -336,7 +336,7 @@ class DurableMessages:
         *,
         is_sealed: bool,
         priority: int,
-        encoding: Encoding,
+        encoding: Encoding = Encoding.BYTES,
     ) -> Awaitable[Receipt]:
         """Store one copy of a message to a group. Call this in the same tick of the event loop as ``check_room``."""
         if self.outbox is None:
@@ -355,7 +355,7 @@ class DurableMessages:
         *,
         is_sealed: bool,
         priority: int,
-        encoding: Encoding,
+        encoding: Encoding = Encoding.BYTES,
     ) -> Awaitable[None]:
         """Like ``publish``, for a member that the policy no longer lets hear the group: its copy is a dead letter."""
         if self.inbox is None:
