@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, statistics, until
+from tests.support.real_meshes import PATIENCE_S, Mesh, always_batch, in_loop, statistics, until
 from zmesh import Capability, Choice
 from zmesh.messaging.protocol.balancing import FAILURES_IN_A_ROW, Breaker
 from zmesh.messaging.routes.cache import MAX_STREAK
@@ -118,7 +118,8 @@ async def test_a_few_messages_go_one_by_one_and_many_in_stretches(
 ) -> None:
     async with Mesh(home) as mesh:
         workers = Workers()
-        _, asker = await three_on_two(mesh, workers)
+        network, asker = await three_on_two(mesh, workers)
+        always_batch(network)
         chosen: list[Capability] = []
         choose = Router.choose_open
 
