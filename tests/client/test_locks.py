@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 import zmesh
+from tests.client.test_programs import output_of
+from tests.support.real_meshes import PATIENCE_S
 
 
 @pytest.mark.parametrize("api_kind", ["blocking", "async", "network", "blocking-own-node", "async-own-node"])
@@ -76,3 +79,42 @@ def test_served_function_takes_a_lock_through_its_own_node(api, node):
 
     node.serve(zmesh.function(visit))
     assert [api.remote("visit")() for _ in range(2)] == [1, 2]
+
+
+@pytest.mark.parametrize("api_kind", ["blocking"])
+def test_lock_is_renewed_until_its_node_freezes(api, node):
+    with api.coordinator.lock("door", ttl_s=3) as lock:
+        first_end = lock.held_until
+        node.until(lambda: lock.held_until > first_end, "a renewal")
+        thaw = threading.Event()
+        node.loop.call_soon_threadsafe(thaw.wait, PATIENCE_S)
+        lock.lost()
+        thaw.set()
+        assert not lock.is_held
+
+
+def test_ctrl_c_and_a_sudden_exit_leak_no_lock_and_a_fork_frees_none(make_worker):
+    program = """
+        import os, signal, sys
+
+        held = mesh.coordinator.lock("door", ttl_s=600).acquire()
+        if not os.fork():
+            print(held.is_held, flush=True)
+            held.release()
+            os._exit(0)
+        os.wait()
+        signal.signal(signal.SIGALRM, signal.default_int_handler)
+        waiting = mesh.coordinator.lock("door", ttl_s=600)
+        try:
+            signal.setitimer(signal.ITIMER_REAL, 0.5)
+            waiting.acquire()
+        except KeyboardInterrupt:
+            held.release()
+        waiting.acquire()
+        mesh.state.key("k", int, consistency=zmesh.ConsistencyLevel.CAUSAL).put(1)
+        print("asyncio" in sys.modules, flush=True)
+        os._exit(0)
+    """
+    node = make_worker()
+    assert output_of(node, program) == ["False", "False"]
+    node.do(node.network.coordinator.lock("door").acquire())

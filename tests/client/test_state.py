@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import json
+import signal
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
 
 import pytest
 
 import zmesh
+from tests.tools.programs import Program, config_of, example, run, soon, start_node
 from zmesh import ConsistencyLevel
 
 CLIENTS = pytest.mark.parametrize("api_kind", ["blocking", "async"])
@@ -186,3 +189,70 @@ def test_watches_resume_after_each_restart(api, node):
             node.accept()
             assert next(current) == value
             assert [next(history), next(history)] == [value - 1, value]
+
+
+def test_policy_applies_to_every_operation(api, node):
+    policy = b'[everyone]\nmay.administer = true\n'
+    node.do(node.network.apply_policy(policy))
+    counter = api.state.counter("secret")
+    key = api.state.key("secret")
+    strong = api.state.strong("secret")
+    lock = api.coordinator.lock("secret")
+    for operation in (counter.add, counter.value, key.get, key.delete, strong.get, strong.delete, lock.acquire):
+        with pytest.raises(zmesh.Refused):
+            operation()
+    for shared in (counter, key, strong):
+        with pytest.raises(zmesh.Refused):
+            next(shared.watch())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("api_kind", ["blocking"])
+def test_stalled_watch_of_a_strong_key_ends_and_a_reading_one_does_not(api):
+    frame = api.state.strong("frame")
+    with closing(frame.watch()) as stalled, closing(frame.watch()) as reading:
+        assert next(stalled) is next(reading) is None
+        for _ in range(140):
+            frame.put(bytes(512 * 1024))
+            next(reading)
+        with pytest.raises(zmesh.NetworkError, match="64 MiB behind"):
+            sum(1 for _ in stalled)
+
+
+@dataclass(frozen=True)
+class BurstyLimits(Limits):
+    peak: int = 0
+
+
+@pytest.mark.slow
+def test_killed_node_keeps_each_acknowledged_write_and_none_is_repeated(tmp_path):
+    with zmesh.connect(config_of(tmp_path)) as mesh, ThreadPoolExecutor(1) as thread:
+        visits = mesh.state.counter("visits")
+        with start_node(tmp_path) as node:
+            soon(lambda: any(tmp_path.glob("*/nodes/*/clients")), "the node accepts no clients")
+            mesh.state.key("limits", Limits).put(BurstyLimits(1))
+            visits.add()
+            node.signal(signal.SIGSTOP)
+            interrupted = thread.submit(visits.add)
+            soon(interrupted.running, "the write has not begun")
+            with pytest.raises(TimeoutError):
+                interrupted.result(timeout=1)
+            node.signal(signal.SIGKILL)
+            with pytest.raises(zmesh.PeerLost):
+                interrupted.result()
+        with start_node(tmp_path):
+            assert visits.value() == 1
+            assert mesh.state.key("limits", Limits).get() == BurstyLimits(1)
+            assert json.loads(run("zmesh", "state", "get", "limits", home=tmp_path).stdout) == {"rate": 1, "burst": 1}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("api_kind", ["blocking"])
+def test_example_watches_settings_that_another_script_changes(node):
+    with Program(example("shared_settings", "watch"), home=node.home, more={"PYTHONUNBUFFERED": "1"}) as watch:
+        watch.line("rate=100")
+        with Program(example("shared_settings", "raise", "10"), home=node.home) as change:
+            assert change.wait() == (0, "")
+        watch.line("rate=110")
+        watch.signal(signal.SIGINT)
+        assert watch.wait() == (0, "")

@@ -40,3 +40,31 @@ def without_asyncio(mesh: zmesh.BlockingClient) -> None:
             assert_type(event.value, Reading)
     mesh.topic("sensors.hall", Reading).publish(21.5)  # type: ignore[arg-type]  # a number
     mesh.send(7, "text")  # type: ignore[arg-type]  # a string
+
+
+async def state_with_asyncio(mesh: zmesh.AsyncClient | zmesh.AgentNetwork) -> None:
+    assert_type(await mesh.state.strong("k", Reading).get(), Reading | None)
+    assert_type(await mesh.state.strong("k").get(), bytes | None)
+    assert_type(await mesh.state.key("k", list[int]).get(), list[int] | None)
+    assert_type(await mesh.state.register("k", Reading).value(), Reading | None)
+    assert_type(await mesh.state.map("k", Reading).value(), dict[str, Reading])
+    await mesh.state.key("k", Reading | int).put(5)
+    await mesh.state.set("k").add(5)
+    async for readings in mesh.state.set("k", Reading).watch():
+        assert_type(readings, list[Reading])
+    async with mesh.coordinator.lock("door") as lock:
+        await mesh.state.strong("k", Reading).put(5, fence=lock.fence)  # type: ignore[arg-type]  # a number
+
+
+def state_without_asyncio(mesh: zmesh.BlockingClient) -> None:
+    assert_type(mesh.state.strong("k", Reading).get(), Reading | None)
+    assert_type(mesh.state.strong("k").get(), bytes | None)
+    assert_type(mesh.state.key("k", list[int]).get(), list[int] | None)
+    assert_type(mesh.state.register("k", Reading).value(), Reading | None)
+    assert_type(mesh.state.map("k", Reading).value(), dict[str, Reading])
+    mesh.state.key("k", Reading | int).put(5)
+    mesh.state.set("k").add(5)
+    for readings in mesh.state.set("k", Reading).watch():
+        assert_type(readings, list[Reading])
+    with mesh.coordinator.lock("door") as lock:
+        mesh.state.strong("k", Reading).put(5, fence=lock.fence)  # type: ignore[arg-type]  # a number
