@@ -192,7 +192,7 @@ def test_watches_resume_after_each_restart(api, node):
 
 
 def test_policy_applies_to_every_operation(api, node):
-    policy = b'[everyone]\nmay.administer = true\n'
+    policy = b"[everyone]\nmay.administer = true\n"
     node.do(node.network.apply_policy(policy))
     counter = api.state.counter("secret")
     key = api.state.key("secret")

@@ -10,7 +10,8 @@ from zmesh.coordinator.keyed.runner import KeyedRunner
 from zmesh.coordinator.keyed.table import slot_of
 from zmesh.coordinator.keyed.turns import Cycle, DeadlockProbe
 from zmesh.errors import InternalError, MinorityPartition, UnknownAgent
-from zmesh.state.strong.store import TIMEOUT_S, StrongStore
+from zmesh.state.api.timeouts import TIMEOUT_S
+from zmesh.state.strong.store import StrongStore
 
 
 class KeyRouter(KeyedAgents):

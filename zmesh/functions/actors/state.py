@@ -17,8 +17,10 @@ from msgspec import DecodeError, Raw, msgpack
 from zmesh.errors import UsageError
 from zmesh.functions.encoding import UNREADABLE, Mismatch, reader_of
 from zmesh.functions.values.graph import Record
+from zmesh.state.api.strong_keys import StrongValue
+from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Put, Relation
-from zmesh.state.strong.store import TIMEOUT_S, StrongStore, StrongValue, change
+from zmesh.state.strong.store import StrongStore, change
 
 Fields = dict[Any, Raw]
 
