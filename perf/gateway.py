@@ -251,18 +251,25 @@ def call_over_websocket(channel: Channel, job: Job) -> None:
 
 def call_over_zeromq(channel: Channel, job: Job) -> None:
     """Call a function over one DEALER socket."""
-    frames = [b"MDPC01", b"echo", json.dumps({"text": "x" * job.size}).encode()]
+    arguments = json.dumps({"text": "x" * job.size}).encode()
+    more = int(zmq.SNDMORE)
     with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
         dealer.curve_serverkey, dealer.curve_publickey, dealer.curve_secretkey = job.server_key.encode().split()
         dealer.linger = 0
         dealer.connect(job.address)
 
+        # Like the WebSocket's client, this one must cost less than the server, so it avoids the multipart methods.
+        def send() -> None:
+            dealer.send(b"MDPC01", more)
+            dealer.send(b"echo", more)
+            dealer.send(arguments)
+
         def receive() -> int:
-            reply = dealer.recv_multipart()
-            assert len(reply) == len(frames), reply
+            _, _, result = dealer.recv(), dealer.recv(), dealer.recv()
+            assert result.startswith(b'"'), result
             return 1
 
-        _time_calls(channel, job, partial(dealer.send_multipart, frames), receive)
+        _time_calls(channel, job, send, receive)
 
 
 def _time_calls(channel: Channel, job: Job, send: Callable[[], object], receive: Callable[[], int]) -> None:

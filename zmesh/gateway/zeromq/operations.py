@@ -15,7 +15,18 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 import msgspec
 from msgspec import Raw, Struct
 
-from zmesh import Agent, AgentMessage, ConsistencyLevel, Encoding, InvalidArguments, UnknownFunction, UsageError
+from zmesh import (
+    Agent,
+    AgentMessage,
+    Capability,
+    Choice,
+    ConsistencyLevel,
+    Encoding,
+    InvalidArguments,
+    NetworkError,
+    UnknownFunction,
+    UsageError,
+)
 from zmesh.functions.encoding import UNREADABLE, Mismatch, as_json, is_json, write
 from zmesh.gateway.errors import GONE, ClientGone, KeyNotFound
 from zmesh.gateway.limits import MIB
@@ -128,6 +139,7 @@ class MajordomoOperations:
 
     async def perform(self, request: MajordomoRequest, send_part: SendPart) -> bytes:
         """Return the body of the final reply. Raises ``NetworkError``."""
+        self._caller.check_valid()
         name = request.service.decode(errors="replace")
         if name.startswith("mmi."):
             return self._manage(name, request.arguments.decode(errors="replace"))
@@ -162,9 +174,9 @@ class MajordomoOperations:
         options = decode_map(request.options, _CallOptions, "the options") if request.options else _CallOptions()
         timeout_s = options.timeout_s
         sender = await self._sender()
-        to = functions.capability_destination(self._network, name)
+        to = Capability(name, Choice.LEAST_OUTSTANDING)
         payload = for_request(self._network, to, request.arguments)
-        with functions.suggesting_names(self._caller, to, timeout_s):
+        try:
             if request.has_parts and (await functions.function_named(self._caller, name)).stream:
                 async with sender.stream(to, payload, timeout_s=timeout_s, idempotent=options.idempotent) as items:
                     async for item in items:
@@ -173,6 +185,9 @@ class MajordomoOperations:
             if not request.options:  # This takes the fast path of requests.
                 return (await sender.request(to, payload)).payload
             return (await sender.request(to, payload, timeout_s=timeout_s, idempotent=options.idempotent)).payload
+        except NetworkError:
+            with functions.suggesting_names(self._caller, to, timeout_s):
+                raise
 
     async def _functions(self, _: _Arguments, __: Encoding) -> object:
         return await functions.functions_for(self._caller)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 from collections import deque
 from functools import partial
@@ -119,9 +118,16 @@ class MajordomoSession:
         try:
             if rejection is not None:
                 raise rejection
-            if self._connection.is_open or request.service in WRITES:
-                with AuthorizedRequest(self._caller):
-                    await self._send(request, messages.FINAL, await self._perform(request))
+            send_part = partial(self._send, request, messages.PARTIAL)
+            with AuthorizedRequest(self._caller):
+                if request.service in WRITES:
+                    async with self._writing:
+                        result = await self._operations.perform(request, send_part)
+                elif self._connection.is_open:
+                    result = await self._operations.perform(request, send_part)
+                else:
+                    return
+                await self._send(request, messages.FINAL, result)
             return
         except NetworkError as error:
             body = error_body(error)
@@ -129,11 +135,6 @@ class MajordomoSession:
             self._gateway.tasks.failed("a ZeroMQ request", error)
             body = messages.ERROR, b"InternalError", b"see the log of the gateway's node"
         await self._connection.send(request.reply(*body))
-
-    async def _perform(self, request: MajordomoRequest) -> bytes:
-        async with self._writing if request.service in WRITES else contextlib.nullcontext():
-            self._caller.check_valid()
-            return await self._operations.perform(request, partial(self._send, request, messages.PARTIAL))
 
     async def _send(self, request: MajordomoRequest, command: bytes, body: bytes) -> None:
         self._caller.check_valid()
