@@ -624,7 +624,7 @@ class ClientSession:
         self._functions[function] = calls
         try:
             self._emit(op.ServingOp(request.id))
-            return await asyncio.Future[None]()  # Only cancellation ends this op.
+            return await asyncio.Future[Reply]()  # Only cancellation ends this op.
         finally:
             self._abort_calls(self._functions.pop(function))
             function.close()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Final, TypeVar
 
 import msgspec
@@ -84,7 +83,7 @@ def decode_map(frame: bytes, kind: type[T], what: str) -> T:
     """Decode a JSON object or a MessagePack map, which differ in their first byte. Raises ``InvalidArguments``."""
     try:
         if is_json(frame):
-            return decode_json(partial(msgspec.json.decode, type=kind), frame or b"{}")
+            return decode_json(lambda text: msgspec.json.decode(text, type=kind), frame or b"{}")
         return msgspec.msgpack.decode(frame, type=kind)
     except UNREADABLE as error:
         fields = ", ".join(getattr(kind, "__struct_fields__", ())) or "none"

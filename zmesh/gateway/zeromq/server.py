@@ -83,5 +83,6 @@ class ZeromqFrontend:
 
     def fail_requests(self) -> None:
         """Answer all open requests with an error, because the node shuts down."""
+        self.gateway.close()
         for session in self._sessions.values():
             session.fail_requests()

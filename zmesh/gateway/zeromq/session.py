@@ -103,6 +103,9 @@ class MajordomoSession:
     def _start_queued(self) -> None:
         while self._queue and len(self._running) < MAX_RUNNING:
             request, error = self._queue.popleft()
+            if self._connection.was_cut or self._gateway.closing.done():
+                self._release(request.size_bytes)
+                continue
             task = self._gateway.tasks.spawn(self._answer(request, error), "a ZeroMQ request")
             self._running[task] = request
             task.add_done_callback(self._finish)
@@ -158,7 +161,6 @@ class MajordomoSession:
         cancelled = [request for task, request in self._running.items() if task.cancel()]
         for request in cancelled + [request for request, _ in self._queue]:
             self._connection.try_send(request.reply(*body))
-        self._queue.clear()
 
     def close(self) -> None:
         """Handle the end of the connection. Writes still finish, so that a program can publish and exit."""
