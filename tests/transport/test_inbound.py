@@ -19,7 +19,7 @@ from zmesh.node.control.admission import HOLD_S
 from zmesh.security.crypto.keys import signing_public_of
 from zmesh.transport.inbound import LISTENERS, RECHECK_ROUNDS, RECHECK_S
 from zmesh.transport.shared_memory import SLOTS
-from zmesh.transport.zeromq import has_input
+from zmesh.transport.zeromq import FRAMES_PER_TICK, has_input
 
 all_ways = pytest.mark.parametrize("way", ["unix", "tls", "tcp"])
 direct_ways = pytest.mark.parametrize("way", ["unix", "tls"])
@@ -57,6 +57,30 @@ async def test_frames_of_all_sizes_arrive_in_order(tmp_path, way, loop):
         assert b.plane_state.take_names() == ["a"], "a frame is a sign of life"
         transport.close()
         assert (a.connection_to(b), transport.is_connected, transport.send((b"\x91",))) == ("", False, False)
+
+
+@pytest.mark.parametrize("senders", ["a", "abc"])
+@in_loop
+async def test_the_router_reads_a_limited_number_of_frames_per_tick_from_each_sender(tmp_path, senders):
+    async with ends(tmp_path, "leader", *senders, way="tcp") as (leader, *others):
+        dealers = [(await each.dealer_to(leader))[0] for each in others]
+        limit = FRAMES_PER_TICK * len(senders)
+
+        class Backlog(list):
+            """Another frame has always arrived by the time that one is handled."""
+
+            def append(self, frame):
+                super().append(frame)
+                if len(self) < 4 * limit:
+                    dealers[len(self) % len(dealers)].send((b"next",))
+                    assert leader.bound.data.poll(PATIENCE_S * 1000)
+
+        frames = leader.received.frames = Backlog()
+        dealers[0].send((b"first",))
+        counts = [0]
+        await until(lambda: counts.append(len(frames)) or len(frames) == 4 * limit, "all have come")
+        # The callback of the descriptor may read one more.
+        assert max(after - before for before, after in pairwise(counts)) in (limit, limit + 1)
 
 
 @direct_ways

@@ -544,37 +544,46 @@ class RouterInbound:
             self._loop.call_soon(self._continue_reading)
 
     def _continue_reading(self) -> None:
-        self._is_read_scheduled = False
-        for _ in range(FRAMES_PER_TICK):
-            if self._is_closed or not self._getsockopt(EVENTS) & POLLIN:
-                return
-            self._recv(NOBLOCK)
-            self._read_frame()
-        self._continue_reading_soon()
+        """Read ``FRAMES_PER_TICK`` frames for each peer that is sending, as if each had its own socket.
 
-    def _read_frame(self) -> None:
+        With one limit for all peers, a busy node whose ticks are long reads fewer frames than arrive. Its peers then
+        time out and retry, so the backlog outlasts its cause. That happens first to the Raft leader.
+        """
+        self._is_read_scheduled = False
+        senders = set()
+        count = 0
+        while not self._is_closed and self._getsockopt(EVENTS) & POLLIN:
+            self._recv(NOBLOCK)
+            senders.add(self._read_frame())
+            count += 1
+            if count >= FRAMES_PER_TICK * len(senders):
+                self._continue_reading_soon()
+                return
+
+    def _read_frame(self) -> str | None:
+        """Pass one frame to the data plane. Returns its sender, or None if it was not passed on."""
         part = self._recv(NOBLOCK, False)  # no copy, because only a ``Frame`` has the sender's name
         attachment = marker = None
         try:
             if part.more:
                 attachment, marker = self._read_attachment(self._router)
-            node_id = part.get(USER_ID)
+            node_id: str = part.get(USER_ID)
         except ProtocolViolation as violation:
             self._refuse(part, violation)
-            return
+            return None
         except zmq.ZMQError:
             self._receiver.statistics.dropped_unauthenticated += 1
-            return
+            return None
         if self._expelled and node_id in self._expelled:
             cut_connection(part)
-            return
+            return None
         self._heard[node_id] = None
         if node_id in self._elsewhere and self._direct_connections is not None:
             self._direct_connections.read_all_from(node_id)
         if marker is not None:
             if self._direct_connections is not None:
                 self._direct_connections.caught_up(node_id, marker)
-            return
+            return None
         try:
             self._receive_frame(node_id, part, attachment)
         except ProtocolViolation as violation:
@@ -583,6 +592,7 @@ class RouterInbound:
             # an interrupt in a handler, or a bug: the remaining frames must still be read
             self._continue_reading_soon()
             raise
+        return node_id
 
     @staticmethod
     def _read_attachment(router: zmq.Socket[bytes]) -> tuple[bytes, int | None]:
