@@ -21,6 +21,7 @@ help:
 	@echo 'make test      lint, types and a test of every feature (under 3 minutes); changes nothing outside this checkout'
 	@echo 'make test-all  the same, then all other tests, also with root, servers and a browser (about 20 minutes)'
 	@echo 'make check     lint, types and import contracts'
+	@echo 'make examples  build the examples in C, Node.js, Rust and Zig, in build/examples'
 	@echo 'make mistakes  plant the mistakes of tests/mistakes, one at a time, and see their tests catch each'
 	@echo 'make mutants   mutation testing of FILES with their tests (TESTS, SINCE, SAMPLE, SEED)'
 	@echo 'make docs      generate the reference pages for commands and settings'

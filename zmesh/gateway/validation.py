@@ -14,13 +14,14 @@ import msgspec
 from msgspec import UNSET, Struct, field
 
 from zmesh.errors import UsageError
-from zmesh.functions.values.mismatch import MISSING, UNKNOWN, Mismatch, not_among, shown
+from zmesh.functions.values.mismatch import MISSING, SHOWN_CHOICES, UNKNOWN, Mismatch, not_among, shown
 from zmesh.functions.values.references import subschemas
 from zmesh.gateway.schemas import DEFINITIONS
 
 # The limit of checks for one value. Unions that refer to each other can need exponentially many.
 BASE_STEPS: Final = 10_000
 STEPS_PER_BYTE: Final = 4
+COMPARISONS_PER_STEP: Final = 32
 MAX_STEPS: Final = 2_000_000
 
 JsonType = Literal["null", "boolean", "integer", "number", "string", "array", "object"]
@@ -108,6 +109,7 @@ class SchemaValidator:
             if not schema:
                 raise Mismatch("", UNKNOWN)
             return value
+        self._steps_left -= (len(schema.enum or ()) + len(schema.required)) // COMPARISONS_PER_STEP
         _check_type(schema, value)
         checked = self._check_content(schema, value)
         for part in schema.all_of:
@@ -175,7 +177,7 @@ def _check_type(schema: _Keywords, value: Any) -> None:
         raise Mismatch("", f"expected {' or '.join(allowed)}, got {shown(value)}")
     choices = schema.enum if schema.const is UNSET else [schema.const]
     if choices is not None and not any(each == value and _json_type(each) == actual for each in choices):
-        raise not_among([shown(each) for each in choices], value)
+        raise not_among([shown(each) for each in choices[: SHOWN_CHOICES + 1]], value)
 
 
 def _json_type(value: object) -> JsonType | None:

@@ -204,7 +204,14 @@ class Tokens:
                 raise UsageError(f"the token {name!r} already exists: revoke it first, or choose another name")
             if len(tokens) >= MAX_TOKENS:
                 raise UsageError(f"there are already {MAX_TOKENS} tokens, which is the limit: revoke some first")
-            token = Token(name, digest, now_ms, now_ms + int(valid_s * 1000), tuple(roles), tuple(may))
+            token = Token(
+                name,
+                digest,
+                now_ms,
+                now_ms + int(valid_s * 1000),
+                tuple(roles),
+                tuple(may),
+            )
             tokens.append(token)
         return token
 
