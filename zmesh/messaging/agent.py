@@ -1182,7 +1182,7 @@ class AgentManager:
         if is_items and not message.is_stream:
             payload = await joined_items(payload, max_bytes)
             is_items = False
-        data = payload if is_items else checked_payload(payload, max_bytes)
+        data: Answer = payload if is_items else checked_payload(payload, max_bytes)
         if encoding is not _BYTES and isinstance(data, bytes):
             check_encoding(encoding)
             data = encoded_answer(data, encoding)

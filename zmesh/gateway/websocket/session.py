@@ -473,7 +473,7 @@ class ClientSession:
 
     # -- messages to the client ----------------------------------------------------------------------------------------
 
-    def _handle(self, message: AgentMessage) -> Awaitable[AgentMessage] | AsyncIterator[bytes] | None:
+    def _handle(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | AsyncIterator[bytes] | None:
         if message.to_agent is None:
             return self._deliver_published(message) if self._may_receive(message) else None
         return self._items_of_client(message) if message.is_stream else self._deliver(message)
