@@ -38,9 +38,9 @@ HEADINGS = {
 }
 TERMINAL = Path("-")
 ONE_MACHINE = (
-    "All processes ran on this machine. zmesh uses a Unix socket within a machine, and TLS or ZeroMQ with CURVE "
-    "between machines. pyzmq is bare ZeroMQ without acknowledgements: over a Unix socket in the Unix socket rows, and "
-    "with CURVE in the others."
+    "All processes ran on this machine. zmesh uses a Unix socket within a machine, and ZeroMQ with CURVE between "
+    "machines, or TLS on request. pyzmq is bare ZeroMQ without acknowledgements: over a Unix socket in the Unix socket "
+    "rows, and with CURVE in the others."
 )
 
 
@@ -258,7 +258,8 @@ class Summary(Results):
 
 
 def _ours(workload: Workload) -> list[Contender]:
-    return [each for each in workload.contenders if each.system == OURS]
+    """The contenders of zmesh, with the default transports before TLS."""
+    return sorted((each for each in workload.contenders if each.system == OURS), key=lambda each: each.way == TLS)
 
 
 def _title(table: Table) -> str:
